@@ -92,11 +92,13 @@ def _parser() -> argparse.ArgumentParser:
 
 def main() -> int:
     options = _parser().parse_args()
-    chosen = Selection(options.only, options.nodes, options.inflight, options.value, options.keys)
-    named = any((options.only, options.nodes, options.inflight, options.value, options.keys))
-    whole = not (named or options.all or options.targets)
+    selection = Selection(
+        options.only, options.nodes, options.inflight, options.value, options.keys
+    )
+    has_filters = any((options.only, options.nodes, options.inflight, options.value, options.keys))
+    full_table = not (has_filters or options.all or options.targets)
     try:
-        rows = table() if whole else select(chosen)
+        rows = table() if full_table else select(selection)
         if options.targets:
             rows = [row for row in rows if target_of(row) is not None]
         if options.tls or options.auth:
@@ -106,7 +108,7 @@ def main() -> int:
             return 0
         path = options.json or ROOT / time.strftime("benchmarks/results/%Y%m%d-%H%M%S.json")
         path.parent.mkdir(parents=True, exist_ok=True)
-        builds = options.build or (BUILDS if whole else ("compiled",))
+        builds = options.build or (BUILDS if full_table else ("compiled",))
         paths = [path.with_stem(f"{path.stem}-{build}") for build in builds]
         complete = True
         for build, each in zip(builds, paths if len(builds) > 1 else [path], strict=True):
@@ -115,7 +117,7 @@ def main() -> int:
     except (StoreError, ValueError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 1
-    if whole:
+    if full_table:
         files = " ".join(os.path.relpath(each) for each in paths)
         print(f"docs:  python -m benchmarks.report {files} --docs docs/reference/performance.md")
     return 0 if complete else 2
@@ -137,7 +139,7 @@ def _run(options: argparse.Namespace, rows: list[Row], build: str, path: Path) -
     print(f"{build} build, {machine['versions']['etcd']}\n{report.HEAD}", flush=True)
     results: list[Result] = []
 
-    def told(result: Result) -> None:
+    def on_result(result: Result) -> None:
         print(report.line(result, build), flush=True)
         results.append(result)
         document = {
@@ -157,14 +159,14 @@ def _run(options: argparse.Namespace, rows: list[Row], build: str, path: Path) -
         # Write after every row, so that an interrupted run keeps its results.
         path.write_text(json.dumps(document, indent=1) + "\n")
 
-    measure(rows, plan, told)
+    measure(rows, plan, on_result)
     print(f"written to {path}")
     return all(each.pairs for each in results)
 
 
-def _command(words: list[str]) -> str:
+def _command(arguments: list[str]) -> str:
     """Returns the command that reproduces this run."""
-    return f'make bench BENCH="{shlex.join(words)}"' if words else "make bench"
+    return f'make bench BENCH="{shlex.join(arguments)}"' if arguments else "make bench"
 
 
 if __name__ == "__main__":

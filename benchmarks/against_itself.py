@@ -36,7 +36,7 @@ AFTER_S = 0.5
 
 def put_keys(side: Side, row: Row, timing: Timing, seed: int) -> Run:
     """Returns the put rate with `row.keys` keys divided by the rate with 1,000 keys."""
-    few = side.beside()
+    few = side.baseline()
     side.fill(row.keys, row.value_bytes)
     put = replace(row, load="put")
 
@@ -44,21 +44,21 @@ def put_keys(side: Side, row: Row, timing: Timing, seed: int) -> Run:
         return run_load(side, put, timing, seed)
 
     def few_keys() -> Run:
-        side.rest()
-        with few.turn():
+        side.suspend()
+        with few.active():
             run = run_load(few, replace(put, keys=BASE_KEYS), timing, seed)
-        side.wake()
+        side.resume()
         return run
 
     # Alternate the order, so that any carry-over from the first run affects both equally.
     if seed % 2:
-        of_few, of_many = few_keys(), many_keys()
+        few_keys_run, many_keys_run = few_keys(), many_keys()
     else:
-        of_many, of_few = many_keys(), few_keys()
-    void = [f"{row.keys:,} keys: {why}" for why in of_many.void]
-    void += [f"{BASE_KEYS:,} keys: {why}" for why in of_few.void]
-    value = of_many.value / of_few.value if of_few.value else 0.0
-    rates = {"per_s_many_keys": of_many.value, "per_s_few_keys": of_few.value}
+        many_keys_run, few_keys_run = many_keys(), few_keys()
+    void = [f"{row.keys:,} keys: {reason}" for reason in many_keys_run.void]
+    void += [f"{BASE_KEYS:,} keys: {reason}" for reason in few_keys_run.void]
+    value = many_keys_run.value / few_keys_run.value if few_keys_run.value else 0.0
+    rates = {"per_s_many_keys": many_keys_run.value, "per_s_few_keys": few_keys_run.value}
     return Run(value, None, void, rates)
 
 
@@ -76,16 +76,16 @@ def snapshot_p99(side: Side, row: Row, timing: Timing, seed: int) -> Run:
             warmup_s=0,
         )
         with Background(job) as reader:
-            puts.tell("with")
+            puts.send("with")
             backups.append(reader.finish("go", within_s=timing.seconds + 600))
 
     run = _with_and_without(side, row, timing, seed, read)
     (backup,) = backups
-    wanted = row.keys * row.value_bytes
-    if backup.failures or backup.received_bytes < backup.count * wanted:
+    expected_bytes = row.keys * row.value_bytes
+    if backup.failures or backup.received_bytes < backup.count * expected_bytes:
         run.void.append(
             f"{backup.count} backups contain {backup.received_bytes:,} bytes, less than "
-            f"{wanted:,} each: {backup.failures}"
+            f"{expected_bytes:,} each: {backup.failures}"
         )
     seconds = backup.seconds / backup.count if backup.count else 0.0
     return replace(run, extra={**run.extra, "snapshot_s": round(seconds, 3)})
@@ -96,19 +96,19 @@ def own_snapshot_p99(side: Side, row: Row, timing: Timing, seed: int) -> Run:
     took: list[float] = []
 
     def make(puts: Background) -> None:
-        puts.tell("feed")
+        puts.send("feed")
         # A periodic snapshot is triggered by log growth. Transactions whose comparison fails grow
         # the log without changing the store.
         deadline = time.monotonic() + FEED_MAX_S
-        while not _unfinished(side.leader):
+        while not _snapshot_in_progress(side.leader):
             if time.monotonic() > deadline:
                 raise StoreError(
                     f"no snapshot started after growing the log for {FEED_MAX_S:.0f} s"
                 )
-            _feed(side, seed)
-        puts.tell("with")
+            _grow_log(side, seed)
+        puts.send("with")
         began = time.monotonic()
-        while _unfinished(side.leader):
+        while _snapshot_in_progress(side.leader):
             time.sleep(0.005)
         took.append(time.monotonic() - began)
         time.sleep(AFTER_S)
@@ -125,7 +125,7 @@ def _with_and_without(
     `snapshot` must start the "with" phase when the measured period begins.
     """
     side.fill(row.keys, row.value_bytes)
-    _quiet(side.leader)
+    _wait_for_snapshots(side.leader)
     job = Job(
         kind="steady",
         ports=[side.leader.client_port],
@@ -142,13 +142,13 @@ def _with_and_without(
     before = side.revision()
     with Background(job) as puts:
         time.sleep(timing.warmup_s)
-        made = _files(side.leader)
-        puts.tell("without")
+        initial_files = _files(side.leader)
+        puts.send("without")
         time.sleep(timing.seconds)
-        disturbed = _unfinished(side.leader) or _files(side.leader) != made
+        disturbed = _snapshot_in_progress(side.leader) or _files(side.leader) != initial_files
         snapshot(puts)
         done = puts.finish(END)
-    void = reasons_void(done, revisions=side.revision() - before, answer_bytes=10)
+    void = reasons_void(done, revisions=side.revision() - before, response_bytes=10)
     if disturbed:
         void.append("a snapshot was taken during the baseline period")
     return Run(p99_ratio(done, void), done, void)
@@ -168,7 +168,7 @@ def p99_ratio(done: Outcome, void: list[str]) -> float:
     return done.extra["p99_with"] / done.extra["p99_without"]
 
 
-def _feed(side: Side, seed: int) -> None:
+def _grow_log(side: Side, seed: int) -> None:
     done = generate(
         Job(
             kind="unary",
@@ -177,7 +177,7 @@ def _feed(side: Side, seed: int) -> None:
             inflight=16,
             seconds=FEED_MAX_S,
             warmup_s=0,
-            methods=[calls.refused_put(FEED_BYTES).to_json()],
+            methods=[calls.failing_conditional_put(FEED_BYTES).to_json()],
             # Keys 0 to FEED_CALLS - 1 exist, so the comparison fails as intended.
             keys=FEED_CALLS,
             seed=seed,
@@ -192,7 +192,7 @@ def _snapshots(server: Server) -> Path:
     return server.data_dir / "member" / "snap"
 
 
-def _unfinished(server: Server) -> bool:
+def _snapshot_in_progress(server: Server) -> bool:
     """Returns whether the member is writing a kvstore snapshot file."""
     return any(_snapshots(server).glob("*.kvs.tmp"))
 
@@ -201,13 +201,13 @@ def _files(server: Server) -> set[str]:
     return {path.name for path in _snapshots(server).glob("*.kvs")}
 
 
-def _quiet(server: Server) -> None:
+def _wait_for_snapshots(server: Server) -> None:
     """Waits until the member has finished all snapshots of the loaded data."""
     deadline = time.monotonic() + FEED_MAX_S
     since, files = time.monotonic(), _files(server)
     while (now := time.monotonic()) - since < QUIET_S:
         if now > deadline:
             raise StoreError(f"{server.name} is still taking snapshots after {FEED_MAX_S:.0f} s")
-        if _unfinished(server) or _files(server) != files:
+        if _snapshot_in_progress(server) or _files(server) != files:
             since, files = now, _files(server)
         time.sleep(0.05)

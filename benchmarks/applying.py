@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import median
 
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.store.machine import CommandKind, Machine, encode
+from kvstore.store.machine import CommandKind, StateMachine, encode
 from kvstore.store.node.limits import HELD_ENTRIES
 from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.types import Entry, EntryKind
@@ -39,7 +39,9 @@ def _request(key: int) -> bytes:
     return PutRequest(key=b"key%09d" % key, value=VALUE).SerializeToString()
 
 
-def _apply(machine: Machine, entries: Sequence[Entry], batch_size: int, *, hold: bool) -> float:
+def _apply(
+    machine: StateMachine, entries: Sequence[Entry], batch_size: int, *, hold: bool
+) -> float:
     """Applies the entries and returns the CPU time per put in microseconds."""
     began = time.process_time()
     for start in range(0, len(entries), batch_size):
@@ -56,8 +58,8 @@ def _costs(keys: int, batch_size: int, directory: Path, *, hold: bool) -> list[f
     """Loads all keys in order, then returns the cost per put of each round of random puts."""
     rng = random.Random(1)
     with tempfile.TemporaryDirectory(dir=directory) as home:
-        store = LmdbStore(Path(home) / "store.mdb", Machine.TABLES)
-        machine = Machine(store)
+        store = LmdbStore(Path(home) / "store.mdb", StateMachine.TABLES)
+        machine = StateMachine(store)
         for first in range(0, keys, PUTS):
             loaded = range(first, min(first + PUTS, keys))
             _apply(machine, _entries(first + 1, loaded), PUTS, hold=False)

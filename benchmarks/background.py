@@ -11,14 +11,14 @@ from tests.support.builds import ROOT
 
 __all__ = ("Background",)
 
-LAST_S = 60.0
+FINISH_TIMEOUT_S = 60.0
 """How long a generator may take to finish its in-flight requests after the last command."""
 
 
 class Background:
     """A context manager that runs one job in a subprocess, and kills it on exit.
 
-    Entering returns once the job is ready. `tell` and `finish` raise StoreError if the process has
+    Entering returns once the job is ready. `send` and `finish` raise StoreError if the process has
     died or does not exit.
     """
 
@@ -31,7 +31,7 @@ class Background:
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
             text=True, cwd=ROOT, env=environment(),
         )  # fmt: skip
-        self.tell(self._job.dumps())
+        self.send(self._job.dumps())
         assert self._process.stdout is not None
         if self._process.stdout.readline() != "ready\n":
             self._failed()
@@ -42,7 +42,7 @@ class Background:
             self._process.kill()
         self._process.communicate()
 
-    def tell(self, line: str) -> None:
+    def send(self, line: str) -> None:
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(line + "\n")
@@ -50,17 +50,17 @@ class Background:
         except BrokenPipeError:
             self._failed()
 
-    def finish(self, line: str, within_s: float = LAST_S) -> Outcome:
+    def finish(self, line: str, within_s: float = FINISH_TIMEOUT_S) -> Outcome:
         """Sends a final command and returns the job's result."""
-        self.tell(line)
+        self.send(line)
         try:
-            answer, errors = self._process.communicate(timeout=within_s)
+            output, errors = self._process.communicate(timeout=within_s)
         except subprocess.TimeoutExpired as error:
             raise StoreError(f"the generator did not exit within {within_s:.0f} s") from error
         if self._process.returncode != 0:
             raise StoreError(f"the generator failed:\n{errors[-2000:]}")
-        return Outcome.loads(answer)
+        return Outcome.loads(output)
 
     def _failed(self) -> None:
-        _, errors = self._process.communicate(timeout=LAST_S)
+        _, errors = self._process.communicate(timeout=FINISH_TIMEOUT_S)
         raise StoreError(f"the generator failed:\n{errors[-2000:]}")

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from tests.support.servers import READY, Server, free_ports, make_cluster
 
-AT_ONCE = 100
+CONNECT_BATCH = 100
 """The number of connections opened concurrently."""
 QUIET_S = 0.3
 """How long to wait for spurious wake-ups after the last expected response."""
@@ -37,18 +37,18 @@ class Query:
         self.service = service
         self.index = 0
         self.woken_at = 0.0
-        self.answered: asyncio.Future[None]
+        self.succeeded: asyncio.Future[None]
 
     async def open(self) -> None:
         self._reader, self._writer = await asyncio.open_connection("127.0.0.1", self._port)
 
-    def ask(self) -> None:
+    def request(self) -> None:
         """Sends a query that blocks until the index passes the last one seen."""
         path = f"/v1/health/service/{self.service}?index={self.index}&stale=&wait=600000ms"
         self._writer.write(f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
-        self.answered = asyncio.ensure_future(self._answer())
+        self.succeeded = asyncio.ensure_future(self._read_response())
 
-    async def _answer(self) -> None:
+    async def _read_response(self) -> None:
         head = await self._reader.readuntil(b"\r\n\r\n")
         lines = dict(line.lower().split(": ", 1) for line in head.decode().split("\r\n")[1:-2])
         await self._reader.readexactly(int(lines["content-length"]))
@@ -56,7 +56,7 @@ class Query:
         self.index = int(lines["x-consul-index"])
 
     def close(self) -> None:
-        self.answered.cancel()
+        self.succeeded.cancel()
         self._writer.close()
 
 
@@ -73,8 +73,8 @@ async def register(port: int, service: str, instance: int, number: int) -> None:
     data = json.dumps(body).encode()
     head = f"PUT /v1/agent/service/register HTTP/1.1\r\nHost: a\r\nContent-Length: {len(data)}"
     writer.write(f"{head}\r\n\r\n".encode() + data)
-    answer = await reader.readuntil(b"\r\n\r\n")
-    assert b" 200 " in answer, answer
+    response = await reader.readuntil(b"\r\n\r\n")
+    assert b" 200 " in response, response
     writer.close()
 
 
@@ -86,36 +86,36 @@ def resident_mb(server: Server) -> float:
     raise RuntimeError("no VmRSS")
 
 
-async def waiting(port: int, services: list[str]) -> list[Query]:
+async def start_queries(port: int, services: list[str]) -> list[Query]:
     """Opens a query per entry of `services`, reads the current state, and starts blocking."""
     queries = [Query(port, service) for service in services]
-    for start in range(0, len(queries), AT_ONCE):
-        some = queries[start : start + AT_ONCE]
+    for start in range(0, len(queries), CONNECT_BATCH):
+        some = queries[start : start + CONNECT_BATCH]
         await asyncio.gather(*(query.open() for query in some))
         for query in some:
-            query.ask()
-        await asyncio.gather(*(query.answered for query in some))
+            query.request()
+        await asyncio.gather(*(query.succeeded for query in some))
         for query in some:
-            query.ask()
+            query.request()
     await asyncio.sleep(1)
     return queries
 
 
 async def change(port: int, service: str, number: int, queries: list[Query]) -> list[float]:
     """Changes a service and returns the wake-up latency of each of its queries in ms."""
-    concerned = [query for query in queries if query.service == service]
+    affected = [query for query in queries if query.service == service]
     await register(port, service, 0, number)
     changed_at = time.perf_counter()
-    await asyncio.gather(*(query.answered for query in concerned))
+    await asyncio.gather(*(query.succeeded for query in affected))
     await asyncio.sleep(QUIET_S)
-    woken = sum(query.answered.done() for query in queries) - len(concerned)
+    woken = sum(query.succeeded.done() for query in queries) - len(affected)
     assert not woken, f"{woken} queries were woken by a change to another service"
-    for query in concerned:
-        query.ask()
-    return [1000 * max(query.woken_at - changed_at, 0.0) for query in concerned]
+    for query in affected:
+        query.request()
+    return [1000 * max(query.woken_at - changed_at, 0.0) for query in affected]
 
 
-def told(waits_ms: list[float]) -> str:
+def format_latencies(waits_ms: list[float]) -> str:
     return f"median {statistics.median(waits_ms):.1f} ms, slowest {max(waits_ms):.1f} ms"
 
 
@@ -125,7 +125,7 @@ async def measure(server: Server, port: int, count: int, services: int, rounds: 
         for instance in range(3):
             await register(port, name, instance, 80)
     before_mb = resident_mb(server)
-    queries = await waiting(port, [names[number % services] for number in range(count)])
+    queries = await start_queries(port, [names[number % services] for number in range(count)])
     cost_mb = resident_mb(server) - before_mb
     print(f"{count} blocked queries: {cost_mb:.0f} MB, {1024 * cost_mb / count:.1f} KB each")
     gc.freeze()  # avoids long garbage collection pauses in this process
@@ -133,13 +133,16 @@ async def measure(server: Server, port: int, count: int, services: int, rounds: 
     for number in range(rounds):
         waits_ms += await change(port, names[number % services], 81 + number, queries)
     print(
-        f"{rounds} changes with {count // services} queries each: {told(waits_ms)}; no spurious "
-        "wake-ups"
+        f"{rounds} changes with {count // services} queries each: {format_latencies(waits_ms)}; "
+        "no spurious wake-ups"
     )
     for query in queries:
         query.close()
-    queries = await waiting(port, [names[0]] * count)
-    print(f"1 change with all {count} queries: {told(await change(port, names[0], 1, queries))}")
+    queries = await start_queries(port, [names[0]] * count)
+    print(
+        f"1 change with all {count} queries: "
+        f"{format_latencies(await change(port, names[0], 1, queries))}"
+    )
     for query in queries:
         query.close()
 
@@ -150,10 +153,10 @@ def main() -> None:
     parser.add_argument("--services", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=20)
     options = parser.parse_args()
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    if most < options.queries + 100:
-        raise SystemExit(f"the open file limit is {most}; use fewer --queries")
+    _, file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
+    if file_limit < options.queries + 100:
+        raise SystemExit(f"the open file limit is {file_limit}; use fewer --queries")
     (port,) = free_ports(1)
     with tempfile.TemporaryDirectory(prefix="blocking-") as directory:
         flags = [f"--listen-consul=127.0.0.1:{port}"]

@@ -18,7 +18,7 @@ __all__ = (
     "numbered_put",
     "put",
     "range_keys",
-    "refused_put",
+    "failing_conditional_put",
     "value_of",
     "watch",
 )
@@ -28,7 +28,7 @@ _LOAD_BYTES = 60_000
 """Size limit of a transaction that fills the store. etcd allows 128 puts per transaction, and its
 flow control window admits only about this many bytes per request."""
 
-_HOLES = 900_000_000_000
+_PLACEHOLDER = 900_000_000_000
 """The first placeholder key number, which is larger than any key space."""
 
 
@@ -41,21 +41,21 @@ def value_of(size: int) -> bytes:
 def _method(path: str, message: bytes, offsets: tuple[int, ...], writes: int) -> Method:
     """Builds a template by splitting `message` at one placeholder key per offset, in order."""
     parts = []
-    for hole in range(len(offsets)):
-        before, found, message = message.partition(key_of(_HOLES + hole))
-        assert found, f"key {hole} is not in the request"
+    for placeholder in range(len(offsets)):
+        before, found, message = message.partition(key_of(_PLACEHOLDER + placeholder))
+        assert found, f"key {placeholder} is not in the request"
         parts.append(before)
     return Method(path, (*parts, message), offsets, writes)
 
 
 def put(value_bytes: int) -> Method:
-    request = rpc_pb2.PutRequest(key=key_of(_HOLES), value=value_of(value_bytes))
+    request = rpc_pb2.PutRequest(key=key_of(_PLACEHOLDER), value=value_of(value_bytes))
     return _method("/etcdserverpb.KV/Put", request.SerializeToString(), (0,), 1)
 
 
 def delete() -> Method:
     """Deletes one key, which must exist for the request to create a revision."""
-    request = rpc_pb2.DeleteRangeRequest(key=key_of(_HOLES))
+    request = rpc_pb2.DeleteRangeRequest(key=key_of(_PLACEHOLDER))
     return _method("/etcdserverpb.KV/DeleteRange", request.SerializeToString(), (0,), 1)
 
 
@@ -66,34 +66,40 @@ def compare_and_put(value_bytes: int) -> Method:
             rpc_pb2.Compare(
                 result=rpc_pb2.Compare.GREATER,
                 target=rpc_pb2.Compare.VERSION,
-                key=key_of(_HOLES),
+                key=key_of(_PLACEHOLDER),
                 version=0,
             )
         ],
         success=[
             rpc_pb2.RequestOp(
-                request_put=rpc_pb2.PutRequest(key=key_of(_HOLES + 1), value=value_of(value_bytes))
+                request_put=rpc_pb2.PutRequest(
+                    key=key_of(_PLACEHOLDER + 1), value=value_of(value_bytes)
+                )
             )
         ],
-        failure=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key_of(_HOLES + 2)))],
+        failure=[
+            rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key_of(_PLACEHOLDER + 2)))
+        ],
     )
     return _method("/etcdserverpb.KV/Txn", request.SerializeToString(), (0, 0, 0), 1)
 
 
-def refused_put(value_bytes: int) -> Method:
+def failing_conditional_put(value_bytes: int) -> Method:
     """Puts a key only if it is absent. On existing keys, this only grows the log."""
     request = rpc_pb2.TxnRequest(
         compare=[
             rpc_pb2.Compare(
                 result=rpc_pb2.Compare.EQUAL,
                 target=rpc_pb2.Compare.VERSION,
-                key=key_of(_HOLES),
+                key=key_of(_PLACEHOLDER),
                 version=0,
             )
         ],
         success=[
             rpc_pb2.RequestOp(
-                request_put=rpc_pb2.PutRequest(key=key_of(_HOLES + 1), value=value_of(value_bytes))
+                request_put=rpc_pb2.PutRequest(
+                    key=key_of(_PLACEHOLDER + 1), value=value_of(value_bytes)
+                )
             )
         ],
     )
@@ -102,9 +108,9 @@ def refused_put(value_bytes: int) -> Method:
 
 def range_keys(count: int = 1, *, serializable: bool = False) -> Method:
     """Reads one key, or `count` consecutive keys."""
-    request = rpc_pb2.RangeRequest(key=key_of(_HOLES), serializable=serializable)
+    request = rpc_pb2.RangeRequest(key=key_of(_PLACEHOLDER), serializable=serializable)
     if count > 1:
-        request.range_end = key_of(_HOLES + 1)
+        request.range_end = key_of(_PLACEHOLDER + 1)
     message = request.SerializeToString()
     return _method("/etcdserverpb.KV/Range", message, (0,) if count == 1 else (0, count), 0)
 
@@ -121,7 +127,7 @@ def load(value_bytes: int, count: int = 0) -> Method:
         success=[
             rpc_pb2.RequestOp(
                 request_put=rpc_pb2.PutRequest(
-                    key=key_of(_HOLES + number), value=value_of(value_bytes)
+                    key=key_of(_PLACEHOLDER + number), value=value_of(value_bytes)
                 )
             )
             for number in range(count)
@@ -139,16 +145,16 @@ def grant(ttl_s: int) -> Method:
 
 def watch() -> Method:
     """Creates a watcher of one key."""
-    create = rpc_pb2.WatchCreateRequest(key=key_of(_HOLES))
+    create = rpc_pb2.WatchCreateRequest(key=key_of(_PLACEHOLDER))
     message = rpc_pb2.WatchRequest(create_request=create).SerializeToString()
     return _method("/etcdserverpb.Watch/Watch", message, (0,), 0)
 
 
 def numbered_put(value_bytes: int) -> Method:
     """Puts a key, with a second placeholder for the event number at the start of the value."""
-    name = event_name(_HOLES)
+    name = event_name(_PLACEHOLDER)
     value = name + value_of(value_bytes)[: value_bytes - EVENT_BYTES]
-    message = rpc_pb2.PutRequest(key=key_of(_HOLES), value=value).SerializeToString()
-    first, _, rest = message.partition(key_of(_HOLES))
+    message = rpc_pb2.PutRequest(key=key_of(_PLACEHOLDER), value=value).SerializeToString()
+    first, _, rest = message.partition(key_of(_PLACEHOLDER))
     middle, _, last = rest.partition(name)
     return Method("/etcdserverpb.KV/Put", (first, middle, last), (0, 0), 1)

@@ -34,7 +34,7 @@ NAMES = 10_000
 WINDOW = 64
 LOST_S = 0.5
 HOT_INSTANCES = 5
-PUTS_AT_ONCE = 64
+PUTS_PER_TXN = 64
 
 
 def cpu_s(server: Server) -> float:
@@ -45,8 +45,8 @@ def cpu_s(server: Server) -> float:
 
 def fill(server: Server) -> None:
     """Writes one service with a few instances and many with one each, through the etcd API."""
-    wanted = [("hot", number) for number in range(HOT_INSTANCES)]
-    wanted += [(f"service-{number}", 0) for number in range(NAMES)]
+    instances = [("hot", number) for number in range(HOT_INSTANCES)]
+    instances += [(f"service-{number}", 0) for number in range(NAMES)]
     with grpc.insecure_channel(server.endpoint) as channel, ThreadPoolExecutor(8) as pool:
         put = channel.unary_unary(
             "/etcdserverpb.KV/Txn",
@@ -63,17 +63,19 @@ def fill(server: Server) -> None:
                 one.value = json.dumps(value).encode()
             put(request, timeout=30)
 
-        chunks = [wanted[at : at + PUTS_AT_ONCE] for at in range(0, len(wanted), PUTS_AT_ONCE)]
+        chunks = [
+            instances[at : at + PUTS_PER_TXN] for at in range(0, len(instances), PUTS_PER_TXN)
+        ]
         list(pool.map(write, chunks))
 
 
-def question(name: str) -> bytes:
+def build_query(name: str) -> bytes:
     return dns.message.make_query(f"{name}.default.svc.kv.local", "A", use_edns=0).to_wire()
 
 
 class Result:
     def __init__(self) -> None:
-        self.answered = 0
+        self.responses = 0
         self.lost = 0
         self.empty = 0
         self.latencies_s: list[float] = []
@@ -84,15 +86,15 @@ class Result:
         latencies = sorted(self.latencies_s) or [0.0]
         p99 = latencies[min(len(latencies) - 1, int(0.99 * len(latencies)))]
         return (
-            f"{self.answered / self.took_s:8.0f} queries/s, lost {self.lost}, without records "
+            f"{self.responses / self.took_s:8.0f} queries/s, lost {self.lost}, without records "
             f"{self.empty}; latency median {1000 * statistics.median(latencies):.2f} ms, p99 "
             f"{1000 * p99:.2f} ms; server {100 * self.cpu_s / self.took_s:.0f} % of a core, "
-            f"{1000000.0 * self.cpu_s / max(self.answered, 1):.1f} us/query"
+            f"{1000000.0 * self.cpu_s / max(self.responses, 1):.1f} us/query"
         )
 
 
-def ask(
-    server: Server, port: int, questions: Iterator[bytes], window: int, until: Callable[[], bool]
+def send_queries(
+    server: Server, port: int, queries: Iterator[bytes], window: int, until: Callable[[], bool]
 ) -> Result:
     """Sends queries until `until` returns true or there are no more."""
     result = Result()
@@ -106,7 +108,7 @@ def ask(
         more = True
         while more or open_:
             while more and len(open_) < window:
-                message = next(questions, None)
+                message = next(queries, None)
                 if message is None:
                     more = False
                     break
@@ -120,14 +122,14 @@ def ask(
                 result.lost += len(late)
             while True:
                 try:
-                    answer = sock.recv(4096)
+                    response = sock.recv(4096)
                 except BlockingIOError:
                     break
-                sent = open_.pop(answer[0] << 8 | answer[1], None)
+                sent = open_.pop(response[0] << 8 | response[1], None)
                 if sent is not None:
                     result.latencies_s.append(time.perf_counter() - sent)
-                    result.answered += 1
-                    result.empty += not answer[7]
+                    result.responses += 1
+                    result.empty += not response[7]
             more = more and not until()
         result.took_s = time.perf_counter() - began
         result.cpu_s = cpu_s(server) - cpu_before
@@ -156,16 +158,18 @@ def main() -> None:
         with make_cluster(Path(directory), extra=flags) as cluster:
             server = cluster.servers[0]
             fill(server)
-            many = [question(f"service-{number}") for number in range(NAMES)]
+            many = [build_query(f"service-{number}") for number in range(NAMES)]
             random.shuffle(many)
-            hot = question("hot")
+            hot = build_query("hot")
             for what in options.what:
                 window = options.window * 16 if what == "flood" else options.window
                 if what == "cold":
-                    result = ask(server, port, iter(many), window, lambda: False)
+                    result = send_queries(server, port, iter(many), window, lambda: False)
                 else:
-                    asked = many if what == "names" else [hot]
-                    result = ask(server, port, forever(asked), window, after(options.seconds))
+                    messages = many if what == "names" else [hot]
+                    result = send_queries(
+                        server, port, forever(messages), window, after(options.seconds)
+                    )
                 print(f"{what:6} {result.line()}", flush=True)
 
 

@@ -41,25 +41,25 @@ def cpu_s(server: Server) -> float:
 class Connection:
     """An HTTP connection that is either persistent or reopened for each request."""
 
-    def __init__(self, port: int, *, kept: bool) -> None:
+    def __init__(self, port: int, *, persistent: bool) -> None:
         self._port = port
-        self._kept = kept
+        self._persistent = persistent
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def ask(self, method: str, path: str, body: bytes = b"") -> tuple[int, int]:
+    async def request(self, method: str, path: str, body: bytes = b"") -> tuple[int, int]:
         """Sends a request and returns the response's status and body length."""
         if self._streams is None:
             self._streams = await asyncio.open_connection("127.0.0.1", self._port)
         reader, writer = self._streams
         lines = [f"{method} /eureka/{path} HTTP/1.1", "Host: 127.0.0.1", "Accept-Encoding: gzip"]
-        lines.append("Accept: application/json" if self._kept else "Connection: close")
+        lines.append("Accept: application/json" if self._persistent else "Connection: close")
         if body:
             lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]
         writer.write("\r\n".join([*lines, "\r\n"]).encode() + body)
         head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
         length = int(head.partition("content-length: ")[2].split("\r\n")[0] or 0)
         await reader.readexactly(length)
-        if not self._kept:
+        if not self._persistent:
             self.close()
         return int(head.split()[1]), length
 
@@ -73,10 +73,10 @@ class Client:
     """A simulated application that registers itself and fetches the registry."""
 
     def __init__(self, port: int, number: int, load: Load) -> None:
-        kept = number % 2 == 0
-        self._reads, self._writes = (Connection(port, kept=kept) for _ in range(2))
+        persistent = number % 2 == 0
+        self._reads, self._writes = (Connection(port, persistent=persistent) for _ in range(2))
         self._app = f"APP{number % 50}"
-        self._place = f"10.0.{number // 250}.{number % 250}"
+        self._address = f"10.0.{number // 250}.{number % 250}"
         self._load = load
         self._dirty_ms = 0
         self._status = "UP"
@@ -86,12 +86,14 @@ class Client:
         try:
             await asyncio.sleep(random.random() * INTERVAL_S)
             await self.register()
-            await self._ask(self._reads, "GET", "apps/")
+            await self._request(self._reads, "GET", "apps/")
             while True:
                 await asyncio.sleep(INTERVAL_S)
-                told = f"status={self._status}&lastDirtyTimestamp={self._dirty_ms}"
-                await self._ask(self._writes, "PUT", f"apps/{self._app}/{self._place}?{told}")
-                await self._ask(self._reads, "GET", "apps/delta")
+                query = f"status={self._status}&lastDirtyTimestamp={self._dirty_ms}"
+                await self._request(
+                    self._writes, "PUT", f"apps/{self._app}/{self._address}?{query}"
+                )
+                await self._request(self._reads, "GET", "apps/delta")
         finally:
             self._reads.close()
             self._writes.close()
@@ -99,34 +101,36 @@ class Client:
     async def register(self) -> None:
         self._dirty_ms = int(time.time() * 1000)
         record: dict[str, Any] = {
-            "instanceId": self._place,
-            "hostName": self._place,
+            "instanceId": self._address,
+            "hostName": self._address,
             "app": self._app,
-            "ipAddr": self._place,
+            "ipAddr": self._address,
             "status": self._status,
             "port": {"$": 8080, "@enabled": "true"},
             "dataCenterInfo": {"@class": MY_OWN, "name": "MyOwn"},
             "metadata": {"management.port": "8080", "zone": "a"},
-            "homePageUrl": f"http://{self._place}:8080/",
-            "statusPageUrl": f"http://{self._place}:8080/actuator/info",
-            "healthCheckUrl": f"http://{self._place}:8080/actuator/health",
+            "homePageUrl": f"http://{self._address}:8080/",
+            "statusPageUrl": f"http://{self._address}:8080/actuator/info",
+            "healthCheckUrl": f"http://{self._address}:8080/actuator/health",
             "vipAddress": self._app.lower(),
             "secureVipAddress": self._app.lower(),
             "lastDirtyTimestamp": self._dirty_ms,
         }
         body = json.dumps({"instance": record}).encode()
-        await self._ask(self._writes, "POST", f"apps/{self._app}", body)
+        await self._request(self._writes, "POST", f"apps/{self._app}", body)
 
     async def change(self) -> None:
         """Registers again with the opposite status."""
         self._status = "DOWN" if self._status == "UP" else "UP"
-        writes, self._writes = self._writes, Connection(self._writes._port, kept=False)
+        writes, self._writes = self._writes, Connection(self._writes._port, persistent=False)
         await self.register()
         self._writes = writes
 
-    async def _ask(self, connection: Connection, method: str, path: str, body: bytes = b"") -> None:
+    async def _request(
+        self, connection: Connection, method: str, path: str, body: bytes = b""
+    ) -> None:
         began = time.perf_counter()
-        status, length = await connection.ask(method, path, body)
+        status, length = await connection.request(method, path, body)
         self._load.took_s.append(time.perf_counter() - began)
         self._load.statuses[f"{method} {status}"] += 1
         self._load.received += length
@@ -144,9 +148,9 @@ class Load:
         self.received = 0
 
 
-async def change_some(clients: list[Client], a_second: float) -> None:
-    while a_second:
-        await asyncio.sleep(1 / a_second)
+async def change_some(clients: list[Client], per_second: float) -> None:
+    while per_second:
+        await asyncio.sleep(1 / per_second)
         await random.choice(clients).change()
 
 

@@ -24,19 +24,19 @@ from tests.support.agents import GatewayAgent
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
 
-TURNS = 10
+ROUNDS = 10
 PER_SECOND = 500
-WANTED_MS = 1.0
+TARGET_MS = 1.0
 """The target for the median latency that the gateway adds."""
 
 
-def start_program(stack: ExitStack, directory: Path, port: int) -> None:
+def start_backend(stack: ExitStack, directory: Path, port: int) -> None:
     """Starts a backend that responds immediately. `stack` stops it."""
     environment = {**os.environ, "HOST": "127.0.0.1", "PORT": str(port)}
     command = [sys.executable, "-c", PROGRAM, str(directory / "address")]
-    program = subprocess.Popen(command, env=environment)
-    stack.callback(program.wait)
-    stack.callback(program.terminate)
+    backend = subprocess.Popen(command, env=environment)
+    stack.callback(backend.wait)
+    stack.callback(backend.terminate)
 
 
 def start_gateway(stack: ExitStack, directory: Path, endpoints: str, port: int, *more: str) -> None:
@@ -46,22 +46,22 @@ def start_gateway(stack: ExitStack, directory: Path, endpoints: str, port: int, 
     stack.callback(agent.stop)
 
 
-def compare(ways: dict[str, Caller], count: int, per_second: int) -> float:
+def compare(callers: dict[str, Caller], count: int, per_second: int) -> float:
     """Prints the latencies, and returns the median overhead of a gateway with keys in ms."""
-    for each in ways.values():
-        each.ask(200)  # open connections and warm up
+    for each in callers.values():
+        each.send_nowait(200)  # open connections and warm up
         each.times_s.clear()
-    for _ in range(TURNS):
-        for each in ways.values():
-            each.ask(count // TURNS, per_second)
+    for _ in range(ROUNDS):
+        for each in callers.values():
+            each.send_nowait(count // ROUNDS, per_second)
     print(f"{'':20}{'median':>10}{'99%':>10}")
-    halves = []
-    for name, each in ways.items():
-        half, most = (1000 * percentile(each.times_s, share) for share in (50, 99))
-        print(f"{name:20}{half:7.2f} ms{most:7.2f} ms")
-        halves.append(half)
+    medians = []
+    for name, each in callers.items():
+        p50, p99 = (1000 * percentile(each.times_s, share) for share in (50, 99))
+        print(f"{name:20}{p50:7.2f} ms{p99:7.2f} ms")
+        medians.append(p50)
         each.close()
-    return halves[-1] - halves[0]
+    return medians[-1] - medians[0]
 
 
 def main() -> None:
@@ -69,17 +69,17 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=10_000, help="number of requests per path")
     parser.add_argument("--rate", type=int, default=PER_SECOND, help="requests per second")
     parser.add_argument("--members", type=int, default=1, help="cluster size: 1, 3 or 5")
-    wanted = parser.parse_args()
+    options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as name,
-        make_cluster(Path(name), size=wanted.members) as cluster,
+        make_cluster(Path(name), size=options.members) as cluster,
         ExitStack() as stack,
         Client(cluster.endpoints) as client,
     ):
         directory, endpoints = Path(name), cluster.endpoints
-        program, is_open, keyed = free_ports(3)
-        start_program(stack, directory, program)
-        client.registry.register("payment", port=program, address="127.0.0.1")
+        backend, is_open, keyed = free_ports(3)
+        start_backend(stack, directory, backend)
+        client.registry.register("payment", port=backend, address="127.0.0.1")
         start_gateway(stack, directory, endpoints, is_open, "--open")
         start_gateway(stack, directory, endpoints, keyed)
         client.call(gateway.set_plan("gold", per_day=10**9))
@@ -89,15 +89,15 @@ def main() -> None:
         request = (
             f"GET / HTTP/1.1\r\nhost: payment.lb.kv.local\r\nx-api-key: {key}\r\n\r\n".encode()
         )
-        ways = {
-            "direct": Caller("127.0.0.1", program, request),
+        callers = {
+            "direct": Caller("127.0.0.1", backend, request),
             "open gateway": Caller("127.0.0.1", is_open, request),
             "gateway with keys": Caller("127.0.0.1", keyed, request),
         }
-        more_ms = compare(ways, wanted.count, wanted.rate)
+        more_ms = compare(callers, options.count, options.rate)
         print(
             f"the gateway adds {more_ms:.2f} ms to the median latency; the target is "
-            f"{WANTED_MS:g} ms"
+            f"{TARGET_MS:g} ms"
         )
 
 

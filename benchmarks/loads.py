@@ -64,7 +64,7 @@ def _methods(row: Row) -> list[Method]:
             return [calls.compare_and_put(value)]
         case "mixed":
             put = calls.put(value)
-            return [calls.range_keys().often(9), put]
+            return [calls.range_keys().weighted(9), put]
         case "delete":
             return [calls.delete()]
         case "lease-grant":
@@ -72,7 +72,7 @@ def _methods(row: Row) -> list[Method]:
     raise ValueError(f"unknown load: {row.load}")
 
 
-def _answer_bytes(row: Row) -> int:
+def _response_bytes(row: Row) -> int:
     """Returns the minimum size of a response: the requested values, or a header."""
     if row.load in {"range", "range-follower", "serializable"}:
         return row.value_bytes
@@ -95,7 +95,7 @@ def run_load(side: Side, row: Row, timing: Timing, seed: int) -> Run:
     if row.load == "watch-latency":
         value = done.latency_ms.get("p99", 0.0)
     return Run(
-        value, done, reasons_void(done, revisions=revisions, answer_bytes=_answer_bytes(row))
+        value, done, reasons_void(done, revisions=revisions, response_bytes=_response_bytes(row))
     )
 
 
@@ -110,7 +110,7 @@ def _unary(side: Side, row: Row, timing: Timing) -> Job:
     elif row.load == "range-1000":
         keys = max(1, keys - 999)
     server = side.followers()[0] if row.load == "range-follower" else side.leader
-    entrance = side.entrance()
+    settings = side.connection_settings()
     return Job(
         kind="unary",
         ports=[server.client_port],
@@ -121,8 +121,8 @@ def _unary(side: Side, row: Row, timing: Timing) -> Job:
         methods=[method.to_json() for method in _methods(row)],
         keys=keys,
         step=step,
-        authority=entrance.authority,
-        token=entrance.token,
+        authority=settings.authority,
+        token=settings.token,
     )
 
 
@@ -130,7 +130,7 @@ def _keepalive(side: Side, timing: Timing) -> Job:
     grant = rpc_pb2.LeaseGrantRequest(TTL=LEASE_TTL_S).SerializeToString()
     leases = [
         rpc_pb2.LeaseGrantResponse.FromString(
-            side.ask(side.leader, "/etcdserverpb.Lease/LeaseGrant", grant)
+            side.call(side.leader, "/etcdserverpb.Lease/LeaseGrant", grant)
         ).ID
         for _ in range(KEPT_ALIVE)
     ]

@@ -38,8 +38,8 @@ from tests.support.agents import Agent
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
 
-TURNS = 10
-PLAIN, SHARED, ENCLOSED = "two Envoys", "one Envoy", "transparent"
+ROUNDS = 10
+PLAIN, SHARED, TRANSPARENT = "two Envoys", "one Envoy", "transparent"
 IDLE_S = 10.0
 REQUEST = b"GET / HTTP/1.1\r\nhost: payment\r\n\r\n"
 PROGRAM = """
@@ -71,8 +71,8 @@ def program(directory: Path, service: str) -> tuple[str, ...]:
 
 def start(directory: Path, endpoints: str, service: str, port: int, *flags: str) -> Agent:
     """Starts an application with a sidecar."""
-    told = (f"--service={service}", f"--port={port}", "--address=127.0.0.1", "--mesh", *flags)
-    return Agent(directory / service, endpoints, *told, "--", *program(directory, service))
+    arguments = (f"--service={service}", f"--port={port}", "--address=127.0.0.1", "--mesh", *flags)
+    return Agent(directory / service, endpoints, *arguments, "--", *program(directory, service))
 
 
 def start_together(
@@ -81,8 +81,8 @@ def start_together(
     """Starts several applications with sidecars under one agent."""
     directory.mkdir()
     file = directory / "services.yaml"
-    told = [{"address": "127.0.0.1", **each} for each in services]
-    file.write_text(json.dumps({"one_envoy": one_envoy, "services": told}))
+    entries = [{"address": "127.0.0.1", **each} for each in services]
+    file.write_text(json.dumps({"one_envoy": one_envoy, "services": entries}))
     return Agent(directory / "agent", endpoints, f"--config={file}")
 
 
@@ -97,7 +97,7 @@ def await_up(endpoints: str, service: str) -> None:
         until(lambda: client.registry.get_instances(service), f"{service} is UP", timeout_s=30.0)
 
 
-def connect_beside(agent: Agent, place: tuple[str, int]) -> socket.socket:
+def connect_from_namespace(agent: Agent, target: tuple[str, int]) -> socket.socket:
     """Opens a connection from the network namespace of the agent's application."""
     pid = re.findall(r"started python\S*  pid=(\d+)", agent.log())[-1]
 
@@ -105,7 +105,7 @@ def connect_beside(agent: Agent, place: tuple[str, int]) -> socket.socket:
         with open(f"/proc/{pid}/ns/net") as network:
             # Network namespaces are per thread, and a socket stays in the one it was created in.
             assert not ctypes.CDLL(None).setns(network.fileno(), CLONE_NEWNET)
-        return socket.create_connection(place)
+        return socket.create_connection(target)
 
     with ThreadPoolExecutor(1) as threads:
         return threads.submit(connect).result()
@@ -126,7 +126,7 @@ class Caller:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.times_s: list[float] = []
 
-    def ask(self, count: int, per_second: float = math.inf) -> None:
+    def send_nowait(self, count: int, per_second: float = math.inf) -> None:
         """Sends `count` sequential requests, at most `per_second` per second."""
         start = perf_counter()
         for number in range(count):
@@ -134,13 +134,13 @@ class Caller:
                 sleep(early_s)
             began = perf_counter()
             self._socket.sendall(self._request)
-            answer = b""
-            while not answer.endswith(b"paid\n"):
+            response = b""
+            while not response.endswith(b"paid\n"):
                 more = self._socket.recv(4096)
-                assert more, answer
-                answer += more
+                assert more, response
+                response += more
             self.times_s.append(perf_counter() - began)
-            assert answer.startswith(b"HTTP/1.1 200"), answer
+            assert response.startswith(b"HTTP/1.1 200"), response
 
     def close(self) -> None:
         self._socket.close()
@@ -149,13 +149,13 @@ class Caller:
 class Pair:
     """The services `order` and `payment`, each with its own sidecar."""
 
-    def __init__(self, directory: Path, endpoints: str, end: str, *flags: str) -> None:
-        """Prepares the services. `end` is a suffix for their names."""
+    def __init__(self, directory: Path, endpoints: str, suffix: str, *flags: str) -> None:
+        """Prepares the services. `suffix` is a suffix for their names."""
         self._start = partial(start, directory, endpoints)
-        self._names, self._flags = (f"payment{end}", f"order{end}"), flags
+        self._names, self._flags = (f"payment{suffix}", f"order{suffix}"), flags
         self._endpoints = endpoints
         self._directory = directory
-        self._address = directory / f"order{end}.address"
+        self._address = directory / f"order{suffix}.address"
         self.ports = free_ports(2)
         self.agents: list[Agent] = []
 
@@ -203,24 +203,24 @@ def compare(pairs: dict[str, Pair], count: int) -> None:
     """Measures and prints the latency and CPU time of each variant."""
     callers = {"direct": Caller("127.0.0.1", pairs[PLAIN].ports[0])}
     for name, pair in pairs.items():
-        connect = partial(connect_beside, pair.agents[-1])
-        way = {"connect": connect} if name == ENCLOSED else {}
-        callers[name] = Caller(*pair.address, **way)
+        connect = partial(connect_from_namespace, pair.agents[-1])
+        connect_options = {"connect": connect} if name == TRANSPARENT else {}
+        callers[name] = Caller(*pair.address, **connect_options)
     spent_s = dict.fromkeys(pairs, 0.0)
     for each in callers.values():
-        each.ask(200)  # open connections and warm up
+        each.send_nowait(200)  # open connections and warm up
         each.times_s.clear()
-    for _ in range(TURNS):
+    for _ in range(ROUNDS):
         for name, each in callers.items():
             before = pairs[name].cpu_s if name in pairs else 0.0
-            each.ask(count // TURNS)
+            each.send_nowait(count // ROUNDS)
             if name in pairs:
                 spent_s[name] += pairs[name].cpu_s - before
     print(f"{'':16}{'median':>10}{'99%':>10}{'Envoy CPU per 1,000 requests':>32}")
     for name, each in callers.items():
-        half, most = (1000 * percentile(each.times_s, share) for share in (50, 99))
+        p50, p99 = (1000 * percentile(each.times_s, share) for share in (50, 99))
         spent = f"{1e6 * spent_s[name] / count:29.0f} ms" if name in pairs else ""
-        print(f"{name:16}{half:7.2f} ms{most:7.2f} ms{spent}")
+        print(f"{name:16}{p50:7.2f} ms{p99:7.2f} ms{spent}")
         each.close()
 
 
@@ -234,7 +234,7 @@ def memory_mb(pid: int, part: str) -> float:
     return int(found[1]) / 1024
 
 
-def weigh(directory: Path, endpoints: str, count: int, *, one_envoy: bool) -> None:
+def measure_memory(directory: Path, endpoints: str, count: int, *, one_envoy: bool) -> None:
     """Prints the Envoy memory and CPU use for `count` idle applications that call the first."""
     word = "shared" if one_envoy else "own"
     names = [f"{word}-{count}-{number}" for number in range(count)]
@@ -279,30 +279,30 @@ def main() -> None:
     parser.add_argument(
         "--programs", help="measure memory for these numbers of applications, such as 1,5,20"
     )
-    wanted = parser.parse_args()
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         keys = directory / "secrets.keys"
         keys.write_bytes(b64encode(b"k" * 32))
         keys.chmod(0o600)
         with make_cluster(directory, extra=(f"--secrets-key-file={keys}",)) as cluster:
-            if wanted.programs:
+            if options.programs:
                 print("    apps  Envoys    memory    per app     agent   idle CPU")
-                for count in map(int, wanted.programs.split(",")):
+                for count in map(int, options.programs.split(",")):
                     for one_envoy in (False, True):
-                        weigh(directory, cluster.endpoints, count, one_envoy=one_envoy)
+                        measure_memory(directory, cluster.endpoints, count, one_envoy=one_envoy)
                 return
             pairs = {
                 PLAIN: Pair(directory, cluster.endpoints, ""),
                 SHARED: SharingPair(directory, cluster.endpoints, "-shared"),
             }
-            if wanted.transparent:
+            if options.transparent:
                 flags = ("-enclosed", "--transparent")
-                pairs[ENCLOSED] = Pair(directory, cluster.endpoints, *flags)
+                pairs[TRANSPARENT] = Pair(directory, cluster.endpoints, *flags)
             try:
                 for pair in pairs.values():
                     pair.begin()
-                compare(pairs, wanted.count)
+                compare(pairs, options.count)
             finally:
                 agents = [agent for pair in pairs.values() for agent in pair.agents]
                 for each in agents:

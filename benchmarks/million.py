@@ -80,21 +80,21 @@ async def load(call: Caller, start: int, stop: int) -> float:
 
 async def rate(call: Caller, keys: int, *, put: bool, seconds: float = 3.0) -> float:
     """Returns the closed-loop rate of puts or gets of random keys."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     stop_at = time.monotonic() + seconds
     done = 0
 
     async def worker() -> None:
         nonlocal done
         while time.monotonic() < stop_at:
-            key = key_of(chance.randrange(keys))
+            key = key_of(rng.randrange(keys))
             if put:
                 await call("KV/Put", rpc_pb2.PutRequest(key=key, value=VALUE), rpc_pb2.PutResponse)
             else:
-                answer = await call(
+                response = await call(
                     "KV/Range", rpc_pb2.RangeRequest(key=key), rpc_pb2.RangeResponse
                 )
-                assert answer.count == 1
+                assert response.count == 1
             done += 1
 
     began = time.monotonic()
@@ -102,7 +102,7 @@ async def rate(call: Caller, keys: int, *, put: bool, seconds: float = 3.0) -> f
     return done / (time.monotonic() - began)
 
 
-_ASK = """
+_HEAVY_REQUEST_SCRIPT = """
 import sys, time, grpc
 endpoint, path, request = sys.argv[1:]
 channel = grpc.insecure_channel(endpoint, options=[("grpc.max_receive_message_length", -1)])
@@ -115,14 +115,14 @@ print(time.monotonic() - began, flush=True)
 """
 
 
-async def puts_beside(call: Caller, path: str, request: Any) -> tuple[float, float, float, int]:
+async def puts_during(call: Caller, path: str, request: Any) -> tuple[float, float, float, int]:
     """Sends puts continuously while a separate process makes one heavy request.
 
     Returns the request's duration, the p99 and maximum put latency in seconds, and the put count.
     """
     latencies: list[float] = []
     heavy = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", _ASK, call.channel_target, f"/etcdserverpb.{path}",
+        sys.executable, "-c", _HEAVY_REQUEST_SCRIPT, call.channel_target, f"/etcdserverpb.{path}",
         request.SerializeToString().hex(),
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -169,7 +169,7 @@ def memory_mb(server: Server) -> tuple[float, float]:
 
 
 async def heavy_requests(call: Caller, keys: int, note: Callable[[str, object], None]) -> None:
-    whole = {"key": b"key/", "range_end": b"key0"}
+    all_keys = {"key": b"key/", "range_end": b"key0"}
 
     async def lease_with_keys() -> object:
         granted = await call(
@@ -194,15 +194,15 @@ async def heavy_requests(call: Caller, keys: int, note: Callable[[str, object], 
     head = await call("KV/Range", rpc_pb2.RangeRequest(key=b"x"), rpc_pb2.RangeResponse)
     revision = head.header.revision
     heavy: list[tuple[str, str, Any]] = [
-        ("count-only", "KV/Range", rpc_pb2.RangeRequest(**whole, count_only=True)),
-        ("get --prefix ''", "KV/Range", rpc_pb2.RangeRequest(**whole)),
+        ("count-only", "KV/Range", rpc_pb2.RangeRequest(**all_keys, count_only=True)),
+        ("get --prefix ''", "KV/Range", rpc_pb2.RangeRequest(**all_keys)),
         ("hashkv", "Maintenance/HashKV", rpc_pb2.HashKVRequest()),
         ("compaction", "KV/Compact", rpc_pb2.CompactionRequest(revision=revision, physical=True)),
         ("lease revoke", "Lease/LeaseRevoke", rpc_pb2.LeaseRevokeRequest(ID=lease_id)),
-        ("del --prefix ''", "KV/DeleteRange", rpc_pb2.DeleteRangeRequest(**whole)),
+        ("del --prefix ''", "KV/DeleteRange", rpc_pb2.DeleteRangeRequest(**all_keys)),
     ]
     for name, path, request in heavy:
-        took, p99, worst, puts = await puts_beside(call, path, request)
+        took, p99, worst, puts = await puts_during(call, path, request)
         note(f"{name}: seconds", round(took, 2))
         note(f"{name}: concurrent puts, p99, ms", round(p99 * 1000, 1))
         note(f"{name}: concurrent puts, maximum, ms", round(worst * 1000, 1))
@@ -210,28 +210,30 @@ async def heavy_requests(call: Caller, keys: int, note: Callable[[str, object], 
 
 
 async def term_of(call: Caller) -> int:
-    answer = await call("Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse)
-    return int(answer.raftTerm)
+    response = await call("Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse)
+    return int(response.raftTerm)
 
 
 def measure(keys: int, argv: tuple[str, ...], nodes: int) -> dict[str, object]:
-    figures: dict[str, object] = {}
+    results: dict[str, object] = {}
 
     def note(name: str, value: object) -> None:
-        figures[name] = value
+        results[name] = value
         print(f"{name:45} {value}", flush=True)
 
     with tempfile.TemporaryDirectory(dir=Path.cwd()) as scratch:
         extra = ["--quota-backend-bytes=8589934592"]
         with (
             make_cluster(Path(scratch) / "many", size=nodes, argv=argv, extra=extra) as cluster,
-            make_cluster(Path(scratch) / "few", size=nodes, argv=argv, extra=extra) as beside_it,
+            make_cluster(
+                Path(scratch) / "few", size=nodes, argv=argv, extra=extra
+            ) as small_cluster,
         ):
             server = cluster.servers[0]
 
             async def before() -> None:
                 call = Caller(server.endpoint)
-                few = Caller(beside_it.servers[0].endpoint)
+                few = Caller(small_cluster.servers[0].endpoint)
                 await load(few, 0, 1000)
                 note("load, keys/s", round(keys / await load(call, 0, keys)))
                 note("RssAnon, RSS after load, MB", [round(x) for x in memory_mb(server)])
@@ -253,7 +255,7 @@ def measure(keys: int, argv: tuple[str, ...], nodes: int) -> dict[str, object]:
 
             time.sleep(1)  # the health endpoint is up slightly before the client port
             asyncio.run(before())
-            beside_it.close()
+            small_cluster.close()
             for how in ("stop", "kill"):
                 getattr(server, how)()
                 began = time.monotonic()
@@ -262,15 +264,15 @@ def measure(keys: int, argv: tuple[str, ...], nodes: int) -> dict[str, object]:
                 time.sleep(1)
             note("RssAnon, RSS after restart, MB", [round(x) for x in memory_mb(server)])
 
-            async def beside() -> None:
+            async def run_heavy_requests() -> None:
                 call = Caller(server.endpoint)
                 term = await term_of(call)
                 await heavy_requests(call, keys, note)
                 note("leader changes during heavy requests", await term_of(call) - term)
 
-            asyncio.run(beside())
+            asyncio.run(run_heavy_requests())
             note("RssAnon, RSS at the end, MB", [round(x) for x in memory_mb(server)])
-    return figures
+    return results
 
 
 def main() -> int:
@@ -283,9 +285,9 @@ def main() -> int:
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     argv = tuple(options.server.split()) or KVSTORE
-    figures = measure(options.keys, argv, options.nodes)
+    results = measure(options.keys, argv, options.nodes)
     if options.json:
-        options.json.write_text(json.dumps(figures, indent=1) + "\n")
+        options.json.write_text(json.dumps(results, indent=1) + "\n")
     return 0
 
 

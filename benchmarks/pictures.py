@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from kvstore.doors.grpc.gateway_calls import Caller, Calls
+from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
 from kvstore.mesh.plans.names import usage_key
 from kvstore.mesh.plans.usage import add
 from kvstore.pb import gateway_pb2 as gateway
@@ -23,8 +23,8 @@ from kvstore.pb import mesh_pb2 as mesh
 from kvstore.registry.registry import Registry
 from tests.support.browser import Tab, browser
 from tests.support.builds import ROOT
-from tests.support.doors import Doors
-from tests.support.shop import open_shop, tell_calls, wall_clock
+from tests.support.doors import Frontends
+from tests.support.shop import open_shop, wall_clock, write_traffic_reports
 from tests.support.site import site
 from tests.unit.store.node.nodes import put
 
@@ -66,7 +66,7 @@ class Picture(NamedTuple):
     """The settings of one screenshot."""
 
     name: str
-    place: str
+    route: str
     ready: str
     """A JavaScript expression that is true once the view has rendered."""
     dark: bool = False
@@ -98,7 +98,7 @@ def _pictures() -> tuple[Picture, ...]:
 
 
 @asynccontextmanager
-async def shop() -> AsyncIterator[tuple[Doors, Registry]]:
+async def shop() -> AsyncIterator[tuple[Frontends, Registry]]:
     """Starts the members and populates them with the data for the screenshots."""
     names = ("node1", "node2", "node3")
     with wall_clock() as clock, tempfile.TemporaryDirectory() as directory:
@@ -110,10 +110,10 @@ async def shop() -> AsyncIterator[tuple[Doors, Registry]]:
             for key in ("basket/days", "mail/sender", "payment/colour", "search/language"):
                 await put(registry.node, f"config/{key}".encode(), b"30")
             files = [mesh.File(name="payment.yaml", content=POLICIES.encode())]
-            calls = Calls(opened.apis["node1"].table)
+            calls = InProcessCalls(opened.apis["node1"].table)
 
             async def call(method: str, request: Any) -> None:
-                await calls.ask(method, request.SerializeToString(), Caller({}, "", None))
+                await calls.call_raw(method, request.SerializeToString(), CallerInfo({}, "", None))
 
             await call("/kvstore.mesh.v1.Mesh/Apply", mesh.ApplyRequest(files=files))
             for plan in PLANS:
@@ -131,12 +131,12 @@ async def shop() -> AsyncIterator[tuple[Doors, Registry]]:
             yield opened, registry
 
 
-async def keep_busy(opened: Doors, registry: Registry) -> None:
+async def keep_busy(opened: Frontends, registry: Registry) -> None:
     """Generates requests and traffic statistics, so that the charts have fresh data."""
     turn = 0
     while True:
         turn += 1
-        await tell_calls(registry)
+        await write_traffic_reports(registry)
         for _ in range(20 + 17 * turn % 40):
             await opened.get("/api/v1/keys/config/mail/sender", member=f"node{turn % 3 + 1}")
         await asyncio.sleep(0.3)
@@ -144,16 +144,16 @@ async def keep_busy(opened: Doors, registry: Registry) -> None:
 
 async def take(tab: Tab, picture: Picture) -> None:
     """Saves a screenshot to docs/ at the highest quality within the size limit."""
-    await tab.look(width=1280, height=picture.height, dark=picture.dark, scale=2)
-    await tab.run(f"location.hash = '#/{picture.place}'")
+    await tab.set_viewport(width=1280, height=picture.height, dark=picture.dark, scale=2)
+    await tab.run(f"location.hash = '#/{picture.route}'")
     await tab.until(picture.ready, SAMPLES_S)
     for quality in range(90, 20, -10):
-        made = await tab.picture("webp", quality)
-        if len(made) < BYTES_MAX:
+        image = await tab.screenshot("webp", quality)
+        if len(image) < BYTES_MAX:
             break
     path = DOCS / f"ui-{picture.name}.webp"
-    path.write_bytes(made)
-    print(f"{path.relative_to(ROOT)}  {len(made) // 1000} kB")
+    path.write_bytes(image)
+    print(f"{path.relative_to(ROOT)}  {len(image) // 1000} kB")
 
 
 async def make() -> None:
@@ -182,9 +182,9 @@ def main() -> None:
     parser.add_argument(
         "--serve", action="store_true", help="serve the web UI instead of taking screenshots"
     )
-    chosen = parser.parse_args()
+    options = parser.parse_args()
     try:
-        asyncio.run(serve() if chosen.serve else make())
+        asyncio.run(serve() if options.serve else make())
     except KeyboardInterrupt:
         pass
 

@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.generator.caller import Caller
-from benchmarks.generator.entrance import Entrance
+from benchmarks.generator.entrance import ConnectionSettings
 from kvstore.pb import auth_pb2, rpc_pb2
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import Cluster
 
-__all__ = ("Protection",)
+__all__ = ("Security",)
 
 _AUTH: Final = "/etcdserverpb.Auth/"
 _ROOT: Final = "root"
@@ -21,16 +21,16 @@ _ALLOWED: Final = ((b"?", b""), (b"bench/", b"bench0"))
 """The key that is read to obtain the revision, and the key range of the load."""
 
 
-class Protection:
+class Security:
     """Optional TLS on client and peer ports, and a user restricted to the benchmark's keys."""
 
     def __init__(self, directory: Path, *, tls: bool = False, users: bool = False) -> None:
         self.users = users
         self.authority = ""
         """The path of the CA certificate, or empty without TLS."""
-        self._own: Issued | None = None
+        self._own: IssuedCertificate | None = None
         if tls:
-            authority = Authority(directory.resolve())
+            authority = CertificateAuthority(directory.resolve())
             self.authority = str(authority.file)
             self._own = authority.issue("member")
 
@@ -56,7 +56,7 @@ class Protection:
 
     def add_users(self, port: int) -> None:
         """Creates the users and enables authentication in a new cluster. Raises CallError."""
-        with Caller(port, Entrance(self.authority)) as call:
+        with Caller(port, ConnectionSettings(self.authority)) as call:
             for name in (_ROOT, _NAME):
                 user = rpc_pb2.AuthUserAddRequest(name=name, password=name)
                 call(_AUTH + "UserAdd", user.SerializeToString())
@@ -64,10 +64,10 @@ class Protection:
                 held = rpc_pb2.AuthUserGrantRoleRequest(user=name, role=name)
                 call(_AUTH + "UserGrantRole", held.SerializeToString())
             for key, range_end in _ALLOWED:
-                right = auth_pb2.Permission(
+                permission = auth_pb2.Permission(
                     permType=auth_pb2.Permission.READWRITE, key=key, range_end=range_end
                 )
-                granted = rpc_pb2.AuthRoleGrantPermissionRequest(name=_NAME, perm=right)
+                granted = rpc_pb2.AuthRoleGrantPermissionRequest(name=_NAME, perm=permission)
                 call(_AUTH + "RoleGrantPermission", granted.SerializeToString())
             call(_AUTH + "AuthEnable", b"")
 
@@ -76,6 +76,6 @@ class Protection:
         if not self.users:
             return ""
         request = rpc_pb2.AuthenticateRequest(name=_NAME, password=_NAME)
-        with Caller(port, Entrance(self.authority)) as call:
-            answer = call(_AUTH + "Authenticate", request.SerializeToString())
-        return str(rpc_pb2.AuthenticateResponse.FromString(answer).token)
+        with Caller(port, ConnectionSettings(self.authority)) as call:
+            response = call(_AUTH + "Authenticate", request.SerializeToString())
+        return str(rpc_pb2.AuthenticateResponse.FromString(response).token)

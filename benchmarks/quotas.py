@@ -53,34 +53,34 @@ HEADERS = {
 }
 
 
-def question(key: str) -> bytes:
+def check_request(key: str) -> bytes:
     """Returns a serialized CheckRequest with the API key `key`."""
-    told = authorization_pb2.CheckRequest()
-    headers = told.attributes.request.http.headers
+    message = authorization_pb2.CheckRequest()
+    headers = message.attributes.request.http.headers
     for name, value in {**HEADERS, "x-api-key": key}.items():
         headers[name] = value.encode()
-    told.attributes.context_extensions["service"] = b"default/order"
-    encoded: bytes = told.SerializeToString()
+    message.attributes.context_extensions["service"] = b"default/order"
+    encoded: bytes = message.SerializeToString()
     return encoded
 
 
 def new_keys(server: Server, plan: str, count: int, **calls: int) -> list[str]:
     """Creates a plan and `count` API clients that use it, and returns their keys."""
-    found = []
+    keys = []
     with Caller(server.client_port) as call:
-        told = gateway_pb2.SetPlanRequest(plan=gateway_pb2.Plan(name=plan, **calls))
-        call(GATEWAY + "SetPlan", told.SerializeToString())
+        plan_request = gateway_pb2.SetPlanRequest(plan=gateway_pb2.Plan(name=plan, **calls))
+        call(GATEWAY + "SetPlan", plan_request.SerializeToString())
         for number in range(count):
-            wanted = gateway_pb2.CreateKeyRequest(client=f"{plan}-{number}", plan=plan)
-            answer = call(GATEWAY + "CreateKey", wanted.SerializeToString())
-            found.append(gateway_pb2.CreateKeyResponse.FromString(answer).key)
-    return found
+            key_request = gateway_pb2.CreateKeyRequest(client=f"{plan}-{number}", plan=plan)
+            response = call(GATEWAY + "CreateKey", key_request.SerializeToString())
+            keys.append(gateway_pb2.CreateKeyResponse.FromString(response).key)
+    return keys
 
 
 def measure(name: str, server: Server, keys: Sequence[str], calls: int) -> None:
     """Sends `calls` requests and prints the throughput and latency."""
     assert server.process is not None
-    requests = cycle([request(CHECK, framed(question(key))) for key in keys])
+    requests = cycle([request(CHECK, framed(check_request(key))) for key in keys])
     connection = Connection(server.client_port)
 
     def run(count: int) -> None:

@@ -19,7 +19,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.plots import ratio_plot, scaling_plot
-from benchmarks.rows import UNHURRIED, Row, target_of
+from benchmarks.rows import WITHOUT_CONCURRENCY, Row, target_of
 from benchmarks.running import Result
 from benchmarks.stats import Interval, median_interval, ratios
 
@@ -114,7 +114,7 @@ def markdown(documents: Sequence[dict[str, Any]]) -> str:
     parts: list[str] = []
     before = None
     for document in documents:
-        where = _where(document)
+        where = _describe_host(document)
         if where != before:
             parts.append(where)
         before = where
@@ -122,7 +122,7 @@ def markdown(documents: Sequence[dict[str, Any]]) -> str:
     return "\n".join(parts)
 
 
-def _where(document: dict[str, Any]) -> str:
+def _describe_host(document: dict[str, Any]) -> str:
     """Describes the host and the software versions."""
     machine = document["machine"]
     packages = ", ".join(f"{name} {version}" for name, version in machine["packages"].items())
@@ -146,7 +146,7 @@ def _table(document: dict[str, Any]) -> str:
     ratios = [ratio for each in results if (ratio := ratio_of(each))]
     coverage = [each.coverage for each in ratios if each.count >= max(2, plan["pairs"])]
     how = [f"medians of {plan['pairs']} paired runs"] if plan["pairs"] > 1 else ["one pair of runs"]
-    if any(each.row.load not in UNHURRIED for each in results):
+    if any(each.row.load not in WITHOUT_CONCURRENCY for each in results):
         how.append(f"{plan['seconds']:g} s each after a warm-up of {plan['warmup_s']:g} s")
     if coverage:
         how.append(f"intervals contain the median ratio with {min(coverage):.0%} confidence")
@@ -186,7 +186,7 @@ def write_docs(documents: Sequence[dict[str, Any]], page: Path) -> None:
     _, end, after = rest.partition(END)
     if not begin or not end:
         raise SystemExit(f"{page}: the markers {BEGIN} and {END} are missing")
-    results = _drawn(documents)
+    results = _plotted_results(documents)
     plots = {
         "ratios": ratio_plot([(r.row.name, ratio) for r in results if (ratio := _faster(r))]),
         "scaling": scaling_plot(
@@ -199,16 +199,16 @@ def write_docs(documents: Sequence[dict[str, Any]], page: Path) -> None:
             ]
         ),
     }
-    shown = []
+    images = []
     for name, drawing in plots.items():
         path = page.with_name(f"{page.stem}-{name}.svg")
         path.write_text(drawing)
-        shown.append(f"![{name}]({path.name})\n")
-    text = "\n".join((BEGIN, markdown(documents), *shown, END))
+        images.append(f"![{name}]({path.name})\n")
+    text = "\n".join((BEGIN, markdown(documents), *images, END))
     page.write_text(before + text + after)
 
 
-def _drawn(documents: Sequence[dict[str, Any]]) -> list[Result]:
+def _plotted_results(documents: Sequence[dict[str, Any]]) -> list[Result]:
     """Returns the results to plot: the first one of each row."""
     results: dict[Row, Result] = {}
     for document in documents:

@@ -31,7 +31,7 @@ SPECIALS = (
 )  # fmt: skip
 """The measurements that have their own procedure."""
 
-OURS_ALONE = {"snapshot-own-p99"}
+KVSTORE_ONLY = {"snapshot-own-p99"}
 """The measurements that have no etcd equivalent."""
 ONCE = {"leases"}
 """The loads that run only one pair, because each run must outlast the lease TTL."""
@@ -42,7 +42,14 @@ STREAMS = {"keepalive", "watch-fanout", "watch-shared", "watch-keys", "watch-lat
 UNARY = set(LOADS) - STREAMS
 """The unary loads. Only these can be measured with TLS and authentication."""
 KEYLESS = STREAMS | {"lease-grant"}
-UNHURRIED = {"failover", "restart", "memory", "snapshot-p99", "snapshot-own-p99", "leases"}
+WITHOUT_CONCURRENCY = {
+    "failover",
+    "restart",
+    "memory",
+    "snapshot-p99",
+    "snapshot-own-p99",
+    "leases",
+}
 """The measurements that have no concurrency setting."""
 
 BASE_INFLIGHT, BASE_VALUE, BASE_KEYS = 128, 100, 1_000
@@ -68,13 +75,13 @@ class Row:
     @property
     def sides(self) -> tuple[str, ...]:
         """The servers that this row measures."""
-        return ("kvstore",) if self.load in OURS_ALONE else ("kvstore", "etcd")
+        return ("kvstore",) if self.load in KVSTORE_ONLY else ("kvstore", "etcd")
 
     @property
     def name(self) -> str:
         nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
         parts = [self.load, nodes]
-        if self.load not in STREAMS and self.load not in UNHURRIED:
+        if self.load not in STREAMS and self.load not in WITHOUT_CONCURRENCY:
             parts.append(f"{self.inflight:,} in flight")
         if self.load == "leases":
             parts.append(f"{self.keys:,} leases")
@@ -195,29 +202,29 @@ def standard() -> Iterable[Row]:
     yield Row("leases", keys=MANY_LEASES)
 
 
-def select(chosen: Selection) -> list[Row]:
+def select(selection: Selection) -> list[Row]:
     """Returns the selected rows, grouped by scenario. Raises ValueError for an unknown load."""
-    unknown = set(chosen.only) - {*LOADS, *SPECIALS}
+    unknown = set(selection.only) - {*LOADS, *SPECIALS}
     if unknown:
         known = ", ".join((*LOADS, *SPECIALS))
         raise ValueError(f"unknown load: {', '.join(sorted(unknown))}; choose from {known}")
-    if chosen.inflight or chosen.value_bytes or chosen.keys:
+    if selection.inflight or selection.value_bytes or selection.keys:
         rows = [
             Row(*point)
             for point in product(
-                chosen.only or ("put",),
-                chosen.nodes or (3,),
-                chosen.inflight or (BASE_INFLIGHT,),
-                chosen.value_bytes or (BASE_VALUE,),
-                chosen.keys or (BASE_KEYS,),
+                selection.only or ("put",),
+                selection.nodes or (3,),
+                selection.inflight or (BASE_INFLIGHT,),
+                selection.value_bytes or (BASE_VALUE,),
+                selection.keys or (BASE_KEYS,),
             )
         ]
     else:
         rows = [
             row
             for row in standard()
-            if (not chosen.only or row.load in chosen.only)
-            and (not chosen.nodes or row.nodes in chosen.nodes)
+            if (not selection.only or row.load in selection.only)
+            and (not selection.nodes or row.nodes in selection.nodes)
         ]
     order = {load: number for number, load in enumerate((*LOADS, *SPECIALS))}
     rows = [row for row in rows if row.nodes > 1 or row.load not in THREE_ONLY]

@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks import calls
 from benchmarks.generator.jobs import Job
 from benchmarks.loads import CONNECTIONS, Run, Timing, run_load
-from benchmarks.protection import Protection
+from benchmarks.protection import Security
 from benchmarks.rows import ONCE, SPECIALS, Row
 from benchmarks.sides import Kind, Side, generate
 from benchmarks.specials import run_special
@@ -60,15 +60,15 @@ class Result:
         return cls(Row(**value["row"]), value["pairs"], value["void"])
 
 
-def measure(rows: list[Row], plan: Plan, told: Callable[[Result], None]) -> list[Result]:
-    """Measures all rows, calling `told` with each result. Raises StoreError."""
+def measure(rows: list[Row], plan: Plan, on_result: Callable[[Result], None]) -> list[Result]:
+    """Measures all rows, calling `on_result` with each result. Raises StoreError."""
     results = []
     for scenario, group in groupby(rows, key=lambda row: row.scenario):
         with _both(plan, scenario[0]) as sides:
             for row in group:
                 result = _pairs(row, sides, plan)
                 results.append(result)
-                told(result)
+                on_result(result)
     return results
 
 
@@ -78,10 +78,10 @@ def _both(plan: Plan, nodes: int) -> Iterator[list[Side]]:
         tempfile.TemporaryDirectory(dir=plan.directory, prefix="bench-") as scratch,
         contextlib.ExitStack() as stack,
     ):
-        protection = Protection(Path(scratch), tls=plan.tls, users=plan.users)
+        security = Security(Path(scratch), tls=plan.tls, users=plan.users)
         yield [
             stack.enter_context(
-                Side.running(kind, Path(scratch), nodes, fresh=plan.fresh, protection=protection)
+                Side.running(kind, Path(scratch), nodes, fresh=plan.fresh, protection=security)
             )
             for kind in plan.kinds
         ]
@@ -97,9 +97,9 @@ def _pairs(row: Row, sides: list[Side], plan: Plan) -> Result:
         for side in sides:
             if side.kind.name not in row.sides:
                 continue
-            with side.turn():
+            with side.active():
                 runs[side.kind.name] = _one(side, row, plan.timing, seed=attempt + 1)
-        reasons = [f"{name}: {why}" for name, run in runs.items() for why in run.void]
+        reasons = [f"{name}: {reason}" for name, run in runs.items() for reason in run.void]
         if reasons:
             result.void += reasons
         else:
@@ -138,7 +138,7 @@ def summary(run: Run) -> dict[str, Any]:
 def ceilings(rows: list[Row], timing: Timing) -> dict[int, float]:
     """Returns the generator's rate against a no-op server, by number of calls in flight."""
     levels = sorted({row.inflight for row in rows if row.load not in SPECIALS})
-    found: dict[int, float] = {}
+    rates: dict[int, float] = {}
     with subprocess.Popen(
         [sys.executable, "-m", "benchmarks.generator.responder"],
         stdout=subprocess.PIPE, text=True, cwd=ROOT,
@@ -159,7 +159,7 @@ def ceilings(rows: list[Row], timing: Timing) -> dict[int, float]:
                         keys=1000,
                     )
                 )
-                found[inflight] = done.count / done.seconds
+                rates[inflight] = done.count / done.seconds
         finally:
             empty.terminate()
-    return found
+    return rates

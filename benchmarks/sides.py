@@ -20,10 +20,10 @@ from pathlib import Path
 
 from benchmarks.calls import load, load_batch
 from benchmarks.generator.caller import Caller, CallError
-from benchmarks.generator.entrance import Entrance
+from benchmarks.generator.entrance import ConnectionSettings
 from benchmarks.generator.jobs import Job, Outcome
 from benchmarks.generator.requests import key_of
-from benchmarks.protection import Protection
+from benchmarks.protection import Security
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
 from tests.support.servers import Cluster, Server, make_cluster
@@ -66,8 +66,10 @@ def kinds() -> tuple[Kind, Kind]:
     if chosen := os.environ.get("KVSTORE_ETCD"):
         found = [etcd] if (etcd := shutil.which(chosen)) else []
     else:
-        places = [*os.get_exec_path(), "/usr/local/bin", str(Path.home() / "go/bin")]
-        found = [etcd for place in places if (etcd := shutil.which("etcd", path=place))]
+        directories = [*os.get_exec_path(), "/usr/local/bin", str(Path.home() / "go/bin")]
+        found = [
+            etcd for directory in directories if (etcd := shutil.which("etcd", path=directory))
+        ]
         found += filter(os.path.exists, [str(ROOT / "build/clients/etcd/program")])
     if not found:
         raise StoreError(
@@ -78,9 +80,9 @@ def kinds() -> tuple[Kind, Kind]:
     )
 
 
-def version_of(words: str) -> tuple[int, ...]:
-    """Parses the first version number in `words`, so that 3.10 sorts after 3.9."""
-    found = re.search(r"\d+(\.\d+)+", words)
+def version_of(output: str) -> tuple[int, ...]:
+    """Parses the first version number in `output`, so that 3.10 sorts after 3.9."""
+    found = re.search(r"\d+(\.\d+)+", output)
     return tuple(map(int, found[0].split("."))) if found else ()
 
 
@@ -128,7 +130,7 @@ class Side:
     fresh: bool = False
     loaded: tuple[int, int] = (0, 0)
     """The number of keys that have been loaded, and their value size."""
-    protection: Protection | None = None
+    protection: Security | None = None
     token: str = ""
     """The authentication token for the current run, if authentication is enabled."""
     callers: dict[int, Caller] = field(default_factory=dict, repr=False)
@@ -136,7 +138,7 @@ class Side:
     others: contextlib.ExitStack = field(default_factory=contextlib.ExitStack, repr=False)
     """Resources that are closed with this cluster."""
     small: Side | None = None
-    """The baseline cluster; see `beside`."""
+    """The baseline cluster; see `baseline`."""
 
     def __post_init__(self) -> None:
         self.leader = self.cluster.servers[0]
@@ -150,7 +152,7 @@ class Side:
         nodes: int,
         *,
         fresh: bool = False,
-        protection: Protection | None = None,
+        protection: Security | None = None,
     ) -> Iterator[Side]:
         """Starts the cluster and suspends it until its first run."""
         home = directory / kind.name
@@ -162,14 +164,14 @@ class Side:
             try:
                 side.protect(protection)
                 side.settle()
-                side.rest()
+                side.suspend()
                 yield side
             finally:
-                side.hang_up()
+                side.disconnect()
                 side.others.close()
                 shutil.rmtree(home, ignore_errors=True)
 
-    def beside(self) -> Side:
+    def baseline(self) -> Side:
         """Returns a second, initially empty cluster with the same settings and lifetime."""
         if self.small is None:
             home = self.cluster.servers[0].directory / "baseline"
@@ -185,15 +187,15 @@ class Side:
         return self.small
 
     @contextlib.contextmanager
-    def turn(self) -> Iterator[Side]:
+    def active(self) -> Iterator[Side]:
         """Resumes the cluster for the duration of the block."""
-        self.wake()
+        self.resume()
         try:
             yield self
         finally:
-            self.rest()
+            self.suspend()
 
-    def wake(self) -> None:
+    def resume(self) -> None:
         """Resumes the cluster and waits until it is ready."""
         for server in self.cluster.servers:
             if self.fresh and not server.running:
@@ -202,41 +204,41 @@ class Side:
                 server.signal(signal.SIGCONT)
         self.settle()
 
-    def rest(self) -> None:
-        self.hang_up()
+    def suspend(self) -> None:
+        self.disconnect()
         for server in self.cluster.servers:
             if self.fresh:
                 server.stop()
             elif server.running:
                 server.signal(signal.SIGSTOP)
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         for caller in self.callers.values():
             caller.close()
         self.callers.clear()
         self.token = ""
 
-    def protect(self, protection: Protection | None) -> None:
+    def protect(self, protection: Security | None) -> None:
         """Applies the security settings to a new cluster. Raises CallError."""
         self.protection = protection
         if protection is not None and protection.users:
             protection.add_users(self.leader.client_port)
 
-    def entrance(self, server: Server | None = None) -> Entrance:
+    def connection_settings(self, server: Server | None = None) -> ConnectionSettings:
         """Returns the connection settings, logging in once per run. Raises CallError."""
         if self.protection is None:
-            return Entrance()
+            return ConnectionSettings()
         if not self.token:
             self.token = self.protection.log_in((server or self.leader).client_port)
-        return Entrance(self.protection.authority, self.token)
+        return ConnectionSettings(self.protection.authority, self.token)
 
-    def ask(self, server: Server, path: str, message: bytes, timeout_s: float = 30.0) -> bytes:
+    def call(self, server: Server, path: str, message: bytes, timeout_s: float = 30.0) -> bytes:
         """Sends one call to one member. Raises CallError."""
         try:
             caller = self.callers.get(server.client_port)
             if caller is None:
-                entrance = self.entrance(server)
-                caller = self.callers[server.client_port] = Caller(server.client_port, entrance)
+                settings = self.connection_settings(server)
+                caller = self.callers[server.client_port] = Caller(server.client_port, settings)
             return caller(path, message, timeout_s)
         except (CallError, OSError) as error:
             lost = self.callers.pop(server.client_port, None)
@@ -250,31 +252,35 @@ class Side:
         Raises StoreError on timeout.
         """
         deadline = time.monotonic() + SETTLE_S
-        before, why = None, ""
+        before, reason = None, ""
         while time.monotonic() < deadline:
             try:
                 now = self._agreed()
                 if now is not None and now == before:
                     return
-                before, why = now, "the members report different leaders"
+                before, reason = now, "the members report different leaders"
             except (CallError, OSError) as error:
-                before, why = None, str(error)
+                before, reason = None, str(error)
             # Require the same result twice, with a delay between the checks.
             time.sleep(0.05 if before is None else 0.3)
-        raise StoreError(f"{self.kind.name} did not stabilize within {SETTLE_S:.0f} s: {why}")
+        raise StoreError(f"{self.kind.name} did not stabilize within {SETTLE_S:.0f} s: {reason}")
 
     def _agreed(self) -> tuple[int, int] | None:
         """Returns (leader, term) if all members agree on them and each serves a read."""
-        said = set()
+        leaders = set()
         for server in self.cluster.servers:
             status = rpc_pb2.StatusResponse.FromString(
-                self.ask(server, "/etcdserverpb.Maintenance/Status", b"", 3)
+                self.call(server, "/etcdserverpb.Maintenance/Status", b"", 3)
             )
-            said.add((status.leader, status.raftTerm))
+            leaders.add((status.leader, status.raftTerm))
             if status.leader == status.header.member_id:
                 self.leader = server
             self.revision(server)
-        return said.pop() if len(said) == 1 and not any(leader == 0 for leader, _ in said) else None
+        return (
+            leaders.pop()
+            if len(leaders) == 1 and not any(leader == 0 for leader, _ in leaders)
+            else None
+        )
 
     def followers(self) -> list[Server]:
         return [server for server in self.cluster.servers if server is not self.leader]
@@ -282,16 +288,16 @@ class Side:
     def revision(self, server: Server | None = None) -> int:
         """Returns the store's current revision, using a linearizable read."""
         request = rpc_pb2.RangeRequest(key=b"?").SerializeToString()
-        answer = self.ask(server or self.leader, "/etcdserverpb.KV/Range", request, 10)
-        return int(rpc_pb2.RangeResponse.FromString(answer).header.revision)
+        response = self.call(server or self.leader, "/etcdserverpb.KV/Range", request, 10)
+        return int(rpc_pb2.RangeResponse.FromString(response).header.revision)
 
     def count(self) -> int:
         """Returns the number of the generator's keys in the store."""
         request = rpc_pb2.RangeRequest(
             key=key_of(0), range_end=b"bench0", count_only=True
         ).SerializeToString()
-        answer = self.ask(self.leader, "/etcdserverpb.KV/Range", request)
-        return int(rpc_pb2.RangeResponse.FromString(answer).count)
+        response = self.call(self.leader, "/etcdserverpb.KV/Range", request)
+        return int(rpc_pb2.RangeResponse.FromString(response).count)
 
     def pids(self) -> list[int]:
         """Returns the members' process IDs, starting with the leader's."""
@@ -305,7 +311,7 @@ class Side:
             return
         self.loaded = (0, 0)
         batch = load(value_bytes)
-        entrance = self.entrance()
+        settings = self.connection_settings()
         done = generate(
             Job(
                 kind="unary",
@@ -317,8 +323,8 @@ class Side:
                 methods=[batch.to_json()],
                 keys=keys,
                 step=load_batch(value_bytes),
-                authority=entrance.authority,
-                token=entrance.token,
+                authority=settings.authority,
+                token=settings.token,
             )
         )
         if done.failures or self.count() < keys:

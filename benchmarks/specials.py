@@ -12,7 +12,7 @@ import time
 from benchmarks import calls
 from benchmarks.against_itself import own_snapshot_p99, put_keys, snapshot_p99
 from benchmarks.generator.caller import Caller, CallError
-from benchmarks.generator.connection import Connection, LostError
+from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job
 from benchmarks.generator.requests import framed, request
 from benchmarks.judging import reasons_void
@@ -65,7 +65,7 @@ def _failover(side: Side) -> float:
     put = calls.put(100)
     probe = request(put.path, framed(put.message(0)), 1)
     victim, survivors = side.leader, side.followers()
-    side.hang_up()
+    side.disconnect()
     probes = [Connection(server.client_port) for server in survivors]
     try:
         for each in probes:
@@ -85,7 +85,7 @@ def _failover(side: Side) -> float:
                 for each in select.select(probes, [], [], left)[0]:
                     each.receive()
         took = time.perf_counter() - killed
-    except LostError as error:
+    except ConnectionLostError as error:
         raise StoreError(
             f"a surviving member closed its connection during failover: {error}"
         ) from error
@@ -100,7 +100,7 @@ def _failover(side: Side) -> float:
 def _restart(side: Side) -> float:
     """Returns the seconds from starting a stopped member to its first acknowledged put."""
     server = side.leader
-    side.hang_up()
+    side.disconnect()
     server.stop()
     began = time.perf_counter()
     server.start(wait=False)
@@ -125,7 +125,7 @@ def _leases(side: Side, row: Row, timing: Timing) -> Run:
     )
     before = side.revision()
     done = generate(job)
-    void = reasons_void(done, revisions=side.revision() - before, answer_bytes=0)
+    void = reasons_void(done, revisions=side.revision() - before, response_bytes=0)
     return Run(done.extra["lost"], done, void)
 
 

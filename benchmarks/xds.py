@@ -27,12 +27,12 @@ from pathlib import Path
 from time import perf_counter, sleep
 from types import SimpleNamespace
 
-from benchmarks.company.audience import Audience, popular
+from benchmarks.company.audience import ClientPool, called_services
 from benchmarks.company.followers import Proxy
-from benchmarks.company.staff import HOT, edition, routes
+from benchmarks.company.staff import HOT, route_revision, routes
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.requests import Request, framed, request
-from benchmarks.registry.stage import Notes, cpu_s, memory_mb, milliseconds, percentile
+from benchmarks.registry.stage import Report, cpu_s, memory_mb, milliseconds, percentile
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.pb import mesh_pb2, registry_pb2, rpc_pb2
 from tests.support.envoys import Envoy
@@ -40,67 +40,67 @@ from tests.support.servers import Server, free_ports, make_cluster
 
 HOT_ENDPOINTS = f"|{HOT}.default".encode()
 CALLS = 5
-PUTS_AT_ONCE = 100
+PUTS_PER_TXN = 100
 SETTLING_S = 0.3
 APPLY = "/kvstore.mesh.v1.Mesh/Apply"
 Change = Callable[[int], tuple[Request, bytes]]
 
 
-def arrive(server: Server, streams: int, services: int) -> Audience:
+def connect_proxies(server: Server, streams: int, services: int) -> ClientPool:
     """Connects simulated proxies and waits until they are initialized."""
-    audience = Audience(
+    pool = ClientPool(
         [server.client_port],
         (
-            Proxy(number, f"order-{number % 10}", popular(number, services))
+            Proxy(number, f"order-{number % 10}", called_services(number, services))
             for number in range(streams)
         ),
     )
-    audience.until(lambda: audience.all_complete, "all streams are initialized")
-    return audience
+    pool.until(lambda: pool.all_complete, "all streams are initialized")
+    return pool
 
 
-def changes(notes: Notes, server: Server, options: argparse.Namespace) -> None:
+def changes(notes: Report, server: Server, options: argparse.Namespace) -> None:
     """Measures the time from a change until every stream has received it."""
     assert server.process is not None
     pid = server.process.pid
-    arrive(server, 1, options.services).close()  # makes the member import its xDS code
+    connect_proxies(server, 1, options.services).close()  # makes the member import its xDS code
     before_s, before_mb = cpu_s(pid), memory_mb(pid)
-    audience = arrive(server, options.streams, options.services)
+    pool = connect_proxies(server, options.streams, options.services)
     new_ms = 1000 * (cpu_s(pid) - before_s) / options.streams
     new_kb = 1024 * (memory_mb(pid) - before_mb) / options.streams
-    notes.tell("connect: member CPU per stream, ms", round(new_ms, 2))
-    notes.tell("connect: member memory per stream, KB", round(new_kb))
-    asking = Connection(server.client_port)
-    audience.also(asking.fileno())
+    notes.record("connect: member CPU per stream, ms", round(new_ms, 2))
+    notes.record("connect: member memory per stream, KB", round(new_kb))
+    connection = Connection(server.client_port)
+    pool.watch_fd(connection.fileno())
 
     def rounds(what: str, count: int, kind: str, change: Change) -> None:
         last, every = [], []
         before_s = cpu_s(pid)
         for number in range(count):
-            call, word = change(number)
-            streams = audience.expect(kind, word)
+            call, marker = change(number)
+            streams = pool.expect(kind, marker)
             began = perf_counter()
-            asking.submit(1, lambda call=call: call)
-            while not audience.all_told or asking.pending:
-                audience.step()
-                asking.receive()
-            told = [stream.told_at - began for stream in streams]
-            every += told
-            last.append(max(told))
+            connection.submit(1, lambda call=call: call)
+            while not pool.all_notified or connection.pending:
+                pool.step()
+                connection.receive()
+            delays = [stream.notified_at - began for stream in streams]
+            every += delays
+            last.append(max(delays))
         spent_s = settled_cpu_s(pid) - before_s
         which = f"{what}: latency of the last of {options.streams} streams, ms"
-        notes.tell(f"{what}: latency per stream, ms, median", milliseconds(percentile(every, 50)))
-        notes.tell(f"{which}, median", milliseconds(percentile(last, 50)))
-        notes.judge(f"{which}, p99", milliseconds(percentile(last, 99)), 50)
+        notes.record(f"{what}: latency per stream, ms, median", milliseconds(percentile(every, 50)))
+        notes.record(f"{which}, median", milliseconds(percentile(last, 50)))
+        notes.check_at_most(f"{which}, p99", milliseconds(percentile(last, 99)), 50)
         cost_us = round(1e6 * spent_s / len(every))
-        notes.tell(f"{what}: member CPU per stream, µs", cost_us)
+        notes.record(f"{what}: member CPU per stream, µs", cost_us)
 
     # Make the member import its code for mesh resources.
     change = mesh_pb2.ApplyRequest(files=[mesh_pb2.File(content=routes("other", 1).encode())])
-    asking.submit(1, lambda: request(APPLY, framed(change.SerializeToString())))
-    while asking.pending:
-        audience.step()
-        asking.receive()
+    connection.submit(1, lambda: request(APPLY, framed(change.SerializeToString())))
+    while connection.pending:
+        pool.step()
+        connection.receive()
     # Keep this process's garbage collection out of the latencies.
     gc.disable()
     rounds("changes", options.rounds, ResourceType.ENDPOINTS, drain)
@@ -111,9 +111,9 @@ def changes(notes: Notes, server: Server, options: argparse.Namespace) -> None:
         "changes with acknowledgment", max(2, options.rounds // 10), ResourceType.ENDPOINTS, waited
     )
     gc.enable()
-    assert not asking.failures, asking.failures
-    asking.close()
-    audience.close()
+    assert not connection.failures, connection.failures
+    connection.close()
+    pool.close()
 
 
 def drain(number: int, wait_ms: int = 0) -> tuple[Request, bytes]:
@@ -132,10 +132,10 @@ def drain(number: int, wait_ms: int = 0) -> tuple[Request, bytes]:
 
 def new_routes(number: int) -> tuple[Request, bytes]:
     """Returns a request that changes the hot service's timeout, and its marker in xDS responses."""
-    text, word = edition(number + 1)
+    text, marker = route_revision(number + 1)
     files = [mesh_pb2.File(name="routes.yaml", content=text.encode())]
     change = mesh_pb2.ApplyRequest(files=files)
-    return request(APPLY, framed(change.SerializeToString())), word
+    return request(APPLY, framed(change.SerializeToString())), marker
 
 
 def settled_cpu_s(pid: int) -> float:
@@ -148,7 +148,7 @@ def settled_cpu_s(pid: int) -> float:
             return used_s
 
 
-def ready(notes: Notes, server: Server, options: argparse.Namespace) -> None:
+def ready(notes: Report, server: Server, options: argparse.Namespace) -> None:
     """Measures a new Envoy's time to readiness, and checks its number of clusters."""
     for which, calls in (
         ("first Envoy", CALLS),
@@ -159,23 +159,23 @@ def ready(notes: Notes, server: Server, options: argparse.Namespace) -> None:
         took, held = start_envoy(server, calls)
         what = f"ready: {which} that calls {calls} services"
         if calls < options.services:
-            notes.judge(f"{what}, s", round(took, 2), 1.5)
+            notes.check_at_most(f"{what}, s", round(took, 2), 1.5)
         else:
-            notes.tell(f"{what}, s", round(took, 2))
+            notes.record(f"{what}, s", round(took, 2))
         notes.check(f"{what}, clusters", held, held == calls, f"{calls}")
 
 
 def start_envoy(server: Server, calls: int) -> tuple[float, int]:
     """Returns the seconds until an Envoy is ready, and its number of outbound clusters."""
-    told = {f"service-{n}": f"127.1.{n // 250}.{n % 250 + 1}:18080" for n in range(calls)}
+    addresses = {f"service-{n}": f"127.1.{n // 250}.{n % 250 + 1}:18080" for n in range(calls)}
     (proxy,) = free_ports(1)
     member = SimpleNamespace(port=server.client_port)
-    told_all = {"calls": told, "proxy": f"127.0.0.1:{proxy}"}
+    metadata = {"calls": addresses, "proxy": f"127.0.0.1:{proxy}"}
     with tempfile.TemporaryDirectory() as directory:
         began = perf_counter()
-        envoy = Envoy(Path(directory), member, told_all, node="default/order/1")
+        envoy = Envoy(Path(directory), member, metadata, node="default/order/1")
         took = perf_counter() - began
-        clusters = json.loads(envoy.ask("clusters?format=json"))["cluster_statuses"]
+        clusters = json.loads(envoy.admin_get("clusters?format=json"))["cluster_statuses"]
         envoy.stop()
     return took, sum(each["name"].startswith("outbound") for each in clusters)
 
@@ -185,11 +185,11 @@ def filled(options: argparse.Namespace) -> Iterator[Server]:
     """Runs one member with a populated registry."""
     with tempfile.TemporaryDirectory() as directory, make_cluster(Path(directory)) as cluster:
         server = cluster.servers[0]
-        asking = Connection(server.client_port)
+        connection = Connection(server.client_port)
         pairs = [(s, i) for s in range(options.services) for i in range(options.instances)]
-        for start in range(0, len(pairs), PUTS_AT_ONCE):
+        for start in range(0, len(pairs), PUTS_PER_TXN):
             message = rpc_pb2.TxnRequest()
-            for service, number in pairs[start : start + PUTS_AT_ONCE]:
+            for service, number in pairs[start : start + PUTS_PER_TXN]:
                 value = {
                     "address": f"10.{number}.{service // 250}.{service % 250 + 1}",
                     "port": 8080,
@@ -200,12 +200,12 @@ def filled(options: argparse.Namespace) -> Iterator[Server]:
                 put.key = f"/kvstore/services/default/service-{service}/{number}".encode()
                 put.value = json.dumps(value).encode()
             call = request("/etcdserverpb.KV/Txn", framed(message.SerializeToString()))
-            while not asking.submit(1, lambda call=call: call):
-                asking.receive()
-            while asking.pending:
-                asking.receive()
-        assert not asking.failures, asking.failures
-        asking.close()
+            while not connection.submit(1, lambda call=call: call):
+                connection.receive()
+            while connection.pending:
+                connection.receive()
+        assert not connection.failures, connection.failures
+        connection.close()
         yield server
 
 
@@ -223,7 +223,7 @@ def main() -> int:
     options = parser.parse_args()
     # Exit through SystemExit on SIGTERM, so that the servers are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    notes = Notes()
+    notes = Report()
     with filled(options) as server:
         for measure in (changes, ready):
             if options.only in (None, measure.__name__):

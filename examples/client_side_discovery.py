@@ -78,21 +78,21 @@ def grpc_server() -> Iterator[int]:
 # ---- the calls -----------------------------------------------------------------------------
 
 
-def ask_http(instance: Instance) -> str:
+def call_http(instance: Instance) -> str:
     """Sends one HTTP request. `timeout_s()` is the time remaining for the entire call."""
-    with urllib.request.urlopen(instance.url("/"), timeout=timeout_s()) as answer:
-        return str(answer.read().decode())
+    with urllib.request.urlopen(instance.url("/"), timeout=timeout_s()) as response:
+        return str(response.read().decode())
 
 
-def ask_grpc(instance: Instance, channels: ChannelPool) -> str:
+def call_grpc(instance: Instance, channels: ChannelPool) -> str:
     """Sends one gRPC request over the pool's channel to the instance."""
     check = channels.channel(instance).unary_unary(
         "/grpc.health.v1.Health/Check",
         request_serializer=HealthCheckRequest.SerializeToString,
         response_deserializer=HealthCheckResponse.FromString,
     )
-    answer = check(HealthCheckRequest(), timeout=timeout_s())
-    assert answer.status == HealthCheckResponse.SERVING
+    response = check(HealthCheckRequest(), timeout=timeout_s())
+    assert response.status == HealthCheckResponse.SERVING
     return instance.id
 
 
@@ -120,26 +120,26 @@ def main(endpoints: str) -> None:
         breaker = CircuitBreaker("greeter")
 
         def call_all(calls: int) -> None:
-            answers: Counter[str] = Counter()
+            responses: Counter[str] = Counter()
             for _ in range(calls):
-                answers[web.call(ask_http, idempotent=True, timeout=2.0)] += 1
-                answers[
+                responses[web.call(call_http, idempotent=True, timeout=2.0)] += 1
+                responses[
                     greeter.call(
-                        lambda instance: ask_grpc(instance, channels),
+                        lambda instance: call_grpc(instance, channels),
                         idempotent=True,
                         timeout=2.0,
                         breaker=breaker,
                     )
                 ] += 1
-            print(", ".join(f"{name}: {count}" for name, count in sorted(answers.items())))
+            print(", ".join(f"{name}: {count}" for name, count in sorted(responses.items())))
 
         web.wait_ready(5)
         greeter.wait_ready(5)
         call_all(30)
         for id in ("web-1", "greeter-1"):
-            known = registrations[id].deregister(wait=2.0).acknowledged
+            summary = registrations[id].deregister(wait=2.0).acknowledged
             print(
-                f"{id} deregistered; acknowledged by {known.acknowledged if known else 0} "
+                f"{id} deregistered; acknowledged by {summary.acknowledged if summary else 0} "
                 "subscriber(s)"
             )
         call_all(30)

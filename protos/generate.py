@@ -52,13 +52,13 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as scratch:
         compile_protos(Path(scratch))
         for produced in sorted(Path(scratch).iterdir()):
-            wanted = adapt(produced.read_text())
+            expected = adapt(produced.read_text())
             target = TARGET / produced.name
-            if target.exists() and target.read_text() == wanted:
+            if target.exists() and target.read_text() == expected:
                 continue
             differing.append(target.name)
             if not check:
-                target.write_text(wanted)
+                target.write_text(expected)
     if check and differing:
         print(f"kvstore/pb differs from protos/: {', '.join(differing)}; run `make protos`")
         return 1

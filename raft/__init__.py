@@ -186,7 +186,7 @@ R6   A heartbeat reply confirms only the read round that requested it, and every
      unique ID. Otherwise a delayed reply could confirm a deposed leader. `reads.confirm`
 R7   A node that sends a message with an old term is informed of the newer one. Otherwise a node
      whose term is ahead of the leader's would be locked out: it ignores the leader, and the other
-     nodes, which have an active leader, ignore its elections. `core._answer_lower_term`
+     nodes, which have an active leader, ignore its elections. `core._reply_to_lower_term`
 R8   A vote or acknowledgment is sent only after the state that it depends on is durable. A node
      that loses that state in a crash could vote twice in one term. `state.State.promise`
 R9   A new term is persisted no later than the entries of that term. Both go in the same write, and

@@ -89,7 +89,7 @@ def step(state: State, message: Message) -> None:
         return
     if message.term != state.term:
         if message.term < state.term:
-            _answer_lower_term(state, message)
+            _reply_to_lower_term(state, message)
             return
         if not _enter_higher_term(state, message):
             return
@@ -106,10 +106,10 @@ def _enter_higher_term(state: State, message: Message) -> bool:
     """
     match message:
         case RequestPreVote():
-            return not state.hears_leader()
+            return not state.has_active_leader()
         case PreVoteReply(granted=True):
             return True
-        case RequestVote(forced=False) if state.hears_leader():
+        case RequestVote(forced=False) if state.has_active_leader():
             return False
         case Append() | CommitNotice() | Heartbeat() | InstallSnapshot():
             state.become_follower(message.term, message.sender)
@@ -123,7 +123,7 @@ def _enter_higher_term(state: State, message: Message) -> bool:
     return True
 
 
-def _answer_lower_term(state: State, message: Message) -> None:
+def _reply_to_lower_term(state: State, message: Message) -> None:
     """Informs a stale sender of the current term, so that no node stays locked out (R7).
 
     The reply makes an old leader behind a partial partition step down, and updates a

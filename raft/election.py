@@ -138,14 +138,14 @@ def handle_pre_vote(state: State, message: RequestPreVote) -> None:
     """Any role: replies as it would to a vote request, without changing state."""
     free = message.term > state.term or _has_free_vote(state, message.sender)
     able = free and not state.disk_hangs
-    granted = able and _has_enough(state, message)
+    granted = able and _is_log_acceptable(state, message)
     term = message.term if granted else state.term
     state.now.append(PreVoteReply(state.id, message.sender, term, granted))
 
 
 def handle_vote(state: State, message: RequestVote) -> None:
     """Any role: grants at most one vote per term, and only if the candidate's log is up to date."""
-    granted = _has_free_vote(state, message.sender) and _has_enough(state, message)
+    granted = _has_free_vote(state, message.sender) and _is_log_acceptable(state, message)
     reply = VoteReply(state.id, message.sender, state.term, granted)
     if granted:
         state.vote = message.sender
@@ -161,7 +161,7 @@ def _has_free_vote(state: State, candidate: int) -> bool:
     return state.vote == NO_NODE and state.leader_id == NO_NODE
 
 
-def _has_enough(state: State, candidate: RequestPreVote | RequestVote) -> bool:
+def _is_log_acceptable(state: State, candidate: RequestPreVote | RequestVote) -> bool:
     """Returns whether the candidate has every entry that this node may have helped to commit."""
     return candidate.last_term >= state.config.votes_from_term and state.log.is_up_to_date(
         candidate.last_index, candidate.last_term

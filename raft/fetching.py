@@ -53,22 +53,22 @@ def fetched(state: State, fetch: Fetch, entries: list[Entry]) -> None:
     if not entries:
         return
     state.serve(fetch.peer)
-    fits = progress.next == entries[0].index and state.log.holds(entries[-1])
-    if fits and progress.state is ProgressState.REPLICATE:
+    matches = progress.next == entries[0].index and state.log.holds(entries[-1])
+    if matches and progress.state is ProgressState.REPLICATE:
         _send(state, fetch.peer, progress, entries)
 
 
 def _send(state: State, peer: int, progress: Progress, entries: list[Entry]) -> None:
     log, at = state.log, 0
     while at < len(entries):
-        piece, size_bytes = cut_slice(entries, at, state.config.max_append_bytes)
-        at += len(piece)
+        batch, size_bytes = cut_slice(entries, at, state.config.max_append_bytes)
+        at += len(batch)
         prev_index = progress.next - 1
         prev_term = log.term_at(prev_index)
         if prev_term is None:
             return  # The log has since been compacted. The next flush requests a snapshot.
-        progress.sent(piece[-1].index, size_bytes)
+        progress.sent(batch[-1].index, size_bytes)
         progress.sent_commit = log.commit
         state.now.append(
-            Append(state.id, peer, state.term, prev_index, prev_term, log.commit, piece)
+            Append(state.id, peer, state.term, prev_index, prev_term, log.commit, batch)
         )

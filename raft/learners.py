@@ -58,7 +58,7 @@ def feed_learners(state: State, most: int) -> None:
         if (
             progress.state is ProgressState.REPLICATE
             and progress.sent_commit < state.log.commit
-            and progress.helped_until <= state.ticks
+            and progress.relayed_until <= state.ticks
         ):
             state.feeding.due.add(peer)
             most -= 1
@@ -71,22 +71,22 @@ def got_from_others(state: State, progress: Progress) -> None:
     The leader skips a learner only while its relay keeps up. Voters are never skipped.
     """
     keeps_up = progress.match >= progress.relay_target
-    progress.helped_until = state.ticks + state.config.election_ticks if keeps_up else 0
+    progress.relayed_until = state.ticks + state.config.election_ticks if keeps_up else 0
     progress.relay_target = state.log.commit
 
 
 def asks_for_client(state: State, peer: int) -> None:
     """Leader: records that a client of `peer` is waiting for the current last entry."""
     if peer not in state.conf.voters:
-        state.feeding.askers[peer] = state.log.last_index
+        state.feeding.client_waits[peer] = state.log.last_index
 
 
 def feed_askers(state: State) -> None:
     """Leader: after a commit, immediately updates the learners whose clients were waiting for
     it."""
     commit = state.log.commit
-    for peer in [peer for peer, index in state.feeding.askers.items() if index <= commit]:
-        del state.feeding.askers[peer]
+    for peer in [peer for peer, index in state.feeding.client_waits.items() if index <= commit]:
+        del state.feeding.client_waits[peer]
         feed_for_client(state, peer)
 
 
@@ -95,7 +95,7 @@ def feed_for_client(state: State, peer: int) -> None:
     entries."""
     progress = state.progress.get(peer)
     if progress is not None and peer not in state.conf.voters:
-        progress.helped_until = 0
+        progress.relayed_until = 0
         state.feeding.due.add(peer)
 
 
@@ -124,7 +124,7 @@ def committed_behind(state: State, peer: int, index: int, term: int) -> Append |
     Returns None if no such entries are in memory or this node is in a different term.
     """
     log = state.log
-    if state.term != term or state.leader_id == NO_NODE or state.hearsay_term == term:
+    if state.term != term or state.leader_id == NO_NODE or state.learned_commit_term == term:
         return None
     if not log.base_index <= index < log.commit:
         return None

@@ -266,9 +266,9 @@ class RaftLog:
 
         The last result is cached, because followers at the same position need the same slice.
         """
-        kept = self._slice
-        if kept is not None and kept[0] == start and kept[1] == max_bytes:
-            return kept[2], kept[3]
+        cached = self._slice
+        if cached is not None and cached[0] == start and cached[1] == max_bytes:
+            return cached[2], cached[3]
         entries, size = cut_slice(self._entries, start - self.base_index - 1, max_bytes)
         self._slice = (start, max_bytes, entries, size)
         return entries, size

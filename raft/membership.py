@@ -145,6 +145,6 @@ def learn_commit(state: State, index: int, term: int) -> None:
     if state.role is Role.LEADER or index <= log.commit or log.term_at(index) != term:
         return
     log.commit_to(index)
-    state.hearsay_term = state.term
+    state.learned_commit_term = state.term
     if state.role is not Role.FOLLOWER:
         state.become_follower(state.term, NO_NODE)

@@ -221,20 +221,20 @@ Message: TypeAlias = (
 )
 
 
-def _shown(value: object) -> str:
+def _describe(value: object) -> str:
     """Formats an integer, or only the type of other values, which may be huge or unprintable."""
     return str(value) if type(value) is int else type(value).__name__
 
 
 def _integer(value: object) -> int:
     if type(value) is not int or not 0 <= value <= WIRE_INTEGER_MAX:
-        raise WireError(f"{_shown(value)} is not an unsigned 64-bit integer")
+        raise WireError(f"{_describe(value)} is not an unsigned 64-bit integer")
     return value
 
 
 def _flag(value: object) -> bool:
     if type(value) is not bool:
-        raise WireError(f"{_shown(value)} is not a boolean")
+        raise WireError(f"{_describe(value)} is not a boolean")
     return value
 
 
@@ -268,7 +268,7 @@ def _entries(value: object) -> list[Entry]:
         if type(index) is not int or type(term) is not int or type(data) is not bytes:
             raise WireError("entry has fields of the wrong type")
         if type(kind) is not int or kind not in _ENTRY_KINDS:
-            raise WireError(f"unknown entry kind {_shown(kind)}")
+            raise WireError(f"unknown entry kind {_describe(kind)}")
         entries.append(new_entry(item))
     return entries
 
@@ -329,16 +329,16 @@ def from_wire(sequence: object) -> Message:
     fields = _sequence(sequence)
     number = fields[0] if fields else None
     if type(number) is not int or number not in _KINDS:
-        raise WireError(f"unknown message kind {_shown(number)}")
+        raise WireError(f"unknown message kind {_describe(number)}")
     cls, readers = _KINDS[number]
     if len(fields) != len(readers) + 1:
         raise WireError(f"{cls.__name__} with {len(fields) - 1} fields instead of {len(readers)}")
     values = list(fields[1:])
-    for place, read in enumerate(readers):
-        value = values[place]
+    for position, read in enumerate(readers):
+        value = values[position]
         # Most fields are valid integers, so avoid a function call for those.
         if read is not _integer or type(value) is not int or not 0 <= value <= WIRE_INTEGER_MAX:
-            values[place] = read(value)
+            values[position] = read(value)
     message = _new(cls, values)
     if message.sender == 0 or message.to == 0:
         raise WireError(f"{cls.__name__} has no sender or no receiver")

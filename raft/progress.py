@@ -30,15 +30,15 @@ class Progress:
     __slots__ = (
         "_window",
         "fetching",
-        "helped_until",
+        "force_append",
         "inflight_bytes",
         "known_commit",
         "match",
         "next",
-        "poked",
         "probe_sent",
         "recent_active",
         "relay_target",
+        "relayed_until",
         "sent_commit",
         "state",
     )
@@ -52,12 +52,12 @@ class Progress:
         """Whether the follower has replied since the last quorum check."""
         self.probe_sent = False
         """PROBE only: whether the probe is in flight. Cleared by an append or heartbeat reply."""
-        self.poked = False
+        self.force_append = False
         """Whether the next flush sends an append even without entries. A lost append is detected
         only when a later one is rejected."""
         self.fetching = 0
         """The first index being read from the log files for this follower; 0 if none."""
-        self.helped_until = 0
+        self.relayed_until = 0
         """The tick until which the leader skips a learner that is served by a relay."""
         self.relay_target = 0
         """The commit index at such a learner's last report, which its next report must reach."""
@@ -133,7 +133,7 @@ class Progress:
     def _enter(self, state: ProgressState) -> None:
         self.state = state
         self.probe_sent = False
-        self.poked = False
+        self.force_append = False
         self.sent_commit = 0
         self._window.clear()
         self.inflight_bytes = 0

@@ -48,9 +48,9 @@ def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResul
     """
     needed = majority(len(voters))
     granted = sum(1 for voter in voters if votes.get(voter) is True)
-    refused = sum(1 for voter in voters if votes.get(voter) is False)
+    rejected = sum(1 for voter in voters if votes.get(voter) is False)
     if granted >= needed:
         return VoteResult.WON
-    if len(voters) - refused < needed:
+    if len(voters) - rejected < needed:
         return VoteResult.LOST
     return VoteResult.PENDING

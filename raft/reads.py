@@ -39,8 +39,8 @@ def read_index(state: State, context: int) -> None:
     elif state.leader_id == NO_NODE or len(reads.forwarded) >= READS_WAITING_MAX:
         reads.done.append(ReadState(context, None))
     else:
-        patience_ticks = FORWARDED_READ_TIMEOUTS * state.config.election_ticks
-        reads.forwarded[context] = state.ticks + patience_ticks
+        timeout_ticks = FORWARDED_READ_TIMEOUTS * state.config.election_ticks
+        reads.forwarded[context] = state.ticks + timeout_ticks
         reads.unsent.append(context)
 
 

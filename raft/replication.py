@@ -50,7 +50,7 @@ def flush_appends(state: State) -> None:
     if state.feeding.due:
         due, state.feeding.due = state.feeding.due, set()
         for peer in sorted(due & state.progress.keys()):
-            if state.progress[peer].helped_until <= state.ticks:
+            if state.progress[peer].relayed_until <= state.ticks:
                 _flush_peer(state, peer, state.progress[peer])
 
 
@@ -70,7 +70,7 @@ def _flush_peer(state: State, peer: int, progress: Progress) -> None:
             break
         if not _send_append(state, peer, progress, with_entries=True):
             return
-    if progress.poked:
+    if progress.force_append:
         _send_append(state, peer, progress, with_entries=False)
     elif progress.sent_commit < (known := min(progress.match, log.commit)):
         progress.sent_commit = known
@@ -83,7 +83,7 @@ def _send_append(state: State, peer: int, progress: Progress, *, with_entries: b
     prev_index = progress.next - 1
     prev_term = log.term_at(prev_index)
     if prev_term is None:
-        _want_snapshot(state, peer, progress)
+        _request_snapshot(state, peer, progress)
         return False
     entries: list[Entry] = []
     # Omit entries that are not in memory. Their terms suffice to find where the logs match.
@@ -99,13 +99,13 @@ def _send_append(state: State, peer: int, progress: Progress, *, with_entries: b
                 entries = found
     if progress.state is ProgressState.PROBE:
         progress.probe_sent = True
-    progress.poked = False
+    progress.force_append = False
     progress.sent_commit = log.commit
     state.now.append(Append(state.id, peer, state.term, prev_index, prev_term, log.commit, entries))
     return True
 
 
-def _want_snapshot(state: State, peer: int, progress: Progress) -> None:
+def _request_snapshot(state: State, peer: int, progress: Progress) -> None:
     """Requests a snapshot from the caller, but only if the follower was recently active."""
     if progress.recent_active:
         progress.become_snapshot()
@@ -128,13 +128,13 @@ def handle_append_reply(state: State, message: AppendReply) -> None:
         return  # It acknowledges entries that this leader never sent.
     before = progress.state
     relayed = before is ProgressState.REPLICATE and index >= progress.next
-    news = progress.advance(index)
+    advanced = progress.advance(index)
     if relayed:
         got_from_others(state, progress)
     if progress.state is ProgressState.REPLICATE:
         progress.free_to(index)
     elif progress.state is ProgressState.PROBE:
-        if news or progress.match == index:
+        if advanced or progress.match == index:
             progress.become_replicate()
     elif index >= state.log.floor_index:
         progress.become_replicate()
@@ -143,7 +143,7 @@ def handle_append_reply(state: State, message: AppendReply) -> None:
             # The learner still lacks entries that were committed at its last update.
             state.feeding.due.add(message.sender)
         return
-    if news:
+    if advanced:
         commit_by_counting(state)
         hand_over_if_level(state, message.sender)
     # The window may have capacity again. For an idle follower, this check is the only work.
@@ -162,14 +162,14 @@ def commit_by_counting(state: State) -> None:
     )
     state.pace.committed(index, state.ticks)
     log.commit_to(index)
-    _let_go_of_proposals(state)
+    _release_proposals(state)
     state.flush = True
     if state.conf.learners:
         state.feeding.waits = True
         feed_askers(state)
 
 
-def _let_go_of_proposals(state: State) -> None:
+def _release_proposals(state: State) -> None:
     """Releases the memory budget of proposals that are both committed and locally stable."""
     done = min(state.log.commit, state.log.stable)
     uncommitted = state.uncommitted
@@ -183,7 +183,7 @@ def count_own_entries(state: State) -> None:
     if own is not None and own.advance(state.log.stable):
         commit_by_counting(state)
     if state.uncommitted:
-        _let_go_of_proposals(state)
+        _release_proposals(state)
 
 
 def broadcast_heartbeat(state: State) -> None:
@@ -203,7 +203,7 @@ def handle_heartbeat_reply(state: State, message: HeartbeatReply) -> None:
     progress.known_commit = max(progress.known_commit, message.commit)
     progress.probe_sent = False
     if progress.match < state.log.last_index or progress.state is ProgressState.PROBE:
-        progress.poked = True
+        progress.force_append = True
         state.serve(message.sender)
     confirm(state, message.sender, message.read_id)
     if state.retire_index:

@@ -68,7 +68,11 @@ class ReadQueue:
 
         Attempts from other nodes are dropped, because those nodes detect the change themselves.
         """
-        own = [context for who, context in self.round_reads + self.waiting if who == self_id]
+        own = [
+            context
+            for requester, context in self.round_reads + self.waiting
+            if requester == self_id
+        ]
         for context in (*own, *self.forwarded):
             self.done.append(ReadState(context, None))
         self.waiting = []
@@ -81,7 +85,7 @@ class ReadQueue:
 class Feeding:
     """Leader: the replication schedule for learners, maintained by `learners`."""
 
-    __slots__ = ("askers", "beats", "due", "next", "waits")
+    __slots__ = ("beats", "client_waits", "due", "next", "waits")
 
     def __init__(self) -> None:
         self.due: set[int] = set()
@@ -93,7 +97,7 @@ class Feeding:
         learners."""
         self.beats = 0
         """The number of heartbeat rounds that this leader has sent."""
-        self.askers: dict[int, int] = {}
+        self.client_waits: dict[int, int] = {}
         """The learners with waiting clients, and the index that each needs committed."""
 
 
@@ -118,13 +122,13 @@ class State:
         "forward_epoch",
         "forward_serial",
         "forwards_seen",
-        "hearsay_term",
         "heartbeat_elapsed",
         "held_forward_bytes",
         "held_forwards",
         "held_snapshot",
         "id",
         "leader_id",
+        "learned_commit_term",
         "log",
         "members",
         "now",
@@ -203,7 +207,7 @@ class State:
         # Relaying to learners; see `learners`.
         self.report_at = 0
         """Learner: the earliest tick at which to acknowledge relayed entries to the leader."""
-        self.hearsay_term = 0
+        self.learned_commit_term = 0
         """The term in which this node learned a commit index from another node. Those entries may
         have been committed in a later term."""
 
@@ -276,7 +280,7 @@ class State:
         """Leader: schedules appends to all peers for the next Ready."""
         self.flush = True
         for learner in self.conf.learners:
-            self.progress[learner].helped_until = 0
+            self.progress[learner].relayed_until = 0
             self.feeding.due.add(learner)
 
     @property
@@ -382,7 +386,7 @@ class State:
             self.leader_id = NO_NODE
             self.reads.fail_all(self.id)
 
-    def hears_leader(self) -> bool:
+    def has_active_leader(self) -> bool:
         """Returns whether the leader was active within an election timeout, which blocks votes."""
         return (
             self.config.check_quorum
@@ -394,14 +398,14 @@ class State:
 
     def write_begins(self) -> None:
         """Starts the stall timer for a disk write, which `write_ends` stops."""
-        self.write_overdue_at = self.ticks + self.write_patience_ticks
+        self.write_overdue_at = self.ticks + self.write_timeout_ticks
 
     def write_ends(self) -> None:
         """Stops the stall timer."""
         self.write_overdue_at = 0
 
     @property
-    def write_patience_ticks(self) -> int:
+    def write_timeout_ticks(self) -> int:
         """The number of ticks after which a write is considered stalled."""
         return self.config.write_patience_timeouts * self.config.election_ticks
 

@@ -76,8 +76,8 @@ class Terms:
         """Raises the floor to entry `index`."""
         floor = self.at(index)
         assert floor is not None, f"the floor would go back to {index}"
-        kept = bisect_right(self._starts, index, key=_index_of)
-        self._starts[:kept] = [(index, floor)]
+        first_retained = bisect_right(self._starts, index, key=_index_of)
+        self._starts[:first_retained] = [(index, floor)]
 
 
 def _index_of(start: tuple[int, int]) -> int:

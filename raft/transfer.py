@@ -69,13 +69,13 @@ def leave_hung_disk(state: State) -> None:
     log = state.log
     if not state.disk_hangs or log.commit <= log.stable or state.transferee != NO_NODE:
         return
-    rounds, rest = divmod(state.ticks - state.write_overdue_at, state.write_patience_ticks)
+    rounds, rest = divmod(state.ticks - state.write_overdue_at, state.write_timeout_ticks)
     if rest:
         return  # Too early to try the next successor.
     progress = state.progress
-    heirs = [peer for peer in state.conf.voters if progress[peer].match > log.stable]
-    heirs.sort(key=lambda peer: progress[peer].match, reverse=True)
-    transfer_leader(state, heirs[rounds % len(heirs)])
+    successors = [peer for peer in state.conf.voters if progress[peer].match > log.stable]
+    successors.sort(key=lambda peer: progress[peer].match, reverse=True)
+    transfer_leader(state, successors[rounds % len(successors)])
 
 
 def retire_when_known(state: State) -> None:

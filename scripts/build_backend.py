@@ -38,7 +38,7 @@ __all__ = (
 )
 
 PINS = Path(__file__).resolve().parents[1] / "requirements-build.lock"
-MACHINES = ("x86_64", "aarch64", "arm64")
+ARCHITECTURES = ("x86_64", "aarch64", "arm64")
 """The architectures for which mypyc's packages have Linux and macOS wheels."""
 NEWEST_PYTHON = (3, 14)
 """The newest Python version for which they have wheels."""
@@ -52,7 +52,7 @@ def why_plain() -> str:
         platform.python_implementation() != "CPython"
         or sys.version_info[:2] > NEWEST_PYTHON
         or sys.platform not in ("linux", "darwin")
-        or platform.machine() not in MACHINES
+        or platform.machine() not in ARCHITECTURES
     ):
         return "this platform or Python version is not supported by the compiler"
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")

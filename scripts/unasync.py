@@ -101,8 +101,8 @@ def main() -> int:
     check = parser.parse_args().check
     origins = list(sources())
     with ThreadPoolExecutor() as pool:
-        texts = list(pool.map(blocking, origins))
-    wanted = dict(zip(map(counterpart, origins), texts, strict=True))
+        generated = list(pool.map(blocking, origins))
+    expected = dict(zip(map(counterpart, origins), generated, strict=True))
     present = {
         path: path.read_text()
         for package in PACKAGES
@@ -110,13 +110,13 @@ def main() -> int:
         if path.name != BY_HAND
     }
     differing = sorted(
-        path for path in wanted.keys() | present.keys() if wanted.get(path) != present.get(path)
+        path for path in expected.keys() | present.keys() if expected.get(path) != present.get(path)
     )
     for path in differing:
         if check:
             sys.stdout.write(f"{path.relative_to(ROOT)} is out of date; run `make blocking`\n")
-        elif path in wanted:
-            path.write_text(wanted[path])
+        elif path in expected:
+            path.write_text(expected[path])
         else:
             path.unlink()
     return 1 if check and differing else 0

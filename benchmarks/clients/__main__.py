@@ -24,14 +24,14 @@ from statistics import median
 from typing import Any
 
 from benchmarks import calls
-from benchmarks.clients.worker import EVENTS_EACH, LOADS, Came, Task
+from benchmarks.clients.worker import EVENTS_EACH, LOADS, Task, WorkerResult
 from benchmarks.generator.jobs import Job, Outcome
 from benchmarks.machine import describe
 from benchmarks.sides import Side, StoreError, environment, generate, kinds
 from benchmarks.stats import median_interval, ratios
 from tests.support.builds import ROOT
 
-__all__ = ("Beside", "figures", "last_words", "line", "main", "missing", "parser", "start")
+__all__ = ("Comparison", "metrics", "last_line", "line", "main", "missing", "parser", "start")
 
 INSTALL = "pip install '.[bench]'"
 MATCHES = {"etcd3": "Client", "aetcd": "AsyncClient"}
@@ -39,13 +39,13 @@ MATCHES = {"etcd3": "Client", "aetcd": "AsyncClient"}
 PURE = "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"
 WRITERS = 4
 """Transactions in flight while a watch is measured."""
-HELD_BACK = 0.95
+WRITER_LIMITED = 0.95
 """A watch that receives this fraction of the generated events is limited by the writer."""
 HEAD = f"{'load':36} {'ours/s':>8} {'theirs/s':>8}   ratio (interval)      CPU s per 1,000"
 
 
 @dataclass
-class Beside:
+class Comparison:
     """The paired runs of two clients under one load."""
 
     load: str
@@ -77,13 +77,13 @@ class Beside:
                 self.pairs.append(pair)
 
 
-def figures(came: Came) -> dict[str, float]:
+def metrics(result: WorkerResult) -> dict[str, float]:
     """Returns the throughput and CPU cost of a run."""
-    cpu = 1000 * came.cpu_s / came.count if came.count else 0.0
-    return {"per_s": came.count / came.seconds, "cpu_s_per_1000": cpu}
+    cpu = 1000 * result.cpu_s / result.count if result.count else 0.0
+    return {"per_s": result.count / result.seconds, "cpu_s_per_1000": cpu}
 
 
-def line(one: Beside) -> str:
+def line(one: Comparison) -> str:
     """Formats a row for the terminal, followed by the reasons for any invalid runs."""
     name = f"{one.load}: {one.ours}, {one.theirs}"
     text = f"{name:36} void"
@@ -100,7 +100,7 @@ def line(one: Beside) -> str:
         )
         if one.kept_up:
             text += "   (limited by the writer)"
-    return "\n".join((text, *(f"    void: {why}" for why in dict.fromkeys(one.void))))
+    return "\n".join((text, *(f"    void: {reason}" for reason in dict.fromkeys(one.void))))
 
 
 def missing(package: str, python: str, variables: Mapping[str, str]) -> str:
@@ -111,10 +111,10 @@ def missing(package: str, python: str, variables: Mapping[str, str]) -> str:
     )  # fmt: skip
     if done.returncode == 0:
         return ""
-    return f"cannot measure {package} ({last_words(done.stderr)}); run: {INSTALL}"
+    return f"cannot measure {package} ({last_line(done.stderr)}); run: {INSTALL}"
 
 
-def last_words(errors: str) -> str:
+def last_line(errors: str) -> str:
     """Returns the last line of a process's error output."""
     return (errors.strip().splitlines() or ["no output"])[-1]
 
@@ -134,17 +134,19 @@ def start(
     return process
 
 
-def reasons_void(task: Task, came: Came, revisions: int, writer: Outcome | None) -> list[str]:
+def reasons_void(
+    task: Task, result: WorkerResult, revisions: int, writer: Outcome | None
+) -> list[str]:
     """Returns the reasons why a run is invalid."""
-    void = list(came.void)
-    if not came.count:
+    void = list(result.void)
+    if not result.count:
         void.append("no request completed in the measured time")
     if writer is not None:
-        void += [f"writer: {count} × {why}" for why, count in writer.failures.items()]
-    written = came.writes if writer is None else writer.writes
+        void += [f"writer: {count} × {reason}" for reason, count in writer.failures.items()]
+    written = result.writes if writer is None else writer.writes
     if revisions != written:
         void.append(f"the revision advanced by {revisions:,}, but there were {written:,} writes")
-    return [f"{task.client}: {why}" for why in void]
+    return [f"{task.client}: {reason}" for reason in void]
 
 
 def variables(client: str, *, same_protobuf: bool) -> dict[str, str]:
@@ -160,16 +162,16 @@ class Bench:
         self._side = side
         self._options = options
 
-    def beside(self, load: str, package: str) -> Beside:
-        found = Beside(load, MATCHES[package], package)
+    def compare(self, load: str, package: str) -> Comparison:
+        comparison = Comparison(load, MATCHES[package], package)
 
         def run(client: str, void: list[str]) -> dict[str, float]:
-            came, kept_up = self._run(client, load, void)
-            found.kept_up |= kept_up and client == found.ours
-            return came
+            result, kept_up = self._run(client, load, void)
+            comparison.kept_up |= kept_up and client == comparison.ours
+            return result
 
-        found.measure(self._options.pairs, run)
-        return found
+        comparison.measure(self._options.pairs, run)
+        return comparison
 
     def _run(self, client: str, load: str, void: list[str]) -> tuple[dict[str, float], bool]:
         options, side = self._options, self._side
@@ -187,22 +189,24 @@ class Bench:
             try:
                 if load == "watch" and process.stdout.readline() == "ready\n":
                     writer = generate(self._writes(task))
-                answer, errors = process.communicate(timeout=task.seconds + task.warmup_s + 60)
+                output, errors = process.communicate(timeout=task.seconds + task.warmup_s + 60)
             except subprocess.TimeoutExpired:
-                answer, errors = "", "the worker did not exit in time"
+                output, errors = "", "the worker did not exit in time"
             finally:
                 process.kill()
         try:
-            came = Came(**json.loads(answer))
+            result = WorkerResult(**json.loads(output))
         except ValueError:
-            void.append(f"{client} failed: {last_words(errors)}")
+            void.append(f"{client} failed: {last_line(errors)}")
             return {}, False
-        void += reasons_void(task, came, side.revision() - before, writer)
-        told = figures(came)
+        void += reasons_void(task, result, side.revision() - before, writer)
+        run_metrics = metrics(result)
         if writer is None:
-            return told, False
-        made = told["events_made_per_s"] = writer.writes * EVENTS_EACH / writer.seconds
-        return told, told["per_s"] >= HELD_BACK * made
+            return run_metrics, False
+        events_per_s = run_metrics["events_made_per_s"] = (
+            writer.writes * EVENTS_EACH / writer.seconds
+        )
+        return run_metrics, run_metrics["per_s"] >= WRITER_LIMITED * events_per_s
 
     def _writes(self, task: Task) -> Job:
         """Returns the writer's job, which outlasts the worker because that starts at the first
@@ -223,46 +227,46 @@ def parser(
     module: str, about: str | None, loads: Iterable[str], against: Iterable[str]
 ) -> argparse.ArgumentParser:
     """Returns a parser with the options common to client comparisons."""
-    made = argparse.ArgumentParser(
+    argument_parser = argparse.ArgumentParser(
         prog=f"python -m {module}",
         description=about,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    made.add_argument("--only", default=",".join(loads), metavar="LOAD,…")
-    made.add_argument("--against", default=",".join(against), metavar=",".join(against))
-    made.add_argument("--transport", help="ignored; accepted for compatibility")
-    made.add_argument(
+    argument_parser.add_argument("--only", default=",".join(loads), metavar="LOAD,…")
+    argument_parser.add_argument("--against", default=",".join(against), metavar=",".join(against))
+    argument_parser.add_argument("--transport", help="ignored; accepted for compatibility")
+    argument_parser.add_argument(
         "--inflight",
         type=int,
         default=64,
         help="requests in flight for the pipelined loads (default: 64)",
     )
-    made.add_argument("--pairs", type=int, default=5)
-    made.add_argument("--seconds", type=float, default=2.0)
-    made.add_argument("--warmup", type=float, default=0.5)
-    made.add_argument("--keys", type=int, default=1000)
-    made.add_argument("--value", type=int, default=100, help="bytes: 100")
-    made.add_argument(
+    argument_parser.add_argument("--pairs", type=int, default=5)
+    argument_parser.add_argument("--seconds", type=float, default=2.0)
+    argument_parser.add_argument("--warmup", type=float, default=0.5)
+    argument_parser.add_argument("--keys", type=int, default=1000)
+    argument_parser.add_argument("--value", type=int, default=100, help="bytes: 100")
+    argument_parser.add_argument(
         "--python",
         default=sys.executable,
         help="Python interpreter that has the packages installed",
     )
-    made.add_argument("--directory", type=Path, default=ROOT / "build")
-    made.add_argument(
+    argument_parser.add_argument("--directory", type=Path, default=ROOT / "build")
+    argument_parser.add_argument(
         "--json", type=Path, metavar="FILE", help="also write the results to this file"
     )
-    return made
+    return argument_parser
 
 
 def _parser() -> argparse.ArgumentParser:
-    made = parser("benchmarks.clients", __doc__, LOADS, MATCHES)
-    made.add_argument("--server", choices=("kvstore", "etcd"), default="kvstore")
-    made.add_argument("--nodes", type=int, default=1)
-    made.add_argument(
+    argument_parser = parser("benchmarks.clients", __doc__, LOADS, MATCHES)
+    argument_parser.add_argument("--server", choices=("kvstore", "etcd"), default="kvstore")
+    argument_parser.add_argument("--nodes", type=int, default=1)
+    argument_parser.add_argument(
         "--same-protobuf", action="store_true",
         help="make Client use pure Python protobuf, as etcd3 must",
     )  # fmt: skip
-    return made
+    return argument_parser
 
 
 def main() -> int:
@@ -281,19 +285,19 @@ def main() -> int:
         kind = both[0] if options.server == "kvstore" else both[1]
         present = []
         for package in packages:
-            why = missing(package, options.python, variables(package, same_protobuf=False))
-            print(why or f"{package}: compared with {MATCHES[package]}")
-            present += [] if why else [package]
+            reason = missing(package, options.python, variables(package, same_protobuf=False))
+            print(reason or f"{package}: compared with {MATCHES[package]}")
+            present += [] if reason else [package]
         print(HEAD, flush=True)
         with (
             tempfile.TemporaryDirectory(dir=options.directory, prefix="clients-") as scratch,
             Side.running(kind, Path(scratch), options.nodes) as side,
-            side.turn(),
+            side.active(),
         ):
             bench = Bench(side, options)
             for package in present:
                 for load in loads:
-                    one = bench.beside(load, package)
+                    one = bench.compare(load, package)
                     print(line(one), flush=True)
                     document["results"].append(asdict(one))
     except StoreError as error:

@@ -10,10 +10,10 @@ import importlib
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-__all__ = ("FACES", "AsyncFace", "Etcd3Face", "Face", "KvstoreAsyncFace")
+__all__ = ("ADAPTERS", "AsyncAdapter", "Etcd3Adapter", "Adapter", "KvstoreAsyncAdapter")
 
 
-class Face:
+class Adapter:
     """The adapter for kvstore's blocking client, shared between threads."""
 
     def __init__(self, host: str, port: int) -> None:
@@ -35,7 +35,7 @@ class Face:
         self.client.close()
 
 
-class Etcd3Face(Face):
+class Etcd3Adapter(Adapter):
     """The adapter for the `etcd3` package."""
 
     def __init__(self, host: str, port: int) -> None:
@@ -50,7 +50,7 @@ class Etcd3Face(Face):
         return ([event.mod_revision] for event in events)
 
 
-class AsyncFace:
+class AsyncAdapter:
     """The adapter for the asynchronous `aetcd` package."""
 
     def __init__(self, host: str, port: int) -> None:
@@ -76,7 +76,7 @@ class AsyncFace:
         await self.client.close()
 
 
-class KvstoreAsyncFace(AsyncFace):
+class KvstoreAsyncAdapter(AsyncAdapter):
     """The adapter for kvstore's asyncio client."""
 
     def __init__(self, host: str, port: int) -> None:
@@ -93,9 +93,9 @@ class KvstoreAsyncFace(AsyncFace):
         return revisions()
 
 
-FACES: dict[str, type[Face] | type[AsyncFace]] = {
-    "Client": Face,
-    "etcd3": Etcd3Face,
-    "AsyncClient": KvstoreAsyncFace,
-    "aetcd": AsyncFace,
+ADAPTERS: dict[str, type[Adapter] | type[AsyncAdapter]] = {
+    "Client": Adapter,
+    "etcd3": Etcd3Adapter,
+    "AsyncClient": KvstoreAsyncAdapter,
+    "aetcd": AsyncAdapter,
 }

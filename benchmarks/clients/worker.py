@@ -17,9 +17,9 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass
 
-from benchmarks.clients.faces import FACES, AsyncFace, Face
+from benchmarks.clients.faces import ADAPTERS, Adapter, AsyncAdapter
 
-__all__ = ("EVENTS_EACH", "LOADS", "Came", "Checked", "Task", "key_of", "value_of")
+__all__ = ("EVENTS_EACH", "LOADS", "WorkerResult", "EventChecker", "Task", "key_of", "value_of")
 
 LOADS = ("put", "get", "put-pipelined", "get-pipelined", "watch")
 EVENTS_EACH = 10
@@ -55,7 +55,7 @@ class Task:
 
 
 @dataclass(frozen=True, slots=True)
-class Came:
+class WorkerResult:
     """The result of the measured period. `writes` counts all puts, including the warm-up."""
 
     count: int
@@ -65,7 +65,7 @@ class Came:
     void: tuple[str, ...] = ()
 
 
-class Checked:
+class EventChecker:
     """Counts events and detects missing or duplicate ones."""
 
     def __init__(self) -> None:
@@ -88,23 +88,23 @@ class Checked:
         return (f"{self.wrong} events were missing or out of order",) if self.wrong else ()
 
 
-class _Span:
+class _Stopwatch:
     """A stopwatch for wall-clock time and this process's CPU time."""
 
     def __init__(self) -> None:
         self._began, self._cpu = time.perf_counter(), time.process_time()
 
-    def end(self, count: int, writes: int = 0, void: tuple[str, ...] = ()) -> Came:
+    def end(self, count: int, writes: int = 0, void: tuple[str, ...] = ()) -> WorkerResult:
         took, used = time.perf_counter() - self._began, time.process_time() - self._cpu
-        return Came(count, took, used, writes, void)
+        return WorkerResult(count, took, used, writes, void)
 
 
-def _wrong(value: bytes, size: int) -> None:
+def _check_size(value: bytes, size: int) -> None:
     if len(value) != size:
         raise ValueError(f"read a value of {len(value)} bytes, expected {size}")
 
 
-def blocking_calls(task: Task, face: Face) -> Came:
+def blocking_calls(task: Task, adapter: Adapter) -> WorkerResult:
     """Runs a put or get load with one thread per in-flight request."""
     value, size = value_of(task.value_bytes), task.value_bytes
     put = task.load.startswith("put")
@@ -112,33 +112,33 @@ def blocking_calls(task: Task, face: Face) -> Came:
     failed: list[BaseException] = []
     over = threading.Event()
 
-    def work(place: int) -> None:
-        chance = random.Random(place)
+    def work(index: int) -> None:
+        rng = random.Random(index)
         try:
             while not over.is_set():
-                key = key_of(chance.randrange(task.keys))
+                key = key_of(rng.randrange(task.keys))
                 if put:
-                    face.put(key, value)
+                    adapter.put(key, value)
                 else:
-                    _wrong(face.get(key), size)
-                done[place] += 1
+                    _check_size(adapter.get(key), size)
+                done[index] += 1
         except Exception as error:
             failed.append(error)
 
-    threads = [threading.Thread(target=work, args=(place,)) for place in range(len(done))]
+    threads = [threading.Thread(target=work, args=(index,)) for index in range(len(done))]
     for thread in threads:
         thread.start()
     time.sleep(task.warmup_s)
-    before, span = sum(done), _Span()
+    before, span = sum(done), _Stopwatch()
     time.sleep(task.seconds)
-    came = span.end(sum(done) - before)
+    result = span.end(sum(done) - before)
     over.set()
     for thread in threads:
         thread.join()
-    return _settled(came, sum(done) if put else 0, failed)
+    return _settled(result, sum(done) if put else 0, failed)
 
 
-async def awaited_calls(task: Task, face: AsyncFace) -> Came:
+async def awaited_calls(task: Task, adapter: AsyncAdapter) -> WorkerResult:
     """Runs a put or get load with one coroutine per in-flight request."""
     value, size = value_of(task.value_bytes), task.value_bytes
     put = task.load.startswith("put")
@@ -146,76 +146,76 @@ async def awaited_calls(task: Task, face: AsyncFace) -> Came:
     failed: list[BaseException] = []
     over = False
 
-    async def work(place: int) -> None:
+    async def work(index: int) -> None:
         nonlocal done
-        chance = random.Random(place)
+        rng = random.Random(index)
         try:
             while not over:
-                key = key_of(chance.randrange(task.keys))
+                key = key_of(rng.randrange(task.keys))
                 if put:
-                    await face.put(key, value)
+                    await adapter.put(key, value)
                 else:
-                    _wrong(await face.get(key), size)
+                    _check_size(await adapter.get(key), size)
                 done += 1
         except Exception as error:
             failed.append(error)
 
-    async def clock() -> Came:
+    async def clock() -> WorkerResult:
         nonlocal over
         await asyncio.sleep(task.warmup_s)
-        before, span = done, _Span()
+        before, span = done, _Stopwatch()
         await asyncio.sleep(task.seconds)
-        came = span.end(done - before)
+        result = span.end(done - before)
         over = True
-        return came
+        return result
 
-    calls = asyncio.gather(*(work(place) for place in range(task.pipelined)))
-    came = await clock()
+    calls = asyncio.gather(*(work(index) for index in range(task.pipelined)))
+    result = await clock()
     await calls
-    return _settled(came, done if put else 0, failed)
+    return _settled(result, done if put else 0, failed)
 
 
-def _settled(came: Came, writes: int, failed: list[BaseException]) -> Came:
+def _settled(result: WorkerResult, writes: int, failed: list[BaseException]) -> WorkerResult:
     void = tuple(f"a call failed: {error!r}" for error in failed)
-    return Came(came.count, came.seconds, came.cpu_s, writes, void)
+    return WorkerResult(result.count, result.seconds, result.cpu_s, writes, void)
 
 
-def blocking_watch(task: Task, face: Face) -> Came:
+def blocking_watch(task: Task, adapter: Adapter) -> WorkerResult:
     """Counts the events of one watch after the warm-up."""
-    events = face.watch(PREFIX)
+    events = adapter.watch(PREFIX)
     print("ready", flush=True)
     return _counted(task, events)
 
 
-def _counted(task: Task, events: Iterator[list[int]]) -> Came:
-    checked, watch = Checked(), _Watching(task)
+def _counted(task: Task, events: Iterator[list[int]]) -> WorkerResult:
+    checker, watch = EventChecker(), _WatchTimer(task)
     for revisions in events:
-        checked.take(revisions)
-        if watch.over(checked.count):
+        checker.take(revisions)
+        if watch.over(checker.count):
             break
-    return watch.came(checked)
+    return watch.result(checker)
 
 
-async def awaited_watch(task: Task, face: AsyncFace) -> Came:
-    events: AsyncIterator[list[int]] = await face.watch(PREFIX)
+async def awaited_watch(task: Task, adapter: AsyncAdapter) -> WorkerResult:
+    events: AsyncIterator[list[int]] = await adapter.watch(PREFIX)
     print("ready", flush=True)
-    checked, watch = Checked(), _Watching(task)
+    checker, watch = EventChecker(), _WatchTimer(task)
     async for revisions in events:
-        checked.take(revisions)
-        if watch.over(checked.count):
+        checker.take(revisions)
+        if watch.over(checker.count):
             break
-    return watch.came(checked)
+    return watch.result(checker)
 
 
-class _Watching:
+class _WatchTimer:
     """Tracks the warm-up and measured period of a watch as its events arrive."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
         self._began = 0.0
         self._before = 0
-        self._span: _Span | None = None
-        self._came: Came | None = None
+        self._span: _Stopwatch | None = None
+        self._result: WorkerResult | None = None
 
     def over(self, count: int) -> bool:
         """Returns whether the measured period is over. Called after each batch of events."""
@@ -223,37 +223,37 @@ class _Watching:
         self._began = self._began or now
         left = now - self._began - self._task.warmup_s
         if left >= 0 and self._span is None:
-            self._span, self._before = _Span(), count
+            self._span, self._before = _Stopwatch(), count
         if left < self._task.seconds or self._span is None:
             return False
-        self._came = self._span.end(count - self._before)
+        self._result = self._span.end(count - self._before)
         return True
 
-    def came(self, checked: Checked) -> Came:
-        found = self._came or Came(0, self._task.seconds, 0.0, 0)
-        void = checked.void() + (() if self._came else ("the watch closed unexpectedly",))
-        return Came(found.count, found.seconds, found.cpu_s, 0, void)
+    def result(self, checker: EventChecker) -> WorkerResult:
+        measured = self._result or WorkerResult(0, self._task.seconds, 0.0, 0)
+        void = checker.void() + (() if self._result else ("the watch closed unexpectedly",))
+        return WorkerResult(measured.count, measured.seconds, measured.cpu_s, 0, void)
 
 
-async def _awaited(task: Task, make: Callable[[str, int], AsyncFace]) -> Came:
-    face = make("127.0.0.1", task.port)
-    run: Callable[[Task, AsyncFace], Awaitable[Came]]
+async def _awaited(task: Task, make: Callable[[str, int], AsyncAdapter]) -> WorkerResult:
+    adapter = make("127.0.0.1", task.port)
+    run: Callable[[Task, AsyncAdapter], Awaitable[WorkerResult]]
     run = awaited_watch if task.load == "watch" else awaited_calls
-    came = await run(task, face)
-    await face.close()
-    return came
+    result = await run(task, adapter)
+    await adapter.close()
+    return result
 
 
 def main() -> None:
     task = Task(**json.loads(sys.stdin.readline()))
-    kind = FACES[task.client]
-    if issubclass(kind, AsyncFace):
-        came = asyncio.run(_awaited(task, kind))
+    kind = ADAPTERS[task.client]
+    if issubclass(kind, AsyncAdapter):
+        result = asyncio.run(_awaited(task, kind))
     else:
-        face = kind("127.0.0.1", task.port)
-        came = (blocking_watch if task.load == "watch" else blocking_calls)(task, face)
-        face.close()
-    print(json.dumps(asdict(came)), flush=True)
+        adapter = kind("127.0.0.1", task.port)
+        result = (blocking_watch if task.load == "watch" else blocking_calls)(task, adapter)
+        adapter.close()
+    print(json.dumps(asdict(result)), flush=True)
     # Skip interpreter shutdown, where grpcio can deadlock while finalizing an abandoned stream
     # (observed once in fifty watches).
     os._exit(0)

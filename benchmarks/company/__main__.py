@@ -16,16 +16,16 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.company.audience import followers
-from benchmarks.company.measures import MEASUREMENTS, Scene
-from benchmarks.company.staff import Company, apply, documents
-from benchmarks.registry.command import carry_out, parser
-from benchmarks.registry.stage import Notes, memory_mb, start
+from benchmarks.company.audience import run_clients
+from benchmarks.company.measures import MEASUREMENTS, Scenario
+from benchmarks.company.staff import Company, apply, manifest
+from benchmarks.registry.command import parser, run_measurements
+from benchmarks.registry.stage import Report, memory_mb, start
 
 _INSTANCES = 20
 
 
-async def measure(notes: Notes, options: argparse.Namespace, directory: Path) -> None:
+async def measure(notes: Report, options: argparse.Namespace, directory: Path) -> None:
     """Registers the instances, connects the xDS clients, and runs the measurements."""
     services = max(3, round(1_000 * options.scale))
     proxies = options.proxies or max(3, round(1_000 * options.scale))
@@ -34,22 +34,26 @@ async def measure(notes: Notes, options: argparse.Namespace, directory: Path) ->
         endpoints = [server.endpoint for server in stage.servers]
         company = Company(endpoints, services, _INSTANCES)
         try:
-            took = await company.crowd.arrive()
-            notes.tell("instances", company.crowd.size)
-            notes.tell("instances: registrations/s", round(company.crowd.size / took))
-            await apply(stage.apis[0], documents(max(2, round(200 * options.scale))))
+            took = await company.crowd.register_all()
+            notes.record("instances", company.crowd.size)
+            notes.record("instances: registrations/s", round(company.crowd.size / took))
+            await apply(stage.apis[0], manifest(max(2, round(200 * options.scale))))
             ports = [server.client_port for server in stage.servers]
-            async with followers(ports, services, proxies, programs, options.processes) as found:
-                scene = Scene(notes, stage, company, found, options.rounds, directory)
-                before = sum(map(memory_mb, scene.pids))
-                with scene.cost("xDS clients connect", found.count):
-                    await found.ask("complete")
-                notes.tell("xDS clients", found.count)
-                grown = 1024 * (sum(map(memory_mb, scene.pids)) - before)
-                notes.tell("xDS clients: member memory per client, KB", round(grown / found.count))
+            async with run_clients(
+                ports, services, proxies, programs, options.processes
+            ) as clients:
+                scenario = Scenario(notes, stage, company, clients, options.rounds, directory)
+                before = sum(map(memory_mb, scenario.pids))
+                with scenario.cost("xDS clients connect", clients.count):
+                    await clients.command("complete")
+                notes.record("xDS clients", clients.count)
+                grown = 1024 * (sum(map(memory_mb, scenario.pids)) - before)
+                notes.record(
+                    "xDS clients: member memory per client, KB", round(grown / clients.count)
+                )
                 for name in options.only:
-                    await MEASUREMENTS[name](scene)
-                notes.tell("CPU of the xDS client processes, s", round(found.cpu_s, 1))
+                    await MEASUREMENTS[name](scenario)
+                notes.record("CPU of the xDS client processes, s", round(clients.cpu_s, 1))
             company.crowd.check()
             notes.check("instances lost", len(company.lost), not company.lost, "none")
         finally:
@@ -57,17 +61,21 @@ async def measure(notes: Notes, options: argparse.Namespace, directory: Path) ->
 
 
 def main() -> int:
-    reader = parser("benchmarks.company", __doc__, MEASUREMENTS)
-    reader.add_argument("--proxies", type=int, help="number of proxies (overrides --scale)")
-    reader.add_argument(
+    argument_parser = parser("benchmarks.company", __doc__, MEASUREMENTS)
+    argument_parser.add_argument(
+        "--proxies", type=int, help="number of proxies (overrides --scale)"
+    )
+    argument_parser.add_argument(
         "--programs", type=int, help="number of proxyless gRPC clients (overrides --scale)"
     )
-    reader.add_argument("--rounds", type=int, default=20, help="number of changes of each kind")
-    reader.add_argument(
+    argument_parser.add_argument(
+        "--rounds", type=int, default=20, help="number of changes of each kind"
+    )
+    argument_parser.add_argument(
         "--processes", type=int, default=1, help="number of processes for the simulated xDS clients"
     )
-    options = reader.parse_args()
-    return carry_out(options, {"company": lambda notes, at: measure(notes, options, at)})
+    options = argument_parser.parse_args()
+    return run_measurements(options, {"company": lambda notes, at: measure(notes, options, at)})
 
 
 if __name__ == "__main__":

@@ -33,7 +33,7 @@ from benchmarks.generator.requests import framed, request
 from kvstore.doors.grpc.http2 import frames
 from kvstore.mesh.envoy.resources import ResourceType
 
-__all__ = ("Follower", "Program", "Proxy")
+__all__ = ("SimulatedClient", "ProxylessClient", "Proxy")
 
 _SERVICE: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/"
 _ACKNOWLEDGEMENTS: Final = 65_536
@@ -42,7 +42,7 @@ _ZONES: Final = "abc"
 PORT: Final = 8080
 
 
-class Follower(ABC):
+class SimulatedClient(ABC):
     """A simulated xDS client."""
 
     path: ClassVar[str]
@@ -59,8 +59,8 @@ class Follower(ABC):
         self.port = 0
         self.pushes = 0
         """The number of responses received."""
-        self.told_at = 0.0
-        """When the response that `Audience.expect` specified was received."""
+        self.notified_at = 0.0
+        """When the response that `ClientPool.expect` specified was received."""
         self.complete_at = 0.0
         """When all required resources had been received on this connection."""
         self.connected_at = 0.0
@@ -81,29 +81,29 @@ class Follower(ABC):
         self.port, self.complete_at, self.current_at = port, 0.0, 0.0
         self.connected_at = perf_counter()
         self._old = set(self.versions[ResourceType.ENDPOINTS])
-        connection = self.connection = Connection(port, self._heard)
-        first, *others = self._first()
+        connection = self.connection = Connection(port, self._on_data)
+        first, *others = self._initial_requests()
         self._stream = connection.open_stream(request(self.path, first, last=False))
         for each in others:
-            self._say(each)
+            self._send(each)
         connection.flush()
         return connection
 
-    def _heard(self, stream: int, payload: bytes) -> None:
+    def _on_data(self, stream: int, payload: bytes) -> None:
         self._bodies += self._messages.feed(stream, payload)
 
-    def heard(self) -> list[bytes]:
+    def pending_responses(self) -> list[bytes]:
         """Returns the responses that have not been processed yet."""
         return self._bodies
 
-    def answer(self) -> None:
+    def process_responses(self) -> None:
         """Processes the pending responses as a real client would."""
         bodies, self._bodies = self._bodies, []
         if not bodies:
             return
         self.pushes += len(bodies)
         for body in bodies:
-            self._take(body)
+            self._handle_response(body)
         assert self.connection is not None
         self.connection.flush()
         if not self.current_at and not self._old & self.missing:
@@ -111,16 +111,16 @@ class Follower(ABC):
         if not self.complete_at and not self.missing:
             self.complete_at = perf_counter()
 
-    def _say(self, body: bytes) -> None:
+    def _send(self, body: bytes) -> None:
         assert self.connection is not None
-        self.connection.say(frames.data_head(len(body), self._stream) + body, len(body))
+        self.connection.queue_frames(frames.data_head(len(body), self._stream) + body, len(body))
 
     @abstractmethod
-    def _first(self) -> Iterable[bytes]:
+    def _initial_requests(self) -> Iterable[bytes]:
         """Yields the initial requests of a new stream."""
 
     @abstractmethod
-    def _take(self, body: bytes) -> None:
+    def _handle_response(self, body: bytes) -> None:
         """Processes and acknowledges one response."""
 
 
@@ -135,7 +135,7 @@ def _delta(kind: str, nonce: str = "", names: tuple[str, ...] = ()) -> bytes:
     return framed(message.SerializeToString())
 
 
-class Proxy(Follower):
+class Proxy(SimulatedClient):
     """Simulates an Envoy sidecar that uses delta xDS."""
 
     path = f"{_SERVICE}DeltaAggregatedResources"
@@ -147,14 +147,14 @@ class Proxy(Follower):
         self.node.user_agent_name = "envoy"
         own = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
         inbound = {"listen": f"{own}:18080", "to": f"{own}:{PORT}", "name": "http"}
-        told = {
+        metadata = {
             "calls": {name: f"127.1.0.{at}:{PORT}" for at, name in enumerate(sorted(calls), 1)},
             "inbound": {str(PORT): inbound},
             "identity": f"/run/kvstore/{service}-{number}/identity",
         }
-        self.node.metadata.update({"kvstore": told})
+        self.node.metadata.update({"kvstore": metadata})
 
-    def _first(self) -> Iterable[bytes]:
+    def _initial_requests(self) -> Iterable[bytes]:
         self.missing = {ResourceType.CLUSTER}
         for kind in ResourceType:
             known = self.versions[kind]
@@ -170,10 +170,10 @@ class Proxy(Follower):
                     self.missing.update(known)
                 yield framed(first.SerializeToString())
 
-    def _take(self, body: bytes) -> None:
+    def _handle_response(self, body: bytes) -> None:
         message = DeltaDiscoveryResponse.FromString(body)
         kind = message.type_url
-        self._say(_delta(kind, message.nonce))
+        self._send(_delta(kind, message.nonce))
         known, missing = self.versions[kind], self.missing
         for each in message.resources:
             known[each.name] = each.version
@@ -183,26 +183,26 @@ class Proxy(Follower):
             missing.discard(name)
         if kind == ResourceType.CLUSTER:
             clusters = [Cluster.FromString(each.resource.value) for each in message.resources]
-            wanted = (each.eds_cluster_config.service_name for each in clusters)
-            self._ask(ResourceType.ENDPOINTS, wanted)
+            requested = (each.eds_cluster_config.service_name for each in clusters)
+            self._subscribe(ResourceType.ENDPOINTS, requested)
         elif kind == ResourceType.LISTENER:
-            self._ask(ResourceType.ROUTES, [each.name for each in message.resources])
+            self._subscribe(ResourceType.ROUTES, [each.name for each in message.resources])
         elif not missing and not self.versions[ResourceType.LISTENER]:
             missing.add(ResourceType.LISTENER)
-            self._say(_delta(ResourceType.LISTENER))
+            self._send(_delta(ResourceType.LISTENER))
         missing.discard(kind)
 
-    def _ask(self, kind: str, names: Iterable[str]) -> None:
+    def _subscribe(self, kind: str, names: Iterable[str]) -> None:
         new = tuple(each for each in names if each and each not in self.versions[kind])
         if new:
             self.missing.update(new)
-            self._say(_delta(kind, names=new))
+            self._send(_delta(kind, names=new))
 
 
 # ---- proxyless gRPC clients ----------------------------------------------------------------------
 
 
-class Program(Follower):
+class ProxylessClient(SimulatedClient):
     """Simulates a gRPC client with a target such as `xds:///payment:8080`."""
 
     path = f"{_SERVICE}StreamAggregatedResources"
@@ -212,27 +212,27 @@ class Program(Follower):
     def __init__(self, number: int, service: str, calls: Sequence[str]) -> None:
         super().__init__(number, service, calls)
         self.node.user_agent_name = "gRPC C-core"
-        self._wanted: dict[str, tuple[str, ...]] = {
+        self._subscriptions: dict[str, tuple[str, ...]] = {
             ResourceType.LISTENER: tuple(f"{name}:{PORT}" for name in calls)
         }
         self._last: dict[str, tuple[str, str]] = {}
         """The nonce and version of the last response, by resource type."""
 
-    def _first(self) -> Iterable[bytes]:
+    def _initial_requests(self) -> Iterable[bytes]:
         self.missing.clear()
         self._last.clear()
-        for kind, names in self._wanted.items():
+        for kind, names in self._subscriptions.items():
             self.missing.update(names)
             first = DiscoveryRequest(type_url=kind, resource_names=names)
             if kind == ResourceType.LISTENER:
                 first.node.CopyFrom(self.node)
             yield framed(first.SerializeToString())
 
-    def _take(self, body: bytes) -> None:
+    def _handle_response(self, body: bytes) -> None:
         message = DiscoveryResponse.FromString(body)
         kind, known = message.type_url, self.versions[message.type_url]
         self._last[kind] = message.nonce, message.version_info
-        self._want(kind)
+        self._send_subscription(kind)
         for each in message.resource_errors:
             self.missing.discard(each.resource_name.name)
         for each in message.resources:
@@ -241,30 +241,32 @@ class Program(Follower):
             self.missing.discard(name)
         if kind == ResourceType.LISTENER:
             listeners = map(Listener.FromString, (each.value for each in message.resources))
-            self._ask(ResourceType.CLUSTER, (name for each in listeners for name in _led_to(each)))
+            self._subscribe(
+                ResourceType.CLUSTER, (name for each in listeners for name in _route_clusters(each))
+            )
         elif kind == ResourceType.CLUSTER:
             clusters = map(Cluster.FromString, (each.value for each in message.resources))
-            self._ask(
+            self._subscribe(
                 ResourceType.ENDPOINTS, (each.eds_cluster_config.service_name for each in clusters)
             )
 
-    def _ask(self, kind: str, names: Iterable[str]) -> None:
-        wanted = tuple(sorted({each for each in names if each}))
-        if wanted != self._wanted.get(kind):
-            self._wanted[kind] = wanted
-            self.missing.update(each for each in wanted if each not in self.versions[kind])
-            self._want(kind)
+    def _subscribe(self, kind: str, names: Iterable[str]) -> None:
+        requested = tuple(sorted({each for each in names if each}))
+        if requested != self._subscriptions.get(kind):
+            self._subscriptions[kind] = requested
+            self.missing.update(each for each in requested if each not in self.versions[kind])
+            self._send_subscription(kind)
 
-    def _want(self, kind: str) -> None:
+    def _send_subscription(self, kind: str) -> None:
         """Sends the current subscription, which also acknowledges the last response."""
         nonce, version = self._last.get(kind, ("", ""))
         message = DiscoveryRequest(
             type_url=kind,
-            resource_names=self._wanted[kind],
+            resource_names=self._subscriptions[kind],
             response_nonce=nonce,
             version_info=version,
         )
-        self._say(framed(message.SerializeToString()))
+        self._send(framed(message.SerializeToString()))
 
 
 def _name_of(body: bytes) -> str:
@@ -274,7 +276,7 @@ def _name_of(body: bytes) -> str:
     return body[start : start + size].decode()
 
 
-def _led_to(listener: Any) -> Iterable[str]:
+def _route_clusters(listener: Any) -> Iterable[str]:
     manager = http.HttpConnectionManager()
     listener.api_listener.api_listener.Unpack(manager)
     for host in manager.route_config.virtual_hosts:

@@ -8,14 +8,14 @@ from typing import Final
 
 from benchmarks.company.followers import PORT
 from benchmarks.registry.calls import Calls
-from benchmarks.registry.crowd import Crowd
+from benchmarks.registry.crowd import Fleet
 from benchmarks.registry.stage import REGISTRY, Api
 from kvstore.mesh.envoy.messages import duration
 from kvstore.mesh.shapes import TLS_MODE
 from kvstore.pb import mesh_pb2
 from kvstore.pb import registry_pb2 as pb
 
-__all__ = ("HOT", "Company", "apply", "documents", "edition", "instance")
+__all__ = ("HOT", "Company", "apply", "manifest", "route_revision", "instance")
 
 HOT: Final = "service-0"
 """The service that all others call."""
@@ -41,7 +41,7 @@ def instance(service: int, number: int, generation: int = 0) -> pb.Instance:
 # ---- mesh resources ------------------------------------------------------------------------------
 
 
-def documents(count: int) -> str:
+def manifest(count: int) -> str:
     """Returns a manifest of `count` resources, half VirtualServices and half DestinationRules."""
     return "\n---\n".join(
         _rule(f"service-{each // 2}") if each % 2 else routes(f"service-{each // 2}", 10_000)
@@ -77,11 +77,11 @@ spec:
 """
 
 
-def edition(number: int) -> tuple[str, bytes]:
+def route_revision(number: int) -> tuple[str, bytes]:
     """Returns a new version of the hot service's routes, and bytes that identify it in xDS."""
     timeout_ms = 20_001 + 1_001 * number
-    word: bytes = duration(timeout_ms).SerializeToString()
-    return routes(HOT, timeout_ms), word
+    marker: bytes = duration(timeout_ms).SerializeToString()
+    return routes(HOT, timeout_ms), marker
 
 
 async def apply(api: Api, text: str) -> None:
@@ -98,21 +98,21 @@ class Company:
 
     def __init__(self, endpoints: Sequence[str], services: int, per_service: int) -> None:
         self.services, self.per_service = services, per_service
-        everybody = [instance(s, n) for s in range(services) for n in range(per_service)]
+        instances = [instance(s, n) for s in range(services) for n in range(per_service)]
         # List all members, so that a host can fail over.
-        ways = [
+        targets = [
             f"ipv4:{','.join((*endpoints[at:], *endpoints[:at]))}" for at in range(len(endpoints))
         ]
-        self.crowd = Crowd(ways, everybody, min(_HOSTS, len(everybody)))
+        self.crowd = Fleet(targets, instances, min(_HOSTS, len(instances)))
         self._generation = dict.fromkeys(range(services), 0)
-        self._gone: set[str] = set()
+        self._deregistered: set[str] = set()
 
-    async def replace(self, services: Iterable[int], endpoint: str, at_once: int) -> int:
-        """Performs a rolling deployment of `services`, `at_once` services at a time.
+    async def replace(self, services: Iterable[int], endpoint: str, concurrency: int) -> int:
+        """Performs a rolling deployment of `services`, `concurrency` services at a time.
 
         Returns the number of replaced instances.
         """
-        places = {
+        owners = {
             name: (host, lease) for host in self.crowd.hosts for lease, name in host.leases.items()
         }
         ahead = iter(services)
@@ -132,19 +132,19 @@ class Company:
                         old = instance(service, number, before).name
                         new = instance(service, number, before + 1)
                         body = pb.RegisterRequest(instance=new).SerializeToString()
-                        answer = pb.RegisterResponse.FromString(await register(body))
-                        host, lease = places[old.id]
-                        host.leases[answer.instance.lease] = new.name.id
+                        response = pb.RegisterResponse.FromString(await register(body))
+                        host, lease = owners[old.id]
+                        host.leases[response.instance.lease] = new.name.id
                         await drain(pb.DrainRequest(name=old).SerializeToString())
-                        self._gone.add(old.id)
+                        self._deregistered.add(old.id)
                         host.leases.pop(lease)
                         await deregister(pb.DeregisterRequest(name=old).SerializeToString())
                         count += 1
 
-            await asyncio.gather(*(deploy() for _ in range(at_once)))
+            await asyncio.gather(*(deploy() for _ in range(concurrency)))
         return count
 
     @property
     def lost(self) -> set[str]:
         """The instances that expired although they were sending heartbeats."""
-        return self.crowd.lost - self._gone
+        return self.crowd.lost - self._deregistered

@@ -5,8 +5,8 @@ from __future__ import annotations
 import select
 import time
 
-from benchmarks.generator.connection import Connection, LostError
-from benchmarks.generator.entrance import PLAINLY, Entrance
+from benchmarks.generator.connection import Connection, ConnectionLostError
+from benchmarks.generator.entrance import PLAINTEXT, ConnectionSettings
 from benchmarks.generator.requests import framed, request
 
 __all__ = ("CallError", "Caller")
@@ -19,11 +19,11 @@ class CallError(Exception):
 class Caller:
     """Sends one unary call at a time on its own connection. A context manager."""
 
-    def __init__(self, port: int, entrance: Entrance = PLAINLY) -> None:
+    def __init__(self, port: int, settings: ConnectionSettings = PLAINTEXT) -> None:
         self._chunks: list[bytes] = []
-        self._token = entrance.token
+        self._token = settings.token
         self._connection = Connection(
-            port, lambda _, payload: self._chunks.append(payload), entrance
+            port, lambda _, payload: self._chunks.append(payload), settings
         )
 
     def __enter__(self) -> Caller:
@@ -53,7 +53,7 @@ class Caller:
                     connection.flush()
                 if ready:
                     done = connection.receive()
-        except LostError as error:
+        except ConnectionLostError as error:
             raise CallError(f"{path}: {error}") from error
         if connection.failures:
             reason = ", ".join(connection.failures)

@@ -8,14 +8,14 @@ from collections import Counter
 from collections.abc import Callable
 from time import perf_counter
 
-from benchmarks.generator.entrance import PLAINLY, Entrance
+from benchmarks.generator.entrance import PLAINTEXT, ConnectionSettings
 from benchmarks.generator.requests import Request
 from kvstore.doors.grpc.http2 import frames
 from kvstore.doors.grpc.http2.flow import DEFAULT_WINDOW
 from kvstore.doors.grpc.http2.frames import Setting
 from kvstore.doors.grpc.http2.headers import Field, HeaderDecoder
 
-__all__ = ("Connection", "LostError")
+__all__ = ("Connection", "ConnectionLostError")
 
 RECEIVE_WINDOW = 64 * 1024 * 1024
 """The connection's flow control window, which is replenished when half of it is used."""
@@ -27,11 +27,11 @@ NOT_YET = "no status"
 _HEAD = struct.Struct(">BHBBL")
 
 
-class LostError(Exception):
+class ConnectionLostError(Exception):
     """The server closed the connection or violated the HTTP/2 protocol."""
 
 
-def _meaning(fields: tuple[Field, ...] | None) -> str:
+def _parse_status(fields: tuple[Field, ...] | None) -> str:
     """Returns OK or the failure in a header list, or NOT_YET for initial response headers."""
     found = {name: value.decode(errors="replace") for name, value in fields or ()}
     status = found.get(b"grpc-status")
@@ -48,18 +48,35 @@ class Connection:
     """
 
     __slots__ = (
-        "_backlog", "_decoder", "_given_back", "_held", "_initial_window", "_next_stream",
-        "_out", "_rest", "_send_window", "done", "failures", "latencies", "most_streams",
-        "on_data", "pending", "received_bytes", "sent", "socket", "was_blocked", "writes",
+        "_backlog",
+        "_decoder",
+        "_held",
+        "_initial_window",
+        "_next_stream",
+        "_out",
+        "_rest",
+        "_send_window",
+        "_unacknowledged",
+        "done",
+        "failures",
+        "latencies",
+        "max_streams",
+        "on_data",
+        "pending",
+        "received_bytes",
+        "sent",
+        "socket",
+        "was_blocked",
+        "writes",
     )  # fmt: skip
 
     def __init__(
         self,
         port: int,
         on_data: Callable[[int, bytes], None] | None = None,
-        entrance: Entrance = PLAINLY,
+        settings: ConnectionSettings = PLAINTEXT,
     ) -> None:
-        self.socket = entrance.connect(port)
+        self.socket = settings.connect(port)
         self.socket.sendall(
             frames.PREFACE
             + frames.settings(
@@ -74,13 +91,13 @@ class Connection:
         self.latencies = array("d")
         self.failures: Counter[str] = Counter()
         self.done = self.sent = self.writes = self.received_bytes = 0
-        self.most_streams = 2**31
+        self.max_streams = 2**31
         self.was_blocked = False
         """The value of `blocked` when the polling loop last updated its registration."""
-        self._decoder = HeaderDecoder(_meaning, 1 << 20)
+        self._decoder = HeaderDecoder(_parse_status, 1 << 20)
         self._next_stream = 1
         self._send_window = self._initial_window = DEFAULT_WINDOW
-        self._given_back = 0
+        self._unacknowledged = 0
         self._rest = b""
         self._backlog = b""
         self._out: list[bytes] = []
@@ -104,19 +121,19 @@ class Connection:
         window = self._send_window
         now = perf_counter()
         writes = sent = 0
-        count = min(count, self.most_streams - len(pending))
+        count = min(count, self.max_streams - len(pending))
         while sent < count:
             request = self._held or take()
             if request is None:
                 break
-            pieces, size, revisions = request
+            fragments, size, revisions = request
             if size > window:
                 assert size <= self._initial_window, "the request is larger than a stream's window"
                 self._held = request
                 break
             self._held = None
             window -= size
-            out.append(stream.to_bytes(4, "big").join(pieces))
+            out.append(stream.to_bytes(4, "big").join(fragments))
             pending[stream] = now
             stream += 2
             sent += 1
@@ -133,11 +150,11 @@ class Connection:
         """Opens a stream with a first message, leaves it open, and returns its ID."""
         stream = self._next_stream
         self._next_stream += 2
-        self.say(stream.to_bytes(4, "big").join(request[0]), request[1])
+        self.queue_frames(stream.to_bytes(4, "big").join(request[0]), request[1])
         self.pending[stream] = perf_counter()
         return stream
 
-    def say(self, frame_bytes: bytes, size: int) -> None:
+    def queue_frames(self, frame_bytes: bytes, size: int) -> None:
         """Queues frames with `size` bytes of DATA; `flush` sends them."""
         assert size <= self._send_window, "the data exceeds the connection's window"
         self._send_window -= size
@@ -154,15 +171,15 @@ class Connection:
         self._backlog = data[count:]
 
     def receive(self) -> int:
-        """Reads once and returns the number of completed calls. Raises LostError."""
+        """Reads once and returns the number of completed calls. Raises ConnectionLostError."""
         try:
             data = self.socket.recv(READ_BYTES)
         except BlockingIOError:
             return 0
         except OSError as error:
-            raise LostError(str(error)) from error
+            raise ConnectionLostError(str(error)) from error
         if not data:
-            raise LostError("closed by the server")
+            raise ConnectionLostError("closed by the server")
         now = perf_counter()
         if self._rest:
             data = self._rest + data
@@ -195,14 +212,14 @@ class Connection:
                 elif status != NOT_YET:
                     self.failures[status] += 1
             else:
-                done += self._rare(kind, flags, stream, data[start:stop])
+                done += self._handle_control_frame(kind, flags, stream, data[start:stop])
         self._rest = data[position:]
         self.done += done
         self.received_bytes += received
-        self._given_back += received
-        if self._given_back > RECEIVE_WINDOW // 2:
-            self._out.append(frames.window_update(0, self._given_back))
-            self._given_back = 0
+        self._unacknowledged += received
+        if self._unacknowledged > RECEIVE_WINDOW // 2:
+            self._out.append(frames.window_update(0, self._unacknowledged))
+            self._unacknowledged = 0
         if self._out:
             self.flush()
         return done
@@ -213,11 +230,13 @@ class Connection:
             self._out.append(frames.window_update(stream, size_bytes))
         self.flush()
 
-    def _ended(self, stream: int, why: str) -> None:
+    def _ended(self, stream: int, reason: str) -> None:
         """Records a failed call."""
-        self.failures[why if self.pending.pop(stream, None) else f"{why}, stream not open"] += 1
+        self.failures[
+            reason if self.pending.pop(stream, None) else f"{reason}, stream not open"
+        ] += 1
 
-    def _rare(self, kind: int, flags: int, stream: int, payload: bytes) -> int:
+    def _handle_control_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> int:
         """Handles a frame outside the fast path, and returns the number of calls it completed."""
         if kind == frames.PING:
             if not flags & frames.ACK:
@@ -232,7 +251,7 @@ class Connection:
                     if name == Setting.INITIAL_WINDOW_SIZE:
                         self._initial_window = value
                     elif name == Setting.MAX_CONCURRENT_STREAMS:
-                        self.most_streams = value
+                        self.max_streams = value
                 self._out.append(frames.SETTINGS_ACK)
         elif kind == frames.RST_STREAM:
             # After the trailers, a reset only closes the client's half of the stream.
@@ -240,7 +259,7 @@ class Connection:
                 self._ended(stream, f"reset with code {int.from_bytes(payload, 'big')}")
                 return 1
         elif kind == frames.GOAWAY:
-            raise LostError(f"GOAWAY {payload[8:].decode(errors='replace')}")
+            raise ConnectionLostError(f"GOAWAY {payload[8:].decode(errors='replace')}")
         else:
-            raise LostError(f"unexpected frame of type {kind} with flags {flags:#x}")
+            raise ConnectionLostError(f"unexpected frame of type {kind} with flags {flags:#x}")
         return 0

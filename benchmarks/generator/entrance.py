@@ -8,11 +8,11 @@ from dataclasses import dataclass
 
 from kvstore.base.tls_contexts import web_context
 
-__all__ = ("PLAINLY", "Entrance")
+__all__ = ("PLAINTEXT", "ConnectionSettings")
 
 
 @dataclass(frozen=True, slots=True)
-class Entrance:
+class ConnectionSettings:
     """The TLS and authentication settings for connecting to a server."""
 
     authority: str = ""
@@ -22,12 +22,12 @@ class Entrance:
 
     def connect(self, port: int) -> socket.socket | TlsSocket:
         """Opens a connection with a 10-second timeout."""
-        plain = socket.create_connection(("127.0.0.1", port), timeout=10)
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return TlsSocket(plain, self.authority) if self.authority else plain
+        sock = socket.create_connection(("127.0.0.1", port), timeout=10)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return TlsSocket(sock, self.authority) if self.authority else sock
 
 
-PLAINLY = Entrance()
+PLAINTEXT = ConnectionSettings()
 
 
 class TlsSocket:
@@ -36,10 +36,10 @@ class TlsSocket:
     `recv` drains OpenSSL's buffer, because polling would not report data left in it.
     """
 
-    def __init__(self, plain: socket.socket, authority: str) -> None:
+    def __init__(self, sock: socket.socket, authority: str) -> None:
         context = web_context(authority)
         context.set_alpn_protocols(["h2"])
-        self._tls = context.wrap_socket(plain, server_hostname="127.0.0.1")
+        self._tls = context.wrap_socket(sock, server_hostname="127.0.0.1")
         self.fileno = self._tls.fileno
         self.setblocking = self._tls.setblocking
         self.sendall = self._tls.sendall

@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.generator.clocks import CpuWatch
 from benchmarks.generator.connection import Connection
-from benchmarks.generator.entrance import Entrance
+from benchmarks.generator.entrance import ConnectionSettings
 
 __all__ = ("Job", "Outcome", "latency_ms", "outcome")
 
@@ -35,7 +35,7 @@ class Job:
     options: dict[str, Any] = field(default_factory=dict)
     authority: str = ""
     token: str = ""
-    """See `Entrance`. Only unary loads use `authority` and `token`."""
+    """See `ConnectionSettings`. Only unary loads use `authority` and `token`."""
 
     def dumps(self) -> str:
         return json.dumps(asdict(self))
@@ -45,9 +45,9 @@ class Job:
         return cls(**json.loads(text))
 
     def connect(self) -> list[Connection]:
-        entrance = Entrance(self.authority, self.token)
+        settings = ConnectionSettings(self.authority, self.token)
         return [
-            Connection(self.ports[number % len(self.ports)], entrance=entrance)
+            Connection(self.ports[number % len(self.ports)], settings=settings)
             for number in range(self.connections)
         ]
 

@@ -7,7 +7,7 @@ from array import array
 from time import perf_counter
 
 from benchmarks.generator.clocks import CpuWatch
-from benchmarks.generator.connection import Connection, LostError
+from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
 from benchmarks.generator.messages import Messages, fields, varint
 from benchmarks.generator.requests import framed, request
@@ -48,7 +48,7 @@ class _Renewals:
             connection.latencies.append(now - connection.pending[stream])
             connection.pending[stream] = now
             self.renewed += 1
-            connection.say(*self._frames[stream])
+            connection.queue_frames(*self._frames[stream])
 
 
 def run(job: Job) -> Outcome:
@@ -81,7 +81,7 @@ def run(job: Job) -> Outcome:
         run_until(perf_counter() + job.seconds)
         clock.stop()
         count = sum(each.renewed for each in groups) - before
-    except LostError as error:
+    except ConnectionLostError as error:
         clock.stop()
         connections[0].failures[f"connection lost: {error}"] += 1
     finally:

@@ -9,7 +9,7 @@ from time import perf_counter
 
 from benchmarks.generator.caller import Caller, CallError
 from benchmarks.generator.clocks import CpuWatch
-from benchmarks.generator.connection import Connection, LostError
+from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
 from benchmarks.generator.keepalive import PATH
 from benchmarks.generator.messages import Messages, fields, varint
@@ -18,26 +18,26 @@ from benchmarks.generator.unary import Loop
 from kvstore.doors.grpc.http2 import frames
 from kvstore.pb import rpc_pb2
 
-__all__ = ("Keeper", "run")
+__all__ = ("LeaseRenewer", "run")
 
 SERVICE = "/etcdserverpb.Lease/"
 FIRST_ID = 1_000_000_000
 STREAMS_EACH = 10
 """The number of simulated clients per connection. Leases are spread evenly over them."""
 RENEWALS_IN_TTL = 3
-ALL_AT_ONCE_S = 120.0
+BULK_TIMEOUT_S = 120.0
 """The timeout for granting or revoking all leases."""
 SETTLE_S = 20.0
 _ID, _TTL = 0x10, 0x18
 """Tags of LeaseKeepAliveResponse. The TTL is omitted if the lease does not exist."""
 
 
-class Keeper:
+class LeaseRenewer:
     """Renews leases over one connection, with a stream per simulated client."""
 
     def __init__(self, port: int) -> None:
         self.connection = Connection(port, self._on_data)
-        self.gone: set[int] = set()
+        self.expired: set[int] = set()
         self.renewed = 0
         self.waiting: dict[int, float] = {}
         """The send time of each outstanding renewal, by lease ID."""
@@ -53,15 +53,15 @@ class Keeper:
             opened = connection.open_stream(request(PATH, body, last=False))
             self._streams[owner] = opened
         else:
-            connection.say(frames.data_head(len(body), stream) + body, len(body))
+            connection.queue_frames(frames.data_head(len(body), stream) + body, len(body))
         self.waiting[lease] = perf_counter()
         connection.flush()
 
     def _on_data(self, stream: int, payload: bytes) -> None:
         for message in self._messages.feed(stream, payload):
-            self.answered(message)
+            self.on_response(message)
 
-    def answered(self, message: bytes) -> None:
+    def on_response(self, message: bytes) -> None:
         """Processes the response to a renewal."""
         found = dict(fields(message))
         lease = found.get(_ID, 0)
@@ -72,7 +72,7 @@ class Keeper:
         self.connection.latencies.append(perf_counter() - sent)
         self.renewed += 1
         if not found.get(_TTL):
-            self.gone.add(lease)
+            self.expired.add(lease)
 
 
 def _for_each(job: Job, method: str, messages: Iterator[bytes]) -> list[Connection]:
@@ -80,28 +80,28 @@ def _for_each(job: Job, method: str, messages: Iterator[bytes]) -> list[Connecti
     requests: Iterator[Request] = (request(SERVICE + method, framed(each)) for each in messages)
     loop = Loop(job, lambda: next(requests, None))
     try:
-        loop.run_until(perf_counter() + ALL_AT_ONCE_S)
+        loop.run_until(perf_counter() + BULK_TIMEOUT_S)
     finally:
         loop.close()
     return loop.connections
 
 
-def _keep(job: Job, keepers: list[Keeper], leases: range) -> None:
+def _keep_alive(job: Job, renewers: list[LeaseRenewer], leases: range) -> None:
     """Renews the leases round-robin at a fixed rate, then waits for the last responses."""
-    pause = job.options["ttl_s"] / RENEWALS_IN_TTL / len(leases)
+    interval = job.options["ttl_s"] / RENEWALS_IN_TTL / len(leases)
     now = due = perf_counter()
     deadline = now + job.seconds
     number = 0
-    connections = {each.connection: each for each in keepers}
+    connections = {each.connection: each for each in renewers}
     while (now := perf_counter()) < deadline + SETTLE_S:
         if now < deadline:
             while due <= now:
                 lease = leases[number % len(leases)]
-                keeper, place = lease % len(keepers), lease // len(keepers)
-                keepers[keeper].renew(lease, place % STREAMS_EACH)
+                renewer_index, slot = lease % len(renewers), lease // len(renewers)
+                renewers[renewer_index].renew(lease, slot % STREAMS_EACH)
                 number += 1
-                due += pause
-        elif not any(each.waiting for each in keepers):
+                due += interval
+        elif not any(each.waiting for each in renewers):
             return
         blocked = [each for each in connections if each.blocked]
         left = max(0.0, due - now) if now < deadline else 0.1
@@ -115,8 +115,8 @@ def _keep(job: Job, keepers: list[Keeper], leases: range) -> None:
 def _alive(port: int) -> set[int]:
     """Returns the IDs of the server's leases."""
     with Caller(port) as call:
-        answer = rpc_pb2.LeaseLeasesResponse.FromString(call(SERVICE + "LeaseLeases", b"", 60))
-    return {each.ID for each in answer.leases}
+        response = rpc_pb2.LeaseLeasesResponse.FromString(call(SERVICE + "LeaseLeases", b"", 60))
+    return {each.ID for each in response.leases}
 
 
 def run(job: Job) -> Outcome:
@@ -134,26 +134,26 @@ def run(job: Job) -> Outcome:
         (rpc_pb2.LeaseGrantRequest(ID=each, TTL=ttl_s).SerializeToString() for each in leases),
     )
     granted_per_s = job.keys / (perf_counter() - began)
-    keepers = [Keeper(job.ports[n % len(job.ports)]) for n in range(job.connections)]
-    connections = [each.connection for each in keepers]
+    renewers = [LeaseRenewer(job.ports[n % len(job.ports)]) for n in range(job.connections)]
+    connections = [each.connection for each in renewers]
     clock = CpuWatch(job.pids)
     alive: set[int] = set()
     try:
-        _keep(job, keepers, leases)
+        _keep_alive(job, renewers, leases)
         clock.stop()
         alive = _alive(job.ports[0])
-    except (LostError, CallError) as error:
+    except (ConnectionLostError, CallError) as error:
         clock.stop()
         connections[0].failures[f"connection lost: {error}"] += 1
     finally:
-        for each in keepers:
+        for each in renewers:
             # The pending entries are the open streams, not failed calls.
             each.connection.pending.clear()
             if each.waiting:
                 each.connection.failures["no response to a renewal"] += len(each.waiting)
             each.connection.close()
-    gone = {lease for each in keepers for lease in each.gone}
-    lost = len(gone | (set(leases) - alive))
+    expired = {lease for each in renewers for lease in each.expired}
+    lost = len(expired | (set(leases) - alive))
     others += _for_each(
         job,
         "LeaseRevoke",
@@ -162,7 +162,7 @@ def run(job: Job) -> Outcome:
     latencies = array("d")
     for one in connections:
         latencies.extend(one.latencies)
-    renewed = sum(each.renewed for each in keepers)
+    renewed = sum(each.renewed for each in renewers)
     return outcome(
         connections + others, clock, renewed, latencies, lost=lost, granted_per_s=granted_per_s
     )

@@ -8,7 +8,7 @@ from array import array
 from time import perf_counter
 
 from benchmarks.generator.clocks import CpuWatch
-from benchmarks.generator.connection import STREAM_WINDOW, Connection, LostError
+from benchmarks.generator.connection import STREAM_WINDOW, Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
 from benchmarks.generator.requests import framed, request
 
@@ -41,7 +41,7 @@ def run(job: Job) -> Outcome:
                     given_back = connection.received_bytes
             if connection.pending or connection.failures:
                 break
-    except LostError as error:
+    except ConnectionLostError as error:
         connection.failures[f"connection lost: {error}"] += 1
     finally:
         connection.close()

@@ -70,7 +70,7 @@ class Method:
             "share": self.share,
         }
 
-    def often(self, share: int) -> Method:
+    def weighted(self, share: int) -> Method:
         """Returns a copy with the weight `share`."""
         return replace(self, share=share)
 
@@ -97,9 +97,9 @@ class Space:
     def numbers(self) -> Iterator[int]:
         if self.step:
             return iter(range(0, self.keys, self.step))
-        chance = random.Random(self.seed).random
+        rng = random.Random(self.seed).random
         keys = self.keys
-        return cycle([int(chance() * keys) for _ in range(_DRAWN)])
+        return cycle([int(rng() * keys) for _ in range(_DRAWN)])
 
 
 @lru_cache
@@ -128,28 +128,32 @@ def request(
 ) -> Request:
     """Builds the HEADERS and DATA frames of a call. `last` sets END_STREAM."""
     block = header_block(path, token)
-    pieces = [_prefix(len(block), frames.HEADERS, frames.END_HEADERS)]
+    fragments = [_prefix(len(block), frames.HEADERS, frames.END_HEADERS)]
     before = block
     size = len(body)
     for start in range(0, size, frames.MAX_FRAME):
         part = body[start : start + frames.MAX_FRAME]
         end = last and start + len(part) == size
         flags = frames.END_STREAM if end else 0
-        pieces.append(before + _prefix(len(part), frames.DATA, flags))
+        fragments.append(before + _prefix(len(part), frames.DATA, flags))
         before = part
-    pieces.append(before)
-    return tuple(pieces), size, writes
+    fragments.append(before)
+    return tuple(fragments), size, writes
 
 
 def draw(methods: list[Method], space: Space, token: str = "") -> Iterator[Request]:
     """Returns requests for the key space, choosing methods by weight. Infinite if keys are
     random."""
-    chance = random.Random(space.seed + 1)
-    turns = [method for method in methods for _ in range(method.share)]
+    rng = random.Random(space.seed + 1)
+    weighted_methods = [method for method in methods for _ in range(method.share)]
     numbers = space.numbers()
 
     def one(number: int) -> Request:
-        method = turns[0] if len(turns) == 1 else turns[int(chance.random() * len(turns))]
+        method = (
+            weighted_methods[0]
+            if len(weighted_methods) == 1
+            else weighted_methods[int(rng.random() * len(weighted_methods))]
+        )
         return request(method.path, framed(method.message(number)), method.writes, token=token)
 
     largest = max(len(method.message(0)) for method in methods)

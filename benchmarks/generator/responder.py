@@ -19,7 +19,7 @@ _HEAD = struct.Struct(">BHBBL")
 _WINDOW = 2**30
 
 
-def _answer(message: bytes, status: bytes) -> tuple[bytes, ...]:
+def _response_fragments(message: bytes, status: bytes) -> tuple[bytes, ...]:
     """Returns the fragments of a response, to be joined with the 4-byte stream ID."""
     head = encode(((b":status", b"200"), (b"content-type", b"application/grpc")))
     tail = encode(((b"grpc-status", status), (b"grpc-message", b"")))
@@ -43,7 +43,7 @@ class Responder:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self.calls = 0
-        self._pieces = _answer(message, status)
+        self._fragments = _response_fragments(message, status)
         self._rests: dict[socket.socket, bytes] = {}
         self._stopped = False
 
@@ -68,7 +68,7 @@ class Responder:
                         by_file[one.fileno()] = one
                         self._rests[one] = b"?"
                         poll.register(one, select.EPOLLIN)
-                    elif not self._answer(by_file[file]):
+                    elif not self._respond(by_file[file]):
                         poll.unregister(file)
                         by_file.pop(file).close()
         finally:
@@ -76,7 +76,7 @@ class Responder:
             for one in (*by_file.values(), self._listener):
                 one.close()
 
-    def _answer(self, one: socket.socket) -> bool:
+    def _respond(self, one: socket.socket) -> bool:
         """Reads once and responds to complete requests. Returns False if the client is gone."""
         try:
             data = one.recv(256 * 1024)
@@ -91,7 +91,7 @@ class Responder:
         elif rest:
             data = rest + data
         out: list[bytes] = []
-        pieces, unpack = self._pieces, _HEAD.unpack_from
+        fragments, unpack = self._fragments, _HEAD.unpack_from
         position, end, taken = 0, len(data), 0
         while end - position >= 9:
             high, low, kind, flags, stream = unpack(data, position)
@@ -102,7 +102,7 @@ class Responder:
             if kind == frames.DATA:
                 taken += high << 16 | low
                 if flags & frames.END_STREAM:
-                    out.append(stream.to_bytes(4, "big").join(pieces))
+                    out.append(stream.to_bytes(4, "big").join(fragments))
         self._rests[one] = data[position:]
         self.calls += len(out)
         if taken:

@@ -15,25 +15,25 @@ from collections.abc import Iterator
 from time import perf_counter
 
 from benchmarks.generator.clocks import CpuWatch
-from benchmarks.generator.connection import Connection, LostError
+from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, latency_ms, outcome
 from benchmarks.generator.requests import Method, Request, Space, draw
 
-__all__ = ("END", "Steady", "run")
+__all__ = ("END", "FixedRateLoad", "run")
 
 END = "end"
 DRAIN_S = 30.0
-LOOK_S = 0.05
+POLL_S = 0.05
 """The maximum polling interval."""
 
 
-class Steady:
+class FixedRateLoad:
     """Sends calls at a fixed rate on one connection and records latencies by phase."""
 
     def __init__(self, connection: Connection, requests: Iterator[Request], rate: float) -> None:
         self._connection = connection
         self._take = lambda: next(requests, None)
-        self._pause = 1 / rate
+        self._interval = 1 / rate
         self._due = perf_counter()
         self._phase = ""
         self.phases: dict[str, array[float]] = {}
@@ -55,9 +55,9 @@ class Steady:
             if not connection.submit(1, self._take):
                 # Blocked by flow control. The call is sent later, but timed from its scheduled
                 # time.
-                return LOOK_S
+                return POLL_S
             connection.pending[next(reversed(connection.pending))] = self._due
-            self._due += self._pause
+            self._due += self._interval
         return left
 
     def pump(self, left: float, more: list[int]) -> bool:
@@ -65,7 +65,7 @@ class Steady:
         connection = self._connection
         blocked = [connection] if connection.blocked else []
         files: list[Connection | int] = [connection, *more]
-        ready, writable, _ = select.select(files, blocked, [], min(left, LOOK_S))
+        ready, writable, _ = select.select(files, blocked, [], min(left, POLL_S))
         if writable:
             connection.flush()
         if connection in ready:
@@ -87,21 +87,21 @@ def run(job: Job) -> Outcome:
     connection = Connection(job.ports[0])
     requests = draw(methods, Space(job.keys, job.seed, job.step))
     print("ready", flush=True)
-    steady = Steady(connection, requests, job.options["rate"])
+    steady = FixedRateLoad(connection, requests, job.options["rate"])
     clock = CpuWatch(job.pids)
     lines = b""
-    told = sys.stdin.fileno()
+    stdin_fd = sys.stdin.fileno()
     try:
         while True:
-            if steady.pump(steady.send_due(), [told]):
-                lines += os.read(told, 4096) or f"{END}\n".encode()
-            *whole, lines = lines.split(b"\n")
-            if END.encode() in whole:
+            if steady.pump(steady.send_due(), [stdin_fd]):
+                lines += os.read(stdin_fd, 4096) or f"{END}\n".encode()
+            *commands, lines = lines.split(b"\n")
+            if END.encode() in commands:
                 break
-            for name in whole:
+            for name in commands:
                 steady.begin(name.decode())
         steady.drain()
-    except LostError as error:
+    except ConnectionLostError as error:
         connection.failures[f"connection lost: {error}"] += 1
     finally:
         connection.close()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from time import perf_counter
 
 from benchmarks.generator.clocks import CpuWatch
-from benchmarks.generator.connection import Connection, LostError
+from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
 from benchmarks.generator.requests import Method, Request, Space, draw
 
@@ -94,7 +94,7 @@ def run(job: Job) -> Outcome:
         for each in connections:
             latencies.extend(each.latencies)
         loop.drain()
-    except LostError as error:
+    except ConnectionLostError as error:
         clock.stop()
         connections[0].failures[f"connection lost: {error}"] += 1
         return outcome(connections, clock, 0, array("d"))

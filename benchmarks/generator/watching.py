@@ -15,7 +15,7 @@ from random import Random
 from time import perf_counter
 
 from benchmarks.generator.clocks import CpuWatch
-from benchmarks.generator.connection import Connection, LostError
+from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
 from benchmarks.generator.messages import Messages, fields
 from benchmarks.generator.requests import Method, Request, framed, key_of, request
@@ -54,12 +54,12 @@ class _Group:
         """Creates a watcher per key number, on a shared stream or on one stream each."""
         connection = self.connection
         bodies = [framed(method.message(number)) for number in numbers]
-        for place, (number, body) in enumerate(zip(numbers, bodies, strict=True)):
-            if place == 0 or not shared:
+        for index, (number, body) in enumerate(zip(numbers, bodies, strict=True)):
+            if index == 0 or not shared:
                 stream = connection.open_stream(request(method.path, body, last=False))
                 self.keys[stream] = [number]
             else:
-                connection.say(frames.data_head(len(body), stream) + body, len(body))
+                connection.queue_frames(frames.data_head(len(body), stream) + body, len(body))
                 self.keys[stream].append(number)
         connection.flush()
 
@@ -104,7 +104,7 @@ class _Bench:
         self.window: int = options["window"]
         self.per_put: int = options["watchers"] // job.keys
         self.puts: Counter[int] = Counter()
-        self._chance = Random(job.seed)
+        self._rng = Random(job.seed)
         self._keys = job.keys
         self._sent_at: list[float] = []
         timed = self._sent_at if self.rate else None
@@ -112,8 +112,8 @@ class _Bench:
         self.groups = [_Group(job.ports[n % len(job.ports)], timed) for n in range(count)]
         self.putter = Connection(options["put_port"])
         watch = Method.from_json(job.methods[0])
-        for place, group in enumerate(self.groups):
-            numbers = [n % job.keys for n in range(place, options["watchers"], count)]
+        for index, group in enumerate(self.groups):
+            numbers = [n % job.keys for n in range(index, options["watchers"], count)]
             group.watch(watch, numbers, shared=options["shared"])
         self.connections = [*(group.connection for group in self.groups), self.putter]
 
@@ -123,7 +123,7 @@ class _Bench:
 
     def put(self) -> None:
         """Puts a random key, with the put's sequence number in the value."""
-        number = int(self._chance.random() * self._keys)
+        number = int(self._rng.random() * self._keys)
         first, middle, last = self._put.parts
         body = b"".join((first, key_of(number), middle, event_name(self.putter.sent), last))
         ready: Request = request(self._put.path, framed(body), 1)
@@ -132,7 +132,7 @@ class _Bench:
             self.puts[number] += 1
         else:
             # The connection has queued this put for later, which would break the numbering.
-            raise LostError("the server's flow control window for puts is exhausted")
+            raise ConnectionLostError("the server's flow control window for puts is exhausted")
 
     def pump(self, left: float) -> None:
         """Waits up to `left` seconds for input and processes it."""
@@ -159,8 +159,8 @@ class _Bench:
         deadline = perf_counter() + SETTLE_S
         while (left := deadline - perf_counter()) > 0:
             if done == "created":
-                wanted = sum(len(keys) for group in self.groups for keys in group.keys.values())
-                if sum(group.created for group in self.groups) >= wanted:
+                expected = sum(len(keys) for group in self.groups for keys in group.keys.values())
+                if sum(group.created for group in self.groups) >= expected:
                     return
             elif self.events >= self.putter.sent * self.per_put and not self.putter.pending:
                 return
@@ -170,8 +170,8 @@ class _Bench:
         """Records a failure for each stream that received the wrong number of events."""
         for group in self.groups:
             for stream, keys in group.keys.items():
-                made = sum(self.puts[key] for key in keys)
-                if group.events[stream] != made:
+                expected_events = sum(self.puts[key] for key in keys)
+                if group.events[stream] != expected_events:
                     group.connection.failures["a watcher missed events or received duplicates"] += 1
             group.connection.pending.clear()
 
@@ -197,7 +197,7 @@ def run(job: Job) -> Outcome:
         count = bench.events - before
         bench.wait("delivered")
         bench.check()
-    except LostError as error:
+    except ConnectionLostError as error:
         clock.stop()
         bench.putter.failures[f"connection lost: {error}"] += 1
     finally:

@@ -60,11 +60,13 @@ def main() -> int:
                     with (
                         tempfile.TemporaryDirectory(dir=ROOT / "build", prefix="bench-") as scratch,
                         Side.running(kind, Path(scratch), members) as side,
-                        side.turn(),
+                        side.active(),
                     ):
-                        found = ROWS[name](side, sizes)
-                        told = ", ".join(f"{what} {value:.2f}" for what, value in found.items())
-                        print(f"{name:15} {kind.name:8} {told}", flush=True)
+                        results = ROWS[name](side, sizes)
+                        summary = ", ".join(
+                            f"{what} {value:.2f}" for what, value in results.items()
+                        )
+                        print(f"{name:15} {kind.name:8} {summary}", flush=True)
     except (StoreError, ValueError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 1

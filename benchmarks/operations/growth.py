@@ -23,11 +23,11 @@ def growth(side: Side, sizes: Sizes) -> dict[str, float]:
     """
     few = _costs(side, replace(sizes, keys=sizes.keys // 10))
     many = _costs(side, sizes)
-    told = {}
+    results = {}
     for what, cost in many.items():
-        told[what] = cost
-        told[f"{what}: times"] = cost / max(few[what], 1e-9)
-    return told
+        results[what] = cost
+        results[f"{what}: times"] = cost / max(few[what], 1e-9)
+    return results
 
 
 def _costs(side: Side, sizes: Sizes) -> dict[str, float]:
@@ -48,7 +48,7 @@ def _costs(side: Side, sizes: Sizes) -> dict[str, float]:
 
 def _restart(side: Side) -> float:
     """Kills the leader and returns the CPU time that it uses until it accepts writes again."""
-    side.hang_up()
+    side.disconnect()
     server = side.leader
     server.kill()
     server.start()

@@ -20,7 +20,7 @@ from tests.support.writers import Writers
 
 __all__ = ("LEAST_MEMBERS", "ROWS")
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 
 
 def join(side: Side, sizes: Sizes) -> dict[str, float]:
@@ -30,7 +30,7 @@ def join(side: Side, sizes: Sizes) -> dict[str, float]:
         began = time.monotonic()
         joined = _add_member(side)
         try:
-            peak_mb = _until_level(side, joined, began + sizes.patience_s)
+            peak_mb = _wait_caught_up(side, joined, began + sizes.timeout_s)
             return {"seconds": time.monotonic() - began, "peak anonymous MB": peak_mb}
         finally:
             joined.kill()
@@ -40,11 +40,11 @@ def restart_after(side: Side, sizes: Sizes) -> dict[str, float]:
     """Measures how long a killed member takes to serve all its data again."""
     side.fill(sizes.keys_of_data, sizes.value_bytes)
     server, revision = side.leader, side.revision()
-    side.hang_up()
+    side.disconnect()
     server.kill()
     began = time.monotonic()
     server.start(wait=False)
-    peak_mb = _until_level(side, server, began + sizes.patience_s, revision)
+    peak_mb = _wait_caught_up(side, server, began + sizes.timeout_s, revision)
     return {"seconds": time.monotonic() - began, "peak anonymous MB": peak_mb}
 
 
@@ -55,7 +55,7 @@ def rolling_restart(side: Side, sizes: Sizes) -> dict[str, float]:
     """
     side.fill(sizes.keys, sizes.value_bytes)
     writers = Writers(side.cluster)
-    side.hang_up()
+    side.disconnect()
     with writers.running():
         for server in (*side.followers(), side.leader):
             server.stop()
@@ -91,7 +91,7 @@ def _add_member(side: Side) -> Server:
     client, peer, http = free_ports(3)
     url = f"http://127.0.0.1:{peer}"
     request = rpc_pb2.MemberAddRequest(peerURLs=[url], isLearner=True).SerializeToString()
-    side.ask(side.leader, "/etcdserverpb.Cluster/MemberAdd", request)
+    side.call(side.leader, "/etcdserverpb.Cluster/MemberAdd", request)
     first = side.cluster.servers[0]
     server = Server(
         argv=first.argv,
@@ -107,27 +107,27 @@ def _add_member(side: Side) -> Server:
     return server.start(wait=False)
 
 
-def _until_level(side: Side, server: Server, deadline: float, revision: int = 0) -> float:
+def _wait_caught_up(side: Side, server: Server, deadline: float, revision: int = 0) -> float:
     """Waits until `server` has applied `revision`, or by default the leader's current one.
 
     Returns the peak anonymous memory observed in MB.
     """
     peak_mb = 0.0
-    question = rpc_pb2.RangeRequest(key=b"?", serializable=True).SerializeToString()
+    request = rpc_pb2.RangeRequest(key=b"?", serializable=True).SerializeToString()
     while time.monotonic() < deadline:
         if not server.running:
             raise StoreError(f"{server.name} has exited:\n{server.log()[-2000:]}")
         peak_mb = max(peak_mb, memory_mb(server)["anonymous"])
         try:
-            wanted = revision or _revision(side, side.leader, question)
-            if _revision(side, server, question) >= wanted:
+            target = revision or _revision(side, side.leader, request)
+            if _revision(side, server, request) >= target:
                 return peak_mb
         except CallError:
             pass  # The server is not serving yet.
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     raise StoreError(f"{server.name} did not catch up in time; peak memory {peak_mb:.0f} MB")
 
 
-def _revision(side: Side, server: Server, question: bytes) -> int:
-    answer = side.ask(server, "/etcdserverpb.KV/Range", question, 5)
-    return int(rpc_pb2.RangeResponse.FromString(answer).header.revision)
+def _revision(side: Side, server: Server, request: bytes) -> int:
+    response = side.call(server, "/etcdserverpb.KV/Range", request, 5)
+    return int(rpc_pb2.RangeResponse.FromString(response).header.revision)

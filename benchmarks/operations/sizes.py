@@ -18,7 +18,7 @@ class Sizes:
     data_mb: int
     value_bytes: int
     rate: int
-    patience_s: float
+    timeout_s: float
     keys: int = 100_000
     updates: int = 4
 

@@ -44,11 +44,11 @@ def compaction(side: Side, sizes: Sizes) -> dict[str, float]:
     again_s = compact(side, sizes, idle)
     put_again(side, sizes, sizes.keys * sizes.updates, 2)
     with Background(steady_puts(side, sizes, sizes.keys)) as writer:
-        writer.tell("before")
+        writer.send("before")
         time.sleep(QUIET_S)
-        writer.tell("during")
-        _ask_to_compact(side, sizes)
-        writer.tell("after")
+        writer.send("during")
+        _request_compaction(side, sizes)
+        writer.send("after")
         puts = writer.finish(END)
     return {
         "CPU s, new keys": new_s,
@@ -66,16 +66,16 @@ def page(side: Side, sizes: Sizes) -> dict[str, float]:
     took = []
     for number in range(PAGES):
         put = calls.put(sizes.value_bytes).message(number * sizes.keys // PAGES)
-        side.ask(side.leader, "/etcdserverpb.KV/Put", put)
+        side.call(side.leader, "/etcdserverpb.KV/Put", put)
         time.sleep(SETTLE_S)
         before = _exact_cpu_s(side)
-        answer = rpc_pb2.RangeResponse.FromString(
-            side.ask(side.leader, "/etcdserverpb.KV/Range", message)
+        response = rpc_pb2.RangeResponse.FromString(
+            side.call(side.leader, "/etcdserverpb.KV/Range", message)
         )
         took.append(_exact_cpu_s(side) - before)
-        if answer.count != sizes.keys:
+        if response.count != sizes.keys:
             raise StoreError(
-                f"{side.kind.name} reports {answer.count:,} keys, expected {sizes.keys:,}"
+                f"{side.kind.name} reports {response.count:,} keys, expected {sizes.keys:,}"
             )
     return {"CPU ms, median": statistics.median(took) * 1000, "CPU ms, first": took[0] * 1000}
 
@@ -93,7 +93,7 @@ def backup(side: Side, sizes: Sizes) -> dict[str, float]:
         pids=side.pids(),
     )
     with Background(job) as reader:
-        done = reader.finish("go", within_s=sizes.patience_s)
+        done = reader.finish("go", within_s=sizes.timeout_s)
     if done.failures or done.received_bytes < sizes.keys * sizes.value_bytes:
         raise StoreError(f"{side.kind.name}: incomplete backup: {done.failures}")
     return {
@@ -142,21 +142,21 @@ def compact(side: Side, sizes: Sizes, idle: float) -> float:
     """Compacts and returns the CPU seconds used above the idle baseline until all are idle."""
     pids = side.pids()
     began, before = time.monotonic(), _sum(pids, cpu_s)
-    _ask_to_compact(side, sizes)
+    _request_compaction(side, sizes)
     while True:
         at, used = time.monotonic(), _sum(pids, cpu_s)
         time.sleep(QUIET_S)
         if _sum(pids, cpu_s) - used < (idle + QUIET_SHARE) * QUIET_S:
             return max(used - before - idle * (at - began), 0.0)
-        if at - began > sizes.patience_s:
-            raise StoreError(f"{side.kind.name} is still busy after {sizes.patience_s:.0f} s")
+        if at - began > sizes.timeout_s:
+            raise StoreError(f"{side.kind.name} is still busy after {sizes.timeout_s:.0f} s")
 
 
-def _ask_to_compact(side: Side, sizes: Sizes) -> None:
+def _request_compaction(side: Side, sizes: Sizes) -> None:
     """Requests a physical compaction and waits for the leader to finish it."""
     request = rpc_pb2.CompactionRequest(revision=side.revision(), physical=True)
     path = "/etcdserverpb.KV/Compact"
-    side.ask(side.leader, path, request.SerializeToString(), sizes.patience_s)
+    side.call(side.leader, path, request.SerializeToString(), sizes.timeout_s)
 
 
 def idle_rate(side: Side) -> float:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sys
 
-from benchmarks.registry.command import Work, carry_out, parser
+from benchmarks.registry.command import Work, parser, run_measurements
 from benchmarks.registry.lives import crash, quorum, stop
 from benchmarks.registry.scale import heartbeats, subscribers, vanish
 
@@ -32,7 +32,7 @@ def main() -> int:
     def work(name: str) -> Work:
         return lambda notes, scratch: _MEASUREMENTS[name](notes, scratch, options.scale)
 
-    return carry_out(options, {name: work(name) for name in options.only})
+    return run_measurements(options, {name: work(name) for name in options.only})
 
 
 if __name__ == "__main__":

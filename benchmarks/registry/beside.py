@@ -19,7 +19,7 @@ from benchmarks.registry.stage import Api
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
 
-__all__ = ("Beside", "Call", "beside")
+__all__ = ("BackgroundCalls", "Call", "background_calls")
 
 _PAUSE_S = 0.01
 _EACH = 2
@@ -30,7 +30,7 @@ class Call(NamedTuple):
     took_s: float
 
 
-class Beside:
+class BackgroundCalls:
     """The calls of the background load, available after it has stopped."""
 
     def __init__(self) -> None:
@@ -46,9 +46,9 @@ class Beside:
 
 
 @asynccontextmanager
-async def beside(endpoint: str) -> AsyncIterator[Beside]:
+async def background_calls(endpoint: str) -> AsyncIterator[BackgroundCalls]:
     """Runs the background load for the duration of the block."""
-    found = Beside()
+    result = BackgroundCalls()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __spec__.name, endpoint,
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, cwd=ROOT, limit=2**26,
@@ -57,9 +57,9 @@ async def beside(endpoint: str) -> AsyncIterator[Beside]:
     assert process.stdout is not None
     try:
         assert await process.stdout.readline() == b"ready\n"
-        yield found
+        yield result
         process.stdin.close()
-        found.calls = [Call(*each) for each in json.loads(await process.stdout.read())]
+        result.calls = [Call(*each) for each in json.loads(await process.stdout.read())]
         await process.wait()
     finally:
         if process.returncode is None:

@@ -10,22 +10,22 @@ import asyncio
 from collections import deque
 from typing import Self
 
-from benchmarks.generator.connection import Connection, LostError
+from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.messages import Messages
 from benchmarks.generator.requests import Request, framed, request
 
-__all__ = ("Calls", "RefusedError")
+__all__ = ("Calls", "CallFailedError")
 
-_AGAIN = tuple(f"grpc-status {code}:" for code in (4, 8, 14))
+_RETRYABLE = tuple(f"grpc-status {code}:" for code in (4, 8, 14))
 
 
-class RefusedError(Exception):
+class CallFailedError(Exception):
     """A call failed."""
 
     @property
-    def may_try_again(self) -> bool:
+    def retryable(self) -> bool:
         """Whether the status is DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED or UNAVAILABLE."""
-        return str(self).startswith(_AGAIN)
+        return str(self).startswith(_RETRYABLE)
 
 
 class Calls:
@@ -37,7 +37,7 @@ class Calls:
         self._connection = Connection(int(endpoint.rpartition(":")[2]), self._received)
         self._queue: deque[tuple[Request, asyncio.Future[bytes]]] = deque()
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._answers: dict[int, bytes] = {}
+        self._responses: dict[int, bytes] = {}
 
     def __enter__(self) -> Self:
         asyncio.get_running_loop().add_reader(self._connection, self._read)
@@ -48,11 +48,11 @@ class Calls:
         self._connection.close()
 
     async def __call__(self, message: bytes) -> bytes:
-        """Sends a request and returns the serialized response. Raises `RefusedError`."""
-        answer = asyncio.get_running_loop().create_future()
-        self._queue.append((request(self._path, framed(message)), answer))
+        """Sends a request and returns the serialized response. Raises `CallFailedError`."""
+        future = asyncio.get_running_loop().create_future()
+        self._queue.append((request(self._path, framed(message)), future))
         self._send()
-        return await answer
+        return await future
 
     def _send(self) -> None:
         """Sends the queued requests that flow control allows. The rest wait for the next read."""
@@ -62,26 +62,26 @@ class Calls:
 
     def _received(self, stream: int, payload: bytes) -> None:
         for message in self._messages.feed(stream, payload):
-            self._answers[stream] = message
+            self._responses[stream] = message
 
     def _read(self) -> None:
         connection, waiting = self._connection, self._waiting
         try:
             ended = connection.receive()
-        except LostError as error:
+        except ConnectionLostError as error:
             asyncio.get_running_loop().remove_reader(connection)
-            for answer in waiting.values():
-                answer.set_exception(RefusedError(f"connection lost: {error}"))
+            for future in waiting.values():
+                future.set_exception(CallFailedError(f"connection lost: {error}"))
             return
         if ended:
             failure = ", ".join(connection.failures)
             connection.failures.clear()
             for stream in [each for each in waiting if each not in connection.pending]:
-                answer, message = waiting.pop(stream), self._answers.pop(stream, None)
+                future, message = waiting.pop(stream), self._responses.pop(stream, None)
                 if message is None:
-                    answer.set_exception(RefusedError(failure))
+                    future.set_exception(CallFailedError(failure))
                 else:
-                    answer.set_result(message)
+                    future.set_result(message)
         if connection.blocked:
             connection.flush()
         self._send()

@@ -11,18 +11,18 @@ from dataclasses import dataclass, field
 import grpc
 import grpc.aio
 
-from benchmarks.registry.calls import Calls, RefusedError
+from benchmarks.registry.calls import CallFailedError, Calls
 from benchmarks.registry.stage import REGISTRY, Api
 from kvstore.pb import registry_pb2 as pb
 
-__all__ = ("Crowd", "Host", "instance_of", "instances_of")
+__all__ = ("Fleet", "Host", "instance_of", "instances_of")
 
 _BEATS_PER_TTL = 3
 _JITTER = 0.1
 _REGISTERING = 10
 """Concurrent registrations per host."""
 _RETRY_S = 0.25
-_AGAIN = (
+_RETRYABLE = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
     grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -64,7 +64,7 @@ class Host:
     """The IDs of the registered instances, by lease."""
     sent: float = 0.0
     """The send time of the last successful heartbeat."""
-    answered: float = 0.0
+    responded: float = 0.0
     beats: int = 0
     lost: set[str] = field(default_factory=set)
     """The instances that a heartbeat response reported as no longer registered."""
@@ -85,44 +85,44 @@ class Host:
         request = pb.RegisterRequest(instance=instance).SerializeToString()
         while True:
             try:
-                answer = pb.RegisterResponse.FromString(await calls(request))
-            except RefusedError as refused:
-                if not refused.may_try_again:
+                response = pb.RegisterResponse.FromString(await calls(request))
+            except CallFailedError as error:
+                if not error.retryable:
                     raise
                 await asyncio.sleep(_RETRY_S)
             else:
-                lease: int = answer.instance.lease
+                lease: int = response.instance.lease
                 return lease
 
     async def beat(self) -> None:
         leases = dict(self.leases)
         sent = time.monotonic()
-        answer = await self.api("Heartbeat", pb.HeartbeatRequest(leases=leases))
-        self.sent, self.answered = sent, time.monotonic()
+        response = await self.api("Heartbeat", pb.HeartbeatRequest(leases=leases))
+        self.sent, self.responded = sent, time.monotonic()
         self.beats += 1
-        known = zip(leases.values(), answer.ttl_s, strict=True)
+        known = zip(leases.values(), response.ttl_s, strict=True)
         self.lost.update(id_ for id_, ttl_s in known if not ttl_s)
 
-    async def live(self, ttl_s: float) -> None:
+    async def send_heartbeats(self, ttl_s: float) -> None:
         """Sends heartbeats for the registered instances until it is canceled."""
         due = time.monotonic() + random.random() * ttl_s / _BEATS_PER_TTL
         while True:
             await asyncio.sleep(due - time.monotonic())
             began = time.monotonic()
-            self.late_s = max(self.late_s, began - max(due, self.answered))
+            self.late_s = max(self.late_s, began - max(due, self.responded))
             try:
                 if self.leases:
                     await self.beat()
             except grpc.aio.AioRpcError as error:
-                if error.code() not in _AGAIN:
+                if error.code() not in _RETRYABLE:
                     raise
                 due = time.monotonic() + _RETRY_S
             else:
-                pause = ttl_s / _BEATS_PER_TTL * random.uniform(1 - _JITTER, 1 + _JITTER)
-                due = began + pause
+                interval = ttl_s / _BEATS_PER_TTL * random.uniform(1 - _JITTER, 1 + _JITTER)
+                due = began + interval
 
 
-class Crowd:
+class Fleet:
     """A set of simulated hosts, spread over the members. Call `close` when done."""
 
     def __init__(
@@ -131,39 +131,41 @@ class Crowd:
         """Distributes the instances, which must all have the same TTL and grace period."""
         self.ttl_s, self.grace_s = instances[0].ttl_s, instances[0].grace_s
         self.hosts = [
-            Host(Api(endpoints[place % len(endpoints)]), list(instances[place::hosts]))
-            for place in range(hosts)
+            Host(Api(endpoints[index % len(endpoints)]), list(instances[index::hosts]))
+            for index in range(hosts)
         ]
         self.size = len(instances)
-        self._living: list[asyncio.Task[None]] = []
+        self._heartbeat_tasks: list[asyncio.Task[None]] = []
 
-    async def arrive(self) -> float:
+    async def register_all(self) -> float:
         """Registers all instances concurrently, as after an outage, and returns the time taken.
 
         Heartbeats start immediately, or the first instances would expire while the last ones wait.
         """
         began = time.monotonic()
-        self._living = [asyncio.ensure_future(host.live(self.ttl_s)) for host in self.hosts]
+        self._heartbeat_tasks = [
+            asyncio.ensure_future(host.send_heartbeats(self.ttl_s)) for host in self.hosts
+        ]
         await asyncio.gather(*(host.register() for host in self.hosts))
         return time.monotonic() - began
 
     def check(self) -> None:
         """Raises the exception of any heartbeat task that has failed."""
-        for task in self._living:
+        for task in self._heartbeat_tasks:
             if task.done() and not task.cancelled():
                 task.result()
 
-    async def fall_silent(self) -> None:
+    async def stop_heartbeats(self) -> None:
         """Sends one final heartbeat from all hosts simultaneously."""
         self.check()
         await self._stop()
         await asyncio.gather(*(host.beat() for host in self.hosts))
 
     async def _stop(self) -> None:
-        for task in self._living:
+        for task in self._heartbeat_tasks:
             task.cancel()
-        await asyncio.gather(*self._living, return_exceptions=True)
-        self._living.clear()
+        await asyncio.gather(*self._heartbeat_tasks, return_exceptions=True)
+        self._heartbeat_tasks.clear()
 
     @property
     def lost(self) -> set[str]:

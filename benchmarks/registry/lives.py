@@ -16,7 +16,7 @@ import grpc
 import grpc.aio
 
 from benchmarks.registry.crowd import Host, instance_of
-from benchmarks.registry.stage import Api, Notes, Stage, milliseconds, percentile, start
+from benchmarks.registry.stage import Api, BenchCluster, Report, milliseconds, percentile, start
 from benchmarks.registry.watcher import Watcher
 from kvstore.pb import registry_pb2 as pb
 from tests.support.agents import Agent
@@ -32,7 +32,7 @@ _SLACK_S = 1.0
 """The time that the registry may take beyond a deadline."""
 
 
-async def crash(notes: Notes, directory: Path, scale: float) -> None:
+async def crash(notes: Report, directory: Path, scale: float) -> None:
     """Measures when missed heartbeats are detected, with and without a leader failure."""
     async with start(directory / "crash") as stage:
         watchers = [await Watcher(api).ready() for api in stage.apis]
@@ -44,7 +44,7 @@ async def crash(notes: Notes, directory: Path, scale: float) -> None:
             await _until_all(watchers, ids, "expired", _TTL_S + _GRACE_S + 10)
             for event, after in (("unhealthy", _TTL_S), ("expired", _TTL_S + _GRACE_S)):
                 late = [
-                    watcher.heard_after(id_, event) - host.sent - after
+                    watcher.received_at(id_, event) - host.sent - after
                     for host, id_ in zip(hosts, ids, strict=True)
                     for watcher in watchers
                 ]
@@ -61,7 +61,7 @@ async def crash(notes: Notes, directory: Path, scale: float) -> None:
             name = f"{len(late)} crashes with the leader killed, {event}"
             first = round(min(early), 2)
             notes.check(f"{name}: after the original deadline, s", first, first >= 0, "never early")
-            notes.judge(
+            notes.check_at_most(
                 f"{name}: after the new leader's deadline, s", round(max(late), 2), _SLACK_S
             )
 
@@ -88,20 +88,20 @@ async def _until_all(
             raise RuntimeError(f"no {event} event for {ids} within {timeout_s:g} s")
 
 
-def _judge_span(notes: Notes, name: str, late: Sequence[float]) -> None:
+def _judge_span(notes: Report, name: str, late: Sequence[float]) -> None:
     holds = min(late) >= 0 and max(late) <= _SLACK_S
     notes.check(name, f"{min(late):.2f}-{max(late):.2f}", holds, f"between 0 and {_SLACK_S:g}")
 
 
-async def _kill_round(stage: Stage, name: str, event: str) -> tuple[float, float]:
+async def _kill_round(stage: BenchCluster, name: str, event: str) -> tuple[float, float]:
     """Stops an instance's heartbeats and kills the leader before `event` is due.
 
     Returns the delay of the first notification after the instance's deadline, and the delay of the
     last one after the new leader's deadline, which counts from its observed election.
     """
     leader = await stage.leader()
-    others = [place for place in range(3) if place != leader]
-    watchers = [await Watcher(stage.apis[place], name).ready() for place in others]
+    others = [index for index in range(3) if index != leader]
+    watchers = [await Watcher(stage.apis[index], name).ready() for index in others]
     host = _host(stage.servers[others[0]].endpoint, name)
     try:
         await host.register()
@@ -114,8 +114,8 @@ async def _kill_round(stage: Stage, name: str, event: str) -> tuple[float, float
         elected = time.monotonic()
         own = _TTL_S if event == "unhealthy" else _TTL_S + _GRACE_S
         await _until_all(watchers, [name], event, own + 15)
-        told = [watcher.heard_after(name, event) for watcher in watchers]
-        return min(told) - host.sent - own, max(told) - elected - own
+        notified_at = [watcher.received_at(name, event) for watcher in watchers]
+        return min(notified_at) - host.sent - own, max(notified_at) - elected - own
     finally:
         await asyncio.gather(*(watcher.close() for watcher in watchers))
         await host.api.close()
@@ -123,7 +123,7 @@ async def _kill_round(stage: Stage, name: str, event: str) -> tuple[float, float
             await asyncio.to_thread(stage.servers[leader].start)
 
 
-async def quorum(notes: Notes, directory: Path, _scale: float) -> None:
+async def quorum(notes: Report, directory: Path, _scale: float) -> None:
     """Stops two of three members and checks which requests the third still serves."""
     async with start(directory / "quorum", dns=True) as stage:
         leader = await stage.leader()
@@ -133,28 +133,35 @@ async def quorum(notes: Notes, directory: Path, _scale: float) -> None:
         api = stage.apis[leader]
         watcher = await Watcher(api, "payment").ready()
         try:
-            for place, server in enumerate(stage.servers):
-                if place != leader:
+            for index, server in enumerate(stage.servers):
+                if index != leader:
                     await asyncio.to_thread(server.stop)
             began = time.monotonic()
-            told = await watcher.until(lambda: watcher.no_leader, 15)
+            notified = await watcher.until(lambda: watcher.no_leader, 15)
             took = round(time.monotonic() - began, 2)
-            notes.check("no quorum: open Watch reports no_leader after, s", took, told, "reported")
-            await _what_is_left(notes, api, stage.dns_ports[leader])
+            notes.check(
+                "no quorum: open Watch reports no_leader after, s", took, notified, "reported"
+            )
+            await _check_without_quorum(notes, api, stage.dns_ports[leader])
         finally:
             await watcher.close()
 
 
-async def _what_is_left(notes: Notes, api: Api, dns_port: int) -> None:
-    answer = await api("GetInstances", pb.GetInstancesRequest(service=_PAYMENT), 5)
-    found = f"{len(answer.instances)}, no_leader={answer.header.no_leader}"
-    holds = len(answer.instances) == 3 and answer.header.no_leader
+async def _check_without_quorum(notes: Report, api: Api, dns_port: int) -> None:
+    response = await api("GetInstances", pb.GetInstancesRequest(service=_PAYMENT), 5)
+    found = f"{len(response.instances)}, no_leader={response.header.no_leader}"
+    holds = len(response.instances) == 3 and response.header.no_leader
     notes.check("no quorum: GetInstances", found, holds, "3, with no_leader set")
-    anew = await Watcher(api, "payment").ready()
-    said = "a snapshot, with no_leader set"
-    notes.check("no quorum: new Watch", f"no_leader={anew.no_leader}", anew.no_leader, said)
-    await anew.close()
-    reply = await _ask(dns_port, "payment")
+    new_watcher = await Watcher(api, "payment").ready()
+    expected = "a snapshot, with no_leader set"
+    notes.check(
+        "no quorum: new Watch",
+        f"no_leader={new_watcher.no_leader}",
+        new_watcher.no_leader,
+        expected,
+    )
+    await new_watcher.close()
+    reply = await _query_dns(dns_port, "payment")
     notes.check(
         "no quorum: DNS", dns.rcode.to_text(reply.rcode()), bool(reply.answer), "has records"
     )
@@ -169,22 +176,22 @@ async def _what_is_left(notes: Notes, api: Api, dns_port: int) -> None:
             code, text = grpc.StatusCode.OK, "not rejected"
         except grpc.aio.AioRpcError as error:
             code, text = error.code(), error.details() or ""
-        refused = code is grpc.StatusCode.UNAVAILABLE
+        rejected = code is grpc.StatusCode.UNAVAILABLE
         took = time.monotonic() - began
-        notes.check(f"no quorum: {method} after {took:.1f} s", code.name, refused, "UNAVAILABLE")
-        notes.tell(f"no quorum: {method} error", text)
+        notes.check(f"no quorum: {method} after {took:.1f} s", code.name, rejected, "UNAVAILABLE")
+        notes.record(f"no quorum: {method} error", text)
 
 
 _PAYMENT = pb.ServiceName(service="payment")
 _NAME = pb.InstanceName(service="payment", id="payment-1")
 
 
-async def _ask(port: int, service: str) -> dns.message.Message:
-    question = dns.message.make_query(f"{service}.default.svc.kv.local", "A")
-    return await dns.asyncquery.udp(question, "127.0.0.1", timeout=5, port=port)
+async def _query_dns(port: int, service: str) -> dns.message.Message:
+    query = dns.message.make_query(f"{service}.default.svc.kv.local", "A")
+    return await dns.asyncquery.udp(query, "127.0.0.1", timeout=5, port=port)
 
 
-async def stop(notes: Notes, directory: Path, scale: float) -> None:
+async def stop(notes: Report, directory: Path, scale: float) -> None:
     """Measures the time from an agent's SIGTERM until all watchers and DNS reflect it."""
     rounds = max(1, int(_STOPS * scale))
     async with start(directory / "stop", dns=True) as stage:
@@ -198,13 +205,13 @@ async def stop(notes: Notes, directory: Path, scale: float) -> None:
         ("no member's DNS returns it", [each[1] for each in took]),
     ):
         title = f"{rounds} stops: SIGTERM until {name}"
-        notes.tell(f"{title}, median, ms", milliseconds(percentile(values, 50)))
-        notes.judge(f"{title}, p99, ms", milliseconds(percentile(values, 99)), 100)
-        notes.tell(f"{title}, slowest, ms", milliseconds(max(values)))
+        notes.record(f"{title}, median, ms", milliseconds(percentile(values, 50)))
+        notes.check_at_most(f"{title}, p99, ms", milliseconds(percentile(values, 99)), 100)
+        notes.record(f"{title}, slowest, ms", milliseconds(max(values)))
 
 
 async def _stop_round(
-    stage: Stage, watchers: Sequence[Watcher], number: int
+    stage: BenchCluster, watchers: Sequence[Watcher], number: int
 ) -> tuple[float, float]:
     service, id_ = f"stop-{number}", f"stop-{number}-1"
     agent = Agent(
@@ -214,29 +221,24 @@ async def _stop_round(
     try:
         await _until_all(watchers, [id_], "registered", 30)
         for port in stage.dns_ports:
-            await _until_answer(port, service, lambda reply: bool(reply.answer))
+            await _poll_dns(port, service, lambda reply: bool(reply.answer))
         sent = time.monotonic()
         agent.send(signal.SIGTERM)
         by_dns = await asyncio.gather(
-            *(
-                _until_answer(port, service, lambda reply: not reply.answer)
-                for port in stage.dns_ports
-            )
+            *(_poll_dns(port, service, lambda reply: not reply.answer) for port in stage.dns_ports)
         )
         await _until_all(watchers, [id_], "deregistered", 30)
-        told = [watcher.heard_after(id_, "deregistered") for watcher in watchers]
+        notified_at = [watcher.received_at(id_, "deregistered") for watcher in watchers]
         await asyncio.to_thread(agent.wait)
-        return max(told) - sent, max(by_dns) - sent
+        return max(notified_at) - sent, max(by_dns) - sent
     finally:
         agent.close()
 
 
-async def _until_answer(
-    port: int, service: str, holds: Callable[[dns.message.Message], bool]
-) -> float:
+async def _poll_dns(port: int, service: str, holds: Callable[[dns.message.Message], bool]) -> float:
     """Polls DNS until the response satisfies `holds`, and returns the monotonic time."""
     deadline = time.monotonic() + 30
-    while not holds(await _ask(port, service)):
+    while not holds(await _query_dns(port, service)):
         if time.monotonic() > deadline:
             raise RuntimeError(
                 f"DNS on port {port} did not reflect the change to {service} within 30 s"

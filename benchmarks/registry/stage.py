@@ -21,8 +21,8 @@ from tests.support.servers import Cluster, Server, free_ports, make_cluster
 __all__ = (
     "REGISTRY",
     "Api",
-    "Notes",
-    "Stage",
+    "Report",
+    "BenchCluster",
     "cpu_s",
     "memory_mb",
     "milliseconds",
@@ -31,7 +31,7 @@ __all__ = (
 )
 
 REGISTRY = "/kvstore.registry.v1.Registry"
-_PATIENCE_S = 60.0
+_TIMEOUT_S = 60.0
 _OPTIONS = [
     ("grpc.max_receive_message_length", -1),
     ("grpc.use_local_subchannel_pool", 1),
@@ -64,28 +64,28 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-class Notes:
+class Report:
     """Prints and collects results, and records the targets that were missed."""
 
     def __init__(self) -> None:
-        self.figures: dict[str, object] = {}
+        self.results: dict[str, object] = {}
         self.missed: list[str] = []
 
-    def tell(self, name: str, value: object) -> None:
+    def record(self, name: str, value: object) -> None:
         """Reports a result that has no target."""
-        self.figures[name] = value
+        self.results[name] = value
         print(f"{name:62} {value}", flush=True)
 
-    def judge(self, name: str, value: float, at_most: float) -> None:
+    def check_at_most(self, name: str, value: float, at_most: float) -> None:
         """Reports a result with an upper limit."""
         self.check(name, value, value <= at_most, f"at most {at_most:g}")
 
-    def check(self, name: str, value: object, holds: bool, wanted: str) -> None:
+    def check(self, name: str, value: object, holds: bool, target: str) -> None:
         """Reports a result and whether it meets its target."""
-        self.figures[name] = value
+        self.results[name] = value
         if not holds:
             self.missed.append(name)
-        print(f"{name:62} {value!s:>10}  {wanted}: {'pass' if holds else 'MISS'}", flush=True)
+        print(f"{name:62} {value!s:>10}  {target}: {'pass' if holds else 'MISS'}", flush=True)
 
 
 class Api:
@@ -96,21 +96,21 @@ class Api:
         self._channel = grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
         self._methods: dict[str, Any] = {}
 
-    async def __call__(self, method: str, request: Any, timeout_s: float = _PATIENCE_S) -> Any:
+    async def __call__(self, method: str, request: Any, timeout_s: float = _TIMEOUT_S) -> Any:
         """Calls a registry method."""
-        answer = await self.send(f"{REGISTRY}/{method}", request, timeout_s)
-        return getattr(pb, f"{method}Response").FromString(answer)
+        response = await self.send(f"{REGISTRY}/{method}", request, timeout_s)
+        return getattr(pb, f"{method}Response").FromString(response)
 
-    async def etcd(self, path: str, request: Any, timeout_s: float = _PATIENCE_S) -> Any:
+    async def etcd(self, path: str, request: Any, timeout_s: float = _TIMEOUT_S) -> Any:
         """Calls an etcd method, such as KV/Put."""
         name = path.rpartition("/")[2]
-        answer = await self.send(f"/etcdserverpb.{path}", request, timeout_s)
-        return getattr(rpc_pb2, f"{name}Response").FromString(answer)
+        response = await self.send(f"/etcdserverpb.{path}", request, timeout_s)
+        return getattr(rpc_pb2, f"{name}Response").FromString(response)
 
-    async def send(self, path: str, request: Any, timeout_s: float = _PATIENCE_S) -> bytes:
+    async def send(self, path: str, request: Any, timeout_s: float = _TIMEOUT_S) -> bytes:
         """Calls a method by its full path and returns the serialized response."""
-        answer: bytes = await self._method(path)(request.SerializeToString(), timeout=timeout_s)
-        return answer
+        response: bytes = await self._method(path)(request.SerializeToString(), timeout=timeout_s)
+        return response
 
     def watch(self, request: Any) -> Any:
         """Opens a watch that yields serialized responses, so that parsing can follow timing."""
@@ -127,7 +127,7 @@ class Api:
 
 
 @dataclass
-class Stage:
+class BenchCluster:
     """A running three-member cluster, with a connection to each member."""
 
     cluster: Cluster
@@ -143,27 +143,27 @@ class Stage:
         """Waits for a leader and returns its index in `servers`."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
-            for place, server in enumerate(self.servers):
-                if server.running and await self._leads(place):
-                    return place
+            for index, server in enumerate(self.servers):
+                if server.running and await self._leads(index):
+                    return index
             await asyncio.sleep(0.01)
         raise RuntimeError(f"no leader within {timeout_s:g} s")
 
-    async def _leads(self, place: int) -> bool:
+    async def _leads(self, index: int) -> bool:
         try:
-            status = await self.apis[place].etcd("Maintenance/Status", rpc_pb2.StatusRequest(), 2)
+            status = await self.apis[index].etcd("Maintenance/Status", rpc_pb2.StatusRequest(), 2)
         except grpc.aio.AioRpcError:
             return False
         return bool(status.leader) and status.leader == status.header.member_id
 
-    def pid(self, place: int) -> int:
-        process = self.servers[place].process
+    def pid(self, index: int) -> int:
+        process = self.servers[index].process
         assert process is not None
         return process.pid
 
 
 @asynccontextmanager
-async def start(directory: Path, *, dns: bool = False) -> AsyncIterator[Stage]:
+async def start(directory: Path, *, dns: bool = False) -> AsyncIterator[BenchCluster]:
     """Runs a new, empty cluster for the duration of the block."""
     cluster = make_cluster(directory, size=3)
     ports = free_ports(len(cluster.servers)) if dns else []
@@ -171,7 +171,7 @@ async def start(directory: Path, *, dns: bool = False) -> AsyncIterator[Stage]:
         server.extra = (f"--listen-dns=127.0.0.1:{port}",)
     with cluster:
         apis = [Api(server.endpoint) for server in cluster.servers]
-        stage = Stage(cluster, apis, ports, directory)
+        stage = BenchCluster(cluster, apis, ports, directory)
         try:
             await stage.leader()
             yield stage

@@ -12,10 +12,10 @@ import grpc.aio
 from benchmarks.registry.stage import Api
 from kvstore.pb import registry_pb2 as pb
 
-__all__ = ("Heard", "Watcher")
+__all__ = ("ReceivedEvent", "Watcher")
 
 
-class Heard(NamedTuple):
+class ReceivedEvent(NamedTuple):
     """An event that a watcher received."""
 
     at: float
@@ -30,10 +30,10 @@ class Watcher:
 
     def __init__(self, api: Api, service: str = "") -> None:
         """Watches `service`, or by default all services in the default namespace."""
-        self.heard: dict[str, list[Heard]] = {}
+        self.events_by_id: dict[str, list[ReceivedEvent]] = {}
         """The received events, by instance ID."""
         self.no_leader = False
-        self.told = asyncio.Event()
+        self.updated = asyncio.Event()
         """Set on each response, and cleared by `until`."""
         request = pb.WatchRequest(
             service=pb.ServiceName(namespace="default", service=service),
@@ -59,18 +59,18 @@ class Watcher:
         self._ready.set()
         self.no_leader = response.header.no_leader
         for each in response.events:
-            heard = Heard(now, each.event, each.reason.code, each.instance.stale)
-            self.heard.setdefault(each.instance.name.id, []).append(heard)
-        self.told.set()
+            received = ReceivedEvent(now, each.event, each.reason.code, each.instance.stale)
+            self.events_by_id.setdefault(each.instance.name.id, []).append(received)
+        self.updated.set()
 
     def first(self, id_: str, event: str, code: str = "") -> float | None:
         """Returns the arrival time of an instance's first matching event, or None."""
-        for each in self.heard.get(id_, ()):
+        for each in self.events_by_id.get(id_, ()):
             if each.event == event and code in ("", each.code):
                 return each.at
         return None
 
-    def heard_after(self, id_: str, event: str) -> float:
+    def received_at(self, id_: str, event: str) -> float:
         """Like `first`, for an event that must have been received."""
         at = self.first(id_, event)
         assert at is not None, f"no {event} event was received for {id_}"
@@ -78,21 +78,23 @@ class Watcher:
 
     def count(self, *events: str) -> int:
         """Returns the number of received events of these types."""
-        return sum(each.event in events for some in self.heard.values() for each in some)
+        return sum(each.event in events for some in self.events_by_id.values() for each in some)
 
     def ids(self, *events: str) -> set[str]:
         """Returns the IDs of the instances that had one of these events."""
         return {
-            id_ for id_, some in self.heard.items() if any(each.event in events for each in some)
+            id_
+            for id_, some in self.events_by_id.items()
+            if any(each.event in events for each in some)
         }
 
     async def until(self, holds: Callable[[], bool], timeout_s: float) -> bool:
         """Waits until `holds()` is true after an update. Returns False on timeout."""
         deadline = time.monotonic() + timeout_s
         while not holds():
-            self.told.clear()
+            self.updated.clear()
             try:
-                await asyncio.wait_for(self.told.wait(), deadline - time.monotonic())
+                await asyncio.wait_for(self.updated.wait(), deadline - time.monotonic())
             except TimeoutError:
                 return holds()
         return True

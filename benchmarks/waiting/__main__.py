@@ -22,20 +22,20 @@ from typing import Final, TypeAlias
 from benchmarks import calls as requests
 from benchmarks.generator.clocks import cpu_s
 from benchmarks.generator.requests import Method
-from benchmarks.registry.command import carry_out, parser
-from benchmarks.registry.stage import REGISTRY, Notes
+from benchmarks.registry.command import parser, run_measurements
+from benchmarks.registry.stage import REGISTRY, Report
 from benchmarks.sides import Kind, Side, kinds
 from benchmarks.stats import median_interval, ratios
 from benchmarks.waiting.bare import bare_cluster, syncing
-from benchmarks.waiting.steps import NOTING, passages_of, steps_of, switches
+from benchmarks.waiting.steps import INSTRUMENTED_COMMAND, steps_of, switches, timestamps_of
 from kvstore.pb import registry_pb2, rpc_pb2, v3lock_pb2
 
 Once: TypeAlias = Callable[[], object]
 """A function that performs one operation and waits for it."""
 
 _KEYS: Final = 1_000
-_IN_A_TURN: Final = 100
-_TURNS: Final = 20
+_CALLS_PER_ROUND: Final = 100
+_ROUNDS: Final = 20
 _TTL_S: Final = 3_600
 
 
@@ -56,22 +56,22 @@ def _read(side: Side) -> Once:
 
 def _with_each_key(side: Side, method: Method) -> Once:
     messages, numbers = [method.message(key) for key in range(_KEYS)], count()
-    return lambda: side.ask(side.leader, method.path, messages[next(numbers) % _KEYS])
+    return lambda: side.call(side.leader, method.path, messages[next(numbers) % _KEYS])
 
 
 def _grant(side: Side) -> int:
     method = requests.grant(_TTL_S)
-    answer = side.ask(side.leader, method.path, method.message(0))
-    return int(rpc_pb2.LeaseGrantResponse.FromString(answer).ID)
+    response = side.call(side.leader, method.path, method.message(0))
+    return int(rpc_pb2.LeaseGrantResponse.FromString(response).ID)
 
 
 def _lock(side: Side) -> Once:
     request = v3lock_pb2.LockRequest(name=b"lock", lease=_grant(side)).SerializeToString()
 
     def once() -> None:
-        answer = side.ask(side.leader, "/v3lockpb.Lock/Lock", request)
-        unlock = v3lock_pb2.UnlockRequest(key=v3lock_pb2.LockResponse.FromString(answer).key)
-        side.ask(side.leader, "/v3lockpb.Lock/Unlock", unlock.SerializeToString())
+        response = side.call(side.leader, "/v3lockpb.Lock/Lock", request)
+        unlock = v3lock_pb2.UnlockRequest(key=v3lock_pb2.LockResponse.FromString(response).key)
+        side.call(side.leader, "/v3lockpb.Lock/Unlock", unlock.SerializeToString())
 
     return once
 
@@ -83,7 +83,7 @@ def _register(side: Side) -> Once:
     def with_etcd() -> None:
         key, value = b"services/%d" % next(numbers), requests.value_of(100)
         request = rpc_pb2.PutRequest(key=key, value=value, lease=_grant(side))
-        side.ask(side.leader, "/etcdserverpb.KV/Put", request.SerializeToString())
+        side.call(side.leader, "/etcdserverpb.KV/Put", request.SerializeToString())
 
     def with_ours() -> None:
         number = next(numbers)
@@ -94,7 +94,7 @@ def _register(side: Side) -> Once:
             ttl_s=_TTL_S,
         )
         request = registry_pb2.RegisterRequest(instance=instance)
-        side.ask(side.leader, f"{REGISTRY}/Register", request.SerializeToString())
+        side.call(side.leader, f"{REGISTRY}/Register", request.SerializeToString())
 
     return with_etcd if side.kind.name == "etcd" else with_ours
 
@@ -111,45 +111,47 @@ _CALLS: Final = {
 # ---- measurements --------------------------------------------------------------------------------
 
 
-def _in_turns(works: Mapping[str, Once], scale: float) -> dict[str, list[float]]:
+def _alternate(operations: Mapping[str, Once], scale: float) -> dict[str, list[float]]:
     """Returns each operation's mean time per round in µs, after one warm-up round."""
-    found: dict[str, list[float]] = {name: [] for name in works}
-    in_a_turn = max(1, round(_IN_A_TURN * scale))
-    for _ in range(_TURNS + 1):
-        for name, once in works.items():
+    found: dict[str, list[float]] = {name: [] for name in operations}
+    calls_per_round = max(1, round(_CALLS_PER_ROUND * scale))
+    for _ in range(_ROUNDS + 1):
+        for name, once in operations.items():
             began = time.perf_counter()
-            for _ in range(in_a_turn):
+            for _ in range(calls_per_round):
                 once()
-            found[name].append((time.perf_counter() - began) / in_a_turn * 1e6)
+            found[name].append((time.perf_counter() - began) / calls_per_round * 1e6)
     return {name: times[1:] for name, times in found.items()}
 
 
 def _start(stack: ExitStack, kind: Kind, directory: Path) -> Side:
     side = stack.enter_context(Side.running(kind, directory, 3))
-    side.wake()
+    side.resume()
     side.fill(_KEYS, 100)
     return side
 
 
-async def calls(scale: float, notes: Notes, directory: Path) -> None:
+async def calls(scale: float, notes: Report, directory: Path) -> None:
     """Compares the latency of kvstore and etcd."""
     with ExitStack() as stack:
         sides = [_start(stack, kind, directory) for kind in kinds()]
-        notes.tell("compared with", sides[1].kind.version())
+        notes.record("compared with", sides[1].kind.version())
         for name, make in _CALLS.items():
-            ours, theirs = _in_turns({side.kind.name: make(side) for side in sides}, scale).values()
+            ours, theirs = _alternate(
+                {side.kind.name: make(side) for side in sides}, scale
+            ).values()
             ratio = median_interval(ratios(theirs, ours))
-            notes.tell(
+            notes.record(
                 f"{name}: kvstore and etcd, µs", [round(median(ours)), round(median(theirs))]
             )
             rounded = [round(each, 2) for each in (ratio.median, ratio.low, ratio.high)]
-            notes.tell(f"{name}: speedup and interval", rounded)
+            notes.record(f"{name}: speedup and interval", rounded)
 
 
-async def limit(scale: float, notes: Notes, directory: Path) -> None:
+async def limit(scale: float, notes: Report, directory: Path) -> None:
     """Compares a kvstore put with the latency of the disk and network alone."""
     with ExitStack() as stack:
-        works = {
+        operations = {
             "disk sync": stack.enter_context(syncing(directory / "synced")),
             "network round trip": stack.enter_context(bare_cluster(None, 0)),
             "three processes that only send and sync": stack.enter_context(
@@ -157,28 +159,28 @@ async def limit(scale: float, notes: Notes, directory: Path) -> None:
             ),
             "kvstore put": _put(_start(stack, kinds()[0], directory)),
         }
-        for name, times in _in_turns(works, scale).items():
-            notes.tell(f"{name}, µs", round(median(times)))
+        for name, times in _alternate(operations, scale).items():
+            notes.record(f"{name}, µs", round(median(times)))
 
 
-async def steps(scale: float, notes: Notes, directory: Path) -> None:
+async def steps(scale: float, notes: Report, directory: Path) -> None:
     """Sends sequential puts to instrumented members and reports the time of each step."""
     with ExitStack() as stack:
-        side = _start(stack, Kind("kvstore", NOTING), directory)
+        side = _start(stack, Kind("kvstore", INSTRUMENTED_COMMAND), directory)
         put, pids = _put(side), side.pids()
         before = [(cpu_s(pid), switches(pid)) for pid in pids]
         puts = []
-        for _ in range(max(1, round(_TURNS * _IN_A_TURN * scale))):
+        for _ in range(max(1, round(_ROUNDS * _CALLS_PER_ROUND * scale))):
             began = time.perf_counter()
             put()
             puts.append((began, time.perf_counter()))
         used_s = [cpu_s(pid) - was for pid, (was, _) in zip(pids, before, strict=True)]
         slept = [switches(pid) - was for pid, (_, was) in zip(pids, before, strict=True)]
-        leader, *followers = (passages_of(side.leader.directory, pid) for pid in pids)
+        leader, *followers = (timestamps_of(side.leader.directory, pid) for pid in pids)
     for name, since_s in steps_of(puts, leader, followers).items():
-        notes.tell(f"{name} after, µs", round(since_s * 1e6))
-    notes.tell("CPU of leader and followers, µs", [round(s / len(puts) * 1e6) for s in used_s])
-    notes.tell("wake-ups of leader and followers", [round(each / len(puts), 1) for each in slept])
+        notes.record(f"{name} after, µs", round(since_s * 1e6))
+    notes.record("CPU of leader and followers, µs", [round(s / len(puts) * 1e6) for s in used_s])
+    notes.record("wake-ups of leader and followers", [round(each / len(puts), 1) for each in slept])
 
 
 _MEASUREMENTS: Final = {each.__name__: each for each in (calls, limit, steps)}
@@ -186,8 +188,8 @@ _MEASUREMENTS: Final = {each.__name__: each for each in (calls, limit, steps)}
 
 def main() -> int:
     options = parser("benchmarks.waiting", __doc__, _MEASUREMENTS).parse_args()
-    works = {name: partial(_MEASUREMENTS[name], options.scale) for name in options.only}
-    return carry_out(options, works)
+    operations = {name: partial(_MEASUREMENTS[name], options.scale) for name in options.only}
+    return run_measurements(options, operations)
 
 
 if __name__ == "__main__":

@@ -20,15 +20,15 @@ from typing import Final, TypeAlias
 
 from kvstore.base import faults
 
-__all__ = ("NOTING", "Passages", "passages_of", "steps_of", "switches")
+__all__ = ("INSTRUMENTED_COMMAND", "Timestamps", "timestamps_of", "steps_of", "switches")
 
-NOTING: Final = (sys.executable, "-m", "benchmarks.waiting.steps", "serve")
+INSTRUMENTED_COMMAND: Final = (sys.executable, "-m", "benchmarks.waiting.steps", "serve")
 """The command of an instrumented member, which writes its timestamps to a file on SIGUSR2."""
 
-Passages: TypeAlias = Mapping[str, Sequence[float]]
+Timestamps: TypeAlias = Mapping[str, Sequence[float]]
 """The times at which a member passed each fault point."""
 
-_PATIENCE_S: Final = 30.0
+_TIMEOUT_S: Final = 30.0
 _AT_FOLLOWERS: Final = {
     "peer.received": "follower receives it",
     "wal.before_write": "follower starts writing",
@@ -37,14 +37,14 @@ _AT_FOLLOWERS: Final = {
 }
 
 
-def passages_of(directory: Path, pid: int) -> Passages:
+def timestamps_of(directory: Path, pid: int) -> Timestamps:
     """Signals a member to write its timestamps, and returns them."""
     path = directory / f"passages-{pid}.json"
     os.kill(pid, signal.SIGUSR2)
-    deadline = perf_counter() + _PATIENCE_S
+    deadline = perf_counter() + _TIMEOUT_S
     while not path.exists() and perf_counter() < deadline:
         sleep(0.01)
-    found: Passages = json.loads(path.read_text())
+    found: Timestamps = json.loads(path.read_text())
     return found
 
 
@@ -56,7 +56,7 @@ def switches(pid: int) -> int:
 
 
 def steps_of(
-    puts: Sequence[tuple[float, float]], leader: Passages, followers: Sequence[Passages]
+    puts: Sequence[tuple[float, float]], leader: Timestamps, followers: Sequence[Timestamps]
 ) -> dict[str, float]:
     """Returns the median time from sending a put to each of its steps, in seconds."""
     found: defaultdict[str, list[float]] = defaultdict(list)
@@ -81,12 +81,12 @@ def _by_time(step: tuple[str, float]) -> float:
     return step[1]
 
 
-def _at_follower(passages: Passages, since: float) -> list[float]:
-    return [since := _next(passages, point, since) for point in _AT_FOLLOWERS]
+def _at_follower(timestamps: Timestamps, since: float) -> list[float]:
+    return [since := _next(timestamps, point, since) for point in _AT_FOLLOWERS]
 
 
-def _next(passages: Passages, point: str, since: float) -> float:
-    times = passages.get(point, ())
+def _next(timestamps: Timestamps, point: str, since: float) -> float:
+    times = timestamps.get(point, ())
     at = bisect_left(times, since)
     return times[at] if at < len(times) else float("inf")
 
@@ -94,14 +94,14 @@ def _next(passages: Passages, point: str, since: float) -> float:
 def main() -> None:
     from kvstore.cli.main import main as kvstore
 
-    passages: defaultdict[str, list[float]] = defaultdict(list)
+    timestamps: defaultdict[str, list[float]] = defaultdict(list)
 
     def write(*_: object) -> None:
         unfinished = Path(f"passages-{os.getpid()}")
-        unfinished.write_text(json.dumps(dict(passages)))
+        unfinished.write_text(json.dumps(dict(timestamps)))
         unfinished.rename(f"{unfinished}.json")
 
-    faults.install(lambda point: passages[point].append(perf_counter()))
+    faults.install(lambda point: timestamps[point].append(perf_counter()))
     signal.signal(signal.SIGUSR2, write)
     kvstore()
 

@@ -17,7 +17,7 @@ from collections import Counter
 from kvstore.client import Client
 from kvstore.client.registry import Instance, Resolver, timeout_s
 
-PAUSE_S = 0.05
+INTERVAL_S = 0.05
 CALL_S = 2.0
 
 
@@ -26,11 +26,11 @@ class Traffic:
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
-        self._since = threading.Lock()
-        self._answered: Counter[str] = Counter()
-        self._moved: Counter[str] = Counter()
+        self._lock = threading.Lock()
+        self._responses: Counter[str] = Counter()
+        self._retried: Counter[str] = Counter()
         self.calls = 0
         self.failed = 0
 
@@ -38,39 +38,41 @@ class Traffic:
         self._thread.start()
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._ended.wait(PAUSE_S):
+        while not self._stopped.wait(INTERVAL_S):
             self.calls += 1
             try:
-                self._resolver.call(self._ask, idempotent=True, timeout=CALL_S)
+                self._resolver.call(self._send, idempotent=True, timeout=CALL_S)
             except Exception as error:
                 self.failed += 1
                 print(f"  request failed: {error}", flush=True)
 
-    def _ask(self, instance: Instance) -> None:
+    def _send(self, instance: Instance) -> None:
         try:
-            with urllib.request.urlopen(instance.url("/"), timeout=timeout_s() or CALL_S) as answer:
-                answer.read()
+            with urllib.request.urlopen(
+                instance.url("/"), timeout=timeout_s() or CALL_S
+            ) as response:
+                response.read()
         except OSError:
             # The resolver retries the request on another instance.
-            with self._since:
-                self._moved[instance.id] += 1
+            with self._lock:
+                self._retried[instance.id] += 1
             raise
-        with self._since:
-            self._answered[instance.id] += 1
+        with self._lock:
+            self._responses[instance.id] += 1
 
     def report(self) -> str:
         """Returns the number of responses per instance since the last report."""
-        with self._since:
-            answered, moved = self._answered, self._moved
-            self._answered, self._moved = Counter(), Counter()
-        shares = "  ".join(f"{name} {count}" for name, count in sorted(answered.items()))
+        with self._lock:
+            responses, retried = self._responses, self._retried
+            self._responses, self._retried = Counter(), Counter()
+        shares = "  ".join(f"{name} {count}" for name, count in sorted(responses.items()))
         missed = "".join(
             f"  ({name} failed {count}, retried on other instances)"
-            for name, count in sorted(moved.items())
+            for name, count in sorted(retried.items())
         )
         return (shares or "no responses") + missed
 
@@ -81,10 +83,10 @@ def main() -> None:
     parser.add_argument("--service", default="greeting")
     for file in ("--cacert", "--cert", "--key"):
         parser.add_argument(file, help="TLS file, as for the `kvstore` command")
-    wanted = parser.parse_args()
-    files = {"ca": wanted.cacert, "cert": wanted.cert, "key": wanted.key}
-    with Client(wanted.endpoints, **files) as client:
-        traffic = Traffic(client.registry.resolver(wanted.service))
+    options = parser.parse_args()
+    files = {"ca": options.cacert, "cert": options.cert, "key": options.key}
+    with Client(options.endpoints, **files) as client:
+        traffic = Traffic(client.registry.resolver(options.service))
         traffic.start()
         try:
             while True:

@@ -38,12 +38,12 @@ TTL_S, GRACE_S = 2, 8
 WAIT_S = 30.0
 
 
-def say(text: str = "") -> None:
+def show(text: str = "") -> None:
     print(text, flush=True)
 
 
 def title(text: str) -> None:
-    say(f"\n── {text}")
+    show(f"\n── {text}")
 
 
 def fail(text: str) -> NoReturn:
@@ -88,21 +88,21 @@ class Demo:
             # Keep Ctrl-C from reaching the children, so that the demo can stop them in order.
             start_new_session=True,
         )
-        self._stack.callback(end, process)
+        self._stack.callback(stop_process, process)
         return process
 
-    def kvstore(self, *words: str) -> str:
+    def kvstore(self, *arguments: str) -> str:
         """Runs a `kvstore` command and prints it with its output."""
-        say(f"$ kvstore {shlex.join(words)}")
+        show(f"$ kvstore {shlex.join(arguments)}")
         done = subprocess.run(
-            [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={self.endpoints}", *words],
+            [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={self.endpoints}", *arguments],
             capture_output=True,
             text=True,
             env=self._environment,
             check=False,
         )
         for line in (done.stdout + done.stderr).splitlines():
-            say(f"  {line}")
+            show(f"  {line}")
         return done.stdout
 
     def start_cluster(self, base_port: int | None) -> None:
@@ -126,7 +126,7 @@ class Demo:
         self.endpoints = endpoints[1]
         self.dns = (dns_at[1], int(dns_at[2]))
 
-    def start_agent(self, name: str, *program: str) -> None:
+    def start_agent(self, name: str, *application: str) -> None:
         """Starts an application under `kvstore agent run`, replacing PORT with a free port."""
         port = str(free_port())
         flags = [
@@ -134,9 +134,9 @@ class Demo:
             *("--check-interval", "1s", "--ttl", f"{TTL_S}s", "--grace", f"{GRACE_S}s"),
             *("--drain", "2s"),
         ]
-        command = [each.replace("PORT", port) for each in program]
-        shown = [each.replace(str(HERE) + "/", "") for each in command]
-        say(f"$ kvstore agent run {shlex.join(flags)} -- {shlex.join(shown)} &")
+        command = [each.replace("PORT", port) for each in application]
+        display_command = [each.replace(str(HERE) + "/", "") for each in command]
+        show(f"$ kvstore agent run {shlex.join(flags)} -- {shlex.join(display_command)} &")
         self.agents[name] = self.spawn(
             name, "agent", "run", f"--endpoints={self.endpoints}", *flags, "--", *command
         )
@@ -147,16 +147,16 @@ class Demo:
             return []
         host, port = self.dns
         name = f"{SERVICE}.default.svc.kv.local"
-        say(f"$ dig +short @{host} -p {port} {name} SRV")
-        question = dns.message.make_query(name, "SRV")
-        answer, _ = dns.query.udp_with_fallback(question, host, timeout=5, port=port)
-        found = [str(each) for rrset in answer.answer for each in rrset]
+        show(f"$ dig +short @{host} -p {port} {name} SRV")
+        query = dns.message.make_query(name, "SRV")
+        response, _ = dns.query.udp_with_fallback(query, host, timeout=5, port=port)
+        found = [str(each) for rrset in response.answer for each in rrset]
         for line in found or ["(no records)"]:
-            say(f"  {line}")
+            show(f"  {line}")
         return found
 
 
-def end(process: subprocess.Popen[bytes]) -> None:
+def stop_process(process: subprocess.Popen[bytes]) -> None:
     """Terminates a process, and kills it if it does not exit in time."""
     if process.poll() is None:
         process.terminate()
@@ -167,7 +167,7 @@ def end(process: subprocess.Popen[bytes]) -> None:
             process.wait()
 
 
-def tell(demo: Demo) -> None:
+def run_steps(demo: Demo) -> None:
     """Runs the steps of the demo."""
     title("Three applications, each started and registered by an agent")
     python = ("python", sys.executable, str(HERE / "greet.py"), "PORT")
@@ -212,13 +212,13 @@ def tell(demo: Demo) -> None:
 
     title("Service history")
     demo.kvstore("service", "history", SERVICE)
-    say(f"\n{traffic.calls} calls, {traffic.failed} failed")
+    show(f"\n{traffic.calls} calls, {traffic.failed} failed")
 
 
 def every_id(client: Client) -> set[str]:
     """Returns the IDs of all instances, including those that are DOWN."""
-    everyone = Selection(health=Health.ALL)
-    return {each.id for each in client.registry.get_instances(SERVICE, selection=everyone)}
+    all_instances = Selection(health=Health.ALL)
+    return {each.id for each in client.registry.get_instances(SERVICE, selection=all_instances)}
 
 
 def watch_traffic(traffic: Traffic, seconds: int) -> None:
@@ -226,15 +226,15 @@ def watch_traffic(traffic: Traffic, seconds: int) -> None:
     traffic.report()  # discard earlier counts
     for _ in range(seconds):
         time.sleep(1)
-        say(f"  {time.strftime('%H:%M:%S')}  {traffic.report()}")
+        show(f"  {time.strftime('%H:%M:%S')}  {traffic.report()}")
 
 
 @contextlib.contextmanager
-def somewhere(given: Path | None) -> Iterator[Path]:
-    """Yields the directory for data and logs: `given`, or a temporary one."""
-    if given is not None:
-        given.mkdir(parents=True, exist_ok=True)
-        yield given
+def working_directory(requested: Path | None) -> Iterator[Path]:
+    """Yields the directory for data and logs: `requested`, or a temporary one."""
+    if requested is not None:
+        requested.mkdir(parents=True, exist_ok=True)
+        yield requested
         return
     directory = Path(tempfile.mkdtemp(prefix="kvstore-demo-"))
     try:
@@ -251,31 +251,31 @@ def main() -> None:
     )
     parser.add_argument("--base-port", type=int, help="first port of the cluster")
     parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
-    wanted = parser.parse_args()
+    options = parser.parse_args()
     if shutil.which("perl") is None:
         sys.exit("the demo requires perl")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with somewhere(wanted.directory) as directory:
+    with working_directory(options.directory) as directory:
         try:
             with contextlib.ExitStack() as stack:
-                run(Demo(directory.resolve(), stack), wanted)
+                run(Demo(directory.resolve(), stack), options)
         except KeyboardInterrupt:
-            say("interrupted")
-        say("all processes have been stopped")
+            show("interrupted")
+        show("all processes have been stopped")
 
 
-def run(demo: Demo, wanted: argparse.Namespace) -> None:
+def run(demo: Demo, options: argparse.Namespace) -> None:
     """Starts or connects to the cluster, then runs the demo."""
     title("A local three-member cluster")
-    if wanted.endpoints:
-        demo.endpoints = wanted.endpoints
-        if wanted.dns:
-            host, _, port = wanted.dns.rpartition(":")
+    if options.endpoints:
+        demo.endpoints = options.endpoints
+        if options.dns:
+            host, _, port = options.dns.rpartition(":")
             demo.dns = (host, int(port))
     else:
-        demo.start_cluster(wanted.base_port)
-    say(f"endpoints {demo.endpoints}")
-    tell(demo)
+        demo.start_cluster(options.base_port)
+    show(f"endpoints {demo.endpoints}")
+    run_steps(demo)
 
 
 if __name__ == "__main__":

@@ -30,11 +30,11 @@ from kvstore.client import Client
 HERE = Path(__file__).resolve().parent
 HOST = "payment.lb.kv.local"
 QUOTA = 50
-PAUSE_S = 0.02
+INTERVAL_S = 0.02
 VERSIONS = {"payment-1": "v1", "payment-2": "v1", "payment-3": "v2"}
 
 
-class Edge(Demo):
+class GatewayDemo(Demo):
     """Manages the example's processes."""
 
     def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
@@ -46,21 +46,21 @@ class Edge(Demo):
     def start_payment(self, id: str) -> None:
         """Starts one instance under `kvstore agent run`."""
         version, port = VERSIONS[id], self._ports[id]
-        words = [*("agent", "run", "--service", "payment", "--id", id, "--version", version)]
-        words += ["--port", port, "--check", "tcp", "--check-interval", "1s"]
-        say(f"$ kvstore {' '.join(words)} -- python payment.py {port} {version} &")
+        arguments = [*("agent", "run", "--service", "payment", "--id", id, "--version", version)]
+        arguments += ["--port", port, "--check", "tcp", "--check-interval", "1s"]
+        say(f"$ kvstore {' '.join(arguments)} -- python payment.py {port} {version} &")
         more = (f"--endpoints={self.endpoints}", "--address=127.0.0.1")
         program = (sys.executable, str(HERE / "payment.py"), port, version)
-        self.agents[id] = self.spawn(id, *words, *more, "--", *program)
+        self.agents[id] = self.spawn(id, *arguments, *more, "--", *program)
 
     def start_gateway(self) -> None:
         """Starts a gateway with `kvstore gateway run`."""
         port = free_port()
         self.gateways.append(port)
-        words = ("gateway", "run", "--listen", f"127.0.0.1:{port}")
-        say(f"$ kvstore {' '.join(words)} &")
+        arguments = ("gateway", "run", "--listen", f"127.0.0.1:{port}")
+        say(f"$ kvstore {' '.join(arguments)} &")
         name = f"gateway-{port}"
-        self.agents[name] = self.spawn(name, *words, f"--endpoints={self.endpoints}")
+        self.agents[name] = self.spawn(name, *arguments, f"--endpoints={self.endpoints}")
 
     def call(self, key: str = "", **headers: str) -> str:
         """Sends a request through the next gateway and returns a one-line result."""
@@ -69,51 +69,51 @@ class Edge(Demo):
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
         try:
             connection.request("GET", "/", headers=named | ({"x-api-key": key} if key else {}))
-            answer = connection.getresponse()
-            text = answer.read().decode().strip()
+            response = connection.getresponse()
+            text = response.read().decode().strip()
         except OSError as error:
             return f"FAILED: {error}"
         finally:
             connection.close()
-        return text if answer.status == 200 else f"{answer.status} {text}"
+        return text if response.status == 200 else f"{response.status} {text}"
 
 
 class Calls:
     """Sends sequential requests in a background thread and counts the responses."""
 
-    def __init__(self, edge: Edge, key: str) -> None:
-        self._edge, self._key = edge, key
-        self._ended = threading.Event()
-        self._answers: Counter[str] = Counter()
+    def __init__(self, demo: GatewayDemo, key: str) -> None:
+        self._demo, self._key = demo, key
+        self._stopped = threading.Event()
+        self._responses: Counter[str] = Counter()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._ended.wait(PAUSE_S):
-            self._answers[self._edge.call(self._key)] += 1
+        while not self._stopped.wait(INTERVAL_S):
+            self._responses[self._demo.call(self._key)] += 1
 
     def show(self) -> None:
         """Prints the responses since the last call."""
-        seen, self._answers = self._answers, Counter()
-        say(f"  {time.strftime('%H:%M:%S')}  {told(seen)}")
+        seen, self._responses = self._responses, Counter()
+        say(f"  {time.strftime('%H:%M:%S')}  {format_counts(seen)}")
 
 
-def told(answers: Counter[str]) -> str:
-    return ", ".join(f"{count} × {text}" for text, count in sorted(answers.items()))
+def format_counts(responses: Counter[str]) -> str:
+    return ", ".join(f"{count} × {text}" for text, count in sorted(responses.items()))
 
 
-def tell(edge: Edge) -> None:
+def run_steps(demo: GatewayDemo) -> None:
     """Runs the steps of the example."""
     title("Two versions of payment behind two gateways")
     for id in VERSIONS:
-        edge.start_payment(id)
+        demo.start_payment(id)
     for _ in range(2):
-        edge.start_gateway()
-    with Client(edge.endpoints) as client:
+        demo.start_gateway()
+    with Client(demo.endpoints) as client:
 
         def are_up(service: str, count: int) -> bool:
             return len(client.registry.get_instances(service)) == count
@@ -122,68 +122,68 @@ def tell(edge: Edge) -> None:
         wait_until("the gateways to start", lambda: are_up("gateway", 2))
 
         title("A request without an API key is rejected")
-        say(f"$ curl -H 'host: {HOST}' http://127.0.0.1:{edge.gateways[0]}/")
-        say(f"  {edge.call()}")
+        say(f"$ curl -H 'host: {HOST}' http://127.0.0.1:{demo.gateways[0]}/")
+        say(f"  {demo.call()}")
 
         title(
             f"alice gets an API key with a quota of {QUOTA} requests per day, and sends "
             f"{QUOTA + 10}"
         )
-        edge.kvstore("gateway", "plan", "set", "gold", "--per-day", str(QUOTA))
-        key = json.loads(edge.kvstore("gateway", "key", "create", "alice", "--plan=gold", "-wjson"))
-        answers = Counter(edge.call(key["key"]) for _ in range(QUOTA + 10))
-        for text, count in sorted(answers.items()):
+        demo.kvstore("gateway", "plan", "set", "gold", "--per-day", str(QUOTA))
+        key = json.loads(demo.kvstore("gateway", "key", "create", "alice", "--plan=gold", "-wjson"))
+        responses = Counter(demo.call(key["key"]) for _ in range(QUOTA + 10))
+        for text, count in sorted(responses.items()):
             say(f"  {count} × {text}")
 
         title("Her plan becomes unlimited, and a canary sends 10 percent of requests to version 2")
-        edge.kvstore("gateway", "plan", "set", "gold", "--unlimited")
-        edge.kvstore("mesh", "apply", "-f", "canary.yaml")
-        calls = Calls(edge, key["key"])
+        demo.kvstore("gateway", "plan", "set", "gold", "--unlimited")
+        demo.kvstore("mesh", "apply", "-f", "canary.yaml")
+        calls = Calls(demo, key["key"])
         time.sleep(2)
         calls.show()
-        say(f"  with `x-user: beta`: {edge.call(key['key'], x_user='beta')}")
+        say(f"  with `x-user: beta`: {demo.call(key['key'], x_user='beta')}")
 
         title("A rolling restart, without failed requests")
         for id in itertools.islice(VERSIONS, 2):
             say(f"  stopping {id}")
-            end(edge.agents[id])
+            end(demo.agents[id])
             calls.show()
-            edge.start_payment(id)
+            demo.start_payment(id)
             wait_until(f"{id} to restart", lambda: are_up("payment", len(VERSIONS)))
             calls.show()
 
         title("Maintenance mode: the gateway returns a fixed response to external clients")
-        edge.kvstore("mesh", "apply", "-f", "maintenance.yaml")
+        demo.kvstore("mesh", "apply", "-f", "maintenance.yaml")
         time.sleep(0.5)
         calls.stop()
-        say(f"  {edge.call(key['key'])}")
+        say(f"  {demo.call(key['key'])}")
 
         title("Usage per API client")
-        edge.kvstore("gateway", "usage")
+        demo.kvstore("gateway", "usage")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
-    wanted = parser.parse_args()
+    options = parser.parse_args()
     try:
         find_envoy()
     except StartError as error:
-        sys.exit(error.sentence)
+        sys.exit(error.message)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with somewhere(wanted.directory) as directory:
+    with somewhere(options.directory) as directory:
         os.chdir(HERE)
         try:
             with contextlib.ExitStack() as stack:
-                edge = Edge(directory.resolve(), stack)
+                demo = GatewayDemo(directory.resolve(), stack)
                 title("A local three-member cluster")
-                edge.start_cluster(None)
-                say(f"endpoints {edge.endpoints}")
+                demo.start_cluster(None)
+                say(f"endpoints {demo.endpoints}")
                 try:
-                    tell(edge)
+                    run_steps(demo)
                 finally:
                     # Signal all agents first; the exit stack then waits for each.
-                    for agent in edge.agents.values():
+                    for agent in demo.agents.values():
                         agent.terminate()
         except KeyboardInterrupt:
             say("interrupted")

@@ -8,8 +8,8 @@ class Payment(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        who = self.headers.get("x-api-client", "anonymous")
-        body = f"{who} has paid (payment {sys.argv[2]})\n".encode()
+        client = self.headers.get("x-api-client", "anonymous")
+        body = f"{client} has paid (payment {sys.argv[2]})\n".encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

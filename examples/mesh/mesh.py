@@ -31,9 +31,9 @@ from kvstore.agent.exits import StartError
 from kvstore.client import Client
 
 HERE = Path(__file__).resolve().parent
-LIFE_S = 60
+CERTIFICATE_TTL_S = 60
 """The lifetime of certificates, which are renewed after half of it."""
-PAUSE_S = 0.02
+INTERVAL_S = 0.02
 PROGRAMS = {
     "payment-1": ("v1", "perl", "payment.pl"),
     "payment-2": ("v2", "node", "payment.js"),
@@ -59,7 +59,7 @@ class Mesh(Demo):
             "initial-advertise-peer-urls": peers,
             "initial-cluster": f"default={peers}",
             "secrets-key-file": keys,
-            "mesh-certificate-ttl": f"{LIFE_S}s",
+            "mesh-certificate-ttl": f"{CERTIFICATE_TTL_S}s",
         }
         process = self.spawn("member", "serve", *(f"--{name}={at}" for name, at in flags.items()))
         log = self.directory / "member.log"
@@ -74,13 +74,13 @@ class Mesh(Demo):
     def start(self, service: str, id: str, version: str, *program: str, calls: str = "") -> int:
         """Starts an application under `kvstore agent run --mesh` and returns its port."""
         port = free_port()
-        words = [*("agent", "run", "--service", service, "--id", id, "--port", str(port))]
-        words += ["--version", version, "--mesh", *(("--upstreams", calls) if calls else ())]
-        say(f"$ kvstore {' '.join(words)} -- {Path(program[0]).name} {program[1]} &")
+        arguments = [*("agent", "run", "--service", service, "--id", id, "--port", str(port))]
+        arguments += ["--version", version, "--mesh", *(("--upstreams", calls) if calls else ())]
+        say(f"$ kvstore {' '.join(arguments)} -- {Path(program[0]).name} {program[1]} &")
         # Listen on loopback only.
         more = (f"--endpoints={self.endpoints}", "--address=127.0.0.1")
         command = (program[0], str(HERE / program[1]))
-        self.agents[id] = self.spawn(id, *words, *more, "--", *command)
+        self.agents[id] = self.spawn(id, *arguments, *more, "--", *command)
         return port
 
 
@@ -89,37 +89,37 @@ class Calls:
 
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/"
-        self._ended = threading.Event()
-        self._answers: Counter[str] = Counter()
+        self._stopped = threading.Event()
+        self._responses: Counter[str] = Counter()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._ended.wait(PAUSE_S):
+        while not self._stopped.wait(INTERVAL_S):
             try:
-                with urllib.request.urlopen(self._url, timeout=5) as answer:
-                    text = answer.read().decode().strip()
+                with urllib.request.urlopen(self._url, timeout=5) as response:
+                    text = response.read().decode().strip()
             except urllib.error.HTTPError as error:
                 text = f"FAILED: {error.read().decode().strip()}"
             except OSError as error:
                 text = f"FAILED: {error}"
-            self._answers[text] += 1
+            self._responses[text] += 1
 
     def show(self, seconds: int) -> None:
         """Prints the responses once per second."""
-        self._answers = Counter()
+        self._responses = Counter()
         for _ in range(seconds):
             time.sleep(1)
-            seen, self._answers = self._answers, Counter()
-            told = ", ".join(f"{count} × {text}" for text, count in sorted(seen.items()))
-            say(f"  {time.strftime('%H:%M:%S')}  {told}")
+            seen, self._responses = self._responses, Counter()
+            summary = ", ".join(f"{count} × {text}" for text, count in sorted(seen.items()))
+            say(f"  {time.strftime('%H:%M:%S')}  {summary}")
 
 
-def tell(mesh: Mesh, *, quick: bool) -> None:
+def run_steps(mesh: Mesh, *, quick: bool) -> None:
     """Runs the steps of the example."""
     title("Two versions of payment, and order, which calls it; each has an Envoy sidecar")
     for id, (version, language, file) in PROGRAMS.items():
@@ -151,7 +151,10 @@ def tell(mesh: Mesh, *, quick: bool) -> None:
             calls.stop()
             return
 
-        title(f"Certificates are valid for {LIFE_S} s here, and are renewed halfway through")
+        title(
+            f"Certificates are valid for {CERTIFICATE_TTL_S} s here, and are renewed halfway "
+            "through"
+        )
         issued = "/kvstore/identity/issued/default/order"
 
         def count() -> int:
@@ -170,16 +173,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
     parser.add_argument("--quick", action="store_true", help="skip the certificate rotation")
-    wanted = parser.parse_args()
+    options = parser.parse_args()
     for program in ("perl", "node"):
         if shutil.which(program) is None:
             sys.exit(f"the example requires {program}")
     try:
         find_envoy()
     except StartError as error:
-        sys.exit(error.sentence)
+        sys.exit(error.message)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with somewhere(wanted.directory) as directory:
+    with somewhere(options.directory) as directory:
         os.chdir(HERE)
         try:
             with contextlib.ExitStack() as stack:
@@ -188,7 +191,7 @@ def main() -> None:
                 mesh.start_member()
                 say(f"endpoints {mesh.endpoints}")
                 try:
-                    tell(mesh, quick=wanted.quick)
+                    run_steps(mesh, quick=options.quick)
                 finally:
                     # Signal all agents first; the exit stack then waits for each.
                     for agent in mesh.agents.values():

@@ -14,8 +14,8 @@ class Order(BaseHTTPRequestHandler):
         trace = {name: value for name, value in self.headers.items() if name == "traceparent"}
         request = urllib.request.Request(os.environ["PAYMENT_URL"], headers=trace)
         try:
-            with urllib.request.urlopen(request, timeout=5) as answer:
-                status, body = 200, answer.read()
+            with urllib.request.urlopen(request, timeout=5) as response:
+                status, body = 200, response.read()
         except urllib.error.HTTPError as error:
             status, body = 502, f"payment returned {error.code}\n".encode()
         self.send_response(status)

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.config import Account, BadConfig
+from kvstore.agent.config import Account, ConfigError
 
 __all__ = ("check_privileges", "find_account")
 
@@ -20,13 +20,13 @@ _CAPABILITIES: Final = {"KILL": 5, "SETGID": 6, "SETUID": 7}
 
 
 def find_account(text: str) -> Account:
-    """Resolves `USER[:GROUP]`, each a name or a number. Raises BadConfig."""
+    """Resolves `USER[:GROUP]`, each a name or a number. Raises ConfigError."""
     if sys.platform != "linux":
-        raise BadConfig("running an application as another user requires Linux")
+        raise ConfigError("running an application as another user requires Linux")
     import pwd
 
     if not re.fullmatch(r"[^:\0]+(:[^:\0]+)?", text):
-        raise BadConfig(f"invalid user {text!r:.80}: use USER or USER:GROUP, as names or IDs")
+        raise ConfigError(f"invalid user {text!r:.80}: use USER or USER:GROUP, as names or IDs")
     user, _, group = text.partition(":")
     uid = _numeric(user)
     with contextlib.suppress(KeyError):
@@ -35,9 +35,11 @@ def find_account(text: str) -> Account:
         groups = tuple(os.getgrouplist(entry.pw_name, gid))
         return Account(entry.pw_name, entry.pw_uid, gid, groups, entry.pw_dir)
     if uid is None:
-        raise BadConfig(f"user {user!r:.80} does not exist on this host: create it, or use UID:GID")
+        raise ConfigError(
+            f"user {user!r:.80} does not exist on this host: create it, or use UID:GID"
+        )
     if not group:
-        raise BadConfig(f"user ID {uid} has no account and so no group: use {uid}:GID")
+        raise ConfigError(f"user ID {uid} has no account and so no group: use {uid}:GID")
     return Account(user, uid, _group_id(group), (), "/")
 
 
@@ -48,7 +50,7 @@ def _group_id(group: str) -> int:
     try:
         return grp.getgrnam(group).gr_gid if gid is None else gid
     except KeyError:
-        raise BadConfig(
+        raise ConfigError(
             f"group {group!r:.80} does not exist on this host: create it, or use its ID"
         ) from None
 
@@ -57,16 +59,16 @@ def _numeric(text: str) -> int | None:
     if not re.fullmatch(r"[0-9]{1,20}", text):
         return None
     if int(text) > _ID_MAX:
-        raise BadConfig(f"ID {text} is out of range: use 0 to {_ID_MAX}")
+        raise ConfigError(f"ID {text} is out of range: use 0 to {_ID_MAX}")
     return int(text)
 
 
 def check_privileges(account: Account) -> None:
-    """Checks that the agent can start and stop processes of this account. Raises BadConfig."""
+    """Checks that the agent can start and stop processes of this account. Raises ConfigError."""
     status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
     effective = int(status["CapEff"], 16)
     if missing := [name for name, bit in _CAPABILITIES.items() if not effective >> bit & 1]:
-        raise BadConfig(
+        raise ConfigError(
             f"cannot run an application as {account.name}: start the agent as root, or add the "
             f"capabilities {', '.join(missing)}"
         )

@@ -24,15 +24,15 @@ from kvstore.agent import restarting
 from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_listen
 from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.health import Health
+from kvstore.agent.health import HealthAggregator
 from kvstore.agent.instance_ids import IdLock
-from kvstore.agent.program import Program
-from kvstore.agent.registration import Refused, Registration, instance_of
+from kvstore.agent.program import ChildProcess
+from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
 from kvstore.base.loading import load
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import Scheduler
-from kvstore.model.checks.tally import Standing
+from kvstore.model.checks.tally import CheckStatus
 from kvstore.model.instances import ISSUERS
 
 if TYPE_CHECKING:
@@ -40,13 +40,19 @@ if TYPE_CHECKING:
     from kvstore.agent.metrics import MetricsServer
     from kvstore.agent.shared.seat import SharedEnvoy
     from kvstore.agent.sidecar.sidecar import Sidecar
-    from kvstore.agent.transparent.enclosure import Enclosure
+    from kvstore.agent.transparent.enclosure import Interception
 
 __all__ = ("Agent",)
 
 _LOG = logging.getLogger(__name__)
-_STOPPING = (signal.SIGTERM, signal.SIGINT)
-_PASSED_ON = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_FORWARDED_SIGNALS = (
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGWINCH,
+)
 
 
 class _Service:
@@ -63,13 +69,13 @@ class _Service:
         """`has_program` is whether the agent starts the service's process, and `restarts` whether
         it restarts it."""
         self.config = config
-        self._others = (restarting.WORD,) if has_program and restarts else ()
+        self._extra_results = (restarting.CHECK_NAME,) if has_program and restarts else ()
         """Names of health results that do not come from configured checks."""
         self._has_program = has_program
-        self.program: Program | None = None
-        self.front: Sidecar | Gateway | None = None
+        self.program: ChildProcess | None = None
+        self.proxy: Sidecar | Gateway | None = None
         """The service's sidecar or gateway, if any."""
-        self.enclosure: Enclosure | None = None
+        self.interception: Interception | None = None
         """Set if the application's traffic is intercepted transparently."""
         self.inherited: Callable[[], Sequence[int]] = tuple
         """Returns the claims that keep the application's ports private if it outlives the agent."""
@@ -81,8 +87,10 @@ class _Service:
 
     def _set_up(self, registered: ServiceConfig, checked: ServiceConfig, at: str) -> None:
         self.registration = Registration(self._client.registry, instance_of(registered))
-        others = (*self._others, self.front.word) if self.front else self._others
-        self.health = Health(checked, at, self.registration.report, others)
+        others = (
+            (*self._extra_results, self.proxy.check_name) if self.proxy else self._extra_results
+        )
+        self.health = HealthAggregator(checked, at, self.registration.report, others)
 
     async def lock_id(self) -> None:
         """Finalizes the instance ID. Must run before the ID is used. Raises StartError."""
@@ -91,23 +99,23 @@ class _Service:
             self.config = replace(self.config, id=id_)
             self._set_up(self.config, self.config, self.config.address)
 
-    async def open_front(
+    async def open_proxy(
         self,
         *,
         stop_with_agent: bool,
-        neighbours: Iterable[ServiceConfig],
+        all_services: Iterable[ServiceConfig],
         shared: SharedEnvoy | None,
         agent_ports: Iterable[OpenPort] = (),
     ) -> None:
         """Starts the sidecar or gateway and waits until it is ready. Raises StartError.
 
-        `neighbours` are all of the agent's services. `shared` is their shared Envoy, if any.
+        `all_services` are all of the agent's services. `shared` is their shared Envoy, if any.
         """
         if self.config.edge:
             await load("kvstore.agent.gateway.gateway")
             from kvstore.agent.gateway.gateway import Gateway
 
-            self.front = Gateway(self.config, self._client, stop_with_agent=stop_with_agent)
+            self.proxy = Gateway(self.config, self._client, stop_with_agent=stop_with_agent)
         elif self.config.mesh:
             await load("kvstore.agent.sidecar.sidecar")
             if self.config.mesh.transparent:
@@ -119,49 +127,51 @@ class _Service:
                 self._client,
                 stop_with_agent=stop_with_agent,
                 has_program=self._has_program,
-                neighbours=neighbours,
+                local_services=all_services,
                 shared=shared,
                 agent_ports=agent_ports,
             )
-            self.front, self.enclosure = sidecar, sidecar.enclosure
+            self.proxy, self.interception = sidecar, sidecar.interception
             self.inherited = sidecar.claims.descriptors
-        if front := self.front:
-            await front.open()
-            self._set_up(front.registered, front.program, front.program_ip)
+        if proxy := self.proxy:
+            await proxy.open()
+            self._set_up(proxy.registered, proxy.program, proxy.program_ip)
 
     def start(
         self, scheduler: Scheduler, confined: ConfinedProber | None = None
     ) -> list[asyncio.Task[None]]:
         """Starts registration and health checks, and returns their tasks, which fail only with
-        `Refused`.
+        `RegistrationRejectedError`.
 
         `confined` runs the checks of an application with restricted privileges.
         """
-        keeping = [self.registration.start()]
-        if prober := confined or self.enclosure:
+        tasks = [self.registration.start()]
+        if prober := confined or self.interception:
             scheduler = Scheduler(prober, eager=True)
         self._scheduler = scheduler
         self.health.start(scheduler)
-        if self.front:
-            told = partial(self.health.found, ISSUERS, Standing.UP)
-            self.front.issuers.report(told)
-            keeping.append(asyncio.create_task(self.front.keep(self._found, self._changed)))
-        return keeping
+        if self.proxy:
+            report_issuers = partial(self.health.set_result, ISSUERS, CheckStatus.UP)
+            self.proxy.issuers.report(report_issuers)
+            tasks.append(
+                asyncio.create_task(self.proxy.monitor(self._report_status, self._update_metadata))
+            )
+        return tasks
 
     def stop_checks(self) -> None:
         """Stops the health checks, if they have started."""
         if self._scheduler:
             self.health.stop(self._scheduler)
 
-    def _found(self, standing: Standing, text: str) -> None:
-        assert self.front is not None
-        self.health.found(self.front.word, standing, text)
+    def _report_status(self, status: CheckStatus, text: str) -> None:
+        assert self.proxy is not None
+        self.health.set_result(self.proxy.check_name, status, text)
 
-    def _changed(self, registered: ServiceConfig) -> None:
-        self.registration.change(registered.metadata)
+    def _update_metadata(self, registered: ServiceConfig) -> None:
+        self.registration.set_metadata(registered.metadata)
 
     @property
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether the process has exited, in which case there is nothing to drain."""
         return self.program is not None and not self.program.running
 
@@ -170,17 +180,17 @@ class Agent:
     """The agent process. `run` returns its exit code."""
 
     def __init__(
-        self, config: AgentConfig, client: AsyncClient, opened: Callable[[], None] | None = None
+        self, config: AgentConfig, client: AsyncClient, on_ready: Callable[[], None] | None = None
     ) -> None:
-        """The services in `config` must have IDs and addresses. `opened` is called once all Envoys
-        accept connections."""
+        """The services in `config` must have IDs and addresses. `on_ready` is called once all
+        Envoys accept connections."""
         self._config = config
-        self._opened = opened
+        self._on_ready = on_ready
         self._client = client
         self._shared: SharedEnvoy | None = None
         """The Envoy shared by all applications, with `one_envoy`."""
         self._prober = Prober()
-        self._programs: list[Program] = []
+        self._programs: list[ChildProcess] = []
         self._services = [
             _Service(
                 each,
@@ -192,12 +202,12 @@ class Agent:
         ]
         self._restarting: list[asyncio.Task[None]] = []
         self._stop = asyncio.Event()
-        self._hurry = asyncio.Event()
+        self._skip_drain = asyncio.Event()
         self._kill = asyncio.Event()
         self._signal = signal.SIGTERM
         """The first shutdown signal received, which is forwarded to the applications."""
 
-    async def _open_fronts(self) -> bool:
+    async def _open_proxies(self) -> bool:
         """Starts all Envoys. Returns False if a shutdown signal came first."""
         stop_with_agent = self._config.stop_with_agent
         if self._config.one_envoy:
@@ -217,9 +227,9 @@ class Agent:
             agent_ports.append(OpenPort(port, "tcp", "" if ip == "::" else ip))
         tasks = [
             asyncio.create_task(
-                each.open_front(
+                each.open_proxy(
                     stop_with_agent=stop_with_agent,
-                    neighbours=[other.config for other in self._services],
+                    all_services=[other.config for other in self._services],
                     shared=self._shared,
                     agent_ports=agent_ports,
                 )
@@ -228,7 +238,7 @@ class Agent:
         ]
         opening = asyncio.gather(*tasks)
         try:
-            await _either(opening, self._stop)
+            await _wait_either(opening, self._stop)
             if not self._stop.is_set():
                 await opening
         finally:
@@ -238,7 +248,7 @@ class Agent:
         return not self._stop.is_set()
 
     def _make_programs(self) -> None:
-        shared: Program | None = None
+        shared: ChildProcess | None = None
         if self._config.command:
             shared = self._program(
                 self._config.command, self._services, Confinement.of(self._config)
@@ -250,11 +260,11 @@ class Agent:
 
     def _program(
         self, argv: Sequence[str], services: Sequence[_Service], confinement: Confinement
-    ) -> Program:
+    ) -> ChildProcess:
         """Creates a process. If it serves a single service, its environment identifies that
         service."""
         environment = {}
-        entrance: Sequence[str] = ()
+        command_prefix: Sequence[str] = ()
         if len(services) == 1:
             one = services[0].config
             environment = {
@@ -262,15 +272,15 @@ class Agent:
                 "KVSTORE_SERVICE": one.service,
                 "KVSTORE_INSTANCE_ID": one.id,
             }
-            if front := services[0].front:
-                environment |= front.environment
-            if enclosure := services[0].enclosure:
-                entrance = enclosure.entrance
-        program = Program(
+            if proxy := services[0].proxy:
+                environment |= proxy.environment
+            if interception := services[0].interception:
+                command_prefix = interception.command_prefix
+        program = ChildProcess(
             argv,
             environment,
             stop_with_agent=self._config.stop_with_agent,
-            entrance=(*entrance, *confinement.prefix),
+            command_prefix=(*command_prefix, *confinement.prefix),
             inherited=lambda: [each for service in services for each in service.inherited()],
         )
         self._programs.append(program)
@@ -278,23 +288,23 @@ class Agent:
 
     async def run(self) -> int:
         """Runs until shutdown and returns the exit code."""
-        self._listen()
+        self._install_signal_handlers()
         warn_of_exposure(self._config)
         scheduler = Scheduler(self._prober, eager=True)
         metrics: MetricsServer | None = None
         try:
             await asyncio.gather(*(each.lock_id() for each in self._services))
-            if not await self._open_fronts():
+            if not await self._open_proxies():
                 return AgentExit.STOPPED
-            if self._opened:
-                self._opened()
-            metrics = await self._tell_figures()
+            if self._on_ready:
+                self._on_ready()
+            metrics = await self._start_metrics()
             self._make_programs()
             for program in self._programs:
                 await program.start()
             code = await self._run_started(scheduler)
         except StartError as error:
-            _LOG.error("%s", error.sentence)
+            _LOG.error("%s", error.message)
             await self._stop_programs()
             return error.code
         finally:
@@ -304,7 +314,7 @@ class Agent:
                 each.id_lock.release()
             await scheduler.close()
             await self._prober.close()
-            await asyncio.gather(*(each.front.close() for each in self._services if each.front))
+            await asyncio.gather(*(each.proxy.close() for each in self._services if each.proxy))
             if self._shared:
                 await self._shared.close()
         if code is not None:
@@ -312,7 +322,7 @@ class Agent:
         codes = [program.exit_code for program in self._programs]
         return next((each for each in codes if each), AgentExit.STOPPED)
 
-    async def _tell_figures(self) -> MetricsServer | None:
+    async def _start_metrics(self) -> MetricsServer | None:
         """Starts the metrics server if one is configured. Raises StartError."""
         if not self._config.metrics_listen:
             return None
@@ -320,104 +330,106 @@ class Agent:
         from kvstore.agent.metrics import MetricsServer
 
         callers = {
-            f"{each.config.service}.{each.config.namespace}": each.front.admin
+            f"{each.config.service}.{each.config.namespace}": each.proxy.admin
             for each in self._services
-            if each.front
+            if each.proxy
         }
         return MetricsServer(parse_listen(self._config.metrics_listen), callers)
 
     async def _run_started(self, scheduler: Scheduler) -> int | None:
         """Registers the services and runs until shutdown. Returns the exit code, or None to use the
         applications'."""
-        keeping = [task for service in self._services for task in self._start(service, scheduler)]
+        tasks = [task for service in self._services for task in self._start(service, scheduler)]
         if self._config.restart:
             self._restarting = [
-                asyncio.create_task(restarting.keep_running(each, partial(self._found, each)))
+                asyncio.create_task(
+                    restarting.keep_running(each, partial(self._report_status, each))
+                )
                 for each in self._programs
             ]
-        mortal = () if self._config.restart else self._programs
-        endings = {asyncio.ensure_future(each.wait()): each for each in mortal}
+        watched = () if self._config.restart else self._programs
+        exits = {asyncio.ensure_future(each.wait()): each for each in watched}
         stopping = asyncio.ensure_future(self._stop.wait())
-        await asyncio.wait((stopping, *endings, *keeping), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((stopping, *exits, *tasks), return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
-        refused = next((each.exception() for each in keeping if each.done()), None)
-        ended = [program for ending, program in endings.items() if ending.done()]
+        error = next((each.exception() for each in tasks if each.done()), None)
+        ended = [program for exit_future, program in exits.items() if exit_future.done()]
         code: int | None = None
-        if refused is not None:
+        if error is not None:
             code = AgentExit.FAILED
-            self._say_refused(refused)
-            why = "agent stopping: a registration was rejected"
+            self._log_failure(error)
+            reason = "agent stopping: a registration was rejected"
         elif ended:
             code = ended[0].exit_code
-            why = f"agent stopping: {ended[0].name} {ended[0].end}"
-            _LOG.warning("%s %s", ended[0].name, ended[0].end)
+            reason = f"agent stopping: {ended[0].name} {ended[0].exit_description}"
+            _LOG.warning("%s %s", ended[0].name, ended[0].exit_description)
         else:
-            why = f"stopped by {self._signal.name}"
-        await self._end(why)
-        for task in keeping:
+            reason = f"stopped by {self._signal.name}"
+        await self._shut_down(reason)
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*endings, *keeping, return_exceptions=True)
+        await asyncio.gather(*exits, *tasks, return_exceptions=True)
         return code
 
     def _start(self, service: _Service, scheduler: Scheduler) -> list[asyncio.Task[None]]:
         confinement = Confinement.of(self._config, service.config)
         if not confinement.drops_credentials:
             return service.start(scheduler)
-        prober = ConfinedProber(service.enclosure or self._prober, confinement)
+        prober = ConfinedProber(service.interception or self._prober, confinement)
         return service.start(scheduler, prober)
 
-    def _found(self, program: Program, standing: Standing, text: str) -> None:
+    def _report_status(self, program: ChildProcess, status: CheckStatus, text: str) -> None:
         """Reports a process's state to all of its services."""
         for each in self._services:
             if each.program is program:
-                each.health.found(restarting.WORD, standing, text)
+                each.health.set_result(restarting.CHECK_NAME, status, text)
 
-    def _say_refused(self, error: BaseException) -> None:
-        if isinstance(error, Refused):
+    def _log_failure(self, error: BaseException) -> None:
+        if isinstance(error, RegistrationRejectedError):
             _LOG.error("%s", error)
         else:
             _LOG.error("stopping because of an unexpected error", exc_info=error)
 
     # ---- shutdown --------------------------------------------------------------------------
 
-    async def _end(self, why: str) -> None:
+    async def _shut_down(self, reason: str) -> None:
         """Deregisters and drains all services, then stops the applications."""
         for task in self._restarting:
             task.cancel()
         await asyncio.gather(*self._restarting, return_exceptions=True)
         for service in self._services:
             service.stop_checks()
-        leaving = asyncio.gather(*(self._leave(each, why) for each in self._services))
-        await _either(leaving, self._hurry)
-        if self._hurry.is_set():
+        draining = asyncio.gather(*(self._drain(each, reason) for each in self._services))
+        await _wait_either(draining, self._skip_drain)
+        if self._skip_drain.is_set():
             _LOG.warning("received a second signal; skipping the drain")
         await self._stop_programs()
-        await leaving
+        await draining
 
-    async def _leave(self, service: _Service, why: str) -> None:
+    async def _drain(self, service: _Service, reason: str) -> None:
         """Deregisters one service and returns when it has drained."""
         clock = asyncio.get_running_loop().time
-        began = clock()
+        started_at = clock()
         program = service.program
         service.id_lock.release()  # an agent that starts during the drain is a restart
-        if service.ended and program is not None:
-            await service.registration.deregister(f"{program.name} {program.end}", 0.0)
+        if service.has_exited and program is not None:
+            await service.registration.deregister(f"{program.name} {program.exit_description}", 0.0)
             return
         drain_s = service.config.drain_s
-        everyone_knows = await service.registration.deregister(why, drain_s)
-        left_s = began + drain_s - clock()
-        if left_s <= 0:
+        all_acknowledged = await service.registration.deregister(reason, drain_s)
+        remaining_s = started_at + drain_s - clock()
+        if remaining_s <= 0:
             return
-        if service.front:
-            leaving = service.front.drain(left_s, everyone_knows=everyone_knows)
-            await _either(asyncio.ensure_future(leaving), self._hurry)
-        elif not everyone_knows:
+        if service.proxy:
+            draining = service.proxy.drain(remaining_s, all_acknowledged=all_acknowledged)
+            await _wait_either(asyncio.ensure_future(draining), self._skip_drain)
+        elif not all_acknowledged:
             _LOG.info(
                 "draining %s for %.1f s because not all clients acknowledged",
                 service.config.service,
-                left_s,
+                remaining_s,
             )
-            await _until(self._hurry, left_s)
+            await _wait_event(self._skip_drain, remaining_s)
 
     async def _stop_programs(self) -> None:
         """Forwards the shutdown signal to all running applications and waits for them to exit."""
@@ -427,40 +439,40 @@ class Agent:
         timeout_s = self._config.stop_timeout_s
         await asyncio.gather(*(each.stop(self._signal, timeout_s, self._kill) for each in running))
         for program in running:
-            _LOG.info("%s %s", program.name, program.end)
+            _LOG.info("%s %s", program.name, program.exit_description)
 
     # ---- signals ---------------------------------------------------------------------------
 
-    def _listen(self) -> None:
+    def _install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
-        for number in _STOPPING:
-            loop.add_signal_handler(number, self._asked_to_stop, number)
-        for number in _PASSED_ON:
-            loop.add_signal_handler(number, self._pass_on, number)
+        for number in _STOP_SIGNALS:
+            loop.add_signal_handler(number, self._on_stop_signal, number)
+        for number in _FORWARDED_SIGNALS:
+            loop.add_signal_handler(number, self._forward_signal, number)
 
-    def _asked_to_stop(self, number: signal.Signals) -> None:
+    def _on_stop_signal(self, number: signal.Signals) -> None:
         if not self._stop.is_set():
             _LOG.info("received %s; deregistering", number.name)
             self._signal = number
             self._stop.set()
-        elif not self._hurry.is_set():
-            self._hurry.set()
+        elif not self._skip_drain.is_set():
+            self._skip_drain.set()
         else:
             self._kill.set()
 
-    def _pass_on(self, number: signal.Signals) -> None:
+    def _forward_signal(self, number: signal.Signals) -> None:
         for program in self._programs:
             program.signal(number)
 
 
-async def _either(work: asyncio.Future[Any], event: asyncio.Event) -> None:
+async def _wait_either(work: asyncio.Future[Any], event: asyncio.Event) -> None:
     """Waits until `work` is done or `event` is set."""
     waiting = asyncio.ensure_future(event.wait())
     await asyncio.wait((work, waiting), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
 
 
-async def _until(event: asyncio.Event, seconds: float) -> None:
+async def _wait_event(event: asyncio.Event, seconds: float) -> None:
     """Waits for `event` for at most `seconds`."""
     waiting = asyncio.ensure_future(event.wait())
     await asyncio.wait((waiting,), timeout=max(0.0, seconds))

@@ -15,9 +15,10 @@ from kvstore.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
 from kvstore.agent.transparent.limits import LISTEN_PORT
 from kvstore.base.values import BadValueError, parse_duration, parse_size
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S
-from kvstore.model.checks.places import BadPlace, place
+from kvstore.model.checks.places import BadAddressError
+from kvstore.model.checks.places import split_address as place
 from kvstore.model.checks.spec import (
-    BadCheck,
+    BadCheckError,
     Check,
     CommandProbe,
     GrpcProbe,
@@ -34,11 +35,11 @@ __all__ = (
     "Account",
     "AgentConfig",
     "AgentLogin",
-    "BadConfig",
+    "ConfigError",
     "ClusterConfig",
-    "EdgeConfig",
+    "GatewayConfig",
     "EnvoyConfig",
-    "Listen",
+    "ListenAddress",
     "MeshConfig",
     "OpenPort",
     "ServiceConfig",
@@ -54,16 +55,16 @@ __all__ = (
     "parse_pairs",
     "parse_ports",
     "parse_probe",
-    "placed",
+    "split_address",
     "suffixed_id",
 )
 
 
-class BadConfig(ValueError):  # noqa: N818 - what it says of a value
+class ConfigError(ValueError):
     """The agent's configuration is invalid. The message gives the problem and its location."""
 
 
-def _nothing() -> dict[str, str]:
+def _no_metadata() -> dict[str, str]:
     return {}
 
 
@@ -81,13 +82,13 @@ class EnvoyConfig:
 
 
 def envoy_memory(text: str) -> int:
-    """Parses an Envoy memory limit such as `512MiB`. Raises BadConfig."""
+    """Parses an Envoy memory limit such as `512MiB`. Raises ConfigError."""
     try:
         size = parse_size(text)
     except BadValueError as error:
-        raise BadConfig(str(error)) from None
+        raise ConfigError(str(error)) from None
     if size < limits.ENVOY_BYTES_MIN:
-        raise BadConfig(f"{text} is too small; Envoy needs at least 64MiB")
+        raise ConfigError(f"{text} is too small; Envoy needs at least 64MiB")
     return size
 
 
@@ -136,7 +137,7 @@ class MeshConfig:
     other workloads."""
 
 
-class Listen(NamedTuple):
+class ListenAddress(NamedTuple):
     """A gateway's listen address."""
 
     ip: str
@@ -145,10 +146,10 @@ class Listen(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EdgeConfig:
+class GatewayConfig:
     """Gateway settings."""
 
-    listen: tuple[Listen, ...]
+    listen: tuple[ListenAddress, ...]
     certificate: str = ""
     """Certificate file for the TLS listeners."""
     key: str = ""
@@ -201,13 +202,13 @@ class ServiceConfig:
     version: str = ""
     weight: int = 1
     tags: tuple[str, ...] = ()
-    metadata: Mapping[str, str] = field(default_factory=_nothing)
+    metadata: Mapping[str, str] = field(default_factory=_no_metadata)
     checks: tuple[Check, ...] = ()
     command: tuple[str, ...] = ()
     """The service's own command. If empty, the agent's command applies, if any."""
     mesh: MeshConfig | None = None
     """None if the service has no sidecar."""
-    edge: EdgeConfig | None = None
+    edge: GatewayConfig | None = None
     """Set if the service is a gateway."""
     run_as: Account | None = None
     """User for the service's own command and checks. None uses the agent-wide setting."""
@@ -269,31 +270,31 @@ _NOT_IN_ID: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 
 
 def check_label(text: str) -> str:
-    """Validates a DNS label. Raises BadConfig."""
+    """Validates a DNS label. Raises ConfigError."""
     if not _LABEL.fullmatch(text):
-        raise BadConfig(
+        raise ConfigError(
             f"invalid name {text!r:.80}: use up to 63 lowercase letters, digits and inner hyphens"
         )
     return text
 
 
 def check_port(number: int) -> int:
-    """Validates a port number. Raises BadConfig."""
+    """Validates a port number. Raises ConfigError."""
     if not 1 <= number <= 65_535:
-        raise BadConfig(f"invalid port {number}: must be between 1 and 65535")
+        raise ConfigError(f"invalid port {number}: must be between 1 and 65535")
     return number
 
 
-def check_seconds(text: str, *, least: float = 0.0, whole: bool = False) -> float:
-    """Parses a duration such as 10s into seconds. Raises BadConfig."""
+def check_seconds(text: str, *, minimum: float = 0.0, whole: bool = False) -> float:
+    """Parses a duration such as 10s into seconds. Raises ConfigError."""
     try:
         seconds = parse_duration(text)
     except BadValueError as error:
-        raise BadConfig(str(error)) from None
-    if not least <= seconds <= DURATION_MAX_S:
-        raise BadConfig(f"{text} is too {'short' if seconds < least else 'long'}")
+        raise ConfigError(str(error)) from None
+    if not minimum <= seconds <= DURATION_MAX_S:
+        raise ConfigError(f"{text} is too {'short' if seconds < minimum else 'long'}")
     if whole and seconds != int(seconds):
-        raise BadConfig(f"{text} is not a whole number of seconds")
+        raise ConfigError(f"{text} is not a whole number of seconds")
     return seconds
 
 
@@ -308,31 +309,31 @@ def suffixed_id(id_: str, suffix: str) -> str:
     return f"{id_}-{_NOT_IN_ID.sub('-', suffix)}"[-INSTANCE_ID_CHARS_MAX:]
 
 
-def placed(config: ServiceConfig) -> ServiceConfig:
-    """Moves the port of a `host:port` address into the service's ports. Raises BadConfig."""
+def split_address(config: ServiceConfig) -> ServiceConfig:
+    """Moves the port of a `host:port` address into the service's ports. Raises ConfigError."""
     try:
         address, ports = place(config.address, config.ports)
-    except BadPlace as error:
-        raise BadConfig(str(error)) from None
+    except BadAddressError as error:
+        raise ConfigError(str(error)) from None
     return replace(config, address=address, ports=ports)
 
 
-def parse_ports(texts: Iterable[str]) -> dict[str, int]:
-    """Parses ports such as `8080` or `http=8080`. Raises BadConfig."""
+def parse_ports(values: Iterable[str]) -> dict[str, int]:
+    """Parses ports such as `8080` or `http=8080`. Raises ConfigError."""
     ports: dict[str, int] = {}
-    for text in texts:
-        name, named, number = text.rpartition("=")
+    for text in values:
+        name, has_name, number = text.rpartition("=")
         if not re.fullmatch(r"[0-9]{1,6}", number):
-            raise BadConfig(f"invalid port {text!r:.80}: use a form like 8080 or http=8080")
-        name = check_label(name) if named else "main"
+            raise ConfigError(f"invalid port {text!r:.80}: use a form like 8080 or http=8080")
+        name = check_label(name) if has_name else "main"
         if name in ports:
-            raise BadConfig(f"duplicate port name {name}; name each port with NAME=PORT")
+            raise ConfigError(f"duplicate port name {name}; name each port with NAME=PORT")
         ports[name] = check_port(int(number))
     return ports
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """Parses an IP address and port such as `127.0.0.1:9100`. Raises BadConfig."""
+    """Parses an IP address and port such as `127.0.0.1:9100`. Raises ConfigError."""
     ip, _, port = text.rpartition(":")
     ip = ip.removeprefix("[").removesuffix("]")
     try:
@@ -340,23 +341,23 @@ def parse_listen(text: str) -> tuple[str, int]:
     except ValueError:
         port = ""
     if not re.fullmatch(r"[0-9]{1,6}", port):
-        raise BadConfig(f"invalid address {text!r:.80}: use IP:PORT, such as 127.0.0.1:9100")
+        raise ConfigError(f"invalid address {text!r:.80}: use IP:PORT, such as 127.0.0.1:9100")
     return ip, check_port(int(port))
 
 
-def parse_pairs(texts: Iterable[str]) -> dict[str, str]:
-    """Parses `key=value` pairs. Raises BadConfig."""
+def parse_pairs(values: Iterable[str]) -> dict[str, str]:
+    """Parses `key=value` pairs. Raises ConfigError."""
     pairs = {}
-    for text in texts:
+    for text in values:
         name, equals, value = text.partition("=")
         if not equals or not name:
-            raise BadConfig(f"{text!r:.80} is not key=value")
+            raise ConfigError(f"{text!r:.80} is not key=value")
         pairs[name] = value
     return pairs
 
 
 def parse_probe(text: str) -> Probe:
-    """Parses a --check value. Raises BadConfig.
+    """Parses a --check value. Raises ConfigError.
 
     The forms are `http://…`, `https://…`, `/path`, `tcp://host:port`, `tcp`,
     `grpc://host:port/service`, `grpc`, `cmd:program arguments` and `ttl:30s:/path`. A bare path,
@@ -374,11 +375,11 @@ def parse_probe(text: str) -> Probe:
         try:
             return CommandProbe(tuple(shlex.split(rest)))
         except ValueError as error:
-            raise BadConfig(f"cannot parse the command {rest!r:.80}: {error}") from None
+            raise ConfigError(f"cannot parse the command {rest!r:.80}: {error}") from None
     if kind == "ttl" and colon:
         seconds, _, path = rest.partition(":")
         return TtlProbe(path, check_seconds(seconds))
-    raise BadConfig(
+    raise ConfigError(
         f"invalid check {text!r:.80}: use http://…, /path, tcp://host:port, "
         "grpc://host:port/service, cmd:PROGRAM or ttl:30s:FILE"
     )
@@ -387,7 +388,7 @@ def parse_probe(text: str) -> Probe:
 def make_check(
     probe: Probe, *, name: str = "", interval_s: float, timeout_s: float | None, up: int, down: int
 ) -> Check:
-    """Builds and validates a check with the thresholds `up` and `down`. Raises BadConfig."""
+    """Builds and validates a check with the thresholds `up` and `down`. Raises ConfigError."""
     check = Check(
         probe=probe,
         name=name,
@@ -398,35 +399,35 @@ def make_check(
     )
     try:
         return validate(check, interval_min_s=limits.CHECK_INTERVAL_MIN_S)
-    except BadCheck as error:
-        raise BadConfig(str(error)) from None
+    except BadCheckError as error:
+        raise ConfigError(str(error)) from None
 
 
 def distinct_checks(checks: Iterable[Check]) -> tuple[Check, ...]:
-    """Returns one service's checks with unique names. Raises BadConfig."""
+    """Returns one service's checks with unique names. Raises ConfigError."""
     try:
-        found = distinct(checks)
-    except BadCheck as error:
-        raise BadConfig(str(error)) from None
-    if len(found) > CHECKS_MAX:
-        raise BadConfig(f"too many checks: {len(found)} (maximum {CHECKS_MAX})")
-    return found
+        unique = distinct(checks)
+    except BadCheckError as error:
+        raise ConfigError(str(error)) from None
+    if len(unique) > CHECKS_MAX:
+        raise ConfigError(f"too many checks: {len(unique)} (maximum {CHECKS_MAX})")
+    return unique
 
 
 def check_programs(config: AgentConfig) -> None:
-    """Validates the combination of commands and sidecars. Raises BadConfig.
+    """Validates the combination of commands and sidecars. Raises ConfigError.
 
     Must be called before default addresses are filled in.
     """
     if config.metrics_listen:
         parse_listen(config.metrics_listen)
         if not any(each.mesh for each in config.services):
-            raise BadConfig("--metrics-listen requires --mesh: it serves sidecar metrics")
+            raise ConfigError("--metrics-listen requires --mesh: it serves sidecar metrics")
     if config.restart and not (config.command or any(each.command for each in config.services)):
-        raise BadConfig("restart requires a command: the agent starts no process")
+        raise ConfigError("restart requires a command: the agent starts no process")
     if config.one_envoy:
         if not config.stop_with_agent:
-            raise BadConfig(
+            raise ConfigError(
                 "one_envoy cannot be combined with --no-stop-with-agent: the shared Envoy gets "
                 "its configuration through the agent"
             )
@@ -436,15 +437,15 @@ def check_programs(config: AgentConfig) -> None:
         if each.mesh:
             _check_open_ports(each, each.mesh, has_command=bool(each.command or config.command))
         if each.mesh and each.mesh.transparent:
-            _check_enclosed(config)
+            _check_transparent(config)
         elif each.mesh and each.address and not (each.command or config.command):
-            raise BadConfig(
+            raise ConfigError(
                 f"{each.service}: a sidecar must run on the same host as its application; omit "
                 "the address, or let the agent start the application"
             )
     sharing = [each for each in config.services if not each.command] if config.command else []
     if len(sharing) > 1 and any(each.mesh for each in sharing):
-        raise BadConfig(
+        raise ConfigError(
             f"the services {', '.join(each.service for each in sharing)} share a command, which "
             "can have only one sidecar; make them ports of one service, or give each its own "
             "command"
@@ -452,7 +453,7 @@ def check_programs(config: AgentConfig) -> None:
 
 
 def _check_confinement(config: AgentConfig) -> None:
-    """Checks that a user or dropped credentials apply to some process. Raises BadConfig."""
+    """Checks that a user or dropped credentials apply to some process. Raises ConfigError."""
 
     def has_process(service: ServiceConfig) -> bool:
         probes = (check.probe for check in service.checks)
@@ -460,7 +461,7 @@ def _check_confinement(config: AgentConfig) -> None:
 
     for each in config.services:
         if each.run_as and not each.command and (config.command or not has_process(each)):
-            raise BadConfig(
+            raise ConfigError(
                 f"{each.service}: run_as requires a command in the same service; for a shared "
                 "command, set run_as at the top of the file"
             )
@@ -468,42 +469,42 @@ def _check_confinement(config: AgentConfig) -> None:
         config.command or any(map(has_process, config.services))
     ):
         flag = "--run-as" if config.run_as else "--drop-credentials"
-        raise BadConfig(f"{flag} requires a COMMAND or a cmd: check; the agent starts no process")
+        raise ConfigError(f"{flag} requires a COMMAND or a cmd: check; the agent starts no process")
 
 
 def _check_open_ports(service: ServiceConfig, mesh: MeshConfig, *, has_command: bool) -> None:
-    """Checks that the sidecar can enforce its port settings. Raises BadConfig."""
+    """Checks that the sidecar can enforce its port settings. Raises ConfigError."""
     if mesh.host_ports is not None and not (mesh.transparent and has_command):
-        raise BadConfig(f"{service.service}: --host-ports requires --transparent and a COMMAND")
+        raise ConfigError(f"{service.service}: --host-ports requires --transparent and a COMMAND")
     if mesh.exclude_inbound_ports and (has_command or not mesh.transparent):
-        raise BadConfig(
+        raise ConfigError(
             f"{service.service}: --exclude-inbound-ports requires --transparent without a COMMAND, "
             "as in a sidecar container; otherwise name each port with --port"
         )
     proxied = (*service.ports.values(), *mesh.ports.values(), LISTEN_PORT)
     for each in mesh.exclude_inbound_ports:
         if each.protocol == "tcp" and each.port in proxied:
-            raise BadConfig(
+            raise ConfigError(
                 f"{service.service}: cannot exclude port {each.port}, which the sidecar handles; "
                 "remove it from --exclude-inbound-ports"
             )
 
 
 def _check_one_envoy(services: Sequence[ServiceConfig]) -> None:
-    """Checks that these services can share one Envoy. Raises BadConfig."""
+    """Checks that these services can share one Envoy. Raises ConfigError."""
     if not services:
-        raise BadConfig("one_envoy: no service has a sidecar; add `mesh:` to at least one")
+        raise ConfigError("one_envoy: no service has a sidecar; add `mesh:` to at least one")
     settings: dict[object, str] = {}
     ports: dict[int, str] = {}
     for each in services:
         assert each.mesh
         if each.mesh.transparent:
-            raise BadConfig(
+            raise ConfigError(
                 f"one_envoy: {each.service} is transparent, which requires a dedicated Envoy; "
                 "remove one of the two settings"
             )
         if each.mesh.trace_to.rstrip("/").endswith("/spans"):
-            raise BadConfig(
+            raise ConfigError(
                 f"one_envoy: Zipkin spans cannot carry the service name of {each.service}; use an "
                 "OTLP collector, such as http://127.0.0.1:4317"
             )
@@ -511,20 +512,20 @@ def _check_one_envoy(services: Sequence[ServiceConfig]) -> None:
         for port in each.ports.values():
             if port in ports:
                 both = f"{ports[port]} and {each.service}"
-                raise BadConfig(f"one_envoy: {both} both use port {port}")
+                raise ConfigError(f"one_envoy: {both} both use port {port}")
             ports[port] = each.service
     if len(settings) > 1:
-        raise BadConfig(
+        raise ConfigError(
             f"one_envoy: {' and '.join([*settings.values()][:2])} have different Envoy settings; "
             "use the same envoy, envoy_threads, envoy_connections and envoy_memory for all "
             "services"
         )
 
 
-def _check_enclosed(config: AgentConfig) -> None:
-    """Checks that transparent interception is possible. Raises BadConfig."""
+def _check_transparent(config: AgentConfig) -> None:
+    """Checks that transparent interception is possible. Raises ConfigError."""
     if not config.stop_with_agent:
-        raise BadConfig(
+        raise ConfigError(
             "--transparent cannot be combined with --no-stop-with-agent: the application has no "
             "network access without the agent"
         )

@@ -53,7 +53,7 @@ def _switch_user(uid: int, gid: int, groups: list[int]) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     parent, death_signal = os.getppid(), ctypes.c_int()
     _check(libc.prctl(PR_GET_PDEATHSIG, ctypes.byref(death_signal), 0, 0, 0))
-    _leave_terminal()
+    _detach_terminal()
     os.setgroups(groups)
     os.setresgid(gid, gid, gid)
     os.setresuid(uid, uid, uid)
@@ -66,7 +66,7 @@ def _switch_user(uid: int, gid: int, groups: list[int]) -> None:
             sys.exit(128 + death_signal.value)
 
 
-def _leave_terminal() -> None:
+def _detach_terminal() -> None:
     """Detaches from the controlling terminal, which would let a process inject input into the
     operator's shell (TIOCSTI). Output is unaffected."""
     try:

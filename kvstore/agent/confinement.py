@@ -14,10 +14,10 @@ from typing import Final
 from kvstore.agent import confine
 from kvstore.agent.config import Account, AgentConfig, ServiceConfig
 from kvstore.model.checks.limits import OUTPUT_BYTES_MAX
-from kvstore.model.checks.probes import Target, ttl_finding
-from kvstore.model.checks.scheduler import Asks
+from kvstore.model.checks.probes import Target, ttl_result
+from kvstore.model.checks.scheduler import ProbeRunner
 from kvstore.model.checks.spec import Check, CommandProbe, TtlProbe
-from kvstore.model.checks.tally import Finding, Verdict
+from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
 
 __all__ = ("ConfinedProber", "Confinement", "credential_variables", "warn_of_exposure")
 
@@ -97,12 +97,12 @@ class ConfinedProber:
     """Runs health checks with the restrictions of the application, which may control their scripts
     and files."""
 
-    def __init__(self, prober: Asks, confinement: Confinement) -> None:
+    def __init__(self, prober: ProbeRunner, confinement: Confinement) -> None:
         self._prober = prober
         self._prefix = confinement.prefix
         self._account = confinement.account
 
-    async def probe(self, check: Check, target: Target) -> Finding:
+    async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs one check. Never raises."""
         probe = check.probe
         if isinstance(probe, TtlProbe) and self._account:
@@ -112,7 +112,7 @@ class ConfinedProber:
         return await self._prober.probe(check, target)
 
 
-def _check_file(probe: TtlProbe, account: Account) -> Finding:
+def _check_file(probe: TtlProbe, account: Account) -> ProbeResult:
     """Runs a TTL check, provided that the application's user owns the file.
 
     The content is published as the check's output, so a link to another user's file would disclose
@@ -126,10 +126,10 @@ def _check_file(probe: TtlProbe, account: Account) -> Finding:
             if stat.S_ISREG(info.st_mode) and info.st_uid == account.uid:
                 with open(f"/proc/self/fd/{handle}", "rb") as file:
                     content = file.read(OUTPUT_BYTES_MAX)
-                return ttl_finding(time.time() - info.st_mtime, probe.ttl_s, content)
+                return ttl_result(time.time() - info.st_mtime, probe.ttl_s, content)
         finally:
             os.close(handle)
         problem = f"it must be a regular file that {account.name} owns"
     except OSError as error:
         problem = str(error.strerror)
-    return Finding(Verdict.CRITICAL, f"cannot read {probe.path}: {problem}")
+    return ProbeResult(ProbeVerdict.CRITICAL, f"cannot read {probe.path}: {problem}")

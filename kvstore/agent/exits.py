@@ -31,7 +31,7 @@ EXIT_MEANINGS: Final[Mapping[AgentExit, str]] = {
 class StartError(Exception):
     """A fatal agent error, with an exit code and a message for the operator."""
 
-    def __init__(self, code: int, sentence: str) -> None:
-        super().__init__(sentence)
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(message)
         self.code = code
-        self.sentence = sentence
+        self.message = message

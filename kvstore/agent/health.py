@@ -17,9 +17,15 @@ from kvstore.agent.config import ServiceConfig
 from kvstore.client.registry.values import CheckResult, Status
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.scheduler import Scheduler
-from kvstore.model.checks.tally import Finding, Standing, Tally, shortened, worst
+from kvstore.model.checks.tally import (
+    CheckStatus,
+    ProbeResult,
+    ThresholdState,
+    truncate_output,
+    worst,
+)
 
-__all__ = ("Health", "Report", "result_of")
+__all__ = ("HealthAggregator", "Report", "result_of")
 
 _LOG = logging.getLogger(__name__)
 
@@ -27,7 +33,7 @@ Report = Callable[[Status, Mapping[str, CheckResult]], None]
 """Receives the aggregate status and the latest result of each check."""
 
 
-class Health:
+class HealthAggregator:
     """The health checks of one instance."""
 
     def __init__(
@@ -39,52 +45,55 @@ class Health:
         *,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`others` names the results that are reported through `found` rather than by a check."""
+        """`others` names the results that are reported through `set_result` rather than by a
+        check."""
         self._service = service
         self._target = Target(address, service.port)
         self._report = report
-        self._tallies = [Tally() for _ in service.checks]
-        self._others = dict.fromkeys(others, Standing.STARTING)
+        self._tallies = [ThresholdState() for _ in service.checks]
+        self._others = dict.fromkeys(others, CheckStatus.STARTING)
         self._results: dict[str, CheckResult] = {}
         self._clock = clock
         self._wait_from(clock())
 
     def _wait_from(self, now: float) -> None:
-        self._began = now
-        self._due = now + limits.STARTING_TOLD_S
+        self._started_at = now
+        self._due = now + limits.STARTING_REPORT_S
         """Time at which to next report why the instance is still STARTING."""
 
     def start(self, scheduler: Scheduler) -> None:
         self._wait_from(self._clock())
         for index, check in enumerate(self._service.checks):
-            scheduler.add((id(self), index), check, self._target, partial(self._told, index))
+            scheduler.add(
+                (id(self), index), check, self._target, partial(self._on_check_result, index)
+            )
 
     def stop(self, scheduler: Scheduler) -> None:
         for index in range(len(self._tallies)):
             scheduler.remove((id(self), index))
 
-    def _told(self, index: int, tally: Tally, finding: Finding) -> None:
+    def _on_check_result(self, index: int, tally: ThresholdState, finding: ProbeResult) -> None:
         check = self._service.checks[index]
         _LOG.debug("check %s: %s", check.title, finding.summary)
         self._tallies[index] = tally
         output = f"{finding.summary}\n{finding.output}"
-        self._results[check.title] = result_of(check.title, tally.standing, output)
-        self._sum_up()
+        self._results[check.title] = result_of(check.title, tally.status, output)
+        self._aggregate()
 
-    def found(self, name: str, standing: Standing, output: str) -> None:
+    def set_result(self, name: str, status: CheckStatus, output: str) -> None:
         """Records a result that does not come from a configured check."""
-        self._others[name] = standing
-        self._results[name] = result_of(name, standing, output)
-        self._sum_up()
+        self._others[name] = status
+        self._results[name] = result_of(name, status, output)
+        self._aggregate()
 
-    def _sum_up(self) -> None:
-        standings = [*(each.standing for each in self._tallies), *self._others.values()]
-        if Standing.STARTING not in standings:  # all checks have passed at least once
-            self._report(Status(worst(standings).value), self._results)
+    def _aggregate(self) -> None:
+        statuses = [*(each.status for each in self._tallies), *self._others.values()]
+        if CheckStatus.STARTING not in statuses:  # all checks have passed at least once
+            self._report(Status(worst(statuses).value), self._results)
             return
         now = self._clock()
         if now >= self._due:
-            self._due = now + min(now - self._began, limits.STARTING_AGAIN_MAX_S)
+            self._due = now + min(now - self._started_at, limits.STARTING_REPORT_MAX_S)
             self._report(Status.STARTING, self._results_so_far())
 
     def _results_so_far(self) -> dict[str, CheckResult]:
@@ -93,18 +102,18 @@ class Health:
         A DEGRADED result would make the instance routable.
         """
         names = [*(check.title for check in self._service.checks), *self._others]
-        waits = Standing.STARTING
-        found = {
-            name: self._results.get(name) or result_of(name, waits, "no result yet")
+        pending = CheckStatus.STARTING
+        results = {
+            name: self._results.get(name) or result_of(name, pending, "no result yet")
             for name in names
         }
         return {
             name: each if each.status is Status.UP else replace(each, status=Status.STARTING)
-            for name, each in found.items()
+            for name, each in results.items()
         }
 
 
-def result_of(name: str, standing: Standing, output: str) -> CheckResult:
+def result_of(name: str, status: CheckStatus, output: str) -> CheckResult:
     """Returns a check result with the current time and truncated output."""
-    kept = shortened(output.rstrip().encode())
-    return CheckResult(name, Status(standing.value), kept, round(time.time() * 1000))
+    truncated = truncate_output(output.rstrip().encode())
+    return CheckResult(name, Status(status.value), truncated, round(time.time() * 1000))

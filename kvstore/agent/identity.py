@@ -45,9 +45,9 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError, PermissionDeniedError
 from kvstore.client.registry import operations
 from kvstore.errors import Code
-from kvstore.security.certificates import make_request, new_key, private_pem, write_together
+from kvstore.security.certificates import make_request, new_key, private_pem, write_atomic_many
 
-__all__ = ("Held", "Identity", "IdentityFiles", "IdentityRefused")
+__all__ = ("CertificateInfo", "Identity", "IdentityFiles", "IdentityDeniedError")
 
 _LOG = logging.getLogger(__name__)
 _FINAL: Final = frozenset(
@@ -60,16 +60,16 @@ _FINAL: Final = frozenset(
     }
 )
 """Permanent errors, for which retrying cannot help."""
-_AWAY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
+_UNAVAILABLE: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
-class IdentityRefused(Exception):  # noqa: N818 - an outcome
+class IdentityDeniedError(Exception):
     """The cluster rejected the certificate request. The message gives the reason."""
 
 
 class Identity:
-    """A service's workload identity. Call `obtain` before using its files, then run `keep` as a
-    task."""
+    """A service's workload identity. Call `obtain` before using its files, then run `renew_forever`
+    as a task."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Identity:
         directory: Path,
         *,
         namespace: str = "default",
-        chance: Callable[[], float] = random.random,
+        rng: Callable[[], float] = random.random,
         wall: Callable[[], float] = time.time,
         key_file: bool = True,
     ) -> None:
@@ -90,43 +90,44 @@ class Identity:
         self._client = client
         self._service = service
         self._namespace = namespace
-        self._chance = chance
+        self._rng = rng
         self._wall = wall
-        self._held: Held | None = None
+        self._held: CertificateInfo | None = None
         self._signer = ""
         """ID of the CA that signed the current certificate."""
         self._due_s = 0.0
         """Time of the next renewal. Wall-clock time keeps it correct across host suspension."""
 
     @property
-    def is_good(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether there is an unexpired certificate."""
-        return self._held is not None and self._held.ends.timestamp() > self._wall()
+        return self._held is not None and self._held.expires_at.timestamp() > self._wall()
 
     async def obtain(self) -> None:
         """Waits until the files exist. If no member is reachable, existing valid files suffice.
 
-        Raises IdentityRefused, or OSError if the files cannot be written.
+        Raises IdentityDeniedError, or OSError if the files cannot be written.
         """
         self._held = await asyncio.to_thread(self._find)
-        if not self.is_good:
+        if not self.is_valid:
             await self._await_cluster()
-        pause_s = limits.PAUSE_MIN_S
+        delay_s = limits.BACKOFF_MIN_S
         while True:
             try:
                 await self._renew()
                 return
             except KvError as error:
                 if error.code in _FINAL:
-                    raise IdentityRefused(
-                        f"cannot obtain a certificate for {self._where()}: {self._reason(error)}"
+                    raise IdentityDeniedError(
+                        f"cannot obtain a certificate for {self._qualified_name()}: "
+                        f"{self._reason(error)}"
                     ) from None
                 self._held = await asyncio.to_thread(self._find)
                 self._failed(self._reason(error))
-            if self.is_good:
+            if self.is_valid:
                 return
-            await asyncio.sleep(self._sooner(pause_s))
-            pause_s = min(2 * pause_s, limits.IDENTITY_PAUSE_MAX_S)
+            await asyncio.sleep(self._jittered(delay_s))
+            delay_s = min(2 * delay_s, limits.IDENTITY_BACKOFF_MAX_S)
 
     async def _await_cluster(self) -> None:
         """Waits until a member responds.
@@ -134,46 +135,46 @@ class Identity:
         This check comes first so that a missing cluster is logged as such, not as a certificate
         error.
         """
-        question = operations.get_instances(
-            self._service, namespace=self._namespace, timeout=limits.CLUSTER_ANSWER_S
+        operation = operations.get_instances(
+            self._service, namespace=self._namespace, timeout=limits.CLUSTER_RESPONSE_S
         )
-        pause_s = limits.PAUSE_MIN_S
+        delay_s = limits.BACKOFF_MIN_S
         while True:
             try:
-                await self._client.call(question)
+                await self._client.call(operation)
                 return
             except KvError as error:
-                if error.code not in _AWAY:
+                if error.code not in _UNAVAILABLE:
                     return  # a member responded; the certificate request reports other errors
-                if pause_s == limits.PAUSE_MIN_S:
+                if delay_s == limits.BACKOFF_MIN_S:
                     _LOG.warning(
                         "cannot reach the cluster: %s; check --endpoints, or start a test cluster "
                         "with `kvstore local`; retrying",
                         error.message,
                     )
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, limits.BACKOFF_MAX_S)
 
-    async def keep(self) -> None:
+    async def renew_forever(self) -> None:
         """Renews the files until canceled, retrying after failures."""
-        pause_s = self._rest_s()
-        failed_s = limits.PAUSE_MIN_S
+        delay_s = self._next_check_s()
+        backoff_s = limits.BACKOFF_MIN_S
         while True:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
             try:
-                await self._look()
+                await self._refresh()
             except (KvError, OSError) as error:
                 self._failed(self._reason(error))
-                pause_s = failed_s = min(2 * failed_s, limits.IDENTITY_PAUSE_MAX_S)
+                delay_s = backoff_s = min(2 * backoff_s, limits.IDENTITY_BACKOFF_MAX_S)
             else:
-                pause_s, failed_s = self._rest_s(), limits.PAUSE_MIN_S
+                delay_s, backoff_s = self._next_check_s(), limits.BACKOFF_MIN_S
 
-    def _rest_s(self) -> float:
+    def _next_check_s(self) -> float:
         """Returns the delay until the next check."""
-        left_s = min(self._due_s - self._wall(), self._sooner(limits.IDENTITY_LOOK_S))
-        return max(left_s, limits.PAUSE_MIN_S)
+        remaining_s = min(self._due_s - self._wall(), self._jittered(limits.IDENTITY_POLL_S))
+        return max(remaining_s, limits.BACKOFF_MIN_S)
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         """Refreshes the CA bundle, and renews the certificate if it is due or the signing CA has
         changed."""
         if self._wall() < self._due_s:
@@ -199,56 +200,59 @@ class Identity:
         await asyncio.to_thread(self.files.write, signed.certificates, key, signed.authorities)
         self._held = await asyncio.to_thread(self._find)
         self._signer = signed.signer
-        self._due_s = self._wall() + self._sooner(signed.renew_after_s)
+        self._due_s = self._wall() + self._jittered(signed.renew_after_s)
         self.problem = ""
         _LOG.info(
             "obtained a certificate for %s as %s, valid until %s",
-            self._where(),
+            self._qualified_name(),
             signed.identity,
-            self._end(),
+            self._expiry_text(),
         )
 
-    def _find(self) -> Held | None:
+    def _find(self) -> CertificateInfo | None:
         """Returns the certificate on disk if it belongs to this service."""
         held = self.files.read()
-        ours = f"/ns/{self._namespace}/sa/{self._service}"
-        return held if held is not None and held.identity.endswith(ours) else None
+        suffix = f"/ns/{self._namespace}/sa/{self._service}"
+        return held if held is not None and held.identity.endswith(suffix) else None
 
     def _failed(self, problem: str) -> None:
         """Logs the first of consecutive failures, and every failure after the certificate has
         expired."""
         before, self.problem = self.problem, problem
-        if self._held is not None and not self.is_good:
+        if self._held is not None and not self.is_valid:
             _LOG.error(
-                "the certificate of %s expired at %s: %s", self._where(), self._end(), problem
+                "the certificate of %s expired at %s: %s",
+                self._qualified_name(),
+                self._expiry_text(),
+                problem,
             )
         elif not before:
             consequence = (
-                f"the current one is valid until {self._end()}"
-                if self.is_good
+                f"the current one is valid until {self._expiry_text()}"
+                if self.is_valid
                 else "it has none yet"
             )
             _LOG.warning(
                 "cannot obtain a new certificate for %s: %s; %s; retrying",
-                self._where(),
+                self._qualified_name(),
                 problem,
                 consequence,
             )
 
     def _reason(self, error: KvError | OSError) -> str:
         if isinstance(error, PermissionDeniedError):
-            prefix = f"/kvstore/services/{self._where()}/"
+            prefix = f"/kvstore/services/{self._qualified_name()}/"
             return f"{error}: the agent's user needs write permission for the prefix {prefix}"
         return str(error)
 
-    def _sooner(self, seconds: float) -> float:
-        return seconds * (1 - limits.IDENTITY_JITTER * self._chance())
+    def _jittered(self, seconds: float) -> float:
+        return seconds * (1 - limits.IDENTITY_JITTER * self._rng())
 
-    def _where(self) -> str:
+    def _qualified_name(self) -> str:
         return f"{self._namespace}/{self._service}"
 
-    def _end(self) -> str:
-        return "" if self._held is None else f"{self._held.ends:%Y-%m-%d %H:%M} UTC"
+    def _expiry_text(self) -> str:
+        return "" if self._held is None else f"{self._held.expires_at:%Y-%m-%d %H:%M} UTC"
 
 
 def _new_request() -> tuple[bytes, bytes]:
@@ -263,12 +267,12 @@ _PRIVATE: Final = 0o600
 _PUBLIC: Final = 0o644
 
 
-class Held(NamedTuple):
+class CertificateInfo(NamedTuple):
     """The identity and expiry time of a certificate on disk."""
 
     identity: str
     """The SPIFFE ID."""
-    ends: datetime
+    expires_at: datetime
 
 
 class IdentityFiles:
@@ -292,7 +296,7 @@ class IdentityFiles:
         self.directory.mkdir(_DIRECTORY, parents=True, exist_ok=True)
         # Write the CA bundle first, because a new CA may have signed the certificate.
         self.trust(authorities)
-        write_together(
+        write_atomic_many(
             (
                 (self.envoy_certificate, _secret("default", tls_certificate=pair), _PRIVATE),
                 *([(self.key, key, _PRIVATE)] if self._has_key_file else []),
@@ -307,14 +311,14 @@ class IdentityFiles:
             return
         trusted = {"trusted_ca": {"inline_string": authorities}}
         # ca.pem goes last, so its content shows that both files are current.
-        write_together(
+        write_atomic_many(
             (
                 (self.envoy_authorities, _secret("ROOTCA", validation_context=trusted), _PUBLIC),
                 (self.authorities, content, _PUBLIC),
             )
         )
 
-    def read(self) -> Held | None:
+    def read(self) -> CertificateInfo | None:
         """Returns the certificate's details, or None if a file is missing or the key does not
         match."""
         if not (self.envoy_certificate.exists() and self.envoy_authorities.exists()):
@@ -325,10 +329,10 @@ class IdentityFiles:
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         except (ValueError, TypeError, LookupError, x509.ExtensionNotFound):
             return None
-        found = names.value.get_values_for_type(x509.UniformResourceIdentifier)
-        if len(found) != 1 or key.public_key() != certificate.public_key():
+        uris = names.value.get_values_for_type(x509.UniformResourceIdentifier)
+        if len(uris) != 1 or key.public_key() != certificate.public_key():
             return None
-        return Held(found[0], certificate.not_valid_after_utc)
+        return CertificateInfo(uris[0], certificate.not_valid_after_utc)
 
     def _read_key(self) -> bytes:
         if self._has_key_file:
@@ -344,6 +348,6 @@ def _content(path: Path) -> bytes:
         return b""
 
 
-def _secret(name: str, **what: Any) -> bytes:
+def _secret(name: str, **fields: Any) -> bytes:
     """Returns the content of an SDS file with one secret."""
-    return json.dumps({"resources": [{"@type": _SECRET, "name": name, **what}]}).encode("ascii")
+    return json.dumps({"resources": [{"@type": _SECRET, "name": name, **fields}]}).encode("ascii")

@@ -97,12 +97,12 @@ async def _registrations(config: ServiceConfig, client: AsyncClient) -> tuple[in
     """
     prefix = instance_key(InstanceName(config.namespace, config.service, config.id))
     try:
-        found = await client.get_prefix(prefix, serializable=True, timeout=limits.ID_LOOKUP_S)
+        result = await client.get_prefix(prefix, serializable=True, timeout=limits.ID_LOOKUP_S)
     except KvError as error:
         _LOG.debug("cannot look up earlier registrations of %s: %s", config.id, error)
         return 0, set()
-    own = {each.key.rpartition(b"/")[2] for each in found if _is_same_workload(each.value, config)}
-    return found.header.cluster_id, {each.decode(errors="replace") for each in own}
+    own = {each.key.rpartition(b"/")[2] for each in result if _is_same_workload(each.value, config)}
+    return result.header.cluster_id, {each.decode(errors="replace") for each in own}
 
 
 def _is_same_workload(value: bytes, config: ServiceConfig) -> bool:

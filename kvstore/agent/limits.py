@@ -6,11 +6,11 @@ from typing import Final
 
 __all__ = (
     "ACK_WAIT_MAX_S",
-    "BEATS_PER_TTL",
+    "HEARTBEATS_PER_TTL",
     "CALL_MAX_S",
     "CALL_MIN_S",
     "CHECK_INTERVAL_MIN_S",
-    "CLUSTER_ANSWER_S",
+    "CLUSTER_RESPONSE_S",
     "DEFAULT_DRAIN_S",
     "DEFAULT_GRACE_S",
     "DEFAULT_STOP_TIMEOUT_S",
@@ -20,18 +20,18 @@ __all__ = (
     "FILE_BYTES_MAX",
     "IDENTITY_CALL_S",
     "IDENTITY_JITTER",
-    "IDENTITY_LOOK_S",
-    "IDENTITY_PAUSE_MAX_S",
+    "IDENTITY_POLL_S",
+    "IDENTITY_BACKOFF_MAX_S",
     "ID_LOOKUP_S",
     "ID_NUMBER_MAX",
     "JITTER",
     "KILL_WAIT_S",
-    "PAUSE_MAX_S",
-    "PAUSE_MIN_S",
-    "REFUSED_PAUSE_S",
+    "BACKOFF_MAX_S",
+    "BACKOFF_MIN_S",
+    "REJECTED_RETRY_S",
     "SERVICES_MAX",
-    "STARTING_AGAIN_MAX_S",
-    "STARTING_TOLD_S",
+    "STARTING_REPORT_MAX_S",
+    "STARTING_REPORT_S",
 )
 
 ENVOY_BYTES_MIN: Final = 64 * 1024**2
@@ -50,36 +50,36 @@ KILL_WAIT_S: Final = 10.0
 """Time allowed for a process to exit after SIGKILL. Only a process stuck in the kernel takes
 longer."""
 
-BEATS_PER_TTL: Final = 3
+HEARTBEATS_PER_TTL: Final = 3
 JITTER: Final = 0.1
 CALL_MIN_S: Final = 1.0
 CALL_MAX_S: Final = 5.0
 """The request timeout is a third of the TTL, clamped to this range."""
-CLUSTER_ANSWER_S: Final = 2.0
+CLUSTER_RESPONSE_S: Final = 2.0
 """Time without a response from any member after which the cluster is logged as unreachable."""
 ID_LOOKUP_S: Final = 1.0
 """The timeout for looking up earlier registrations of a derived ID, which delays the start."""
 ID_NUMBER_MAX: Final = 256
 """Highest numeric suffix tried when a derived ID is in use on this host."""
-PAUSE_MIN_S: Final = 0.1
-PAUSE_MAX_S: Final = 2.0
+BACKOFF_MIN_S: Final = 0.1
+BACKOFF_MAX_S: Final = 2.0
 """Maximum delay of the exponential backoff while the cluster is unreachable."""
-REFUSED_PAUSE_S: Final = 10.0
+REJECTED_RETRY_S: Final = 10.0
 """Retry delay when a previously accepted registration is rejected."""
 
-IDENTITY_LOOK_S: Final = 300.0
+IDENTITY_POLL_S: Final = 300.0
 """Polling interval for CA changes and certificate renewal."""
 IDENTITY_JITTER: Final = 0.2
 """Maximum fraction by which renewals and delays are shortened, so that agents started together
 spread out."""
 IDENTITY_CALL_S: Final = 10.0
-IDENTITY_PAUSE_MAX_S: Final = 60.0
+IDENTITY_BACKOFF_MAX_S: Final = 60.0
 """Maximum backoff between certificate renewal attempts."""
 
 CHECK_INTERVAL_MIN_S: Final = 0.1
-STARTING_TOLD_S: Final = 5.0
+STARTING_REPORT_S: Final = 5.0
 """Time after which an instance that is still STARTING reports its check results."""
-STARTING_AGAIN_MAX_S: Final = 60.0
+STARTING_REPORT_MAX_S: Final = 60.0
 """Maximum interval between such reports. The interval doubles each time."""
 SERVICES_MAX: Final = 256
 FILE_BYTES_MAX: Final = 1024**2

@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 from kvstore.agent.envoy.admin import Admin, AdminError
 from kvstore.agent.envoy.limits import ADMIN_S
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.mesh.figures import Callee, Calls
+from kvstore.mesh.figures import Callee, RequestStats
 
 __all__ = ("MetricsServer",)
 
@@ -40,7 +40,7 @@ class MetricsServer:
     def __init__(self, at: tuple[str, int], callers: Mapping[str, Admin]) -> None:
         """`callers` maps each service to its Envoy's admin API. Raises StartError."""
         registry = CollectorRegistry()
-        registry.register(_Figures(callers, asyncio.get_running_loop()))
+        registry.register(_TrafficCollector(callers, asyncio.get_running_loop()))
         ip, port = at
         try:
             self._server, self._thread = start_http_server(port, ip, registry)
@@ -56,7 +56,7 @@ class MetricsServer:
         self._server.server_close()
 
 
-class _Figures(Collector):
+class _TrafficCollector(Collector):
     def __init__(self, callers: Mapping[str, Admin], loop: asyncio.AbstractEventLoop) -> None:
         self._callers = callers
         self._loop = loop
@@ -94,26 +94,26 @@ class _Figures(Collector):
             labels=_LABELS,
         )
         for caller, admin in self._callers.items():
-            for callee, calls in self._ask(admin).items():
+            for callee, calls in self._read_stats(admin).items():
                 labels = (caller, callee.host, str(callee.port), callee.subset)
-                for answer, count in sorted(calls.answers.items()):
-                    requests.add_metric((*labels, answer), count)
+                for response_class, count in sorted(calls.responses.items()):
+                    requests.add_metric((*labels, response_class), count)
                 durations.add_metric(labels, _buckets(calls), None)
                 grpc_failed.add_metric(labels, calls.grpc_failed)
                 ejected.add_metric(labels, calls.ejected)
                 ejected_alias.add_metric(labels, calls.ejected)
         return requests, durations, grpc_failed, ejected, ejected_alias
 
-    def _ask(self, admin: Admin) -> Mapping[Callee, Calls]:
-        asked = asyncio.run_coroutine_threadsafe(admin.calls(), self._loop)
+    def _read_stats(self, admin: Admin) -> Mapping[Callee, RequestStats]:
+        future = asyncio.run_coroutine_threadsafe(admin.calls(), self._loop)
         try:
-            return asked.result(2 * ADMIN_S)
+            return future.result(2 * ADMIN_S)
         except (AdminError, TimeoutError):
             return {}
 
 
-def _buckets(calls: Calls) -> list[tuple[str, float]]:
+def _buckets(calls: RequestStats) -> list[tuple[str, float]]:
     """Returns cumulative buckets in seconds. The bounds must stay fixed for rates to be correct."""
     counts = [calls.times.get(bound, 0) for bound in _BOUNDS_MS]
-    ends = [*(f"{bound / 1000:g}" for bound in _BOUNDS_MS), "+Inf"]
-    return list(zip(ends, map(float, accumulate((*counts, 0))), strict=True))
+    bounds = [*(f"{bound / 1000:g}" for bound in _BOUNDS_MS), "+Inf"]
+    return list(zip(bounds, map(float, accumulate((*counts, 0))), strict=True))

@@ -16,7 +16,7 @@ from typing import IO
 from kvstore.agent import launch, limits
 from kvstore.agent.exits import StartError
 
-__all__ = ("Program", "exit_code_of")
+__all__ = ("ChildProcess", "exit_code_of")
 
 _LOG = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ def exit_code_of(returncode: int) -> int:
     return returncode if returncode >= 0 else 128 - returncode
 
 
-def _in_words(returncode: int) -> str:
+def _describe_exit(returncode: int) -> str:
     if returncode >= 0:
         return f"exited with code {returncode}"
     with contextlib.suppress(ValueError):
@@ -34,7 +34,7 @@ def _in_words(returncode: int) -> str:
     return f"was killed by signal {-returncode}"
 
 
-class Program:
+class ChildProcess:
     """A child process."""
 
     def __init__(
@@ -45,21 +45,21 @@ class Program:
         stop_with_agent: bool,
         reads_log: bool = False,
         stdin: IO[bytes] | None = None,
-        entrance: Sequence[str] = (),
+        command_prefix: Sequence[str] = (),
         inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
         """`environment` is added to the agent's own.
 
         With `reads_log`, stderr is captured in `log`. `stdin` replaces the agent's standard input.
-        `entrance` is a command prefix that executes `argv` in a different context, such as another
-        namespace. `inherited` returns the file descriptors to pass on at each start.
+        `command_prefix` is a command prefix that executes `argv` in a different context, such as
+        another namespace. `inherited` returns the file descriptors to pass on at each start.
         """
         self._argv = tuple(argv)
         self._environment = environment
         self._stop_with_agent = stop_with_agent
         self._reads_log = reads_log
         self._stdin = stdin
-        self._entrance = tuple(entrance)
+        self._command_prefix = tuple(command_prefix)
         self._inherited = inherited
         self._process: asyncio.subprocess.Process | None = None
 
@@ -93,25 +93,25 @@ class Program:
         return exit_code_of(self._process.returncode)
 
     @property
-    def end(self) -> str:
+    def exit_description(self) -> str:
         """A description of how the process exited, such as "exited with code 1"."""
         assert self._process is not None
         assert self._process.returncode is not None
-        return _in_words(self._process.returncode)
+        return _describe_exit(self._process.returncode)
 
     async def start(self) -> None:
         """Starts the process. Raises StartError."""
-        self._look_for_it()
-        command = (*self._entrance, *self._argv)
+        self._check_executable()
+        command = (*self._command_prefix, *self._argv)
         if self._stop_with_agent and sys.platform == "linux":
             python = (sys.executable, "-I", "-S", str(launch.__file__))
             command = (*python, str(int(signal.SIGTERM)), str(os.getpid()), *command)
         # A background process group that reads the terminal would be stopped by SIGTTIN.
-        alone = asyncio.subprocess.DEVNULL if _stdin_is_terminal() else None
+        default_stdin = asyncio.subprocess.DEVNULL if _stdin_is_terminal() else None
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *command,
-                stdin=self._stdin or alone,
+                stdin=self._stdin or default_stdin,
                 stderr=asyncio.subprocess.PIPE if self._reads_log else None,
                 env={**os.environ, **self._environment},
                 process_group=0,
@@ -121,17 +121,17 @@ class Program:
             raise StartError(launch.NOT_EXECUTABLE, f"cannot start {self.name}: {error}") from None
         _LOG.info("started %s", self.name, extra={"pid": self._process.pid})
 
-    def _look_for_it(self) -> None:
+    def _check_executable(self) -> None:
         """Checks that the executable exists and can be run. Raises StartError."""
-        given = self._argv[0]
-        if shutil.which(given) is not None:
+        executable = self._argv[0]
+        if shutil.which(executable) is not None:
             return
-        path = Path(given)
-        if "/" in given and path.exists():
+        path = Path(executable)
+        if "/" in executable and path.exists():
             problem = "is a directory" if path.is_dir() else "is not executable"
-            raise StartError(launch.NOT_EXECUTABLE, f"cannot start {given}: it {problem}")
-        where = "no such file" if "/" in given else "not found in PATH"
-        raise StartError(launch.NOT_FOUND, f"cannot start {given}: {where}")
+            raise StartError(launch.NOT_EXECUTABLE, f"cannot start {executable}: it {problem}")
+        reason = "no such file" if "/" in executable else "not found in PATH"
+        raise StartError(launch.NOT_FOUND, f"cannot start {executable}: {reason}")
 
     def signal(self, number: int) -> None:
         """Sends a signal to the whole process group."""
@@ -145,29 +145,29 @@ class Program:
         assert self._process is not None
         return exit_code_of(await self._process.wait())
 
-    async def stop(self, number: int, timeout_s: float, hurry: asyncio.Event) -> int:
-        """Sends a signal and waits for the exit. Sends SIGKILL after `timeout_s` or when `hurry` is
-        set."""
+    async def stop(self, number: int, timeout_s: float, kill_now: asyncio.Event) -> int:
+        """Sends a signal and waits for the exit. Sends SIGKILL after `timeout_s` or when `kill_now`
+        is set."""
         if not self.running:
             return self.exit_code
         self.signal(number)
-        ending = asyncio.ensure_future(self.wait())
-        hurried = asyncio.ensure_future(hurry.wait())
+        exited = asyncio.ensure_future(self.wait())
+        kill_requested = asyncio.ensure_future(kill_now.wait())
         await asyncio.wait(
-            (ending, hurried), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
+            (exited, kill_requested), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
         )
-        hurried.cancel()
-        if not ending.done():
+        kill_requested.cancel()
+        if not exited.done():
             _LOG.warning(
                 "%s has not exited %s; killing it",
                 self.name,
                 "and an immediate stop was requested"
-                if hurry.is_set()
+                if kill_now.is_set()
                 else f"within {timeout_s:g} s",
             )
             self.signal(signal.SIGKILL)
         async with asyncio.timeout(limits.KILL_WAIT_S):
-            return await ending
+            return await exited
 
 
 def _stdin_is_terminal() -> bool:

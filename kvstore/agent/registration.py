@@ -25,15 +25,15 @@ from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
-from kvstore.client.registry.answers import Acknowledged, RegisterResult, StatusResult
+from kvstore.client.registry.answers import AckSummary, RegisterResult, StatusResult
 from kvstore.client.registry.values import CheckResult, Instance, Owner, Status
 from kvstore.errors import Code
 from kvstore.model.instances import ISSUERS
 
-__all__ = ("FINAL", "Refused", "Registration", "instance_of")
+__all__ = ("PERMANENT_ERRORS", "RegistrationRejectedError", "Registration", "instance_of")
 
 _LOG = logging.getLogger(__name__)
-FINAL = frozenset(
+PERMANENT_ERRORS = frozenset(
     {
         Code.INVALID_ARGUMENT,
         Code.NOT_FOUND,
@@ -49,7 +49,7 @@ FINAL = frozenset(
 _WORST_FIRST: Final = (Status.DOWN, Status.STARTING, Status.DEGRADED, Status.UP)
 """The statuses that checks can report."""
 
-_Gist = tuple[Status, str]
+_ResultKey = tuple[Status, str]
 """The part of a check result whose changes are reported: its status, plus the reason while
 STARTING.
 
@@ -57,7 +57,7 @@ For the JWKS result, which never affects the status, the whole output is compare
 """
 
 
-class Refused(Exception):  # noqa: N818 - an outcome
+class RegistrationRejectedError(Exception):
     """The instance was permanently rejected. The message gives the reason."""
 
 
@@ -88,25 +88,25 @@ class Registration:
 
     def __init__(
         self,
-        calls: AsyncRegistry,
+        registry: AsyncRegistry,
         instance: Instance,
         *,
-        chance: Callable[[], float] = random.random,
+        rng: Callable[[], float] = random.random,
         token: str = "",
     ) -> None:
         """The instance is first registered with `instance.reported`.
 
         `token` identifies a workload that outlives the agent. By default the owner is this object.
         """
-        self._calls = calls
+        self._registry = registry
         self._instance = instance
         self._owner = Owner(token, instance.address, instance.port) if token else Owner.of(instance)
-        self._chance = chance
+        self._rng = rng
         self._lease = 0
         """0 while the instance is not known to be registered."""
         self._results: Mapping[str, CheckResult] = {}
         """Latest result of each check, by name."""
-        self._told: dict[str, _Gist] = {}
+        self._reported: dict[str, _ResultKey] = {}
         """The results that the cluster has accepted."""
         self._metadata = instance.metadata
         """The metadata that the cluster has accepted."""
@@ -116,12 +116,12 @@ class Registration:
         """Whether the cluster has accepted the DRAINING status."""
         self._resumed = ""
         """The reason for resuming."""
-        self._ever = False
+        self._was_registered = False
         """Whether a registration has ever succeeded."""
         self._tried = False
         """Whether a registration was ever sent. It may have succeeded even without a response."""
-        self._refused = False
-        self._away_since: float | None = None
+        self._rejected = False
+        self._unavailable_since: float | None = None
         self._wake = asyncio.Event()
         self._closing = False
         self._registering: asyncio.Task[RegisterResult] | None = None
@@ -133,9 +133,10 @@ class Registration:
         return self._lease != 0
 
     def start(self) -> asyncio.Task[None]:
-        """Starts the registration task, which runs until canceled or until it raises Refused."""
+        """Starts the registration task, which runs until canceled or until it raises
+        RegistrationRejectedError."""
         self._task = asyncio.get_running_loop().create_task(
-            self._keep(), name=f"registration {self._instance.id}"
+            self._run(), name=f"registration {self._instance.id}"
         )
         return self._task
 
@@ -144,10 +145,10 @@ class Registration:
         background."""
         self._instance = replace(self._instance, reported=status)
         self._results = dict(results)
-        if self._news() is not None:
+        if self._next_unreported() is not None:
             self._wake.set()
 
-    def change(self, metadata: Mapping[str, str]) -> None:
+    def set_metadata(self, metadata: Mapping[str, str]) -> None:
         """Replaces the instance's metadata."""
         self._instance = replace(self._instance, metadata=metadata)
         self._wake.set()
@@ -162,48 +163,48 @@ class Registration:
         self._draining, self._resumed = "", reason
         self._wake.set()
 
-    def _news(self) -> CheckResult | None:
+    def _next_unreported(self) -> CheckResult | None:
         """Returns the worst result that has not been reported yet, since the worst determines the
         status."""
-        news = [
+        unreported = [
             result
             for name, result in self._results.items()
-            if self._told.get(name) != _gist_of(result)
+            if self._reported.get(name) != _result_key(result)
         ]
-        return min(news, key=lambda result: _WORST_FIRST.index(result.status), default=None)
+        return min(unreported, key=lambda result: _WORST_FIRST.index(result.status), default=None)
 
     # ---- reconciliation --------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _run(self) -> None:
         clock = asyncio.get_running_loop().time
-        beat_at = 0.0
-        pause_s = limits.PAUSE_MIN_S
+        heartbeat_at = 0.0
+        backoff_s = limits.BACKOFF_MIN_S
         while not self._closing:
             self._wake.clear()
             now = clock()
             try:
-                if self._lease and now >= beat_at:
+                if self._lease and now >= heartbeat_at:
                     # First, because a full store may reject each of the writes below indefinitely.
-                    await self._beat()
-                    beat_at = now + self._beat_pause_s()
+                    await self._heartbeat()
+                    heartbeat_at = now + self._heartbeat_interval_s()
                 elif not self._lease or self._metadata != self._instance.metadata:
                     await self._register()
-                    beat_at = now + self._beat_pause_s()
+                    heartbeat_at = now + self._heartbeat_interval_s()
                 elif self._draining and not self._drained:
                     await self._drain()
                 elif self._drained and not self._draining:
                     await self._resume()
-                elif (news := self._news()) is not None:
-                    await self._report(news)
+                elif (result := self._next_unreported()) is not None:
+                    await self._report(result)
                 else:
-                    await self._idle(beat_at - now)
+                    await self._idle(heartbeat_at - now)
                     continue
             except KvError as error:
                 self._failed(error, now)
-                pause_s = await self._pause(error, pause_s)
+                backoff_s = await self._back_off(error, backoff_s)
             else:
-                self._reached(clock())
-                pause_s = limits.PAUSE_MIN_S
+                self._note_success(clock())
+                backoff_s = limits.BACKOFF_MIN_S
 
     async def _idle(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -212,76 +213,82 @@ class Registration:
 
     async def _register(self) -> None:
         self._tried = True
-        wanted = self._instance
+        desired = self._instance
         if self._draining:
-            wanted = replace(wanted, reported=Status.DRAINING)
+            desired = replace(desired, reported=Status.DRAINING)
         # Shield the request from cancellation: `deregister` must be sure that no registration can
         # follow it.
         self._registering = asyncio.ensure_future(
-            self._calls.register_instance(wanted, owner=self._owner, timeout=self._call_s())
+            self._registry.register_instance(
+                desired, owner=self._owner, timeout=self._request_timeout_s()
+            )
         )
-        answer = await asyncio.shield(self._registering)
-        self._lease = answer.instance.lease
+        response = await asyncio.shield(self._registering)
+        self._lease = response.instance.lease
         self._owner = replace(self._owner, lease=self._lease)
-        self._metadata = wanted.metadata
-        self._told = {each.name: _gist_of(each) for each in answer.instance.check_results}
-        self._drained = wanted.reported is Status.DRAINING
+        self._metadata = desired.metadata
+        self._reported = {each.name: _result_key(each) for each in response.instance.check_results}
+        self._drained = desired.reported is Status.DRAINING
         _LOG.info(
             "registered %s%s as %s",
-            self._where(),
-            " again" if self._ever else "",
-            answer.instance.status.value,
-            extra={"lease": f"{self._lease:x}", "revision": answer.instance.mod_revision},
+            self._qualified_id(),
+            " again" if self._was_registered else "",
+            response.instance.status.value,
+            extra={"lease": f"{self._lease:x}", "revision": response.instance.mod_revision},
         )
-        self._ever = True
+        self._was_registered = True
 
-    async def _beat(self) -> None:
-        answer = await self._calls.heartbeat([self._lease], timeout=self._call_s())
-        if not answer.ttl_s[0]:
-            _LOG.warning("%s is not registered any more; registering again", self._where())
+    async def _heartbeat(self) -> None:
+        response = await self._registry.heartbeat([self._lease], timeout=self._request_timeout_s())
+        if not response.ttl_s[0]:
+            _LOG.warning("%s is not registered any more; registering again", self._qualified_id())
             self._lease = 0
 
     async def _drain(self) -> None:
-        answer = await self._set_status(self._draining, reported=Status.DRAINING)
-        if answer is not None:
+        response = await self._set_status(self._draining, reported=Status.DRAINING)
+        if response is not None:
             self._drained = True
-            _LOG.info("%s is %s: %s", self._where(), answer.instance.status.value, self._draining)
+            _LOG.info(
+                "%s is %s: %s", self._qualified_id(), response.instance.status.value, self._draining
+            )
 
     async def _resume(self) -> None:
-        answer = await self._set_status(self._resumed, reported=self._instance.reported)
-        if answer is not None:
+        response = await self._set_status(self._resumed, reported=self._instance.reported)
+        if response is not None:
             self._drained = False
-            _LOG.info("%s is %s: %s", self._where(), answer.instance.status.value, self._resumed)
+            _LOG.info(
+                "%s is %s: %s", self._qualified_id(), response.instance.status.value, self._resumed
+            )
 
     async def _report(self, result: CheckResult) -> None:
-        told = _summary(result)
-        answer = await self._set_status(f"{result.name}: {told}", check=result)
-        if answer is None:
+        summary = _summary(result)
+        response = await self._set_status(f"{result.name}: {summary}", check=result)
+        if response is None:
             return
-        self._told[result.name] = _gist_of(result)
+        self._reported[result.name] = _result_key(result)
         is_logged = result.name == ISSUERS  # by `kvstore.agent.issuers`
         level = logging.INFO if result.status is Status.UP else logging.WARNING
         _LOG.log(
             logging.DEBUG if is_logged else level,
             "%s is %s: check %s: %s",
-            self._where(),
-            answer.instance.status.value,
+            self._qualified_id(),
+            response.instance.status.value,
             result.name,
-            told,
+            summary,
         )
 
-    async def _set_status(self, reason: str, **what: Any) -> StatusResult | None:
+    async def _set_status(self, reason: str, **fields: Any) -> StatusResult | None:
         """Sets the status. Returns None if the instance is no longer registered."""
-        one = self._instance
+        instance = self._instance
         try:
-            return await self._calls.set_status(
-                one.service,
-                one.id,
+            return await self._registry.set_status(
+                instance.service,
+                instance.id,
                 reason=reason,
-                namespace=one.namespace,
+                namespace=instance.namespace,
                 owner=self._owner,
-                timeout=self._call_s(),
-                **what,
+                timeout=self._request_timeout_s(),
+                **fields,
             )
         except KvError as error:
             if error.code not in (Code.NOT_FOUND, Code.FAILED_PRECONDITION):
@@ -291,52 +298,54 @@ class Registration:
 
     def _failed(self, error: KvError, now: float) -> None:
         """Handles a failed request, logging once per outage."""
-        final = error.code in FINAL
-        if final and not self._ever:
-            self._refused = True
-            raise Refused(f"the cluster rejected {self._where()}: {error.message}") from None
-        if self._away_since is None:
-            self._away_since = now
+        final = error.code in PERMANENT_ERRORS
+        if final and not self._was_registered:
+            self._rejected = True
+            raise RegistrationRejectedError(
+                f"the cluster rejected {self._qualified_id()}: {error.message}"
+            ) from None
+        if self._unavailable_since is None:
+            self._unavailable_since = now
             _LOG.warning(
                 "the cluster %s %s: %s; retrying",
                 "rejects"
                 if final or error.code is Code.FAILED_PRECONDITION
                 else "is unavailable for",
-                self._where(),
+                self._qualified_id(),
                 error.message,
             )
 
-    def _reached(self, now: float) -> None:
-        if self._away_since is not None:
+    def _note_success(self, now: float) -> None:
+        if self._unavailable_since is not None:
             _LOG.info(
                 "the cluster is available again for %s after %.1f s",
-                self._where(),
-                now - self._away_since,
+                self._qualified_id(),
+                now - self._unavailable_since,
             )
-            self._away_since = None
+            self._unavailable_since = None
 
-    async def _pause(self, error: KvError, pause_s: float) -> float:
+    async def _back_off(self, error: KvError, backoff_s: float) -> float:
         """Sleeps before a retry and returns the next backoff delay."""
         # Retry authentication errors quickly: the password file may be updated at any moment, and
         # the instance is still alive.
-        if error.code in FINAL and not isinstance(error, UnauthenticatedError):
-            pause_s = limits.REFUSED_PAUSE_S
-        await asyncio.sleep(self._jittered(pause_s))
-        return min(2 * pause_s, limits.PAUSE_MAX_S)
+        if error.code in PERMANENT_ERRORS and not isinstance(error, UnauthenticatedError):
+            backoff_s = limits.REJECTED_RETRY_S
+        await asyncio.sleep(self._jittered(backoff_s))
+        return min(2 * backoff_s, limits.BACKOFF_MAX_S)
 
-    def _beat_pause_s(self) -> float:
-        return self._jittered(self._instance.ttl_s / limits.BEATS_PER_TTL)
+    def _heartbeat_interval_s(self) -> float:
+        return self._jittered(self._instance.ttl_s / limits.HEARTBEATS_PER_TTL)
 
     def _jittered(self, seconds: float) -> float:
-        return seconds * (1 + limits.JITTER * (2 * self._chance() - 1))
+        return seconds * (1 + limits.JITTER * (2 * self._rng() - 1))
 
-    def _call_s(self) -> float:
-        third = self._instance.ttl_s / limits.BEATS_PER_TTL
+    def _request_timeout_s(self) -> float:
+        third = self._instance.ttl_s / limits.HEARTBEATS_PER_TTL
         return min(max(third, limits.CALL_MIN_S), limits.CALL_MAX_S)
 
-    def _where(self) -> str:
-        one = self._instance
-        return f"{one.namespace}/{one.service}/{one.id}"
+    def _qualified_id(self) -> str:
+        instance = self._instance
+        return f"{instance.namespace}/{instance.service}/{instance.id}"
 
     # ---- shutdown --------------------------------------------------------------------------
 
@@ -344,10 +353,10 @@ class Registration:
         """Sends a final heartbeat and stops without deregistering. The instance expires unless it
         is registered again."""
         self._closing = True
-        await self._settle()
+        await self._stop_task()
         if self._lease:
             with contextlib.suppress(KvError):
-                await self._beat()
+                await self._heartbeat()
 
     async def deregister(self, reason: str, wait_s: float) -> bool:
         """Removes the instance and waits up to `wait_s` for subscribers to acknowledge.
@@ -360,10 +369,10 @@ class Registration:
         deadline_s = wait_s + limits.DEREGISTER_S
         try:
             async with asyncio.timeout(deadline_s):
-                await self._settle()
-                if not self._tried or self._refused:
+                await self._stop_task()
+                if not self._tried or self._rejected:
                     return True
-                answer = await self._calls.deregister(
+                response = await self._registry.deregister(
                     self._instance.service,
                     self._instance.id,
                     namespace=self._instance.namespace,
@@ -376,24 +385,26 @@ class Registration:
             _LOG.warning(
                 "cannot deregister %s (%s); it will expire after its TTL of %d s and its grace "
                 "period of %d s",
-                self._where(),
+                self._qualified_id(),
                 getattr(error, "message", "") or "timed out",
                 self._instance.ttl_s,
                 self._instance.grace_s or 0,
             )
             return False
         self._lease = 0
-        if answer.superseded:
-            _LOG.info("not deregistering %s: another process has registered this ID", self._where())
+        if response.superseded:
+            _LOG.info(
+                "not deregistering %s: another process has registered this ID", self._qualified_id()
+            )
         else:
-            _LOG.info("deregistered %s: %s", self._where(), reason)
-        told = answer.acknowledged
-        if told is None:
+            _LOG.info("deregistered %s: %s", self._qualified_id(), reason)
+        acks = response.acknowledged
+        if acks is None:
             return False
-        _tell_who_knows(self._where(), told)
-        return told.everyone
+        _log_acknowledgments(self._qualified_id(), acks)
+        return acks.everyone
 
-    async def _settle(self) -> None:
+    async def _stop_task(self) -> None:
         """Cancels the registration task, after waiting for any in-flight registration request."""
         if self._registering is not None and not self._registering.done():
             with contextlib.suppress(KvError):
@@ -407,26 +418,26 @@ def _summary(result: CheckResult) -> str:
     return result.output.partition("\n")[0]
 
 
-def _gist_of(result: CheckResult) -> _Gist:
+def _result_key(result: CheckResult) -> _ResultKey:
     if result.name == ISSUERS:
         return result.status, result.output
     return result.status, _summary(result) if result.status is Status.STARTING else ""
 
 
-def _tell_who_knows(where: str, told: Acknowledged) -> None:
-    if told.complete:
-        deaf = ", ".join(kind for kind, count in told.cannot_acknowledge.items() if count)
+def _log_acknowledgments(instance_name: str, acks: AckSummary) -> None:
+    if acks.complete:
+        unable = ", ".join(kind for kind, count in acks.cannot_acknowledge.items() if count)
         _LOG.info(
             "all %d subscribers acknowledged the removal of %s%s",
-            told.acknowledged,
-            where,
-            f"; {deaf} clients cannot acknowledge" if deaf else "",
+            acks.acknowledged,
+            instance_name,
+            f"; {unable} clients cannot acknowledge" if unable else "",
         )
         return
-    laggards = ", ".join(f"{each.id} on {each.member_name}" for each in told.laggards)
+    laggards = ", ".join(f"{each.id} on {each.member_name}" for each in acks.laggards)
     _LOG.warning(
         "%d subscribers acknowledged the removal of %s; no acknowledgment from %s",
-        told.acknowledged,
-        where,
-        laggards or f"{len(told.silent_members)} members",
+        acks.acknowledged,
+        instance_name,
+        laggards or f"{len(acks.silent_members)} members",
     )

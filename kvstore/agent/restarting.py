@@ -9,34 +9,34 @@ from typing import Final
 
 from kvstore.agent.envoy import limits
 from kvstore.agent.exits import StartError
-from kvstore.agent.program import Program
-from kvstore.model.checks.tally import Standing
+from kvstore.agent.program import ChildProcess
+from kvstore.model.checks.tally import CheckStatus
 
-__all__ = ("WORD", "keep_running")
+__all__ = ("CHECK_NAME", "keep_running")
 
 _LOG = logging.getLogger(__name__)
-WORD: Final = "program"
+CHECK_NAME: Final = "program"
 """Check name under which the process's state is reported."""
 
 
-async def keep_running(program: Program, tell: Callable[[Standing, str], None]) -> None:
+async def keep_running(program: ChildProcess, report: Callable[[CheckStatus, str], None]) -> None:
     """Restarts a started process whenever it exits, with exponential backoff that resets after a
     stable run."""
     clock = asyncio.get_running_loop().time
-    pause_s = limits.RESTART_MIN_S
-    tell(Standing.UP, f"{program.name} is running")
+    backoff_s = limits.RESTART_MIN_S
+    report(CheckStatus.UP, f"{program.name} is running")
     while True:
-        began = clock()
+        started_at = clock()
         await program.wait()
-        if clock() - began > limits.STABLE_S:
-            pause_s = limits.RESTART_MIN_S
-        _LOG.warning("%s %s; restarting in %g s", program.name, program.end, pause_s)
-        tell(Standing.DOWN, f"{program.name} {program.end} and will be restarted")
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, limits.RESTART_MAX_S)
+        if clock() - started_at > limits.STABLE_S:
+            backoff_s = limits.RESTART_MIN_S
+        _LOG.warning("%s %s; restarting in %g s", program.name, program.exit_description, backoff_s)
+        report(CheckStatus.DOWN, f"{program.name} {program.exit_description} and will be restarted")
+        await asyncio.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, limits.RESTART_MAX_S)
         try:
             await program.start()
         except StartError as error:
-            _LOG.error("%s; retrying", error.sentence)
+            _LOG.error("%s; retrying", error.message)
         else:
-            tell(Standing.UP, f"{program.name} was restarted")
+            report(CheckStatus.UP, f"{program.name} was restarted")

@@ -13,15 +13,15 @@ from typing import Final
 from kvstore.errors import TOO_MANY_REQUESTS
 
 __all__ = (
-    "ARRIVAL_S",
-    "ARRIVING",
+    "READ_TIMEOUT_S",
+    "REQUEST_BUDGET",
     "BYTES_MAX",
     "BYTES_PER_S",
     "SHARE_BYTES",
     "SMALL_BYTES",
-    "Arriving",
-    "Part",
-    "arrival_s",
+    "RequestBufferBudget",
+    "BufferReservation",
+    "read_timeout_s",
 )
 
 BYTES_MAX: Final = 256 * 1024 * 1024
@@ -30,18 +30,18 @@ SHARE_BYTES: Final = 1024 * 1024
 """The per-client limit while the total is between `BYTES_MAX` and twice that."""
 SMALL_BYTES: Final = 64 * 1024
 """The per-client limit above twice `BYTES_MAX`. Also the amount read before authentication."""
-ARRIVAL_S: Final = 30.0
+READ_TIMEOUT_S: Final = 30.0
 """The base timeout for receiving a request."""
 BYTES_PER_S: Final = 32 * 1024
 """The timeout grows by one second per this many bytes received, to allow for slow links."""
 
 
-def arrival_s(size: int) -> float:
+def read_timeout_s(size: int) -> float:
     """Returns the read timeout for a request of which `size` bytes have been received."""
-    return ARRIVAL_S + size / BYTES_PER_S
+    return READ_TIMEOUT_S + size / BYTES_PER_S
 
 
-class Arriving:
+class RequestBufferBudget:
     """The bytes buffered by all front ends of this process."""
 
     __slots__ = ("bytes",)
@@ -49,17 +49,17 @@ class Arriving:
     def __init__(self) -> None:
         self.bytes = 0
 
-    def refuses(self, own_bytes: int) -> bool:
+    def rejects(self, own_bytes: int) -> bool:
         """Returns whether a client that has buffered `own_bytes` must be rejected."""
         if self.bytes <= BYTES_MAX:
             return False
         return own_bytes > (SHARE_BYTES if self.bytes <= 2 * BYTES_MAX else SMALL_BYTES)
 
 
-ARRIVING: Final = Arriving()
+REQUEST_BUDGET: Final = RequestBufferBudget()
 
 
-class Part:
+class BufferReservation:
     """One request's reservation in the budget."""
 
     __slots__ = ("bytes",)
@@ -67,14 +67,14 @@ class Part:
     def __init__(self) -> None:
         self.bytes = 0
 
-    def hold(self, size: int) -> None:
+    def resize(self, size: int) -> None:
         """Sets the size of the reservation. Raises TOO_MANY_REQUESTS if it exceeds the budget."""
-        ARRIVING.bytes += size - self.bytes
+        REQUEST_BUDGET.bytes += size - self.bytes
         self.bytes = size
-        if ARRIVING.refuses(size):
+        if REQUEST_BUDGET.rejects(size):
             raise TOO_MANY_REQUESTS
 
-    def free(self) -> None:
+    def release(self) -> None:
         """Releases the reservation. Idempotent."""
-        ARRIVING.bytes -= self.bytes
+        REQUEST_BUDGET.bytes -= self.bytes
         self.bytes = 0

@@ -18,20 +18,20 @@ from typing import Any, TypeVar
 import yaml
 
 __all__ = (
-    "BadDocument",
+    "DocumentError",
     "Fields",
-    "Place",
-    "decoded",
+    "SourceNode",
+    "decode_text",
     "parse_json",
     "parse_yaml",
     "parse_yaml_stream",
-    "place_of_json",
+    "node_from_json",
     "read_yaml",
 )
 
 T = TypeVar("T")
 
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     # Must precede UTF-16, whose byte order mark is a prefix of this one.
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -40,16 +40,16 @@ _MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 _TAG = "tag:yaml.org,2002:"
-_NUMBER_LETTERS_MAX = 100
+_NUMBER_LENGTH_MAX = 100
 _BRACKETS_MAX = 100
-_PLAIN = ("str", "int", "float", "bool", "timestamp")
+_SCALAR_TAGS = ("str", "int", "float", "bool", "timestamp")
 """The YAML tags of scalars that are accepted where a string is expected."""
 
 
-class BadDocument(ValueError):  # noqa: N818 - what it says of a file
+class DocumentError(ValueError):
     """A syntax or validation error. The message includes the file, the line and the field."""
 
-    place: Place | None = None
+    source_node: SourceNode | None = None
     """The location of the error, or None if the document could not be parsed."""
     problem: str = ""
     """The error message without the location."""
@@ -60,14 +60,14 @@ class _Loader(yaml.SafeLoader):
 
     def fetch_flow_collection_start(self, TokenClass: Any) -> None:  # noqa: N803 - yaml's name
         if self.flow_level >= _BRACKETS_MAX:
-            raise BadDocument("the document is nested too deeply")
+            raise DocumentError("the document is nested too deeply")
         super().fetch_flow_collection_start(TokenClass)
 
 
-def decoded(content: bytes) -> str:
-    """Decodes a file according to its byte order mark, or as UTF-8. Raises BadDocument."""
+def decode_text(content: bytes) -> str:
+    """Decodes a file according to its byte order mark, or as UTF-8. Raises DocumentError."""
     encoding = "utf-8"
-    for mark, name in _MARKS:
+    for mark, name in _BYTE_ORDER_MARKS:
         if content.startswith(mark):
             content, encoding = content[len(mark) :], name
             break
@@ -80,7 +80,7 @@ def decoded(content: bytes) -> str:
         return content.decode(encoding)
     except UnicodeDecodeError as error:
         line = content[: error.start].decode(encoding, "replace").count("\n") + 1
-        raise BadDocument(
+        raise DocumentError(
             f"line {line} is not valid {encoding.upper()} (byte 0x{content[error.start]:02x}); "
             "save the file as UTF-8"
         ) from None
@@ -91,47 +91,48 @@ def parse_json(text: str) -> Any:
     try:
         return json.loads(text, object_pairs_hook=_object)
     except RecursionError:
-        raise BadDocument("the document is nested too deeply") from None
+        raise DocumentError("the document is nested too deeply") from None
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        twice = next(
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        duplicate = next(
             name for name, count in Counter(name for name, _ in pairs).items() if count > 1
         )
-        raise BadDocument(f"duplicate key {twice[:60]!r}")
-    return found
+        raise DocumentError(f"duplicate key {duplicate[:60]!r}")
+    return fields
 
 
-def read_yaml(path: Path, bytes_max: int) -> Place | None:
-    """Reads a YAML file, or returns None if it is empty. Raises BadDocument or OSError."""
+def read_yaml(path: Path, bytes_max: int) -> SourceNode | None:
+    """Reads a YAML file, or returns None if it is empty. Raises DocumentError or OSError."""
     with path.open("rb") as file:
         content = file.read(bytes_max + 1)
     if len(content) > bytes_max:
-        raise BadDocument(f"{path}: file is larger than {bytes_max} bytes")
+        raise DocumentError(f"{path}: file is larger than {bytes_max} bytes")
     return parse_yaml(content, str(path))
 
 
-def parse_yaml(content: bytes, source: str) -> Place | None:
+def parse_yaml(content: bytes, source: str) -> SourceNode | None:
     """Parses a YAML document, or returns None if it is empty.
 
-    Raises BadDocument, with `source` as the file name.
+    Raises DocumentError, with `source` as the file name.
     """
-    root = _composed(content, source, lambda text: yaml.compose(text, Loader=_Loader))
-    return None if root is None else Place(root, source, "")
+    root = _compose(content, source, lambda text: yaml.compose(text, Loader=_Loader))
+    return None if root is None else SourceNode(root, source, "")
 
 
-def parse_yaml_stream(content: bytes, source: str) -> list[Place]:
-    """Parses a stream of documents separated by `---`, skipping empty ones. Raises BadDocument."""
+def parse_yaml_stream(content: bytes, source: str) -> list[SourceNode]:
+    """Parses a stream of documents separated by `---`, skipping empty ones. Raises
+    DocumentError."""
 
     def compose(text: str) -> list[yaml.Node]:
         if "\t" in text and text.lstrip().startswith("{"):
             text = _without_tabs(text)
         return [root for root in yaml.compose_all(text, Loader=_Loader) if root]
 
-    roots = [Place(root, source, "") for root in _composed(content, source, compose)]
-    return [place for place in roots if not place.is_empty]
+    roots = [SourceNode(root, source, "") for root in _compose(content, source, compose)]
+    return [node for node in roots if not node.is_empty]
 
 
 def _without_tabs(text: str) -> str:
@@ -146,26 +147,26 @@ def _without_tabs(text: str) -> str:
     return text.replace("\t", " ")
 
 
-def _composed(content: bytes, source: str, compose: Callable[[str], T]) -> T:
+def _compose(content: bytes, source: str, compose: Callable[[str], T]) -> T:
     text = ""
     try:
-        text = decoded(content)
+        text = decode_text(content)
         return compose(text)
-    except BadDocument as error:
-        raise BadDocument(f"{source}: {error}") from None
+    except DocumentError as error:
+        raise DocumentError(f"{source}: {error}") from None
     except yaml.MarkedYAMLError as error:
         number = error.problem_mark.line if error.problem_mark else 0
         # A no-break space is hard to spot, because it looks like an ordinary space.
         near = "".join(text.split("\n")[max(number - 1, 0) : number + 1])
         hint = "; there is a no-break space (U+00A0) nearby" if "\xa0" in near else ""
-        raise BadDocument(f"{source}:{number + 1}: invalid YAML: {error.problem}{hint}") from None
+        raise DocumentError(f"{source}:{number + 1}: invalid YAML: {error.problem}{hint}") from None
     except (yaml.YAMLError, RecursionError) as error:
-        raise BadDocument(f"{source}: invalid YAML: {error}") from None
+        raise DocumentError(f"{source}: invalid YAML: {error}") from None
 
 
-def place_of_json(value: Any, source: str) -> Place:
-    """Wraps the result of `json.loads` in a `Place` that has no line numbers."""
-    return Place(_node(value), source, "")
+def node_from_json(value: Any, source: str) -> SourceNode:
+    """Wraps the result of `json.loads` in a `SourceNode` that has no line numbers."""
+    return SourceNode(_node(value), source, "")
 
 
 def _node(value: Any) -> yaml.Node:
@@ -187,22 +188,22 @@ def _node(value: Any) -> yaml.Node:
             return yaml.ScalarNode(_TAG + type(value).__name__, str(value))
 
 
-def _put_at(root: yaml.Node, mark: yaml.Mark | None) -> None:
+def _set_position(root: yaml.Node, mark: yaml.Mark | None) -> None:
     """Sets the source position of every node under `root` to `mark`."""
-    waiting, seen = [root], set[int]()
-    while waiting:
-        node = waiting.pop()
+    pending, seen = [root], set[int]()
+    while pending:
+        node = pending.pop()
         if id(node) in seen:
             continue
         seen.add(id(node))
         node.start_mark = mark
         if isinstance(node, yaml.MappingNode):
-            waiting += (each for pair in node.value for each in pair)
+            pending += (each for pair in node.value for each in pair)
         elif isinstance(node, yaml.SequenceNode):
-            waiting += node.value
+            pending += node.value
 
 
-class Place:
+class SourceNode:
     """A node of a parsed document, with its source location and field path."""
 
     def __init__(
@@ -222,29 +223,33 @@ class Place:
         """The 1-based line on which the node starts, or 0 if it was not read from a file."""
         return self._start.line + 1 if self._start else 0
 
-    def apart(self) -> Place:
+    def as_root(self) -> SourceNode:
         """Returns this node as the root of a document, so that field paths start here."""
-        return Place(self._node, self._source, "")
+        return SourceNode(self._node, self._source, "")
 
-    def empty(self, name: str) -> Place:
+    def empty(self, name: str) -> SourceNode:
         """Returns an empty mapping that stands in for the omitted field `name`."""
-        return Place(yaml.MappingNode(_TAG + "map", []), self._source, name, self._node)
+        return SourceNode(yaml.MappingNode(_TAG + "map", []), self._source, name, self._node)
 
-    def without(self, names: Container[str]) -> Place:
+    def without(self, names: Container[str]) -> SourceNode:
         """Returns a copy of this mapping without the given fields."""
         pairs = [
             (yaml.ScalarNode(_TAG + "str", name, each._start), each._node)
             for name, each in self.pairs().items()
             if name not in names
         ]
-        return Place(yaml.MappingNode(_TAG + "map", pairs, self._start), self._source, self.field)
+        return SourceNode(
+            yaml.MappingNode(_TAG + "map", pairs, self._start), self._source, self.field
+        )
 
-    def within(self, field: str, name: str) -> Place:
+    def wrapped_in(self, field: str, name: str) -> SourceNode:
         """Returns a mapping at the path `field` that contains this node under the key `name`."""
         key = yaml.ScalarNode(_TAG + "str", name, self._start)
-        return Place(yaml.MappingNode(_TAG + "map", [(key, self._node)]), self._source, field, key)
+        return SourceNode(
+            yaml.MappingNode(_TAG + "map", [(key, self._node)]), self._source, field, key
+        )
 
-    def document(self) -> Place:
+    def document(self) -> SourceNode:
         """Parses this string as an embedded YAML document.
 
         For a literal block scalar (`|`), line numbers refer to the enclosing file.
@@ -256,29 +261,29 @@ class Place:
             # Pad with empty lines so that line numbers match the enclosing file.
             before = "\n" * (mark.line + 1) if has_lines else ""
             root = yaml.compose(before + text, Loader=_Loader)
-        except (yaml.YAMLError, BadDocument, RecursionError) as error:
-            why = getattr(error, "problem", "") or error
-            raise self.wrong(f"the string is not valid YAML: {why}") from None
+        except (yaml.YAMLError, DocumentError, RecursionError) as error:
+            reason = getattr(error, "problem", "") or error
+            raise self.error(f"the string is not valid YAML: {reason}") from None
         if root is None:
             return self.empty(self.field)
         if not has_lines:
-            _put_at(root, mark)
-        return Place(root, self._source, self.field)
+            _set_position(root, mark)
+        return SourceNode(root, self._source, self.field)
 
-    def wrong(self, problem: object) -> BadDocument:
+    def error(self, problem: object) -> DocumentError:
         """Returns a validation error located at this node."""
-        error = BadDocument(f"{self}: {problem}")
-        error.place, error.problem = self, str(problem)
+        error = DocumentError(f"{self}: {problem}")
+        error.source_node, error.problem = self, str(problem)
         return error
 
-    def read(self, read: Callable[[Place], T]) -> T:
+    def read(self, read: Callable[[SourceNode], T]) -> T:
         """Returns `read(self)`, adding the line and field to any ValueError."""
         try:
             return read(self)
-        except BadDocument:
+        except DocumentError:
             raise
         except ValueError as error:
-            raise self.wrong(error) from None
+            raise self.error(error) from None
 
     @property
     def is_empty(self) -> bool:
@@ -288,7 +293,7 @@ class Place:
     @property
     def is_text(self) -> bool:
         """Whether the node is a scalar that `text` accepts."""
-        return self._is(*_PLAIN)
+        return self._is(*_SCALAR_TAGS)
 
     @property
     def is_mapping(self) -> bool:
@@ -302,67 +307,67 @@ class Place:
         kinds = [_TAG + tag for tag in tags]
         return isinstance(self._node, yaml.ScalarNode) and self._node.tag in kinds
 
-    def items(self) -> list[Place]:
+    def items(self) -> list[SourceNode]:
         """Returns the items of a list."""
         if not self.is_list:
-            raise self.wrong("expected a list")
+            raise self.error("expected a list")
         return [
-            Place(node, self._source, f"{self.field}[{index}]")
+            SourceNode(node, self._source, f"{self.field}[{index}]")
             for index, node in enumerate(self._node.value)
         ]
 
-    def pairs(self) -> dict[str, Place]:
+    def pairs(self) -> dict[str, SourceNode]:
         """Returns the fields of a mapping in source order.
 
         The mapping's own fields take precedence over those merged in with `<<`.
         """
-        found: dict[str, Place] = {}
-        waiting, seen = [self._node], set[int]()
-        while waiting:
-            node = waiting.pop(0)
+        fields: dict[str, SourceNode] = {}
+        pending, seen = [self._node], set[int]()
+        while pending:
+            node = pending.pop(0)
             # Skip mappings that were already merged, because a mapping may refer to itself.
             if id(node) not in seen:
                 seen.add(id(node))
-                own, merged = Place(node, self._source, self.field)._own_pairs()
-                found = own | found
-                waiting = merged + waiting
-        return found
+                own, merged = SourceNode(node, self._source, self.field)._own_pairs()
+                fields = own | fields
+                pending = merged + pending
+        return fields
 
-    def _own_pairs(self) -> tuple[dict[str, Place], list[yaml.Node]]:
+    def _own_pairs(self) -> tuple[dict[str, SourceNode], list[yaml.Node]]:
         if not self.is_mapping:
-            raise self.wrong("expected a mapping (name: value)")
-        own: dict[str, Place] = {}
+            raise self.error("expected a mapping (name: value)")
+        own: dict[str, SourceNode] = {}
         merged: list[yaml.Node] = []
         for key, value in self._node.value:
-            here = Place(key, self._source, self.field)
+            key_node = SourceNode(key, self._source, self.field)
             if not isinstance(key, yaml.ScalarNode):
-                raise here.wrong("field names must be strings")
+                raise key_node.error("field names must be strings")
             if key.tag == _TAG + "merge":
                 merged += value.value if isinstance(value, yaml.SequenceNode) else [value]
             elif key.value in own:
-                raise here.wrong(f"duplicate key {key.value}")
+                raise key_node.error(f"duplicate key {key.value}")
             else:
                 inner = f"{self.field}.{key.value}" if self.field else str(key.value)
-                own[key.value] = Place(value, self._source, inner, key)
+                own[key.value] = SourceNode(value, self._source, inner, key)
         return own, merged
 
     def text(self) -> str:
         """Returns a scalar's source text."""
-        if not self._is(*_PLAIN):
-            raise self.wrong("expected a string")
+        if not self._is(*_SCALAR_TAGS):
+            raise self.error("expected a string")
         text = str(self._node.value)
         if "\0" in text:
-            raise self.wrong("the string contains a NUL character")
-        return text if text.isascii() else self._whole(text)
+            raise self.error("the string contains a NUL character")
+        return text if text.isascii() else self._join_surrogates(text)
 
-    def _whole(self, text: str) -> str:
+    def _join_surrogates(self, text: str) -> str:
         """Combines the surrogate pairs of JSON escapes, which the YAML parser leaves separate."""
         try:
             return text.encode("utf-16", "surrogatepass").decode("utf-16")
         except UnicodeDecodeError:
-            raise self.wrong("the string contains an unpaired surrogate") from None
+            raise self.error("the string contains an unpaired surrogate") from None
 
-    def texts(self) -> tuple[str, ...]:
+    def strings(self) -> tuple[str, ...]:
         """Returns a list of scalars as strings."""
         return tuple(each.text() for each in self.items())
 
@@ -374,14 +379,14 @@ class Place:
     def number(self) -> int:
         """Returns an integer such as `80`, `1_000` or `0x50`."""
         text = self._node.value if self.is_number else ""
-        if len(text) > _NUMBER_LETTERS_MAX:
-            raise self.wrong(f"the number {text:.20}… is too long")
+        if len(text) > _NUMBER_LENGTH_MAX:
+            raise self.error(f"the number {text:.20}… is too long")
         if re.fullmatch(r"[+-]?0[0-9_]+", text):
-            raise self.wrong(f"{text:.40} could be decimal or octal; remove the leading zeros")
+            raise self.error(f"{text:.40} could be decimal or octal; remove the leading zeros")
         try:
             return int(text.replace("_", ""), 0)
         except ValueError:
-            raise self.wrong("expected an integer") from None
+            raise self.error("expected an integer") from None
 
     def decimal(self) -> float:
         """Returns an integer or decimal number, such as `80` or `12.5`, as a float."""
@@ -389,7 +394,7 @@ class Place:
             return float(self.number())
         text = self._node.value.replace("_", "")
         if not re.fullmatch(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3})?", text):
-            raise self.wrong("expected a number")
+            raise self.error("expected a number")
         return float(text)
 
     @property
@@ -400,42 +405,42 @@ class Place:
     def flag(self) -> bool:
         """Returns a boolean: true, yes, on, false, no or off."""
         if not self.is_flag:
-            raise self.wrong("expected true or false")
+            raise self.error("expected true or false")
         return self._node.value.lower() in ("true", "yes", "on")
 
 
 class Fields:
     """A reader that consumes the fields of a mapping one by one and rejects any that remain."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
-        self._left = place.pairs()
-        self._known: list[str] = []
+    def __init__(self, node: SourceNode) -> None:
+        self._node = node
+        self._remaining = node.pairs()
+        self._known_names: list[str] = []
 
     def __contains__(self, name: str) -> bool:
-        return name in self._left
+        return name in self._remaining
 
-    def wrong(self, problem: object) -> BadDocument:
+    def error(self, problem: object) -> DocumentError:
         """Returns a validation error for the mapping as a whole."""
-        return self._place.wrong(problem)
+        return self._node.error(problem)
 
-    def take(self, name: str, read: Callable[[Place], T], default: T | None = None) -> T:
+    def take(self, name: str, read: Callable[[SourceNode], T], default: T | None = None) -> T:
         """Consumes and parses one field, which is required unless it has a default."""
-        self._known.append(name)
-        place = self._left.pop(name, None)
-        if place is None:
+        self._known_names.append(name)
+        node = self._remaining.pop(name, None)
+        if node is None:
             if default is None:
-                raise self.wrong(f"{name} is missing")
+                raise self.error(f"{name} is missing")
             return default
-        return place.read(read)
+        return node.read(read)
 
     def finish(self) -> None:
-        """Raises BadDocument if the mapping has a field that was not consumed."""
-        for name, place in self._left.items():
-            close = difflib.get_close_matches(name, self._known, 1)
+        """Raises DocumentError if the mapping has a field that was not consumed."""
+        for name, node in self._remaining.items():
+            suggestions = difflib.get_close_matches(name, self._known_names, 1)
             hint = (
-                f"; did you mean {close[0]}?"
-                if close
-                else f"; valid fields are {', '.join(self._known)}"
+                f"; did you mean {suggestions[0]}?"
+                if suggestions
+                else f"; valid fields are {', '.join(self._known_names)}"
             )
-            raise place.wrong(f"unknown field{hint}")
+            raise node.error(f"unknown field{hint}")

@@ -15,69 +15,71 @@ from typing import Final, TypeVar
 
 from kvstore.errors import TOO_MANY_REQUESTS
 
-__all__ = ("Turns",)
+__all__ = ("FairExecutor",)
 
 T = TypeVar("T")
 
 _WAITING_MAX: Final = 1_000
-_WAITING_OF_ONE_MAX: Final = 50
+_WAITING_PER_SOURCE_MAX: Final = 50
 """Limits on the number of queued jobs, in total and per source."""
 
 
-class Turns:
+class FairExecutor:
     """An executor with one job queue per source."""
 
-    def __init__(self, at_once: int = 2, waiting_of_one_max: int = _WAITING_OF_ONE_MAX) -> None:
-        self._at_once = at_once
-        self._waiting_of_one_max = waiting_of_one_max
+    def __init__(
+        self, concurrency: int = 2, waiting_per_source_max: int = _WAITING_PER_SOURCE_MAX
+    ) -> None:
+        self._concurrency = concurrency
+        self._waiting_per_source_max = waiting_per_source_max
         self._running = 0
         self._waiting = 0
-        self._lines: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
+        self._queues: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
 
     async def run(self, work: Callable[[], T], source: str = "") -> T:
         """Runs `work` in a thread once it is scheduled, and returns its result.
 
         `work` must not access shared mutable state. Raises TOO_MANY_REQUESTS if the queue is full.
         """
-        await self._turn(source)
-        working = asyncio.get_running_loop().run_in_executor(None, work)
+        await self._acquire(source)
+        future = asyncio.get_running_loop().run_in_executor(None, work)
         # The thread keeps running if the caller is canceled, so it holds its slot until it
         # finishes.
-        working.add_done_callback(self._ended)
-        return await asyncio.shield(working)
+        future.add_done_callback(self._on_done)
+        return await asyncio.shield(future)
 
-    def _ended(self, working: asyncio.Future[T]) -> None:
-        if not working.cancelled():
-            working.exception()  # mark as retrieved; the caller may have been canceled
+    def _on_done(self, future: asyncio.Future[T]) -> None:
+        if not future.cancelled():
+            future.exception()  # mark as retrieved; the caller may have been canceled
         self._running -= 1
-        self._let_in()
+        self._dispatch()
 
-    async def _turn(self, source: str) -> None:
+    async def _acquire(self, source: str) -> None:
         """Waits for a thread slot and acquires it."""
-        line = self._lines.get(source)
-        if self._waiting >= _WAITING_MAX or (line and len(line) >= self._waiting_of_one_max):
+        queue = self._queues.get(source)
+        if self._waiting >= _WAITING_MAX or (queue and len(queue) >= self._waiting_per_source_max):
             raise TOO_MANY_REQUESTS
-        if line is None:
-            line = self._lines[source] = deque()
-        mine = asyncio.get_running_loop().create_future()
-        line.append(mine)
+        if queue is None:
+            queue = self._queues[source] = deque()
+        waiter = asyncio.get_running_loop().create_future()
+        queue.append(waiter)
         self._waiting += 1
-        self._let_in()
+        self._dispatch()
         try:
-            await mine
+            await waiter
         except asyncio.CancelledError:
-            if mine.done() and not mine.cancelled():
+            if waiter.done() and not waiter.cancelled():
                 self._running -= 1
-                self._let_in()
+                self._dispatch()
             raise
 
-    def _let_in(self) -> None:
-        while self._running < self._at_once and self._lines:
-            source, line = self._lines.popitem(last=False)
-            next_one = line.popleft()
+    def _dispatch(self) -> None:
+        while self._running < self._concurrency and self._queues:
+            source, queue = self._queues.popitem(last=False)
+            waiter = queue.popleft()
             self._waiting -= 1
-            if line:
-                self._lines[source] = line  # move the source to the back
-            if not next_one.done():
-                next_one.set_result(None)
+            if queue:
+                self._queues[source] = queue  # move the source to the back
+            if not waiter.done():
+                waiter.set_result(None)
                 self._running += 1

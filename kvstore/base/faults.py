@@ -158,7 +158,7 @@ fired: Final[dict[str, int]] = dict.fromkeys((*POINTS, *CHOICES), 0)
 
 _lock = threading.Lock()
 _handler: Callable[[str], None] | None = None
-_coin: Callable[[str], bool] | None = None
+_decide: Callable[[str], bool] | None = None
 
 
 def point(name: str) -> None:
@@ -171,22 +171,22 @@ def point(name: str) -> None:
 
 def maybe(name: str) -> bool:
     """Returns whether to take a rare code path. Always False outside the simulator."""
-    if _coin is None or not _coin(name):
+    if _decide is None or not _decide(name):
         return False
     fired[name] += 1
     return True
 
 
 def install(
-    handler: Callable[[str], None] | None, coin: Callable[[str], bool] | None = None
+    handler: Callable[[str], None] | None, decide: Callable[[str], bool] | None = None
 ) -> None:
     """Installs a process-wide handler for fault points and a decision function for `maybe`.
 
     None uninstalls them. One handler is enough, because the simulator knows which member is
     running.
     """
-    global _handler, _coin
-    _handler, _coin = handler, coin
+    global _handler, _decide
+    _handler, _decide = handler, decide
 
 
 # ---- KVSTORE_FAULTS ----------------------------------------------------------------------------
@@ -203,14 +203,14 @@ class Fault:
     point: str
     action: str
     """One of "exit", "sleep", "eio" and "enospc"."""
-    passage: int = 0
+    hit: int = 0
     """The 1-based hit on which the fault fires, or 0 for every hit."""
     seconds: float = 0.0
 
     def __str__(self) -> str:
         if self.action == "sleep":
             return f"{self.point}=sleep:{self.seconds * 1000:g}ms"
-        return f"{self.point}={self.action}" + (f":{self.passage}" if self.passage else "")
+        return f"{self.point}={self.action}" + (f":{self.hit}" if self.hit else "")
 
 
 _ERRORS: Final = {"eio": errno.EIO, "enospc": errno.ENOSPC}
@@ -221,17 +221,17 @@ def parse(text: str) -> tuple[Fault, ...]:
     """Parses the value of KVSTORE_FAULTS. Raises FaultsError."""
     faults = []
     for part in text.split(","):
-        name, _, what = part.strip().partition("=")
+        name, _, spec = part.strip().partition("=")
         if name not in POINTS:
             raise FaultsError(
                 f"{VARIABLE}: unknown fault point {name!r}; valid points are {', '.join(POINTS)}"
             )
-        action, colon, argument = what.partition(":")
+        action, colon, argument = spec.partition(":")
         try:
             faults.append(_fault(name, action, argument if colon else None))
         except ValueError:
             raise FaultsError(
-                f"{VARIABLE}: invalid action {what!r} for {name}; use exit, eio or enospc with an "
+                f"{VARIABLE}: invalid action {spec!r} for {name}; use exit, eio or enospc with an "
                 "optional 1-based hit number (exit:17), or sleep with a duration (sleep:50ms, "
                 "sleep:2s)"
             ) from None
@@ -248,10 +248,10 @@ def _fault(name: str, action: str, argument: str | None) -> Fault:
         raise ValueError(argument)
     if action not in ("exit", *_ERRORS):
         raise ValueError(action)
-    passage = 0 if argument is None else int(argument)
-    if passage < (argument is not None):
+    hit = 0 if argument is None else int(argument)
+    if hit < (argument is not None):
         raise ValueError(argument)
-    return Fault(name, action, passage)
+    return Fault(name, action, hit)
 
 
 def arm(faults: Iterable[Fault]) -> None:
@@ -265,22 +265,22 @@ def arm(faults: Iterable[Fault]) -> None:
 
     counts = dict.fromkeys(by_point, 0)
 
-    def happen(name: str) -> None:
+    def on_hit(name: str) -> None:
         if name not in by_point:
             return
         with _lock:
             # Threads may hit a point concurrently, and each needs a distinct hit number.
             counts[name] += 1
-            passage = counts[name]
-            due = [fault for fault in by_point[name] if fault.passage in (0, passage)]
+            hit = counts[name]
+            due = [fault for fault in by_point[name] if fault.hit in (0, hit)]
             fired[name] += len(due)
         for fault in due:
-            _carry_out(fault)
+            _inject(fault)
 
-    install(happen)
+    install(on_hit)
 
 
-def _carry_out(fault: Fault) -> None:
+def _inject(fault: Fault) -> None:
     if fault.action == "exit":
         _exit(fault)
     _LOG.warning("fault point: %s", fault)

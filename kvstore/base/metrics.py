@@ -22,7 +22,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-__all__ = ("Durations", "Metrics", "Tally", "exponential")
+__all__ = ("FastHistogram", "Metrics", "FastCounter", "exponential")
 
 
 def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
@@ -30,7 +30,7 @@ def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
     return tuple(start * factor**i for i in range(count))
 
 
-class Durations:
+class FastHistogram:
     """A lightweight histogram for hot paths, ten times faster than that of prometheus_client."""
 
     is_exported = True
@@ -45,18 +45,18 @@ class Durations:
         self._counts[bisect_left(self._bounds, seconds)] += 1
         self.sum_s += seconds
 
-    def within(self, share: float, before: Sequence[int] = ()) -> float | None:
+    def quantile(self, share: float, before: Sequence[int] = ()) -> float | None:
         """Returns the upper bucket bound of the quantile `share`, or None without observations.
 
         Only observations made since the bucket counts were `before` are included.
         """
         counts = [now - then for now, then in zip_longest(self._counts, before, fillvalue=0)]
-        left = share * sum(counts)
-        if not left:
+        remaining = share * sum(counts)
+        if not remaining:
             return None
         for bound, count in zip((*self._bounds, self._bounds[-1]), counts, strict=True):
-            left -= count
-            if left <= 0:
+            remaining -= count
+            if remaining <= 0:
                 return bound
         return self._bounds[-1]
 
@@ -67,11 +67,11 @@ class Durations:
 
     def buckets(self) -> list[tuple[str, float]]:
         """Returns (upper bound, cumulative count) pairs, as prometheus_client expects them."""
-        ends = [*map(str, self._bounds), "+Inf"]
-        return list(zip(ends, map(float, accumulate(self._counts)), strict=True))
+        labels = [*map(str, self._bounds), "+Inf"]
+        return list(zip(labels, map(float, accumulate(self._counts)), strict=True))
 
 
-class Tally:
+class FastCounter:
     """A lock-free counter for hot paths on the event loop, which increment `value` directly.
 
     The counters of prometheus_client cost a lock and four calls.
@@ -83,16 +83,16 @@ class Tally:
         self.value = 0
 
 
-class _Tallies(dict[str, Tally]):
+class _LabeledCounters(dict[str, FastCounter]):
     """One counter per value of a label."""
 
-    def labels(self, value: str) -> Tally:
-        return self.setdefault(value, Tally())
+    def labels(self, value: str) -> FastCounter:
+        return self.setdefault(value, FastCounter())
 
     def family(self, name: str, text: str, label: str) -> Metric:
         family = CounterMetricFamily(name, text, labels=[label])
-        for value, tally in list(self.items()):
-            family.add_metric([value], tally.value)
+        for value, counter in list(self.items()):
+            family.add_metric([value], counter.value)
         return family
 
 
@@ -104,10 +104,10 @@ class Metrics(Collector):
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = CollectorRegistry()
         # These change on every write, so they are lightweight instruments that `collect` exports.
-        self.wal_fsync_seconds = Durations(exponential(0.001, 2, 14))
-        self.wal_written_bytes = Tally()
-        self.peer_sent_bytes = _Tallies()
-        self.peer_received_bytes = _Tallies()
+        self.wal_fsync_seconds = FastHistogram(exponential(0.001, 2, 14))
+        self.wal_written_bytes = FastCounter()
+        self.peer_sent_bytes = _LabeledCounters()
+        self.peer_received_bytes = _LabeledCounters()
         self.registry.register(self)
         self._disk(self.registry)
         self._peers(self.registry)
@@ -209,7 +209,7 @@ class Metrics(Collector):
             "The total number of failed read indexes seen.",
             registry=registry,
         )
-        self.long_loop_turns = Counter(
+        self.event_loop_stalls = Counter(
             "kvstore_long_loop_turns_total",
             "The total number of event loop iterations that took more than 50 ms.",
             registry=registry,

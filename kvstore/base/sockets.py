@@ -10,9 +10,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-__all__ = ("bind_name", "bind_tcp", "bind_unix", "is_served", "loopback_hosts")
+__all__ = ("bind_name", "bind_tcp", "bind_unix", "has_listener", "loopback_hosts")
 
-_LACKING: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
+_UNSUPPORTED_ADDRESS: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 async def bind_name(host: str, port: int) -> list[socket.socket]:
@@ -22,21 +22,23 @@ async def bind_name(host: str, port: int) -> list[socket.socket]:
     """
     hosts: Iterable[str] = loopback_hosts()
     if host != "localhost":
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        hosts = dict.fromkeys(str(address[0]) for *_, address in found)
+        addresses = await asyncio.get_running_loop().getaddrinfo(
+            host, port, type=socket.SOCK_STREAM
+        )
+        hosts = dict.fromkeys(str(address[0]) for *_, address in addresses)
     bound: list[socket.socket] = []
-    lacking: OSError | None = None
-    with ExitStack() as opened:
+    unsupported: OSError | None = None
+    with ExitStack() as stack:
         for each in hosts:
             try:
-                bound.append(opened.enter_context(bind_tcp(each, port)))
+                bound.append(stack.enter_context(bind_tcp(each, port)))
             except OSError as error:
-                if error.errno not in _LACKING:
+                if error.errno not in _UNSUPPORTED_ADDRESS:
                     raise
-                lacking = error
-        if lacking is not None and not bound:
-            raise lacking
-        opened.pop_all()
+                unsupported = error
+        if unsupported is not None and not bound:
+            raise unsupported
+        stack.pop_all()
     return bound
 
 
@@ -62,7 +64,7 @@ def bind_unix(path: str | Path) -> socket.socket:
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         if path.is_socket():
-            if is_served(path):
+            if has_listener(path):
                 raise OSError(errno.EADDRINUSE, "in use")
             path.unlink()
         bound.bind(str(path))
@@ -72,7 +74,7 @@ def bind_unix(path: str | Path) -> socket.socket:
     return bound
 
 
-def is_served(path: str | Path) -> bool:
+def has_listener(path: str | Path) -> bool:
     """Returns whether a process is listening on the Unix socket at `path`."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         try:

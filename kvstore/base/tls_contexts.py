@@ -18,13 +18,13 @@ def new_context(protocol: int) -> ssl.SSLContext:
     return _without_strictness(ssl.SSLContext(protocol))
 
 
-def web_context(authorities: str | None = None) -> ssl.SSLContext:
+def web_context(ca_file: str | None = None) -> ssl.SSLContext:
     """Returns a client context for third-party HTTPS servers.
 
     It trusts the given CA bundle, or the system's CAs by default. Raises OSError if the bundle
     cannot be loaded.
     """
-    return _without_strictness(ssl.create_default_context(cafile=authorities))
+    return _without_strictness(ssl.create_default_context(cafile=ca_file))
 
 
 def _without_strictness(context: ssl.SSLContext) -> ssl.SSLContext:

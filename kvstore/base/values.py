@@ -18,7 +18,7 @@ __all__ = (
     "parse_duration",
     "parse_int",
     "parse_list",
-    "parse_moment",
+    "parse_timestamp",
     "parse_size",
 )
 
@@ -50,10 +50,10 @@ class BadValueError(ValueError):
 def json_object(text: str | bytes) -> dict[str, Any]:
     """Parses an untrusted JSON object. Returns an empty dict for any other input."""
     try:
-        told = json.loads(text)
+        value = json.loads(text)
     except (ValueError, RecursionError):
         return {}
-    return told if isinstance(told, dict) else {}
+    return value if isinstance(value, dict) else {}
 
 
 def parse_bool(text: str) -> bool:
@@ -111,13 +111,13 @@ _SIZE_UNITS: Mapping[str, int] = {
 
 def parse_size(text: str) -> int:
     """Parses a size such as `500kB`, `10MB` or `10MiB` into bytes."""
-    found = _SIZE.fullmatch(text.strip())
-    if found and (unit := _SIZE_UNITS.get(found[2].lower())):
-        return int(found[1]) * unit
+    match = _SIZE.fullmatch(text.strip())
+    if match and (unit := _SIZE_UNITS.get(match[2].lower())):
+        return int(match[1]) * unit
     raise BadValueError(f"{text!r:.100} is not a size; use a value such as 500kB, 10MB or 10MiB")
 
 
-def parse_moment(text: str, now_ms: int) -> int:
+def parse_timestamp(text: str, now_ms: int) -> int:
     """Parses a point in time into Unix milliseconds.
 
     Accepts an RFC 3339 timestamp (UTC unless it has an offset) or a duration before now (`5m`).
@@ -127,13 +127,15 @@ def parse_moment(text: str, now_ms: int) -> int:
     except BadValueError:
         pass
     try:
-        found = datetime.fromisoformat(text)
+        timestamp = datetime.fromisoformat(text)
     except ValueError:
         raise BadValueError(
             f"{text[:60]!r} is not a time; use a timestamp such as 2026-01-01T12:00:00Z or a "
             "duration before now such as 5m"
         ) from None
-    return math.floor((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp() * 1000)
+    return math.floor(
+        (timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)).timestamp() * 1000
+    )
 
 
 def parse_list(text: str) -> tuple[str, ...]:

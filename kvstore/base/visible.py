@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-__all__ = ("visible",)
+__all__ = ("escape_unprintable",)
 
 
-def visible(text: str, keep: str = "") -> str:
+def escape_unprintable(text: str, keep: str = "") -> str:
     """Returns `text` with all non-printable characters escaped, except those in `keep`.
 
     This prevents clients from injecting terminal control sequences or forging log lines.
     """
     if text.isprintable():
         return text
-    return "".join(sign if sign.isprintable() or sign in keep else _spelled(sign) for sign in text)
+    return "".join(char if char.isprintable() or char in keep else _escape(char) for char in text)
 
 
-def _spelled(sign: str) -> str:
-    code = ord(sign)
+def _escape(char: str) -> str:
+    code = ord(char)
     if 0xDC80 <= code <= 0xDCFF:  # an invalid UTF-8 byte, as decoded by "surrogateescape"
         return f"\\x{code - 0xDC00:02x}"
-    return sign.encode("unicode_escape").decode()
+    return char.encode("unicode_escape").decode()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from kvstore.agent.config import BadConfig, EnvoyConfig, envoy_memory
+from kvstore.agent.config import ConfigError, EnvoyConfig, envoy_memory
 from kvstore.agent.exits import AgentExit
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
@@ -24,9 +24,9 @@ __all__ = (
     "envoy_config",
     "envoy_options",
     "logging_to_stderr",
-    "named",
-    "own_address",
-    "refusing",
+    "parse_flag",
+    "detect_local_address",
+    "config_errors_as_usage",
     "run_agent",
 )
 
@@ -42,18 +42,19 @@ LOG_LEVEL = click.option(
 _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
 
 
-def envoy_options(before: str = "") -> Callable[[_CommandT], _CommandT]:
-    """Returns a decorator that adds Envoy's resource limit flags. `before` prefixes each help
+def envoy_options(help_prefix: str = "") -> Callable[[_CommandT], _CommandT]:
+    """Returns a decorator that adds Envoy's resource limit flags. `help_prefix` prefixes each help
     text."""
-    usual = EnvoyConfig()
+    defaults = EnvoyConfig()
 
     def option(name: str, kind: Any, metavar: str, text: str) -> Callable[[_CommandT], _CommandT]:
-        text = f"{before}{text}" if before else f"{text[0].upper()}{text[1:]}"
+        text = f"{help_prefix}{text}" if help_prefix else f"{text[0].upper()}{text[1:]}"
         return click.option(name, type=kind, metavar=metavar, help=text)
 
-    threads = f"number of Envoy worker threads. [default: {usual.threads}]"
+    threads = f"number of Envoy worker threads. [default: {defaults.threads}]"
     connections = (
-        f"maximum number of concurrent client connections to Envoy. [default: {usual.connections}]"
+        "maximum number of concurrent client connections to Envoy. [default: "
+        f"{defaults.connections}]"
     )
     memory = "memory limit for Envoy, which rejects requests as it nears the limit. [default: 1GiB]"
     options = (
@@ -61,47 +62,48 @@ def envoy_options(before: str = "") -> Callable[[_CommandT], _CommandT]:
         option("--envoy-connections", click.IntRange(1), "NUMBER", connections),
         option("--envoy-threads", click.IntRange(1), "NUMBER", threads),
     )
-    return lambda command: reduce(lambda found, add: add(found), options, command)
+    return lambda command: reduce(lambda decorated, add: add(decorated), options, command)
 
 
-def envoy_config(given: Mapping[str, Any]) -> EnvoyConfig:
-    """Builds an `EnvoyConfig` from the resource limit flags. Raises BadConfig."""
-    usual = EnvoyConfig()
-    size = usual.memory_bytes
-    if given["envoy_memory"]:
+def envoy_config(options: Mapping[str, Any]) -> EnvoyConfig:
+    """Builds an `EnvoyConfig` from the resource limit flags. Raises ConfigError."""
+    defaults = EnvoyConfig()
+    size = defaults.memory_bytes
+    if options["envoy_memory"]:
         try:
-            size = envoy_memory(given["envoy_memory"])
-        except BadConfig as error:
-            raise BadConfig(f"--envoy-memory: {error}") from None
+            size = envoy_memory(options["envoy_memory"])
+        except ConfigError as error:
+            raise ConfigError(f"--envoy-memory: {error}") from None
     return EnvoyConfig(
-        threads=given["envoy_threads"] or usual.threads,
-        connections=given["envoy_connections"] or usual.connections,
+        threads=options["envoy_threads"] or defaults.threads,
+        connections=options["envoy_connections"] or defaults.connections,
         memory_bytes=size,
     )
 
 
-def own_address(endpoints: Iterable[str]) -> str:
-    """Returns the local IP address used to reach the first routable endpoint. Raises BadConfig."""
+def detect_local_address(endpoints: Iterable[str]) -> str:
+    """Returns the local IP address used to reach the first routable endpoint. Raises
+    ConfigError."""
     from kvstore.client.endpoints import outgoing_address, parse_endpoints
 
     for endpoint in parse_endpoints(endpoints):
         with contextlib.suppress(ValueError):
             return outgoing_address(endpoint.target)
-    raise BadConfig("cannot detect this host's address: no route to any endpoint; set --address")
+    raise ConfigError("cannot detect this host's address: no route to any endpoint; set --address")
 
 
 def run_agent(
     session: Session,
     login: dict[str, Any],
     level: str,
-    live: Callable[[AsyncClient], Awaitable[int]],
+    main: Callable[[AsyncClient], Awaitable[int]],
 ) -> int:
-    """Connects to the cluster, runs `live` and returns its exit code. `login` overrides the
+    """Connects to the cluster, runs `main` and returns its exit code. `login` overrides the
     session's credentials."""
 
     async def connected() -> int:
         async with session.connect_async(**login) as client:
-            return await live(client)
+            return await main(client)
 
     with logging_to_stderr(session, level):
         try:
@@ -118,28 +120,29 @@ def logging_to_stderr(session: Session, level: str) -> Iterator[None]:
     """Sends logs to stderr while the context is active, as text or, with `-w json`, as JSON."""
     from kvstore.server.logging import LEVELS, LogConfig, start_logging
 
-    form = "json" if session.form == "json" else "console"
-    log = start_logging(LogConfig(level=LEVELS[level], format=form, outputs=("stderr",)))
+    log_format = "json" if session.output_format == "json" else "console"
+    log = start_logging(LogConfig(level=LEVELS[level], format=log_format, outputs=("stderr",)))
     try:
         yield
     finally:
         log.stop()
 
 
-def named(flag: str, read: Callable[..., Any], *values: Any, **bounds: Any) -> Any:
-    """Parses a flag's value with `read`, and prefixes any BadConfig message with the flag name."""
+def parse_flag(flag: str, parse: Callable[..., Any], *values: Any, **limits: Any) -> Any:
+    """Parses a flag's value with `parse`, and prefixes any ConfigError message with the flag
+    name."""
     try:
-        return read(*values, **bounds)
-    except BadConfig as error:
-        raise BadConfig(f"{flag}: {error}") from None
+        return parse(*values, **limits)
+    except ConfigError as error:
+        raise ConfigError(f"{flag}: {error}") from None
 
 
 @contextlib.contextmanager
-def refusing() -> Iterator[None]:
+def config_errors_as_usage() -> Iterator[None]:
     """Converts configuration and file errors into a usage error."""
     try:
         yield
-    except BadConfig as error:
+    except ConfigError as error:
         raise CliError(str(error), AgentExit.USAGE) from None
     except OSError as error:
         raise CliError(f"{error.filename}: {error.strerror}", AgentExit.USAGE) from None

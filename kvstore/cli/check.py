@@ -11,8 +11,8 @@ from kvstore.cli.options import ClientGroup
 
 __all__ = ("check",)
 
-_DAMAGED = 1
-_WRONG_USAGE = 2
+_EXIT_CORRUPT = 1
+_EXIT_USAGE = 2
 
 
 class _CheckGroup(ClientGroup):
@@ -31,7 +31,7 @@ class _CheckGroup(ClientGroup):
 
 @click.group(
     cls=_CheckGroup,
-    usage_exit_code=_WRONG_USAGE,
+    usage_exit_code=_EXIT_USAGE,
     invoke_without_command=True,
     no_args_is_help=True,
     examples=("kvstore check --data-dir=default.etcd", "kvstore check perf --load=m"),
@@ -75,9 +75,9 @@ def check(ctx: click.Context, /, data_dir: Path | None, wal_dir: Path | None, qu
     if not quiet:
         for note in report.notes:
             click.echo(note)
-    for finding in report.findings:
-        click.echo(f"{finding.where}: {finding.message}", err=True)
+    for finding in report.problems:
+        click.echo(f"{finding.location}: {finding.message}", err=True)
     if not report.clean:
-        sys.exit(_DAMAGED)
+        sys.exit(_EXIT_CORRUPT)
     if not quiet:
         click.echo("clean")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Self, TextIO
 
 from kvstore.cli.exits import BAD_FEATURE, IO, CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.printers import FORMS, Printer
+from kvstore.cli.printers import FORMATS, Printer
 
 if TYPE_CHECKING:
     from kvstore.client.aio import AsyncClient
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 __all__ = (
     "Session",
     "as_bytes",
-    "naming",
-    "only",
+    "wrap_etcd_errors",
+    "single_argument",
     "parse_int",
     "parse_lease",
     "parse_member",
@@ -35,24 +35,26 @@ __all__ = (
 class Session:
     """The state of one client command invocation. It connects lazily."""
 
-    def __init__(self, values: dict[str, Any], more_forms: tuple[str, ...] = ()) -> None:
-        """`values` maps global flag names to values. `more_forms` lists the command's extra output
-        formats."""
+    def __init__(self, values: dict[str, Any], extra_formats: tuple[str, ...] = ()) -> None:
+        """`values` maps global flag names to values. `extra_formats` lists the command's extra
+        output formats."""
         self._values = values
         self._client: Client | None = None
-        form = values["write_out"]
-        if form not in FORMS + more_forms:
-            forms = ", ".join(FORMS + more_forms)
-            raise CliError(f"unsupported output format {form!r}: use {forms}", BAD_FEATURE)
-        self.form: str = form
-        self.more_forms = more_forms
+        output_format = values["write_out"]
+        if output_format not in FORMATS + extra_formats:
+            formats = ", ".join(FORMATS + extra_formats)
+            raise CliError(
+                f"unsupported output format {output_format!r}: use {formats}", BAD_FEATURE
+            )
+        self.output_format: str = output_format
+        self.extra_formats = extra_formats
         self.hex: bool = values["hex"]
         self.timeout_s: float = values["command_timeout"]
 
-    def refuse_forms(self, *missing: str) -> None:
+    def reject_formats(self, *missing: str) -> None:
         """Raises CliError if --write-out selects one of these formats."""
-        if self.form in missing:
-            raise CliError(f"{self.form} not supported as output format", BAD_FEATURE)
+        if self.output_format in missing:
+            raise CliError(f"{self.output_format} not supported as output format", BAD_FEATURE)
 
     def __enter__(self) -> Self:
         return self
@@ -64,18 +66,20 @@ class Session:
     @cached_property
     def endpoints(self) -> tuple[str, ...]:
         """The endpoints from --endpoints."""
-        found = tuple(each.strip() for each in self._values["endpoints"].split(",") if each.strip())
-        if not found:
+        endpoints = tuple(
+            each.strip() for each in self._values["endpoints"].split(",") if each.strip()
+        )
+        if not endpoints:
             raise bad_args("--endpoints is empty")
         if not self._values["insecure_transport"]:
-            return tuple(each if "://" in each else f"https://{each}" for each in found)
-        return found
+            return tuple(each if "://" in each else f"https://{each}" for each in endpoints)
+        return endpoints
 
-    def fall_back_on(self, settings: Mapping[str, str], chosen: Collection[str]) -> None:
-        """Applies `settings` as defaults for the flags not in `chosen`. Must be called before the
+    def apply_defaults(self, settings: Mapping[str, str], explicit: Collection[str]) -> None:
+        """Applies `settings` as defaults for the flags not in `explicit`. Must be called before the
         session is used."""
         for name, value in settings.items():
-            if value and name not in chosen:
+            if value and name not in explicit:
                 self._values[name] = value
 
     @property
@@ -85,7 +89,7 @@ class Session:
             self._client = self.connect(self.endpoints)
         return self._client
 
-    def turn_to(self, endpoints: tuple[str, ...]) -> None:
+    def switch_endpoints(self, endpoints: tuple[str, ...]) -> None:
         """Reconnects the client to different endpoints."""
         if self._client is not None:
             self._client.close()
@@ -98,7 +102,7 @@ class Session:
         return Client(endpoints, **{**self._arguments(), **changes})
 
     @property
-    def names_login(self) -> bool:
+    def has_credentials(self) -> bool:
         """Whether a flag or environment variable provides credentials."""
         return any(self._values[name] for name in ("user", "token", "auth_jwt_token"))
 
@@ -130,8 +134,8 @@ class Session:
         values = self._values
         ca, cert, key = (_readable(name, values[name]) for name in ("cacert", "cert", "key"))
         if (cert is None) != (key is None):
-            there, missing = ("--cert", "--key") if cert else ("--key", "--cert")
-            raise bad_args(f"{there} requires {missing}")
+            present, missing = ("--cert", "--key") if cert else ("--key", "--cert")
+            raise bad_args(f"{present} requires {missing}")
         return {
             "ca": ca,
             "cert": cert,
@@ -157,7 +161,7 @@ class Session:
         """Calls an RPC and returns the raw protobuf response, for the printers."""
         return self.client.call(
             operation._replace(
-                convert=lambda answer: answer,
+                convert=lambda response: response,
                 timeout_s=self.timeout_s if timeout_s is None else timeout_s,
             )
         )
@@ -169,21 +173,21 @@ class Session:
 
     def printer_with(self, *, values_only: bool = False) -> Printer:
         """Returns a printer that can omit keys in the simple format."""
-        return Printer(self.form, hex=self.hex, values_only=values_only)
+        return Printer(self.output_format, hex=self.hex, values_only=values_only)
 
-    def in_words(self, **details: Any) -> dict[str, Any]:
+    def simple_details(self, **details: Any) -> dict[str, Any]:
         """Returns `details` for the simple format, and nothing for the other formats."""
-        return details if self.form == "simple" else {}
+        return details if self.output_format == "simple" else {}
 
-    def show_done(self, answer: Any, said: str) -> None:
-        """Prints `said` in the simple format, and the response in the other formats."""
-        self.printer.show("done", answer, **self.in_words(said=said))
+    def show_done(self, response: Any, message: str) -> None:
+        """Prints `message` in the simple format, and the response in the other formats."""
+        self.printer.show("done", response, **self.simple_details(said=message))
 
-    def show_moved(self, before: int, after: int) -> None:
+    def show_leader_transfer(self, before: int, after: int) -> None:
         """Prints the result of a leadership transfer."""
         from kvstore.pb import rpc_pb2 as pb
 
-        if self.form == "simple":
+        if self.output_format == "simple":
             self.printer.show("move_leader", (before, after))
         else:
             self.printer.show("move_leader", pb.MoveLeaderResponse())
@@ -214,7 +218,7 @@ def _readable(flag: str, path: str | None) -> str | None:
 
 
 @contextmanager
-def naming(what: str) -> Iterator[None]:
+def wrap_etcd_errors(prefix: str) -> Iterator[None]:
     """Wraps an etcd error in etcdctl's message format: `what (error)`."""
     from kvstore.errors import CATALOGUE, EtcdError
 
@@ -223,13 +227,13 @@ def naming(what: str) -> Iterator[None]:
     except EtcdError as error:
         if error.message not in CATALOGUE:
             raise
-        raise CliError(f"{what} ({error.message})") from None
+        raise CliError(f"{prefix} ({error.message})") from None
 
 
-def only(args: tuple[str, ...], complaint: str) -> str:
+def single_argument(args: tuple[str, ...], error_message: str) -> str:
     """Returns the only argument, or raises a usage error with etcdctl's message."""
     if len(args) != 1:
-        raise bad_args(complaint)
+        raise bad_args(error_message)
     return args[0]
 
 

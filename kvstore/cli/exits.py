@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 
 import click
 
-from kvstore.base.visible import visible
+from kvstore.base.visible import escape_unprintable
 
 __all__ = (
     "BAD_ARGS",
@@ -23,9 +23,9 @@ __all__ = (
     "IO",
     "CliError",
     "bad_args",
-    "complain",
-    "explained",
-    "guarded",
+    "print_error",
+    "describe_error",
+    "exit_on_error",
 )
 
 ERROR: Final = 1
@@ -39,7 +39,7 @@ BAD_ARGS: Final = 128
 _QUORUM_HINT: Final = (
     "check that a quorum of members is running: `kvstore endpoint status --cluster`"
 )
-_ADVICE: Final = {
+_HINTS: Final = {
     "etcdserver: mvcc: database space exceeded": "delete keys, then `kvstore compaction`,"
     " `kvstore defrag` and `kvstore alarm disarm`",
     "etcdserver: no leader": _QUORUM_HINT,
@@ -47,7 +47,7 @@ _ADVICE: Final = {
 }
 """Hints for server errors that do not include a remedy."""
 
-_ADVICE_ON_TERMINALS: Final = {
+_TERMINAL_HINTS: Final = {
     "etcdserver: user name is empty": "authentication is enabled; log in with --user=NAME",
     "etcdserver: authentication failed, invalid user ID or password": (
         "--user=NAME prompts for the password; with --password, all of --user is the name, "
@@ -76,13 +76,13 @@ def bad_args(message: str) -> CliError:
     return CliError(message, BAD_ARGS)
 
 
-def complain(message: str) -> None:
+def print_error(message: str) -> None:
     """Writes `Error: …` to stderr, as etcdctl does."""
-    click.echo("Error: " + visible(message, keep="\n\t"), err=True)
+    click.echo("Error: " + escape_unprintable(message, keep="\n\t"), err=True)
 
 
 @contextmanager
-def guarded(*, debug: bool = False) -> Iterator[None]:
+def exit_on_error(*, debug: bool = False) -> Iterator[None]:
     """Converts any exception into an error message on stderr and an exit code.
 
     With `debug`, also prints the traceback. On a broken pipe, exits silently like other Unix tools.
@@ -93,38 +93,38 @@ def guarded(*, debug: bool = False) -> Iterator[None]:
     except (SystemExit, click.exceptions.Exit, click.ClickException):
         raise
     except KeyboardInterrupt:
-        _leave(INTERRUPTED)
+        _exit(INTERRUPTED)
     except BrokenPipeError:
-        _reader_left()
+        _exit_on_broken_pipe()
     except Exception as failure:
         if debug:
             import traceback
 
             traceback.print_exc()
-        message, code = _described(failure)
-        complain(message)
-        _leave(code)
+        message, code = _describe(failure)
+        print_error(message)
+        _exit(code)
 
 
-def _leave(code: int) -> NoReturn:
+def _exit(code: int) -> NoReturn:
     try:
         if sys.stdout is not None:
             sys.stdout.flush()
     except BrokenPipeError:
-        _reader_left()
+        _exit_on_broken_pipe()
     sys.exit(code)
 
 
-def _reader_left() -> NoReturn:
+def _exit_on_broken_pipe() -> NoReturn:
     """Exits after a broken pipe. Redirects stdout first, so that the interpreter's final flush does
     not fail."""
-    ours = sys.__stdout__
-    if ours is not None and sys.stdout is ours:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), ours.fileno())
+    stdout = sys.__stdout__
+    if stdout is not None and sys.stdout is stdout:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stdout.fileno())
     sys.exit(128 + 13)
 
 
-def _described(failure: Exception) -> tuple[str, int]:
+def _describe(failure: Exception) -> tuple[str, int]:
     if isinstance(failure, CliError):
         return failure.message, failure.code
     if isinstance(failure, OSError):
@@ -134,13 +134,13 @@ def _described(failure: Exception) -> tuple[str, int]:
     from kvstore.errors import EtcdError
 
     if isinstance(failure, EtcdError):
-        return _described_call(failure)
+        return _describe_rpc_error(failure)
     if isinstance(failure, ValueError):
         return str(failure), BAD_ARGS
     return f"{type(failure).__name__}: {failure} (run with --debug for a traceback)", ERROR
 
 
-def _described_call(failure: Exception) -> tuple[str, int]:
+def _describe_rpc_error(failure: Exception) -> tuple[str, int]:
     from kvstore.client import (
         ConnectError,
         DeadlineError,
@@ -154,41 +154,46 @@ def _described_call(failure: Exception) -> tuple[str, int]:
 
     if not isinstance(failure, KvError):
         return str(failure), ERROR
-    where = failure.endpoint or "the server"
-    unsure = ""
+    endpoint = failure.endpoint or "the server"
+    outcome_note = ""
     if failure.outcome is Outcome.UNKNOWN:
-        unsure = "; the change may or may not have been applied"
+        outcome_note = "; the change may or may not have been applied"
     if isinstance(failure, TlsError):
         return failure.message, BAD_CONNECTION
     if isinstance(failure, ConnectError):
         reason = _reason(failure.message)
-        advice = "check that a member is running there, or set --endpoints"
-        return f"cannot connect to {where} ({reason}); {advice}", BAD_CONNECTION
+        remedy = "check that a member is running there, or set --endpoints"
+        return f"cannot connect to {endpoint} ({reason}); {remedy}", BAD_CONNECTION
     if isinstance(failure, DeadlineError) and not failure.message.startswith("etcdserver:"):
-        late = f"context deadline exceeded: {where} did not respond in time{unsure}"
-        return f"{late}; try a larger --command-timeout", ERROR
+        timeout_message = (
+            f"context deadline exceeded: {endpoint} did not respond in time{outcome_note}"
+        )
+        return f"{timeout_message}; try a larger --command-timeout", ERROR
     if isinstance(failure, NotSupportedError):
-        return f"{failure.message or 'not supported'} (by {where})", BAD_FEATURE
+        return f"{failure.message or 'not supported'} (by {endpoint})", BAD_FEATURE
     if isinstance(failure, UnavailableError) and not failure.message.startswith("etcdserver:"):
-        return f"lost the connection to {where} ({_reason(failure.message)}){unsure}", ERROR
-    hint = _ADVICE.get(failure.message)
+        return (
+            f"lost the connection to {endpoint} ({_reason(failure.message)}){outcome_note}",
+            ERROR,
+        )
+    hint = _HINTS.get(failure.message)
     if hint is None and sys.stderr.isatty():
-        hint = _ADVICE_ON_TERMINALS.get(failure.message)
+        hint = _TERMINAL_HINTS.get(failure.message)
     code = BAD_CONNECTION if isinstance(failure, LoginError) else ERROR
     return failure.message + (f"\n  {hint}" if hint else ""), code
 
 
-def explained(failure: Exception, *, short: bool = False) -> str:
+def describe_error(failure: Exception, *, short: bool = False) -> str:
     """Returns the error message for a failed request. `short` omits the hint."""
     if not short:
-        return _described(failure)[0]
+        return _describe(failure)[0]
     message = getattr(failure, "message", str(failure))
     return message if message.startswith("etcdserver:") else _reason(message)
 
 
 def _reason(message: str) -> str:
     """Returns the root cause from a chained gRPC error message."""
-    for sign in ("Connection refused", "Name or service not known", "No route to host"):
-        if sign.lower() in message.lower():
-            return sign.lower()
+    for cause in ("Connection refused", "Name or service not known", "No route to host"):
+        if cause.lower() in message.lower():
+            return cause.lower()
     return message.rpartition(": ")[2] or message

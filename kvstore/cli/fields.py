@@ -28,9 +28,9 @@ def _fields(message: Any, **names: str) -> Iterator[str]:
         yield from (f'"{name}" : {_text(each)}' for each in ((value,) if single else value))
 
 
-def _header(answer: Any) -> Iterator[str]:
+def _header(response: Any) -> Iterator[str]:
     names = {"ClusterID": "cluster_id", "MemberID": "member_id", "Revision": "revision"}
-    return _fields(answer.header, **names, RaftTerm="raft_term")
+    return _fields(response.header, **names, RaftTerm="raft_term")
 
 
 def _pair(kv: Any, prefix: str = "") -> Iterator[str]:
@@ -42,37 +42,37 @@ def _pair(kv: Any, prefix: str = "") -> Iterator[str]:
 def _with_header(**names: str) -> Writer:
     """Returns a writer that prints the response header followed by the named fields."""
 
-    def write(answer: Any, _printer: Any, **_details: Any) -> Iterator[str]:
-        yield from _header(answer)
-        yield from _fields(answer, **names)
+    def write(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+        yield from _header(response)
+        yield from _fields(response, **names)
 
     return write
 
 
-def _get(answer: Any, _printer: Any, **_details: Any) -> Iterator[str]:
-    yield from _header(answer)
-    for kv in answer.kvs:
+def _get(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+    yield from _header(response)
+    for kv in response.kvs:
         yield from _pair(kv)
-    yield from _fields(answer, More="more", Count="count")
+    yield from _fields(response, More="more", Count="count")
 
 
-def _put(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    if answer.HasField("prev_kv"):
-        yield from _pair(answer.prev_kv, "Prev")
+def _put(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    if response.HasField("prev_kv"):
+        yield from _pair(response.prev_kv, "Prev")
 
 
-def _delete(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    yield from _fields(answer, Deleted="deleted")
-    for kv in answer.prev_kvs:
+def _delete(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    yield from _fields(response, Deleted="deleted")
+    for kv in response.prev_kvs:
         yield from _pair(kv, "Prev")
 
 
-def _txn(answer: Any, printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    yield from _fields(answer, Succeeded="succeeded")
-    for response in answer.responses:
+def _txn(txn_response: Any, printer: Any) -> Iterator[str]:
+    yield from _header(txn_response)
+    yield from _fields(txn_response, Succeeded="succeeded")
+    for response in txn_response.responses:
         kind = response.WhichOneof("response")
         if kind is not None:  # None for an operation that this version does not know
             yield from _IN_TXN[kind](getattr(response, kind), printer)
@@ -86,95 +86,97 @@ _IN_TXN: dict[str, Writer] = {
 }
 
 
-def _watch(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    for event in answer.events:
+def _watch(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    for event in response.events:
         yield f'"Type" : {"DELETE" if event.type else "PUT"}'
         if event.HasField("prev_kv"):
             yield from _pair(event.prev_kv, "Prev")
         yield from _pair(event.kv)
 
 
-def _leases(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    for lease in answer.leases:
+def _leases(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    for lease in response.leases:
         yield from _fields(lease, ID="ID")
 
 
-def _members(answer: Any, _printer: Any, **_details: Any) -> Iterator[str]:
-    yield from _header(answer)
-    for member in answer.members:
+def _members(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+    yield from _header(response)
+    for member in response.members:
         yield from _fields(member, ID="ID", Name="name", PeerURL="peerURLs", ClientURL="clientURLs")
         yield from _fields(member, IsLearner="isLearner")
         yield ""
 
 
-def _member_add(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    yield from _fields(answer.member, MemberID="ID", PeerURL="peerURLs")
+def _member_add(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    yield from _fields(response.member, MemberID="ID", PeerURL="peerURLs")
 
 
-def _health(answer: Any, _printer: Any) -> Iterator[str]:
-    for each in answer:
+def _health(response: Any, _printer: Any) -> Iterator[str]:
+    for each in response:
         yield from _fields(each, Endpoint="endpoint", Health="healthy")
         yield f'"Took" : {duration(each.took_s)}'
         yield f'"Error" : {each.error}'
         yield ""
 
 
-def _status(answer: Any, _printer: Any) -> Iterator[str]:
-    for endpoint, found in answer:
-        yield from _header(found)
-        yield from _fields(found, Version="version", DBSize="dbSize", Leader="leader")
-        yield from _fields(found, IsLearner="isLearner", RaftIndex="raftIndex", RaftTerm="raftTerm")
-        yield from _fields(found, RaftAppliedIndex="raftAppliedIndex")
-        yield f'"Errors" : [{" ".join(found.errors)}]'
+def _status(response: Any, _printer: Any) -> Iterator[str]:
+    for endpoint, endpoint_response in response:
+        yield from _header(endpoint_response)
+        yield from _fields(endpoint_response, Version="version", DBSize="dbSize", Leader="leader")
+        yield from _fields(
+            endpoint_response, IsLearner="isLearner", RaftIndex="raftIndex", RaftTerm="raftTerm"
+        )
+        yield from _fields(endpoint_response, RaftAppliedIndex="raftAppliedIndex")
+        yield f'"Errors" : [{" ".join(endpoint_response.errors)}]'
         yield f'"Endpoint" : {quoted(endpoint)}'
         yield ""
 
 
-def _hash(answer: Any, _printer: Any) -> Iterator[str]:
-    for endpoint, found in answer:
-        yield from _header(found)
+def _hash(response: Any, _printer: Any) -> Iterator[str]:
+    for endpoint, endpoint_response in response:
+        yield from _header(endpoint_response)
         yield f'"Endpoint" : {quoted(endpoint)}'
-        yield from _fields(found, Hash="hash")
+        yield from _fields(endpoint_response, Hash="hash")
         yield ""
 
 
-def _alarms(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    for alarm in answer.alarms:
+def _alarms(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    for alarm in response.alarms:
         yield from _fields(alarm, MemberID="memberID")
         yield f'"AlarmType" : {alarm_name(alarm.alarm)}'
         yield ""
 
 
-def _roles(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    yield " ".join(('"Roles" :', *map(quoted, answer.roles)))
+def _roles(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    yield " ".join(('"Roles" :', *map(quoted, response.roles)))
 
 
-def _role(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _header(answer)
-    for each in answer.perm:
+def _role(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _header(response)
+    for each in response.perm:
         yield f'"PermType" :  {permission_name(each.permType)}'
         yield from _fields(each, Key="key", RangeEnd="range_end")
 
 
-def _done(answer: Any, _printer: Any) -> Iterator[str]:
-    if "header" in answer.DESCRIPTOR.fields_by_name:  # kvstore's own services return no header
-        yield from _header(answer)
+def _done(response: Any, _printer: Any) -> Iterator[str]:
+    if "header" in response.DESCRIPTOR.fields_by_name:  # kvstore's own services return no header
+        yield from _header(response)
 
 
-def _tokens(answer: Any, _printer: Any) -> Iterator[str]:
-    for each in answer.tokens:
+def _tokens(response: Any, _printer: Any) -> Iterator[str]:
+    for each in response.tokens:
         yield from _fields(each, Token="name", User="user")
 
 
-def _snapshot_status(answer: Any, _printer: Any) -> Iterator[str]:
-    yield from _fields(answer, Hash="hash", Revision="revision", Keys="keys", Size="size_bytes")
-    yield f'"Version" : {quoted(str(answer.format))}'
-    yield from _fields(answer, Engine="engine")
+def _snapshot_status(response: Any, _printer: Any) -> Iterator[str]:
+    yield from _fields(response, Hash="hash", Revision="revision", Keys="keys", Size="size_bytes")
+    yield f'"Version" : {quoted(str(response.format))}'
+    yield from _fields(response, Engine="engine")
 
 
 WRITERS: Mapping[str, Writer] = MappingProxyType(
@@ -199,7 +201,7 @@ WRITERS: Mapping[str, Writer] = MappingProxyType(
         "status": _status,
         "hash": _hash,
         "done": _done,
-        "token": lambda answer, _printer: _fields(answer, Secret="secret"),
+        "token": lambda response, _printer: _fields(response, Secret="secret"),
         "tokens": _tokens,
         "role": _role,
         "roles": _roles,

@@ -21,23 +21,23 @@ _ESCAPES = {
     "\\": "\\\\",
     '"': '\\"',
 }
-_HTML = {ord(sign): f"\\u{ord(sign):04x}" for sign in "<>&\u2028\u2029"}
+_HTML = {ord(char): f"\\u{ord(char):04x}" for char in "<>&\u2028\u2029"}
 
 
 def quoted(data: bytes | str) -> str:
     """Quotes a string like Go's `%q`, escaping invalid UTF-8 and non-printable characters."""
     text = data.decode("utf-8", "surrogateescape") if isinstance(data, bytes) else data
-    return '"' + "".join(map(_quoted_sign, text)) + '"'
+    return '"' + "".join(map(_quote_char, text)) + '"'
 
 
-def _quoted_sign(sign: str) -> str:
-    if sign in _ESCAPES:
-        return _ESCAPES[sign]
-    code = ord(sign)
+def _quote_char(char: str) -> str:
+    if char in _ESCAPES:
+        return _ESCAPES[char]
+    code = ord(char)
     if 0xDC80 <= code <= 0xDCFF:
         return f"\\x{code - 0xDC00:02x}"
-    if sign.isprintable():
-        return sign
+    if char.isprintable():
+        return char
     if code < 0x80:
         return f"\\x{code:02x}"
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
@@ -97,32 +97,32 @@ def message_fields(message: Any) -> dict[str, Any]:
     Names and order match the .proto file, and zero values are omitted. A oneof becomes {"Response":
     {"ResponseRange": …}}.
     """
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
-        nested: Callable[[Any], Any] = message_fields if field.message_type else _plain
+        nested: Callable[[Any], Any] = message_fields if field.message_type else _identity
         if field.containing_oneof is not None:
             if message.WhichOneof(field.containing_oneof.name) == field.name:
-                found[field.containing_oneof.name.title()] = {_camel(field.name): nested(value)}
+                fields[field.containing_oneof.name.title()] = {_camel(field.name): nested(value)}
         elif is_repeated(field):
             if value:
-                found[field.name] = [nested(each) for each in value]
+                fields[field.name] = [nested(each) for each in value]
         elif field.message_type:
             if message.HasField(field.name):
-                found[field.name] = nested(value)
+                fields[field.name] = nested(value)
         elif value:
-            found[field.name] = value
-    return found
+            fields[field.name] = value
+    return fields
 
 
 def is_repeated(field: Any) -> bool:
     """Returns whether a protobuf field is repeated."""
     # Newer protobuf versions have only `is_repeated`; older ones have only `label`.
-    found = getattr(field, "is_repeated", None)
-    return bool(field.label == field.LABEL_REPEATED if found is None else found)
+    flag = getattr(field, "is_repeated", None)
+    return bool(field.label == field.LABEL_REPEATED if flag is None else flag)
 
 
-def _plain(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 

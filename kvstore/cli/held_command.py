@@ -23,7 +23,7 @@ _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 _STOP_S: Final = 5.0
 """Delay between SIGTERM and SIGKILL after the lease is lost, since another holder may already be
 running."""
-_PASSED_ON: Final = (
+_FORWARDED_SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGINT,
     signal.SIGHUP,
@@ -38,7 +38,7 @@ def run_while_held(
     """Runs the command and returns its exit code, or None if it was terminated because the lease
     was lost."""
     sys.stdout.flush()
-    with _passing_signals_on() as started:
+    with _forwarding_signals() as started:
         try:
             process = subprocess.Popen(command, env=environment)
         except OSError as error:
@@ -48,48 +48,48 @@ def run_while_held(
                 _NOT_FOUND if missing else _NOT_EXECUTABLE,
             ) from None
         started(process)
-        killing = threading.Timer(_STOP_S, process.kill)
-        killing.daemon = True
+        kill_timer = threading.Timer(_STOP_S, process.kill)
+        kill_timer.daemon = True
         lost = threading.Event()
 
-        def end() -> None:
+        def terminate() -> None:
             lost.set()
             process.terminate()
-            killing.start()
+            kill_timer.start()
 
-        lease.on_lost(end)
+        lease.on_lost(terminate)
         code = process.wait()
-        lease.off_lost(end)
-        killing.cancel()
+        lease.off_lost(terminate)
+        kill_timer.cancel()
     if lost.is_set():
         return None
     return code if code >= 0 else 128 - code
 
 
 @contextmanager
-def _passing_signals_on() -> Iterator[Any]:
+def _forwarding_signals() -> Iterator[Any]:
     """Forwards signals to a child process. Yields a callback that sets the child; earlier signals
     are queued."""
     running: list[subprocess.Popen[bytes]] = []
-    early: list[int] = []
+    pending: list[int] = []
 
-    def came(number: int, _frame: object) -> None:
+    def forward(number: int, _frame: object) -> None:
         if number == signal.SIGINT and _is_in_foreground():
             return  # The terminal already delivers Ctrl-C to the child.
         if running:
             running[0].send_signal(number)
         else:
-            early.append(number)
+            pending.append(number)
 
     def started(process: subprocess.Popen[bytes]) -> None:
         running.append(process)
-        for number in early:
+        for number in pending:
             process.send_signal(number)
 
     # Leave ignored signals (nohup) ignored, so that the child inherits that.
     before = {
-        each: signal.signal(each, came)
-        for each in _PASSED_ON
+        each: signal.signal(each, forward)
+        for each in _FORWARDED_SIGNALS
         if signal.getsignal(each) is not signal.SIG_IGN
     }
     try:

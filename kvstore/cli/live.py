@@ -21,7 +21,7 @@ class LiveCommand(ClientCommand):
     """A command that restores the terminal after Ctrl-C."""
 
     cleans_up = True
-    missing_forms = ("fields", "protobuf")
+    unsupported_formats = ("fields", "protobuf")
 
 
 def text_options(command: F) -> F:
@@ -41,6 +41,6 @@ def text_options(command: F) -> F:
 
 def is_live(session: Session, count: int | None) -> bool:
     """Returns whether to show the interactive view rather than text reports."""
-    if session.form != "simple" or count is not None:
+    if session.output_format != "simple" or count is not None:
         return False
     return sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"

@@ -15,8 +15,8 @@ from kvstore.server.local_ports import (
     DEFAULT_BASE_PORT,
     LayoutError,
     choose_layout,
-    door_ports,
     port_free,
+    registry_api_ports,
 )
 
 __all__ = ("local",)
@@ -81,7 +81,7 @@ def local(
         elif not layout.secrets_key_file:
             make_secrets_keys(directory)
         if frontends:
-            _check_doors(nodes)
+            _check_frontend_ports(nodes)
         layout.save(directory)
     except LayoutError as error:
         raise click.ClickException(str(error)) from None
@@ -97,21 +97,21 @@ def local(
             layout,
             directory,
             write=click.echo,
-            colour=sys.stdout.isatty(),
+            color=sys.stdout.isatty(),
             once=once,
             dns=dns,
-            doors=frontends,
+            registry_apis=frontends,
         )
         return await cluster.run()
 
     sys.exit(asyncio.run(supervise()))
 
 
-def _check_doors(nodes: int) -> None:
+def _check_frontend_ports(nodes: int) -> None:
     """Checks that the Consul and Eureka ports are free. Clients expect these ports, so there is no
     fallback."""
-    for place in range(nodes):
-        for name, port in door_ports(place).items():
+    for index in range(nodes):
+        for name, port in registry_api_ports(index).items():
             if not port_free(port):
                 raise LayoutError(
                     f"--frontends: {name} port {port} is already in use; stop the process that "

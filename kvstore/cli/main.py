@@ -11,7 +11,12 @@ import click
 from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import GLOBAL_OPTIONS, no_such_command, told, typed_globals
+from kvstore.cli.options import (
+    GLOBAL_OPTIONS,
+    command_line_globals,
+    no_such_command,
+    with_exit_code,
+)
 from kvstore.cli.table import COMMANDS, SERVER
 from kvstore.server.exits import ExitCode
 from kvstore.server.versions import version_text
@@ -47,18 +52,18 @@ class LazyGroup(click.Group):
         if args[0] not in COMMANDS and not ctx.resilient_parsing:
             raise no_such_command(args[0], COMMANDS, ctx)
         name, command, rest = super().resolve_command(ctx, args)
-        typed = typed_globals(ctx)
-        if typed and name is not None and COMMANDS[name].section == SERVER:
-            flag = min(typed).replace("_", "-")
+        explicit = command_line_globals(ctx)
+        if explicit and name is not None and COMMANDS[name].section == SERVER:
+            flag = min(explicit).replace("_", "-")
             error = click.UsageError(f"--{flag} does not apply to `kvstore {name}`", ctx)
-            raise told(error, ExitCode.USAGE)
+            raise with_exit_code(error, ExitCode.USAGE)
         return name, command, rest
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
-            raise told(error, BAD_ARGS) from None
+            raise with_exit_code(error, BAD_ARGS) from None
 
     def invoke(self, ctx: click.Context) -> Any:
         """Sets the exit code of usage errors that have none yet. Server commands use 2."""
@@ -66,10 +71,10 @@ class LazyGroup(click.Group):
             return super().invoke(ctx)
         except click.UsageError as error:
             entry = COMMANDS.get(ctx.invoked_subcommand or "")
-            of_server = entry is not None and entry.section == SERVER
-            code = ExitCode.USAGE if of_server else BAD_ARGS
+            is_server_command = entry is not None and entry.section == SERVER
+            code = ExitCode.USAGE if is_server_command else BAD_ARGS
             command = error.ctx.command if error.ctx is not None else None
-            raise told(error, getattr(command, "usage_exit_code", code)) from None
+            raise with_exit_code(error, getattr(command, "usage_exit_code", code)) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands by section, using only the table so that --help imports none of
@@ -82,8 +87,8 @@ class LazyGroup(click.Group):
                 formatter.write_dl(rows)
 
 
-def _print_version(ctx: click.Context, _parameter: click.Parameter, wanted: bool) -> None:
-    if wanted:
+def _print_version(ctx: click.Context, _parameter: click.Parameter, requested: bool) -> None:
+    if requested:
         click.echo(version_text())
         ctx.exit()
 

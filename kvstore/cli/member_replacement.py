@@ -11,7 +11,7 @@ import shlex
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvstore.cli.exits import CliError, explained
+from kvstore.cli.exits import CliError, describe_error
 from kvstore.server.urls import BadUrlError, check_advertised
 
 if TYPE_CHECKING:
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
     from kvstore.cli.context import Session
 
-__all__ = ("Place", "Replaced", "replace")
+__all__ = ("ReplacementSpec", "Replacement", "replace")
 
-_PATIENCE_S: Final = 15.0
+_RETRY_TIMEOUT_S: Final = 15.0
 """How long to retry. A member that just reconnected is considered active only after five
 seconds."""
-_PAUSE_S: Final = 0.5
-_SOMEBODY: Final = 0
+_RETRY_INTERVAL_S: Final = 0.5
+_UNKNOWN_ID: Final = 0
 
 
-class Place(NamedTuple):
+class ReplacementSpec(NamedTuple):
     """The lost member's ID and the attributes of its replacement."""
 
     lost_id: int
@@ -44,10 +44,10 @@ class Place(NamedTuple):
         return shlex.join(words + ["--learner"] * self.is_learner)
 
 
-class Replaced(NamedTuple):
+class Replacement(NamedTuple):
     """The result of a replacement."""
 
-    spec: Place
+    spec: ReplacementSpec
     members: Any
     """The MemberListResponse."""
     member: Any
@@ -68,8 +68,8 @@ class Replaced(NamedTuple):
         def label(each: Any) -> str:
             if each.ID == self.member.ID:
                 return self.spec.name
-            is_clear = each.name and names.count(each.name) == 1 and each.name != self.spec.name
-            return each.name if is_clear else f"{each.ID:x}"
+            is_unique = each.name and names.count(each.name) == 1 and each.name != self.spec.name
+            return each.name if is_unique else f"{each.ID:x}"
 
         return {
             "name": self.spec.name,
@@ -102,7 +102,7 @@ def replace(
     *,
     learner: bool,
     running: bool,
-) -> Replaced:
+) -> Replacement:
     """Removes the lost member and adds its replacement, skipping steps that are already done.
 
     An empty `name` or `peer_urls` defaults to the lost member's. `running` allows replacing a
@@ -113,20 +113,20 @@ def replace(
     lost = others.pop(lost_id, None)
     if lost is None:
         if not (name and peer_urls):
-            raise _nothing_known(lost_id, others)
-        place = Place(lost_id, name, tuple(peer_urls), learner)
+            raise _unknown_member_error(lost_id, others)
+        spec = ReplacementSpec(lost_id, name, tuple(peer_urls), learner)
     else:
         urls = tuple(peer_urls or lost.peerURLs)
-        place = Place(lost_id, name or lost.name, urls, lost.isLearner)
-        _check_place(place, others)
+        spec = ReplacementSpec(lost_id, name or lost.name, urls, lost.isLearner)
+        _check_spec(spec, others)
         if running:
-            _turn_to_others(session, lost_id, others)
+            _switch_to_others(session, lost_id, others)
         else:
             _check_lost(session, lost)
-    found = _put_in_place(session, place)
-    urls = found.member.clientURLs
-    return found._replace(
-        is_reachable=not urls or any(_who(session, url) is not None for url in urls)
+    result = _run_steps(session, spec)
+    urls = result.member.clientURLs
+    return result._replace(
+        is_reachable=not urls or any(_member_id_at(session, url) is not None for url in urls)
     )
 
 
@@ -149,13 +149,13 @@ def _check_arguments(name: str, peer_urls: Sequence[str]) -> None:
             raise CliError(f"invalid --peer-urls: {problem}. No member was changed")
 
 
-def _nothing_known(lost_id: int, others: Mapping[int, Any]) -> CliError:
+def _unknown_member_error(lost_id: int, others: Mapping[int, Any]) -> CliError:
     """Returns the error for a lost member that is no longer listed, so its name and URLs cannot be
     used as defaults."""
     waiting = [url for each in others.values() if not each.name for url in each.peerURLs]
-    found = f" A new member at {', '.join(waiting)} is waiting to be started." if waiting else ""
+    note = f" A new member at {', '.join(waiting)} is waiting to be started." if waiting else ""
     return CliError(
-        f"no member has the ID {lost_id:x}.{found} If {lost_id:x} was already replaced or "
+        f"no member has the ID {lost_id:x}.{note} If {lost_id:x} was already replaced or "
         "removed, rerun with the new member's name and peer URLs: kvstore member replace "
         f"{lost_id:x} --name=NAME --peer-urls={','.join(waiting) or 'URLS'}"
     )
@@ -167,16 +167,16 @@ def _members(session: Session) -> Any:
     return session.call(operations.member_list())
 
 
-def _by_id(answer: Any) -> dict[int, Any]:
-    return {each.ID: each for each in answer.members}
+def _by_id(response: Any) -> dict[int, Any]:
+    return {each.ID: each for each in response.members}
 
 
-def _check_place(place: Place, others: Mapping[int, Any]) -> None:
+def _check_spec(spec: ReplacementSpec, others: Mapping[int, Any]) -> None:
     """Checks that the new member can be added, before the old one is removed."""
-    if not place.name:
-        raise CliError(f"member {place.lost_id:x} has no name yet; set one with --name")
+    if not spec.name:
+        raise CliError(f"member {spec.lost_id:x} has no name yet; set one with --name")
     for member_id, each in others.items():
-        taken = set(place.peer_urls).intersection(each.peerURLs)
+        taken = set(spec.peer_urls).intersection(each.peerURLs)
         if taken:
             raise CliError(
                 f"{', '.join(sorted(taken))} belongs to another member, {member_id:x} ({each.name})"
@@ -187,17 +187,17 @@ def _check_lost(session: Session, lost: Any) -> None:
     """Raises CliError if the member still responds, since it may only be slow or briefly
     partitioned."""
     for url in lost.clientURLs:
-        found = _who(session, url)
-        if found in (lost.ID, _SOMEBODY):
-            seems = "is not lost: it" if found else "may not be lost: a server"
+        responder_id = _member_id_at(session, url)
+        if responder_id in (lost.ID, _UNKNOWN_ID):
+            verdict = "is not lost: it" if responder_id else "may not be lost: a server"
             raise CliError(
-                f"member {lost.ID:x} ({lost.name}) {seems} responds at {url}. To discard its data "
-                "and replace it anyway, rerun with --running"
+                f"member {lost.ID:x} ({lost.name}) {verdict} responds at {url}. To discard its "
+                "data and replace it anyway, rerun with --running"
             )
 
 
-def _who(session: Session, endpoint: str) -> int | None:
-    """Returns the ID of the member at `endpoint`, `_SOMEBODY` for an unidentified server, or None
+def _member_id_at(session: Session, endpoint: str) -> int | None:
+    """Returns the ID of the member at `endpoint`, `_UNKNOWN_ID` for an unidentified server, or None
     if it is unreachable."""
     from kvstore.client import ConnectError, DeadlineError, TlsError, UnavailableError, operations
     from kvstore.errors import EtcdError
@@ -205,44 +205,50 @@ def _who(session: Session, endpoint: str) -> int | None:
     try:
         return int(session.call(operations.status(endpoint=endpoint)).header.member_id)
     except TlsError:
-        return _SOMEBODY
+        return _UNKNOWN_ID
     except (ConnectError, DeadlineError, UnavailableError):
         return None
     except EtcdError:
-        return _SOMEBODY
+        return _UNKNOWN_ID
 
 
-def _turn_to_others(session: Session, lost_id: int, others: Mapping[int, Any]) -> None:
+def _switch_to_others(session: Session, lost_id: int, others: Mapping[int, Any]) -> None:
     """Switches the session to the remaining members, because --endpoints may list only the one
     being removed."""
-    given = [where for where in session.endpoints if _who(session, where) != lost_id]
-    session.turn_to((*given, *(url for each in others.values() for url in each.clientURLs)))
+    endpoints = [
+        endpoint for endpoint in session.endpoints if _member_id_at(session, endpoint) != lost_id
+    ]
+    session.switch_endpoints(
+        (*endpoints, *(url for each in others.values() for url in each.clientURLs))
+    )
 
 
-def _put_in_place(session: Session, place: Place) -> Replaced:
+def _run_steps(session: Session, spec: ReplacementSpec) -> Replacement:
     """Reads the member list and performs the next step until the replacement is complete."""
     from kvstore.client import operations
     from kvstore.errors import EtcdError
 
-    deadline = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + _RETRY_TIMEOUT_S
     while True:
         try:
-            answer = _members(session)
-            if place.lost_id in _by_id(answer):
-                session.call(operations.member_remove(place.lost_id))
+            response = _members(session)
+            if spec.lost_id in _by_id(response):
+                session.call(operations.member_remove(spec.lost_id))
                 continue
-            for each in answer.members:
-                if set(each.peerURLs) & set(place.peer_urls):
-                    return Replaced(place, answer, each)
-            session.call(operations.member_add(place.peer_urls, is_learner=place.is_learner))
+            for each in response.members:
+                if set(each.peerURLs) & set(spec.peer_urls):
+                    return Replacement(spec, response, each)
+            session.call(operations.member_add(spec.peer_urls, is_learner=spec.is_learner))
         except EtcdError as error:
-            if not _passes(error) or time.monotonic() > deadline:
-                again = place.command(session.endpoints)
-                raise CliError(f"{explained(error)}\n  to resume, run: {again}") from None
-            time.sleep(_PAUSE_S)
+            if not _is_transient(error) or time.monotonic() > deadline:
+                resume_command = spec.command(session.endpoints)
+                raise CliError(
+                    f"{describe_error(error)}\n  to resume, run: {resume_command}"
+                ) from None
+            time.sleep(_RETRY_INTERVAL_S)
 
 
-def _passes(error: Any) -> bool:
+def _is_transient(error: Any) -> bool:
     """Returns whether the error is worth retrying."""
     from kvstore import errors
 

@@ -17,7 +17,7 @@ import click
 
 from kvstore.base.values import BadValueError, parse_duration
 from kvstore.cli.abbreviations import expand
-from kvstore.cli.exits import BAD_ARGS, guarded
+from kvstore.cli.exits import BAD_ARGS, exit_on_error
 
 __all__ = (
     "CleanUpCommand",
@@ -31,19 +31,19 @@ __all__ = (
     "ServiceGroup",
     "TextCommand",
     "TextGroup",
-    "chosen_globals",
+    "explicit_globals",
     "global_values",
     "no_such_command",
-    "told",
-    "typed_globals",
+    "with_exit_code",
+    "command_line_globals",
 )
 
-_SIMILAR = 0.75
+_SIMILARITY_CUTOFF = 0.75
 """Similarity cutoff for suggestions. Lower values match unrelated short words, such as auth and
 watch."""
 
 
-def told(error: click.UsageError, exit_code: int) -> click.UsageError:
+def with_exit_code(error: click.UsageError, exit_code: int) -> click.UsageError:
     """Sets the error's exit code unless it has one, and adds a suggestion for an unknown option."""
     if "exit_code" in vars(error):
         return error
@@ -56,17 +56,17 @@ def told(error: click.UsageError, exit_code: int) -> click.UsageError:
     return error
 
 
-def no_such_command(name: str, known: Iterable[str], ctx: click.Context) -> click.UsageError:
+def no_such_command(name: str, candidates: Iterable[str], ctx: click.Context) -> click.UsageError:
     """Returns the error for an unknown command, with a suggestion."""
-    return click.UsageError(f"No such command {name!r}.{_suggestion(name, known)}", ctx)
+    return click.UsageError(f"No such command {name!r}.{_suggestion(name, candidates)}", ctx)
 
 
-def _suggestion(name: str, known: Iterable[str]) -> str:
+def _suggestion(name: str, candidates: Iterable[str]) -> str:
     # Ignore leading dashes, which would make all options look similar.
-    word, by_word = name.lstrip("-"), {each.lstrip("-"): each for each in known}
+    word, by_word = name.lstrip("-"), {each.lstrip("-"): each for each in candidates}
     close = (
         [each for each in by_word if sorted(each) == sorted(word)]  # `gte`
-        or difflib.get_close_matches(word, by_word, 1, _SIMILAR)
+        or difflib.get_close_matches(word, by_word, 1, _SIMILARITY_CUTOFF)
         or [each for each in by_word if len(each) >= 3 and word.startswith(each)]  # `delete`
     )
     return f" Did you mean {by_word[close[0]]!r}?" if close else ""
@@ -74,7 +74,7 @@ def _suggestion(name: str, known: Iterable[str]) -> str:
 
 _META = "kvstore.cli.globals"
 _GLOBAL_SECTION = "Global options"
-_SENTENCE_MAX = 200
+_SHORT_HELP_MAX = 200
 
 
 class _Duration(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generic from click 8.4 on
@@ -126,7 +126,7 @@ class GlobalOption(click.Option):
 def _remember(ctx: click.Context, option: click.Parameter, value: Any) -> None:
     values: dict[str, Any] = ctx.meta.setdefault(_META, {})
     assert option.name is not None
-    if _is_typed(ctx, option.name):
+    if _is_on_command_line(ctx, option.name):
         values[option.name] = value
         ctx.meta.setdefault(_META + ".typed", set()).add(option.name)
     elif option.name not in values:
@@ -135,7 +135,7 @@ def _remember(ctx: click.Context, option: click.Parameter, value: Any) -> None:
             ctx.meta.setdefault(_META + ".set", set()).add(option.name)
 
 
-def _is_typed(ctx: click.Context, name: str) -> bool:
+def _is_on_command_line(ctx: click.Context, name: str) -> bool:
     return ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
 
 
@@ -145,16 +145,16 @@ def global_values(ctx: click.Context) -> dict[str, Any]:
     return values
 
 
-def typed_globals(ctx: click.Context) -> set[str]:
+def command_line_globals(ctx: click.Context) -> set[str]:
     """Returns the names of the global flags set on the command line."""
-    typed: set[str] = ctx.meta.get(_META + ".typed", set())
-    return typed
+    names: set[str] = ctx.meta.get(_META + ".typed", set())
+    return names
 
 
-def chosen_globals(ctx: click.Context) -> set[str]:
+def explicit_globals(ctx: click.Context) -> set[str]:
     """Returns the names of the global flags set on the command line or in the environment."""
     in_variables: set[str] = ctx.meta.get(_META + ".set", set())
-    return typed_globals(ctx) | in_variables
+    return command_line_globals(ctx) | in_variables
 
 
 def _option(flag: str, help: str, **attributes: Any) -> GlobalOption:
@@ -267,35 +267,35 @@ class _GoFlags(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
-            return super().parse_args(ctx, self._normalised(args))
+            return super().parse_args(ctx, self._normalize(args))
         except click.UsageError as error:
-            raise told(error, self.usage_exit_code) from None
+            raise with_exit_code(error, self.usage_exit_code) from None
 
-    def _normalised(self, args: list[str]) -> list[str]:
+    def _normalize(self, args: list[str]) -> list[str]:
         switches = {
             name: option.secondary_opts
             for option in self.params
             if isinstance(option, click.Option) and option.is_flag
             for name in _accepted_names(option)
         }
-        found: list[str] = []
+        result: list[str] = []
         for position, arg in enumerate(args):
             if arg == "--":
-                return found + args[position:]
+                return result + args[position:]
             name, mark, value = arg.partition("=")
             if mark and name in switches and value.lower() in ("true", "1", "t"):
-                found.append(name)
+                result.append(name)
             elif mark and name in switches and value.lower() in ("false", "0", "f"):
-                found += switches[name][:1]
+                result += switches[name][:1]
             elif arg.startswith("-w="):
-                found.append("-w" + arg[3:])
+                result.append("-w" + arg[3:])
             else:
-                found.append(arg)
-        return found
+                result.append(arg)
+        return result
 
     def get_short_help_str(self, limit: int = 0) -> str:
         """Returns the first line of the help without truncating it; the command list wraps it."""
-        return super().get_short_help_str(max(limit, _SENTENCE_MAX))
+        return super().get_short_help_str(max(limit, _SHORT_HELP_MAX))
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the command's own options before the global ones."""
@@ -324,24 +324,27 @@ class ClientCommand(_GoFlags):
     cleans_up = False
     """Whether Ctrl-C raises KeyboardInterrupt instead of killing the process, as it does in
     etcdctl."""
-    more_forms: tuple[str, ...] = ()
+    extra_formats: tuple[str, ...] = ()
     """Output formats that this command supports in addition to the common ones."""
-    missing_forms: tuple[str, ...] = ()
+    unsupported_formats: tuple[str, ...] = ()
     """Common output formats that this command rejects before it runs."""
 
     def invoke(self, ctx: click.Context) -> Any:
         from kvstore.cli.context import Session
 
         if threading.current_thread() is threading.main_thread():
-            self._arrange_interrupts(ctx)
+            self._install_sigint_handler(ctx)
 
         values = global_values(ctx)
-        with guarded(debug=bool(values.get("debug"))), Session(values, self.more_forms) as session:
-            session.refuse_forms(*self.missing_forms)
+        with (
+            exit_on_error(debug=bool(values.get("debug"))),
+            Session(values, self.extra_formats) as session,
+        ):
+            session.reject_formats(*self.unsupported_formats)
             ctx.obj = session
             return super().invoke(ctx)
 
-    def _arrange_interrupts(self, ctx: click.Context) -> None:
+    def _install_sigint_handler(self, ctx: click.Context) -> None:
         before = signal.getsignal(signal.SIGINT)
         if self.cleans_up:
             # This also overrides an inherited SIG_IGN, as for background jobs in scripts.
@@ -354,13 +357,13 @@ class ClientCommand(_GoFlags):
 class TextCommand(ClientCommand):
     """A command without table output."""
 
-    missing_forms = ("table",)
+    unsupported_formats = ("table",)
 
 
 class ServiceCommand(ClientCommand):
     """A command that supports only simple, table and JSON output."""
 
-    missing_forms = ("fields", "protobuf")
+    unsupported_formats = ("fields", "protobuf")
 
 
 class CleanUpCommand(ClientCommand):
@@ -395,7 +398,7 @@ class ClientGroup(_GoFlags, click.Group):
                 args = [full, *args[1:]]
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
             error = no_such_command(args[0], self.list_commands(ctx), ctx)
-            raise told(error, self.usage_exit_code)
+            raise with_exit_code(error, self.usage_exit_code)
         return super().resolve_command(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

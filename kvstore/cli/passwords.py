@@ -18,13 +18,13 @@ import click
 
 from kvstore.cli.exits import bad_args
 
-__all__ = ("ask", "ask_new", "split_user", "wipe")
+__all__ = ("prompt_password", "prompt_new_password", "split_user", "wipe")
 
 _ARGUMENTS_FIELD = 48
 """Number of the /proc/self/stat field with the memory address of the command line."""
 
 
-def ask(prompt: str) -> str:
+def prompt_password(prompt: str) -> str:
     """Reads a line from the terminal without echo, or from standard input if it is not a
     terminal."""
     if sys.stdin.isatty():
@@ -49,12 +49,12 @@ def _interruptible() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def ask_new(name: str) -> str:
+def prompt_new_password(name: str) -> str:
     """Prompts for a new password and its confirmation."""
-    password = ask(f"Password of {name}: ")
+    password = prompt_password(f"Password of {name}: ")
     if not password:
         raise bad_args("empty password")
-    if ask(f"Type password of {name} again for confirmation: ") != password:
+    if prompt_password(f"Type password of {name} again for confirmation: ") != password:
         raise bad_args("given passwords are different")
     return password
 
@@ -67,7 +67,7 @@ def split_user(user: str, password: str | None) -> tuple[str, str]:
         if mark:
             wipe(password)
         else:
-            password = ask("Password: ")
+            password = prompt_password("Password: ")
     elif password:
         wipe(password)
     return (user, password) if user and password else ("", "")
@@ -75,8 +75,8 @@ def split_user(user: str, password: str | None) -> tuple[str, str]:
 
 def wipe(secret: str) -> None:
     """Overwrites `secret` at the end of any argument, hiding it from `ps`. Linux only."""
-    wanted = secret.encode(errors="surrogateescape")
-    if not wanted:
+    secret_bytes = secret.encode(errors="surrogateescape")
+    if not secret_bytes:
         return
     try:
         line = Path("/proc/self/cmdline").read_bytes()
@@ -87,10 +87,10 @@ def wipe(secret: str) -> None:
             position = 0
             for argument in line.split(b"\0"):
                 position += len(argument)
-                before = argument.removesuffix(wanted)
+                before = argument.removesuffix(secret_bytes)
                 if before != argument and (not before or before[-1:] in b"=:"):
-                    memory.seek(start + position - len(wanted))
-                    memory.write(b"x" * len(wanted))
+                    memory.seek(start + position - len(secret_bytes))
+                    memory.write(b"x" * len(secret_bytes))
                 position += 1
     except (OSError, ValueError, IndexError):
         return

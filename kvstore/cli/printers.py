@@ -10,37 +10,39 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from kvstore.base.visible import visible
+from kvstore.base.visible import escape_unprintable
 from kvstore.cli.exits import BAD_FEATURE, CliError
 
 __all__ = (
-    "FORMS",
+    "FORMATS",
     "Printer",
     "emit",
 )
 
-FORMS: Final = ("simple", "json", "table", "fields", "protobuf")
+FORMATS: Final = ("simple", "json", "table", "fields", "protobuf")
 
 Lines = Iterable[bytes | str]
 
 
-def emit(lines: Lines, *, painted: bool = False) -> None:
+def emit(lines: Lines, *, colored: bool = False) -> None:
     """Writes lines to standard output and flushes, so that a pipe's reader gets them immediately.
 
-    Pipes receive the exact bytes. On a terminal, control characters are escaped unless `painted` is
+    Pipes receive the exact bytes. On a terminal, control characters are escaped unless `colored` is
     set, which means that the lines are already sanitized and contain color codes.
     """
-    is_seen = not painted and sys.stdout.isatty()
-    _write_raw(b"".join((_seen(line) if is_seen else _encoded(line)) + b"\n" for line in lines))
+    sanitize = not colored and sys.stdout.isatty()
+    _write_raw(
+        b"".join((_sanitized(line) if sanitize else _encoded(line)) + b"\n" for line in lines)
+    )
 
 
 def _encoded(line: bytes | str) -> bytes:
     return line.encode("utf-8", "surrogateescape") if isinstance(line, str) else line
 
 
-def _seen(line: bytes | str) -> bytes:
+def _sanitized(line: bytes | str) -> bytes:
     text = line if isinstance(line, str) else line.decode("utf-8", "surrogateescape")
-    return visible(text, keep="\n\t").encode()
+    return escape_unprintable(text, keep="\n\t").encode()
 
 
 def _write_raw(data: bytes) -> None:
@@ -55,28 +57,28 @@ def _write_raw(data: bytes) -> None:
 class Printer:
     """Prints responses in one output format."""
 
-    def __init__(self, form: str, *, hex: bool = False, values_only: bool = False) -> None:
-        self.form = form
+    def __init__(self, output_format: str, *, hex: bool = False, values_only: bool = False) -> None:
+        self.output_format = output_format
         self.hex = hex
         self.values_only = values_only
 
-    def show(self, kind: str, answer: Any, **details: Any) -> None:
+    def show(self, kind: str, response: Any, **details: Any) -> None:
         """Prints a response. Raises CliError if the format does not support its kind."""
         write: Callable[..., Lines] | None
-        if self.form == "protobuf":
-            self._show_protobuf(answer)
+        if self.output_format == "protobuf":
+            self._show_protobuf(response)
             return
-        if self.form == "json":
+        if self.output_format == "json":
             from kvstore.cli.gotext import to_json
-            from kvstore.cli.shapes import json_shape
+            from kvstore.cli.shapes import json_value
 
-            emit((to_json(json_shape(kind, answer, hex=self.hex)),))
+            emit((to_json(json_value(kind, response, hex=self.hex)),))
             return
-        if self.form == "fields":
+        if self.output_format == "fields":
             from kvstore.cli import fields
 
             write = fields.WRITERS.get(kind)
-        elif self.form == "table":
+        elif self.output_format == "table":
             from kvstore.cli import rows
 
             write = rows.TABLES.get(kind)
@@ -85,11 +87,11 @@ class Printer:
 
             write = simple.WRITERS.get(kind)
         if write is None:
-            raise CliError(f"{self.form} not supported as output format", BAD_FEATURE)
-        emit(write(answer, self, **details))
+            raise CliError(f"{self.output_format} not supported as output format", BAD_FEATURE)
+        emit(write(response, self, **details))
 
-    def _show_protobuf(self, answer: Any) -> None:
-        encode = getattr(answer, "SerializeToString", None)
+    def _show_protobuf(self, response: Any) -> None:
+        encode = getattr(response, "SerializeToString", None)
         if encode is None:
             raise CliError("protobuf not supported as output format", BAD_FEATURE)
         _write_raw(encode())

@@ -20,7 +20,7 @@ def ascii_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
     widths = [max(len(cell) for cell in column) for column in zip(titles, *rows, strict=True)]
     rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     yield rule
-    yield "|" + "|".join(f" {_centred(t, w)} " for t, w in zip(titles, widths, strict=True)) + "|"
+    yield "|" + "|".join(f" {_centered(t, w)} " for t, w in zip(titles, widths, strict=True)) + "|"
     yield rule
     for row in rows:
         yield "|" + "|".join(f" {c:>{w}} " for c, w in zip(row, widths, strict=True)) + "|"
@@ -28,7 +28,7 @@ def ascii_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
         yield rule
 
 
-def _centred(text: str, width: int) -> str:
+def _centered(text: str, width: int) -> str:
     """Centers `text`, putting any odd space on the right like Go's tablewriter."""
     left = (width - len(text)) // 2
     return " " * left + text + " " * (width - len(text) - left)
@@ -38,7 +38,7 @@ def _flag(value: bool) -> str:
     return "true" if value else "false"
 
 
-def members(answer: Any) -> Rows:
+def members(response: Any) -> Rows:
     """Returns the rows for a MemberListResponse."""
     headings = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
     return headings, [
@@ -50,11 +50,11 @@ def members(answer: Any) -> Rows:
             ",".join(member.clientURLs),
             _flag(member.isLearner),
         ]
-        for member in answer.members
+        for member in response.members
     ]
 
 
-def status(answer: Any) -> Rows:
+def status(response: Any) -> Rows:
     """Returns the rows for a list of (endpoint, StatusResponse)."""
     headings = (
         *("Endpoint", "ID", "Version", "DB Size", "Is Leader", "Is Learner"),
@@ -63,64 +63,71 @@ def status(answer: Any) -> Rows:
     return headings, [
         [
             endpoint,
-            f"{found.header.member_id:x}",
-            found.version,
-            size(found.dbSize),
-            _flag(found.leader == found.header.member_id),
-            _flag(found.isLearner),
-            str(found.raftTerm),
-            str(found.raftIndex),
-            str(found.raftAppliedIndex),
-            ", ".join(found.errors),
+            f"{endpoint_response.header.member_id:x}",
+            endpoint_response.version,
+            size(endpoint_response.dbSize),
+            _flag(endpoint_response.leader == endpoint_response.header.member_id),
+            _flag(endpoint_response.isLearner),
+            str(endpoint_response.raftTerm),
+            str(endpoint_response.raftIndex),
+            str(endpoint_response.raftAppliedIndex),
+            ", ".join(endpoint_response.errors),
         ]
-        for endpoint, found in answer
+        for endpoint, endpoint_response in response
     ]
 
 
-def hashes(answer: Any) -> Rows:
+def hashes(response: Any) -> Rows:
     """Returns the rows for a list of (endpoint, HashKVResponse)."""
-    return ("Endpoint", "Hash"), [[endpoint, str(found.hash)] for endpoint, found in answer]
-
-
-def _health(answer: Any) -> Rows:
-    return ("Endpoint", "Health", "Took", "Error"), [
-        [each.endpoint, _flag(each.healthy), duration(each.took_s), each.error] for each in answer
+    return ("Endpoint", "Hash"), [
+        [endpoint, str(endpoint_response.hash)] for endpoint, endpoint_response in response
     ]
 
 
-def snapshot_status(answer: Any) -> Rows:
+def _health(response: Any) -> Rows:
+    return ("Endpoint", "Health", "Took", "Error"), [
+        [each.endpoint, _flag(each.healthy), duration(each.took_s), each.error] for each in response
+    ]
+
+
+def snapshot_status(response: Any) -> Rows:
     """Returns the row for a SnapshotStatus."""
     headings = ("Hash", "Revision", "Total Keys", "Total Size")
-    row = [f"{answer.hash:x}", str(answer.revision), str(answer.keys), size(answer.size_bytes)]
+    row = [
+        f"{response.hash:x}",
+        str(response.revision),
+        str(response.keys),
+        size(response.size_bytes),
+    ]
     return headings, [row]
 
 
-def _snapshot_origin(answer: Any) -> Rows:
+def _snapshot_origin(response: Any) -> Rows:
     """Adds columns that the simple format omits, because scripts expect exactly four there."""
-    headings, [row] = snapshot_status(answer)
-    return (*headings, "Storage Version", "Engine"), [[*row, str(answer.format), answer.engine]]
+    headings, [row] = snapshot_status(response)
+    return (*headings, "Storage Version", "Engine"), [[*row, str(response.format), response.engine]]
 
 
-def _tokens(answer: Any) -> Rows:
+def _tokens(response: Any) -> Rows:
     """Returns the rows for a ListTokensResponse."""
-    return ("Token", "User"), [[each.name, each.user] for each in answer.tokens]
+    return ("Token", "User"), [[each.name, each.user] for each in response.tokens]
 
 
-def _drawn(table: Table) -> Callable[..., Iterator[str]]:
-    def write(answer: Any, _printer: Any, **_details: Any) -> Iterator[str]:
-        return ascii_table(*table(answer))
+def _table_writer(table: Table) -> Callable[..., Iterator[str]]:
+    def write(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+        return ascii_table(*table(response))
 
     return write
 
 
 TABLES: Mapping[str, Callable[..., Iterator[str]]] = MappingProxyType(
     {
-        "members": _drawn(members),
-        "status": _drawn(status),
-        "hash": _drawn(hashes),
-        "health": _drawn(_health),
-        "tokens": _drawn(_tokens),
-        "snapshot_status": _drawn(_snapshot_origin),
+        "members": _table_writer(members),
+        "status": _table_writer(status),
+        "hash": _table_writer(hashes),
+        "health": _table_writer(_health),
+        "tokens": _table_writer(_tokens),
+        "snapshot_status": _table_writer(_snapshot_origin),
     }
 )
 """Table writers by response kind. Other kinds do not support table output."""

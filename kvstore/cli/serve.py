@@ -21,7 +21,7 @@ from kvstore.server.versions import version_text
 __all__ = ("serve",)
 
 
-class _FlagsAreOurs(click.Command):
+class _ServeCommand(click.Command):
     """A command that leaves argument parsing to the server's Go-style flag table."""
 
     def get_help(self, ctx: click.Context) -> str:
@@ -29,7 +29,7 @@ class _FlagsAreOurs(click.Command):
 
 
 @click.command(
-    cls=_FlagsAreOurs,
+    cls=_ServeCommand,
     context_settings={"ignore_unknown_options": True, "help_option_names": []},
     add_help_option=False,
 )
@@ -40,7 +40,7 @@ def serve(flags: tuple[str, ...]) -> None:
         click.echo(help_text())
         return
     if sys.flags.optimize:
-        _refuse(
+        _usage_error(
             "cannot run with python -O, which disables the assertions that contain data corruption"
         )
     try:
@@ -49,19 +49,19 @@ def serve(flags: tuple[str, ...]) -> None:
             click.echo(version_text())
             return
         config = build_config(settings)
-        armed = os.environ.get(faults.VARIABLE)
-        wanted = faults.parse(armed) if armed else ()
+        fault_spec = os.environ.get(faults.VARIABLE)
+        fault_points = faults.parse(fault_spec) if fault_spec else ()
     except (UsageError, faults.FaultsError) as error:
-        _refuse(str(error))
-    _exit(_run(config, wanted))
+        _usage_error(str(error))
+    _exit(_run(config, fault_points))
 
 
-def _refuse(sentence: str) -> NoReturn:
-    click.echo(f"kvstore serve: {sentence}", err=True)
+def _usage_error(message: str) -> NoReturn:
+    click.echo(f"kvstore serve: {message}", err=True)
     sys.exit(ExitCode.USAGE)
 
 
-def _run(config: ServerConfig, wanted: Sequence[faults.Fault]) -> int:
+def _run(config: ServerConfig, fault_points: Sequence[faults.Fault]) -> int:
     # Imported lazily so that an invalid flag is reported without loading the whole server.
     from kvstore.server.daemon import run
     from kvstore.server.watchdog import Watchdog
@@ -69,8 +69,8 @@ def _run(config: ServerConfig, wanted: Sequence[faults.Fault]) -> int:
     try:
         log = start_logging(config.log)
     except OSError as error:
-        _refuse(f"cannot write the log to {error.filename}: {error.strerror}")
-    faults.arm(wanted)
+        _usage_error(f"cannot write the log to {error.filename}: {error.strerror}")
+    faults.arm(fault_points)
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             return runner.run(run(config, log, watchdog=Watchdog(log)))

@@ -11,17 +11,17 @@ from typing import Any
 
 from kvstore.cli.gotext import duration, message_fields
 
-__all__ = ("json_shape",)
+__all__ = ("json_value",)
 
 _IDS = frozenset({"cluster_id", "member_id", "memberID", "leader", "lease", "ID", "id"})
 """Names of the fields that hold member, cluster or lease IDs."""
 
 
-def json_shape(kind: str, answer: Any, *, hex: bool = False) -> Any:
+def json_value(kind: str, response: Any, *, hex: bool = False) -> Any:
     """Returns the value to encode as JSON. With `hex`, IDs become the hexadecimal strings that
     commands accept."""
-    shape: Callable[[Any], Any] = _SHAPES.get(kind, message_fields)
-    return _with_hex_ids(shape(answer)) if hex else shape(answer)
+    convert: Callable[[Any], Any] = _CONVERTERS.get(kind, message_fields)
+    return _with_hex_ids(convert(response)) if hex else convert(response)
 
 
 def _with_hex_ids(value: Any) -> Any:
@@ -36,31 +36,31 @@ def _with_hex_ids(value: Any) -> Any:
     return value
 
 
-def _header(answer: Any) -> dict[str, Any]:
-    return message_fields(answer.header)
+def _header(response: Any) -> dict[str, Any]:
+    return message_fields(response.header)
 
 
-def _time_to_live(answer: Any) -> dict[str, Any]:
+def _time_to_live(response: Any) -> dict[str, Any]:
     return {
-        **_header(answer),
-        "id": answer.ID,
-        "ttl": answer.TTL,
-        "granted-ttl": answer.grantedTTL,
-        "keys": list(answer.keys) or None,
+        **_header(response),
+        "id": response.ID,
+        "ttl": response.TTL,
+        "granted-ttl": response.grantedTTL,
+        "keys": list(response.keys) or None,
     }
 
 
-def _watch(answer: Any) -> dict[str, Any]:
+def _watch(response: Any) -> dict[str, Any]:
     return {
-        "Header": _header(answer),
-        "Events": [message_fields(event) for event in answer.events],
-        "CompactRevision": answer.compact_revision,
-        "Canceled": answer.canceled,
-        "Created": answer.created,
+        "Header": _header(response),
+        "Events": [message_fields(event) for event in response.events],
+        "CompactRevision": response.compact_revision,
+        "Canceled": response.canceled,
+        "Created": response.created,
     }
 
 
-def _health(answer: Any) -> list[dict[str, Any]]:
+def _health(response: Any) -> list[dict[str, Any]]:
     return [
         {
             "endpoint": each.endpoint,
@@ -68,40 +68,40 @@ def _health(answer: Any) -> list[dict[str, Any]]:
             "took": duration(each.took_s),
             **({"error": each.error} if each.error else {}),
         }
-        for each in answer
+        for each in response
     ]
 
 
 def _per_endpoint(name: str) -> Callable[[Any], list[dict[str, Any]]]:
-    def shape(answer: Any) -> list[dict[str, Any]]:
-        return [{"Endpoint": endpoint, name: message_fields(each)} for endpoint, each in answer]
+    def convert(response: Any) -> list[dict[str, Any]]:
+        return [{"Endpoint": endpoint, name: message_fields(each)} for endpoint, each in response]
 
-    return shape
+    return convert
 
 
-def _member_replace(answer: Any) -> dict[str, Any]:
+def _member_replace(response: Any) -> dict[str, Any]:
     return {
-        "replaced": {"ID": answer.spec.lost_id},
-        "member": message_fields(answer.member),
-        "started": answer.started,
-        "answers": answer.is_reachable,
-        "steps": [] if answer.started else list(answer.steps),
-        "flags": answer.flags,
+        "replaced": {"ID": response.spec.lost_id},
+        "member": message_fields(response.member),
+        "started": response.started,
+        "answers": response.is_reachable,
+        "steps": [] if response.started else list(response.steps),
+        "flags": response.flags,
     }
 
 
-def _snapshot_status(answer: Any) -> dict[str, Any]:
+def _snapshot_status(response: Any) -> dict[str, Any]:
     return {
-        "hash": answer.hash,
-        "revision": answer.revision,
-        "totalKey": answer.keys,
-        "totalSize": answer.size_bytes,
-        "version": str(answer.format),
-        "engine": answer.engine,
+        "hash": response.hash,
+        "revision": response.revision,
+        "totalKey": response.keys,
+        "totalSize": response.size_bytes,
+        "version": str(response.format),
+        "engine": response.engine,
     }
 
 
-_SHAPES: dict[str, Callable[[Any], Any]] = {
+_CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "grant": lambda it: {**_header(it), "ID": it.ID, "TTL": it.TTL, "Error": it.error},
     "keep_alive": lambda it: {**_header(it), "ID": it.ID, "TTL": it.TTL},
     "time_to_live": _time_to_live,

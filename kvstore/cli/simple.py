@@ -32,28 +32,28 @@ def _pair(kv: Any, printer: _Style) -> Iterator[bytes]:
     yield printer.text(kv.value)
 
 
-def _get(answer: Any, printer: _Style, *, count_only: bool = False) -> Iterator[bytes]:
+def _get(response: Any, printer: _Style, *, count_only: bool = False) -> Iterator[bytes]:
     if count_only:
-        yield b"%d" % answer.count
-    for kv in answer.kvs:
+        yield b"%d" % response.count
+    for kv in response.kvs:
         yield from _pair(kv, printer)
 
 
-def _put(answer: Any, printer: _Style) -> Iterator[bytes]:
+def _put(response: Any, printer: _Style) -> Iterator[bytes]:
     yield b"OK"
-    if answer.HasField("prev_kv"):
-        yield from _pair(answer.prev_kv, printer)
+    if response.HasField("prev_kv"):
+        yield from _pair(response.prev_kv, printer)
 
 
-def _delete(answer: Any, printer: _Style) -> Iterator[bytes]:
-    yield b"%d" % answer.deleted
-    for kv in answer.prev_kvs:
+def _delete(response: Any, printer: _Style) -> Iterator[bytes]:
+    yield b"%d" % response.deleted
+    for kv in response.prev_kvs:
         yield from _pair(kv, printer)
 
 
-def _txn(answer: Any, printer: _Style) -> Iterator[bytes]:
-    yield b"SUCCESS" if answer.succeeded else b"FAILURE"
-    for response in answer.responses:
+def _txn(txn_response: Any, printer: _Style) -> Iterator[bytes]:
+    yield b"SUCCESS" if txn_response.succeeded else b"FAILURE"
+    for response in txn_response.responses:
         yield b""
         kind = response.WhichOneof("response")
         if kind is not None:  # None for an operation that this version does not know
@@ -68,81 +68,84 @@ _IN_TXN: dict[str, Callable[..., Iterator[bytes]]] = {
 }
 
 
-def _watch(answer: Any, printer: _Style) -> Iterator[bytes]:
-    for event in answer.events:
+def _watch(response: Any, printer: _Style) -> Iterator[bytes]:
+    for event in response.events:
         yield b"DELETE" if event.type else b"PUT"
         if event.HasField("prev_kv"):
             yield from _pair(event.prev_kv, printer)
         yield from _pair(event.kv, printer)
 
 
-def _line(sentence: str) -> Callable[..., Lines]:
+def _line(template: str) -> Callable[..., Lines]:
     """Returns a writer that formats a template with the response (field 0) and its details."""
 
-    def write(answer: Any, _printer: _Style, **details: Any) -> Lines:
-        return (sentence.format(answer, **details),)
+    def write(response: Any, _printer: _Style, **details: Any) -> Lines:
+        return (template.format(response, **details),)
 
     return write
 
 
-def _time_to_live(answer: Any, _printer: _Style, *, keys: bool) -> Lines:
-    if answer.grantedTTL == 0 and answer.TTL == -1:
-        return (f"lease {answer.ID:016x} already expired",)
+def _time_to_live(response: Any, _printer: _Style, *, keys: bool) -> Lines:
+    if response.grantedTTL == 0 and response.TTL == -1:
+        return (f"lease {response.ID:016x} already expired",)
     text = (
-        f"lease {answer.ID:016x} granted with TTL({answer.grantedTTL}s), remaining({answer.TTL}s)"
+        f"lease {response.ID:016x} granted with TTL({response.grantedTTL}s), "
+        f"remaining({response.TTL}s)"
     ).encode()
     if keys:
-        text += b", attached keys([%s])" % b" ".join(answer.keys)
+        text += b", attached keys([%s])" % b" ".join(response.keys)
     return (text,)
 
 
-def _leases(answer: Any, _printer: _Style) -> Iterator[str]:
-    yield f"found {len(answer.leases)} leases"
-    for lease in answer.leases:
+def _leases(response: Any, _printer: _Style) -> Iterator[str]:
+    yield f"found {len(response.leases)} leases"
+    for lease in response.leases:
         yield f"{lease.ID:016x}"
 
 
 def alarm_line(alarm: Any) -> str:
     """Formats an alarm as etcdctl does."""
-    found = f"memberID:{alarm.memberID} " if alarm.memberID else ""
-    return f"{found}alarm:{alarm_name(alarm.alarm)} "
+    member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
+    return f"{member}alarm:{alarm_name(alarm.alarm)} "
 
 
-def _member_add(answer: Any, _printer: _Style) -> Lines:
-    role = " as learner " if answer.member.isLearner else " "
-    return (f"Member {answer.member.ID:16x} added{role}to cluster {answer.header.cluster_id:16x}",)
+def _member_add(response: Any, _printer: _Style) -> Lines:
+    role = " as learner " if response.member.isLearner else " "
+    return (
+        f"Member {response.member.ID:16x} added{role}to cluster {response.header.cluster_id:16x}",
+    )
 
 
-def _member_replace(answer: Any, _printer: _Style) -> Iterator[str]:
-    new, place = answer.member, answer.spec
-    if answer.started:
+def _member_replace(response: Any, _printer: _Style) -> Iterator[str]:
+    new, place = response.member, response.spec
+    if response.started:
         yield f"Member {place.lost_id:x} has been replaced by {new.ID:x} ({new.name})"
-        if not answer.is_reachable:
+        if not response.is_reachable:
             yield "The new member is not responding. If it has also lost its data, replace it too:"
             yield f"     kvstore member replace {new.ID:x}"
         return
     yield f"Member {new.ID:x} will replace {place.lost_id:x} once it is started"
     yield f"On the host of {place.name}:"
-    for number, step in enumerate(answer.steps, 1):
+    for number, step in enumerate(response.steps, 1):
         yield f"{number}. {step}"
         if step.endswith(":"):
-            yield from (f"     --{flag}={value}" for flag, value in answer.flags.items())
+            yield from (f"     --{flag}={value}" for flag, value in response.flags.items())
 
 
-def _auth_status(answer: Any, _printer: _Style) -> Iterator[str]:
-    yield f"Authentication Status: {'true' if answer.enabled else 'false'}"
-    yield f"AuthRevision: {answer.authRevision}"
+def _auth_status(response: Any, _printer: _Style) -> Iterator[str]:
+    yield f"Authentication Status: {'true' if response.enabled else 'false'}"
+    yield f"AuthRevision: {response.authRevision}"
 
 
-def _user(answer: Any, _printer: _Style, *, name: str) -> Lines:
-    return f"User: {name}", " ".join(("Roles:", *answer.roles))
+def _user(response: Any, _printer: _Style, *, name: str) -> Lines:
+    return f"User: {name}", " ".join(("Roles:", *response.roles))
 
 
-def _role(answer: Any, _printer: _Style, *, name: str) -> Iterator[bytes | str]:
+def _role(response: Any, _printer: _Style, *, name: str) -> Iterator[bytes | str]:
     yield f"Role {name}"
     for title in ("Read", "Write"):
         yield f"KV {title}:"
-        for each in answer.perm:
+        for each in response.perm:
             if title.upper() in permission_name(each.permType):
                 yield b"\t" + _permitted(each.key, each.range_end)
 
@@ -165,8 +168,8 @@ def _revoked_permission(
     return (b"Permission of %s is revoked from role %s" % (what, name.encode()),)
 
 
-def _health(answer: Any, _printer: _Style) -> Iterator[str]:
-    for each in answer:
+def _health(response: Any, _printer: _Style) -> Iterator[str]:
+    for each in response:
         if each.healthy:
             yield (
                 f"{each.endpoint} is healthy: successfully committed proposal:"
@@ -175,8 +178,8 @@ def _health(answer: Any, _printer: _Style) -> Iterator[str]:
 
 
 def _joined(table: rows.Table) -> Callable[..., Lines]:
-    def write(answer: Any, _printer: _Style, **_details: Any) -> Iterator[str]:
-        for row in table(answer)[1]:
+    def write(response: Any, _printer: _Style, **_details: Any) -> Iterator[str]:
+        for row in table(response)[1]:
             yield ", ".join(row)
 
     return write
@@ -195,7 +198,7 @@ WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(
         "keep_alive": _line("lease {0.ID:016x} keepalived with TTL({0.TTL})"),
         "time_to_live": _time_to_live,
         "leases": _leases,
-        "alarms": lambda answer, _printer: map(alarm_line, answer.alarms),
+        "alarms": lambda response, _printer: map(alarm_line, response.alarms),
         "member_add": _member_add,
         "member_remove": _line("Member {member_id:16x} removed from" + _CLUSTER),
         "member_update": _line("Member {member_id:16x} updated in" + _CLUSTER),
@@ -209,12 +212,14 @@ WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(
         "done": _line("{said}"),
         "auth_status": _auth_status,
         "user": _user,
-        "users": lambda answer, _printer: answer.users,
+        "users": lambda response, _printer: response.users,
         "role": _role,
-        "roles": lambda answer, _printer: answer.roles,
+        "roles": lambda response, _printer: response.roles,
         "revoked_permission": _revoked_permission,
-        "token": lambda answer, _printer: (answer.secret,),
-        "tokens": lambda answer, _printer: (f"{each.name}, {each.user}" for each in answer.tokens),
+        "token": lambda response, _printer: (response.secret,),
+        "tokens": lambda response, _printer: (
+            f"{each.name}, {each.user}" for each in response.tokens
+        ),
         "snapshot_status": _joined(rows.snapshot_status),
     }
 )

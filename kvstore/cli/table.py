@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-__all__ = ("COMMANDS", "SERVER", "Entry")
+__all__ = ("COMMANDS", "SERVER", "CommandEntry")
 
 
-class Entry(NamedTuple):
+class CommandEntry(NamedTuple):
     """A subcommand's location and summary."""
 
     module: str
@@ -32,105 +32,119 @@ _CLUSTER = "Cluster"
 _TOOLS = "Tools"
 _COMMANDS = "kvstore.cli.commands."
 
-COMMANDS: Mapping[str, Entry] = MappingProxyType(
+COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
     {
-        "serve": Entry("kvstore.cli.serve", "serve", "Run a cluster member.", SERVER),
-        "local": Entry("kvstore.cli.local", "local", "Run a local development cluster.", SERVER),
-        "service": Entry(
+        "serve": CommandEntry("kvstore.cli.serve", "serve", "Run a cluster member.", SERVER),
+        "local": CommandEntry(
+            "kvstore.cli.local", "local", "Run a local development cluster.", SERVER
+        ),
+        "service": CommandEntry(
             _COMMANDS + "service",
             "service",
             "Register, discover, watch and drain service instances.",
             _SERVICES,
         ),
-        "mesh": Entry(
+        "mesh": CommandEntry(
             _COMMANDS + "mesh",
             "mesh",
             "Manage the service mesh: routing, retries and authorization.",
             _SERVICES,
         ),
-        "gateway": Entry(
+        "gateway": CommandEntry(
             _COMMANDS + "gateway",
             "gateway",
             "Run the API gateway; manage API keys and usage plans.",
             _SERVICES,
         ),
-        "put": Entry(_COMMANDS + "keys", "put", "Write a key.", _KEYS),
-        "get": Entry(_COMMANDS + "keys", "get", "Read a key or a range of keys.", _KEYS),
-        "del": Entry(_COMMANDS + "keys", "delete", "Delete a key or a range of keys.", _KEYS),
-        "watch": Entry(
+        "put": CommandEntry(_COMMANDS + "keys", "put", "Write a key.", _KEYS),
+        "get": CommandEntry(_COMMANDS + "keys", "get", "Read a key or a range of keys.", _KEYS),
+        "del": CommandEntry(
+            _COMMANDS + "keys", "delete", "Delete a key or a range of keys.", _KEYS
+        ),
+        "watch": CommandEntry(
             _COMMANDS + "watch", "watch", "Watch a key or a range of keys for changes.", _KEYS
         ),
-        "compaction": Entry(
+        "compaction": CommandEntry(
             _COMMANDS + "keys",
             "compaction",
             "Discard the key-value history before a revision.",
             _KEYS,
         ),
-        "txn": Entry(_COMMANDS + "txn", "txn", "Run several operations in one transaction.", _KEYS),
-        "secret": Entry(_COMMANDS + "secret", "secret", "Store values encrypted at rest.", _KEYS),
-        "lease": Entry(_COMMANDS + "lease", "lease", "Grant, renew and revoke leases.", _LEASES),
-        "lock": Entry(
+        "txn": CommandEntry(
+            _COMMANDS + "txn", "txn", "Run several operations in one transaction.", _KEYS
+        ),
+        "secret": CommandEntry(
+            _COMMANDS + "secret", "secret", "Store values encrypted at rest.", _KEYS
+        ),
+        "lease": CommandEntry(
+            _COMMANDS + "lease", "lease", "Grant, renew and revoke leases.", _LEASES
+        ),
+        "lock": CommandEntry(
             _COMMANDS + "sync",
             "lock",
             "Acquire a distributed lock, optionally to run a command.",
             _LEASES,
         ),
-        "elect": Entry(
+        "elect": CommandEntry(
             _COMMANDS + "sync", "elect", "Campaign in or observe a leader election.", _LEASES
         ),
-        "agent": Entry(
+        "agent": CommandEntry(
             _COMMANDS + "agent", "agent", "Register applications without code changes.", _SERVICES
         ),
-        "user": Entry(_COMMANDS + "user", "user", "Manage users and access tokens.", _USERS),
-        "role": Entry(_COMMANDS + "role", "role", "Manage roles and their permissions.", _USERS),
-        "auth": Entry(
+        "user": CommandEntry(_COMMANDS + "user", "user", "Manage users and access tokens.", _USERS),
+        "role": CommandEntry(
+            _COMMANDS + "role", "role", "Manage roles and their permissions.", _USERS
+        ),
+        "auth": CommandEntry(
             _COMMANDS + "auth",
             "auth",
             "Enable, disable or show the status of authentication.",
             _USERS,
         ),
-        "member": Entry(_COMMANDS + "member", "member", "Manage cluster membership.", _CLUSTER),
-        "endpoint": Entry(
+        "member": CommandEntry(
+            _COMMANDS + "member", "member", "Manage cluster membership.", _CLUSTER
+        ),
+        "endpoint": CommandEntry(
             _COMMANDS + "endpoint",
             "endpoint",
             "Query the health, status or hash of members.",
             _CLUSTER,
         ),
-        "alarm": Entry(_COMMANDS + "endpoint", "alarm", "List and disarm alarms.", _CLUSTER),
-        "defrag": Entry(
+        "alarm": CommandEntry(_COMMANDS + "endpoint", "alarm", "List and disarm alarms.", _CLUSTER),
+        "defrag": CommandEntry(
             _COMMANDS + "endpoint",
             "defrag",
             "Defragment the database to reclaim disk space.",
             _CLUSTER,
         ),
-        "move-leader": Entry(
+        "move-leader": CommandEntry(
             _COMMANDS + "endpoint",
             "move_leader",
             "Transfer leadership to another member.",
             _CLUSTER,
         ),
-        "snapshot": Entry(
+        "snapshot": CommandEntry(
             _COMMANDS + "snapshot", "snapshot", "Save, inspect and restore backups.", _CLUSTER
         ),
-        "cert": Entry(
+        "cert": CommandEntry(
             _COMMANDS + "cert", "cert", "Create, revoke and inspect TLS certificates.", _CLUSTER
         ),
-        "check": Entry(
+        "check": CommandEntry(
             "kvstore.cli.check",
             "check",
             "Verify a stopped member's data, or benchmark a cluster.",
             _TOOLS,
         ),
-        "make-mirror": Entry(
+        "make-mirror": CommandEntry(
             _COMMANDS + "mirror", "make_mirror", "Mirror keys to another cluster.", _TOOLS
         ),
-        "version": Entry(
+        "version": CommandEntry(
             _COMMANDS + "about",
             "version",
             "Print the kvstore version and the etcd API version.",
             _TOOLS,
         ),
-        "completion": Entry(
+        "completion": CommandEntry(
             _COMMANDS + "about", "completion", "Print a shell completion script.", _TOOLS
         ),
     }

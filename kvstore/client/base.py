@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from kvstore.client.bell import Bell
+from kvstore.client.bell import Wakeup
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint, Rotation, parse_endpoints
 from kvstore.client.errors import (
@@ -31,7 +31,7 @@ from kvstore.client.limits import (
     PING_INTERVAL_S,
     PING_TIMEOUT_S,
     RECONNECT_MAX_S,
-    TLS_LOOK_S,
+    TLS_DIAGNOSIS_INTERVAL_S,
     WATCH_BACKOFF_MAX_S,
 )
 from kvstore.client.logins import Login, Secret
@@ -40,7 +40,7 @@ from kvstore.client.tls import Pem, Tls
 from kvstore.client.values import MembersResult
 
 if TYPE_CHECKING:
-    from kvstore.client.handshakes import Trouble
+    from kvstore.client.handshakes import TlsDiagnosis
     from kvstore.client.unverified import Tunnels
 
 __all__ = (
@@ -59,8 +59,8 @@ _serialize = operator.methodcaller("SerializeToString")
 
 _LEASE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-_LEFT = "before "
-_NO_MATTER_OF_TLS = ("refused", "No route", "unreachable", "imed out", "imeout", "resolution")
+_RETIRED_PREFIX = "before "
+_UNREACHABLE_MARKERS = ("refused", "No route", "unreachable", "imed out", "imeout", "resolution")
 """Fragments of gRPC error messages that indicate an unreachable server, not a TLS failure."""
 
 C = TypeVar("C", bound="ConnectionBase")
@@ -87,7 +87,7 @@ class ConnectionBase(ABC):
     def __post_init__(self) -> None:
         self.lock = threading.Lock()
         self.closed = False
-        self.closing = Bell(lambda: ClientClosedError("the client was closed"))
+        self.closing = Wakeup(lambda: ClientClosedError("the client was closed"))
         """Triggered by `close`. Background workers subscribe to it in order to stop."""
         self.pid = os.getpid()
         self.lease_clock = lease_clock if self.clock is time.monotonic else self.clock
@@ -96,14 +96,14 @@ class ConnectionBase(ABC):
         self._callables: dict[tuple[str, str], Any] = {}
         self._pinned: dict[str, Endpoint] = {}
         self._tunnels: Tunnels | None = None
-        self._looks: dict[str, tuple[float, Trouble | None]] = {}
+        self._tls_diagnoses: dict[str, tuple[float, TlsDiagnosis | None]] = {}
 
     @abstractmethod
     def make_channel(self, endpoint: Endpoint) -> Any:
         """Creates a blocking or asyncio gRPC channel."""
 
     @property
-    def deserted(self) -> bool:
+    def threads_gone(self) -> bool:
         """Whether background threads are gone, possibly while holding locks.
 
         This is the case during interpreter shutdown and in a forked child.
@@ -128,10 +128,10 @@ class ConnectionBase(ABC):
     def unary(self, endpoint: Endpoint, method: Method) -> Any:
         """Returns the cached gRPC callable for a unary method on `endpoint`."""
         name = (endpoint.text, method.path)
-        found = self._callables.get(name)
-        if found is None or self.closed or self.pid != os.getpid():
-            found = self._callables[name] = method_on(self._channel(endpoint), method)
-        return found
+        callable_ = self._callables.get(name)
+        if callable_ is None or self.closed or self.pid != os.getpid():
+            callable_ = self._callables[name] = method_on(self._channel(endpoint), method)
+        return callable_
 
     def stream(self, endpoint: Endpoint, method: Method, kind: str = "unary_stream") -> Any:
         """Returns the gRPC callable for a streaming method. `kind` is grpcio's name for its
@@ -139,7 +139,7 @@ class ConnectionBase(ABC):
         return method_on(self._channel(endpoint), method, kind)
 
     def _channel(self, endpoint: Endpoint) -> Any:
-        check_process(self.pid)  # must precede the lock; see `deserted`
+        check_process(self.pid)  # must precede the lock; see `threads_gone`
         with self.lock:
             self.check_usable()
             channel = self._channels.get(endpoint.text)
@@ -153,11 +153,11 @@ class ConnectionBase(ABC):
             return max(self.timeout_s, call.default_timeout_s)
         return call.timeout_s
 
-    def attempts(self, call: Unary[Any], latest: float) -> Attempts:
-        """Returns the retry state for a call that must finish by the time `latest`."""
+    def attempts(self, call: Unary[Any], deadline: float) -> Attempts:
+        """Returns the retry state for a call that must finish by the time `deadline`."""
         return Attempts(
             call.effect,
-            min(self.clock() + self.timeout_of(call), latest),
+            min(self.clock() + self.timeout_of(call), deadline),
             len(self.rotation.all),
             self.random,
             single=bool(call.endpoint),
@@ -175,11 +175,11 @@ class ConnectionBase(ABC):
         if blames_endpoint(error):
             self.rotation.failed(endpoint)
             if endpoint.secure and self.tls.reread():
-                self._leave_channels()
+                self._retire_channels()
         self.login.explain(error)
         return error
 
-    def explained(self, error: KvError, endpoint: Endpoint) -> KvError:
+    def diagnose_tls(self, error: KvError, endpoint: Endpoint) -> KvError:
         """Returns a TlsError if TLS caused the connection failure, and otherwise `error`.
 
         Blocks while it probes the server.
@@ -187,19 +187,19 @@ class ConnectionBase(ABC):
         if not may_be_tls(error):
             return error
         now = self.clock()
-        looked_at, cause = self._looks.get(endpoint.text, (-math.inf, None))
-        if now - looked_at > TLS_LOOK_S:
-            from kvstore.client.handshakes import trouble
+        diagnosed_at, cause = self._tls_diagnoses.get(endpoint.text, (-math.inf, None))
+        if now - diagnosed_at > TLS_DIAGNOSIS_INTERVAL_S:
+            from kvstore.client.handshakes import diagnose
 
-            cause = trouble(endpoint, self.tls)
-            self._looks[endpoint.text] = now, cause
+            cause = diagnose(endpoint, self.tls)
+            self._tls_diagnoses[endpoint.text] = now, cause
         if cause is None:
             return error
-        told = TlsError(cause.sentence, endpoint=endpoint.text)
-        told.lasting = cause.lasting
-        return told
+        tls_error = TlsError(cause.message, endpoint=endpoint.text)
+        tls_error.lasting = cause.permanent
+        return tls_error
 
-    def plain_target(self, endpoint: Endpoint) -> str:
+    def insecure_target(self, endpoint: Endpoint) -> str:
         """Returns the target for an insecure channel: the endpoint, or a local TLS tunnel to it."""
         if not endpoint.secure:
             return endpoint.target
@@ -210,20 +210,20 @@ class ConnectionBase(ABC):
             self.closing.subscribe(self._tunnels.close)
         return self._tunnels.target(endpoint)
 
-    def _leave_channels(self) -> None:
+    def _retire_channels(self) -> None:
         """Makes later calls use new channels, with the latest certificates.
 
         The old channels stay open until the client is closed.
         """
         with self.lock:
             self._callables.clear()
-            self._looks.clear()
+            self._tls_diagnoses.clear()
             for text, channel in list(self._channels.items()):
-                if not text.startswith(_LEFT):
-                    self._channels[f"{_LEFT}{len(self._channels)} {text}"] = channel
+                if not text.startswith(_RETIRED_PREFIX):
+                    self._channels[f"{_RETIRED_PREFIX}{len(self._channels)} {text}"] = channel
                     del self._channels[text]
 
-    def pause_s(self, failures: int) -> float:
+    def reconnect_delay_s(self, failures: int) -> float:
         """Returns the backoff after `failures` failed streams; 0 until each endpoint was tried."""
         rounds, rest = divmod(failures, len(self.rotation.all))
         return 0.0 if rest else backoff_s(rounds, self.random, WATCH_BACKOFF_MAX_S)
@@ -337,7 +337,7 @@ class ClientBase(Generic[C]):
         connection = self._connection
         connection.login = connection.login.successor(user, password, token)
 
-    def _take_endpoints(self, members: MembersResult) -> tuple[str, ...]:
+    def _update_endpoints(self, members: MembersResult) -> tuple[str, ...]:
         """Replaces the endpoints with the client URLs of the voting members, if there are any."""
         urls = [url for each in members.members if not each.is_learner for url in each.client_urls]
         if urls:
@@ -366,7 +366,7 @@ def check_process(pid: int) -> None:
 def may_be_tls(error: KvError) -> bool:
     """Returns whether `error` is a connection failure that TLS may have caused."""
     return isinstance(error, ConnectError) and not any(
-        sign in error.message for sign in _NO_MATTER_OF_TLS
+        marker in error.message for marker in _UNREACHABLE_MARKERS
     )
 
 

@@ -7,22 +7,22 @@ from collections.abc import Callable
 
 from kvstore.client.errors import KvError
 
-__all__ = ("Bell",)
+__all__ = ("Wakeup",)
 
 
-class Bell:
+class Wakeup:
     """A resettable flag that interrupts the waits subscribed to it. Thread-safe."""
 
     def __init__(self, reason: Callable[[], KvError]) -> None:
-        self._make = reason
+        self._make_error = reason
         self._lock = threading.Lock()
-        self._rung = False
+        self._triggered = False
         self._callbacks: dict[Callable[[], object], None] = {}
 
-    def ring(self) -> None:
+    def trigger(self) -> None:
         """Sets the flag and calls all subscribers."""
         with self._lock:
-            self._rung = True
+            self._triggered = True
             callbacks = list(self._callbacks)
         for callback in callbacks:
             callback()
@@ -30,16 +30,16 @@ class Bell:
     def reset(self) -> None:
         """Clears the flag, so that later waits are not interrupted."""
         with self._lock:
-            self._rung = False
+            self._triggered = False
 
     def reason(self) -> KvError | None:
-        return self._make() if self._rung else None
+        return self._make_error() if self._triggered else None
 
     def subscribe(self, callback: Callable[[], object]) -> None:
         with self._lock:
             self._callbacks[callback] = None
-            rung = self._rung
-        if rung:
+            triggered = self._triggered
+        if triggered:
             callback()
 
     def unsubscribe(self, callback: Callable[[], object]) -> None:

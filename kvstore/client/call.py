@@ -53,9 +53,9 @@ def method_of(request: Any) -> Method:
     )
 
 
-def as_is(answer: T) -> T:
+def as_is(response: T) -> T:
     """Returns the response unchanged; the converter for operations that return raw messages."""
-    return answer
+    return response
 
 
 class Unary(NamedTuple, Generic[T]):

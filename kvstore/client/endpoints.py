@@ -27,8 +27,8 @@ class Endpoint:
 
         `secure` applies if there is no scheme. Raises ValueError if the string is invalid.
         """
-        scheme, mark, rest = text.strip().rpartition("://")
-        if mark and scheme not in ("http", "https", "unix", "unixs"):
+        scheme, separator, rest = text.strip().rpartition("://")
+        if separator and scheme not in ("http", "https", "unix", "unixs"):
             raise ValueError(
                 f"invalid endpoint {text!r}: scheme {scheme!r} is not http, https or unix"
             )
@@ -39,12 +39,12 @@ class Endpoint:
         rest = rest.rstrip("/")
         if not rest or "/" in rest or any(c.isspace() for c in rest):
             raise ValueError(f"invalid endpoint {text!r}: expected host:port")
-        return cls(text.strip(), _with_port(rest, text), scheme == "https" if mark else secure)
+        return cls(text.strip(), _with_port(rest, text), scheme == "https" if separator else secure)
 
 
 def _with_port(address: str, text: str) -> str:
-    host, mark, port = address.rpartition(":")
-    if not mark or address.endswith("]") or (host.count(":") and not host.endswith("]")):
+    host, separator, port = address.rpartition(":")
+    if not separator or address.endswith("]") or (host.count(":") and not host.endswith("]")):
         if address.count(":") and not address.startswith("["):
             address = f"[{address}]"
         return f"{address}:{DEFAULT_PORT}"
@@ -57,8 +57,10 @@ def parse_endpoints(
     endpoints: str | Iterable[str], *, secure: bool = False
 ) -> tuple[Endpoint, ...]:
     """Parses a list or a comma-separated string of endpoints, dropping duplicates."""
-    texts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
-    parsed = dict.fromkeys(Endpoint.parse(text, secure=secure) for text in texts if text.strip())
+    addresses = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
+    parsed = dict.fromkeys(
+        Endpoint.parse(text, secure=secure) for text in addresses if text.strip()
+    )
     if not parsed:
         raise ValueError("no endpoint given")
     return tuple(parsed)
@@ -73,7 +75,7 @@ class Rotation:
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._state: tuple[tuple[Endpoint, ...], int] = (tuple(endpoints), 0)
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
 
     @property
     def all(self) -> tuple[Endpoint, ...]:
@@ -86,17 +88,17 @@ class Rotation:
 
     def failed(self, endpoint: Endpoint) -> None:
         """Advances to the next endpoint if `endpoint` is still the current one."""
-        with self._changing:
+        with self._lock:
             endpoints, index = self._state
             if endpoints[index] == endpoint:
                 self._state = (endpoints, (index + 1) % len(endpoints))
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
         """Replaces the endpoints, staying on the current one if it is in the new list."""
-        kept = tuple(endpoints)
-        with self._changing:
+        updated = tuple(endpoints)
+        with self._lock:
             current = self.current
-            self._state = (kept, kept.index(current) if current in kept else 0)
+            self._state = (updated, updated.index(current) if current in updated else 0)
 
 
 def outgoing_address(target: str) -> str:
@@ -111,20 +113,20 @@ def outgoing_address(target: str) -> str:
         )
     host, _, port = target.rpartition(":")
     try:
-        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)
+        address_infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)
     except OSError as error:
         raise ValueError(
             f"cannot detect the local address: cannot resolve {host!r} ({error}); pass address="
         ) from None
-    problem = ""
-    for family, kind, protocol, _, place in found:
+    last_error = ""
+    for family, kind, protocol, _, sockaddr in address_infos:
         try:
             with socket.socket(family, kind, protocol) as probe:
                 # Connecting a datagram socket only consults the routing table.
-                probe.connect(place)
+                probe.connect(sockaddr)
                 return str(probe.getsockname()[0])
         except OSError as error:
-            problem = str(error)
+            last_error = str(error)
     raise ValueError(
-        f"cannot detect the local address: no route to {target} ({problem}); pass address="
+        f"cannot detect the local address: no route to {target} ({last_error}); pass address="
     )

@@ -94,9 +94,13 @@ class KvError(EtcdError):
 
     def __str__(self) -> str:
         """Returns the message, adding the endpoint to transport errors, where gRPC omits it."""
-        of_transport = self.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-        told = self.message.startswith("etcdserver:") or self.endpoint in self.message
-        return f"{self.message} ({self.endpoint})" if of_transport and not told else self.message
+        is_transport_error = self.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
+        omit_endpoint = self.message.startswith("etcdserver:") or self.endpoint in self.message
+        return (
+            f"{self.message} ({self.endpoint})"
+            if is_transport_error and not omit_endpoint
+            else self.message
+        )
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.code.name}, {self.message!r}, {self.outcome.value})"
@@ -279,7 +283,7 @@ _NEVER_SENT = (
 )
 
 # Status codes that leave the outcome of a write unknown, unless the message is a known etcd error.
-_UNDECIDED = frozenset(
+_UNKNOWN_OUTCOME_CODES = frozenset(
     {
         Code.CANCELLED,
         Code.UNKNOWN,
@@ -291,22 +295,22 @@ _UNDECIDED = frozenset(
     }
 )
 
-_UNREADABLE_ANSWER = "Exception deserializing response!"
+_DESERIALIZATION_ERROR = "Exception deserializing response!"
 
 
 def from_status(code: int, message: str, *, write: bool, endpoint: str = "") -> KvError:
     """Converts a gRPC status to a KvError. `write` is true if the request can change state."""
-    known = Code(code)
-    if any(text in message for text in _NEVER_SENT) and known is Code.UNAVAILABLE:
+    status_code = Code(code)
+    if any(text in message for text in _NEVER_SENT) and status_code is Code.UNAVAILABLE:
         return ConnectError(message, endpoint=endpoint)
     entry = lookup(code, message)
     kind = _BY_ENTRY.get(entry.message) if entry is not None else None
     if kind is None:
-        kind = _BY_CODE.get(known, KvError)
+        kind = _BY_CODE.get(status_code, KvError)
     return kind(
         message if entry is None else entry.message,
-        code=known,
-        outcome=_outcome(known, message, entry, write),
+        code=status_code,
+        outcome=_outcome(status_code, message, entry, write),
         endpoint=endpoint,
     )
 
@@ -316,6 +320,6 @@ def _outcome(code: Code, message: str, entry: EtcdError | None, write: bool) -> 
         return Outcome.NOT_APPLIED
     if entry is not None:
         return Outcome.NOT_APPLIED if entry.outcome_known else Outcome.UNKNOWN
-    if code is Code.INTERNAL and message.startswith(_UNREADABLE_ANSWER):
+    if code is Code.INTERNAL and message.startswith(_DESERIALIZATION_ERROR):
         return Outcome.APPLIED
-    return Outcome.UNKNOWN if code in _UNDECIDED else Outcome.NOT_APPLIED
+    return Outcome.UNKNOWN if code in _UNKNOWN_OUTCOME_CODES else Outcome.NOT_APPLIED

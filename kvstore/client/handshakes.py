@@ -15,22 +15,22 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvstore.base.tls_contexts import new_context
-from kvstore.client.limits import HANDSHAKE_S, LAST_WORDS_S
+from kvstore.client.limits import HANDSHAKE_S, TLS_ALERT_WAIT_S
 
 if TYPE_CHECKING:
     from cryptography import x509
 
     from kvstore.client.endpoints import Endpoint
 
-__all__ = ("Trouble", "context_of", "server_name_of", "trouble")
+__all__ = ("TlsDiagnosis", "context_of", "server_name_of", "diagnose")
 
 _NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
-_WANTS_CERTIFICATE = ("CERTIFICATE_REQUIRED", "BAD_CERTIFICATE", "HANDSHAKE_FAILURE")
-_HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+_CERTIFICATE_REQUIRED = ("CERTIFICATE_REQUIRED", "BAD_CERTIFICATE", "HANDSHAKE_FAILURE")
+_CLIENT_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 _SETTINGS = 4
-"""The HTTP/2 frame type with which a server responds to the client preface in `_HELLO`."""
-_ENDED, _NOT_YET = 10, 9
-_OTHER_HOST = (62, 64)
+"""The HTTP/2 frame type with which a server responds to the client preface in `_CLIENT_PREFACE`."""
+_EXPIRED, _NOT_YET_VALID = 10, 9
+_HOST_MISMATCH = (62, 64)
 """OpenSSL verification codes. Any code not listed here is reported as an untrusted issuer."""
 
 
@@ -49,11 +49,11 @@ class _TlsSettings(Protocol):
     def name(self, which: str, /) -> str: ...
 
 
-class Trouble(NamedTuple):
+class TlsDiagnosis(NamedTuple):
     """The cause of a failed connection."""
 
-    sentence: str
-    lasting: bool = True
+    message: str
+    permanent: bool = True
     """Whether the configuration must change. If false, the server may just be shutting down."""
 
 
@@ -67,13 +67,13 @@ def context_of(tls: _TlsSettings, *, verify: bool = True) -> ssl.SSLContext:
     elif tls.ca is None:
         context.load_default_certs()
     else:
-        _trust(context, tls)
+        _load_ca(context, tls)
     if tls.cert is not None and tls.key is not None:
-        _show(context, tls)
+        _load_client_certificate(context, tls)
     return context
 
 
-def _trust(context: ssl.SSLContext, tls: _TlsSettings) -> None:
+def _load_ca(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     assert tls.ca is not None
     try:
         # `cadata` must be ASCII, but comments in a PEM file can contain any character.
@@ -87,7 +87,7 @@ def _trust(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # matches gRPC's behavior
 
 
-def _show(context: ssl.SSLContext, tls: _TlsSettings) -> None:
+def _load_client_certificate(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     cert, key = tls.cert or b"", tls.key or b""
     if b"-----BEGIN CERTIFICATE" not in cert:
         raise ValueError(f"cannot load {tls.name('cert')}: no PEM certificate found")
@@ -96,7 +96,7 @@ def _show(context: ssl.SSLContext, tls: _TlsSettings) -> None:
     with _in_file(cert + b"\n" + key) as path:
         try:
             context.load_cert_chain(path, password=_no_password)
-        except _LockedError:
+        except _EncryptedKeyError:
             raise ValueError(
                 f"cannot load key {tls.name('key')}: it is encrypted with a password; decrypt it "
                 "with: openssl pkey -in KEY -out NEW"
@@ -131,12 +131,12 @@ def _in_file(pair: bytes) -> Iterator[str]:
         yield named.name
 
 
-class _LockedError(Exception):
+class _EncryptedKeyError(Exception):
     pass
 
 
 def _no_password() -> str:
-    raise _LockedError
+    raise _EncryptedKeyError
 
 
 def server_name_of(endpoint: Endpoint, tls: _TlsSettings) -> str:
@@ -146,14 +146,16 @@ def server_name_of(endpoint: Endpoint, tls: _TlsSettings) -> str:
     return tls.server_name or endpoint.target.rpartition(":")[0].strip("[]")
 
 
-def trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
+def diagnose(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
     """Returns the TLS problem that prevents a connection, or None if TLS is not the cause.
 
     Messages must not contain ": ", because callers shorten gRPC errors to the part after the last
     one.
     """
     try:
-        return _secure_trouble(endpoint, tls) if endpoint.secure else _plain_trouble(endpoint, tls)
+        return (
+            _diagnose_tls(endpoint, tls) if endpoint.secure else _diagnose_plaintext(endpoint, tls)
+        )
     except (OSError, ValueError):  # the server is unreachable or slow, which is not a TLS problem
         return None
 
@@ -168,114 +170,121 @@ def _connect(endpoint: Endpoint) -> socket.socket:
     return socket.create_connection((host.strip("[]"), int(port)), HANDSHAKE_S)
 
 
-def _plain_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
-    said = f"{endpoint.text} requires TLS; use https://{_bare(endpoint)}"
+def _diagnose_plaintext(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
+    message = f"{endpoint.text} requires TLS; use https://{_bare(endpoint)}"
     if not tls.given:
-        said += ", and specify its CA bundle (ca=, --cacert) unless the system trusts its CA"
+        message += ", and specify its CA bundle (ca=, --cacert) unless the system trusts its CA"
     try:
-        with _connect(endpoint) as plain, context_of(tls, verify=False).wrap_socket(plain):
-            return Trouble(said)
+        with _connect(endpoint) as sock, context_of(tls, verify=False).wrap_socket(sock):
+            return TlsDiagnosis(message)
     except ssl.SSLError as error:
-        return Trouble(said) if "ALERT" in (error.reason or "") else None
+        return TlsDiagnosis(message) if "ALERT" in (error.reason or "") else None
 
 
-def _speaks_plainly(endpoint: Endpoint) -> bool:
+def _accepts_plaintext(endpoint: Endpoint) -> bool:
     """Returns whether the endpoint accepts plaintext HTTP/2."""
-    with _connect(endpoint) as plain:
-        plain.sendall(_HELLO)
-        return plain.recv(9)[3:4] == bytes((_SETTINGS,))
+    with _connect(endpoint) as sock:
+        sock.sendall(_CLIENT_PREFACE)
+        return sock.recv(9)[3:4] == bytes((_SETTINGS,))
 
 
-def _secure_trouble(endpoint: Endpoint, tls: _TlsSettings) -> Trouble | None:
+def _diagnose_tls(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
     name = server_name_of(endpoint, tls)
     try:
         with (
-            _connect(endpoint) as plain,
-            context_of(tls).wrap_socket(plain, server_hostname=name) as secure,
+            _connect(endpoint) as sock,
+            context_of(tls).wrap_socket(sock, server_hostname=name) as secure,
         ):
             # With TLS 1.3, the server verifies the client certificate after the client has
             # completed the handshake.
-            secure.settimeout(LAST_WORDS_S)
+            secure.settimeout(TLS_ALERT_WAIT_S)
             if secure.recv(1):
                 return None
-            doubt = (
+            hint = (
                 "if it requires a client certificate, specify one (cert= and key=, --cert and "
                 "--key)"
             )
             if tls.cert:
-                doubt = (
+                hint = (
                     f"it may not trust the issuer of {tls.name('cert')}, or the certificate may "
                     "be revoked"
                 )
-            return Trouble(
+            return TlsDiagnosis(
                 f"{endpoint.text} closed the connection after the TLS handshake (see the server "
-                f"log); {doubt}",
-                lasting=False,
+                f"log); {hint}",
+                permanent=False,
             )
     except ssl.SSLCertVerificationError as error:
-        return Trouble(_refused_by_us(error, endpoint, tls, name))
+        return TlsDiagnosis(_describe_verification_error(error, endpoint, tls, name))
     except (ssl.SSLEOFError, ConnectionResetError):  # it is shutting down, or does not support TLS
-        return _no_tls(endpoint) if _speaks_plainly(endpoint) else None
+        return _no_tls(endpoint) if _accepts_plaintext(endpoint) else None
     except ssl.SSLError as error:
         reason = error.reason or ""
-        if any(sign in reason for sign in _NO_TLS):
+        if any(marker in reason for marker in _NO_TLS):
             return _no_tls(endpoint)
-        return Trouble(_refused_by_them(reason, endpoint, tls)) if "ALERT" in reason else None
+        return (
+            TlsDiagnosis(_describe_server_alert(reason, endpoint, tls))
+            if "ALERT" in reason
+            else None
+        )
 
 
-def _no_tls(endpoint: Endpoint) -> Trouble:
-    return Trouble(f"{endpoint.text} does not use TLS; use http://{_bare(endpoint)}")
+def _no_tls(endpoint: Endpoint) -> TlsDiagnosis:
+    return TlsDiagnosis(f"{endpoint.text} does not use TLS; use http://{_bare(endpoint)}")
 
 
-def _refused_by_us(
+def _describe_verification_error(
     error: ssl.SSLCertVerificationError, endpoint: Endpoint, tls: _TlsSettings, name: str
 ) -> str:
-    shown = _certificate_of(endpoint, tls, name)
-    whose = f"the certificate of {endpoint.text}"
-    if error.verify_code == _ENDED and shown.not_valid_after_utc > datetime.now(UTC):
-        return f"a CA certificate in the chain of {whose} has expired; replace it on the server"
-    if error.verify_code == _ENDED:
-        return f"{whose} expired on {shown.not_valid_after_utc:%Y-%m-%d}; replace it on the server"
-    if error.verify_code == _NOT_YET:
-        since = f"{shown.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
-        return f"{whose} is not valid before {since}; check this host's clock"
-    if error.verify_code in _OTHER_HOST:
-        hosts = ", ".join(_hosts(shown)) or "no host names"
+    certificate = _certificate_of(endpoint, tls, name)
+    subject = f"the certificate of {endpoint.text}"
+    if error.verify_code == _EXPIRED and certificate.not_valid_after_utc > datetime.now(UTC):
+        return f"a CA certificate in the chain of {subject} has expired; replace it on the server"
+    if error.verify_code == _EXPIRED:
         return (
-            f"{whose} is valid for {hosts}, not {name}; use one of those names in the endpoint, "
+            f"{subject} expired on {certificate.not_valid_after_utc:%Y-%m-%d}; replace it on the "
+            "server"
+        )
+    if error.verify_code == _NOT_YET_VALID:
+        since = f"{certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+        return f"{subject} is not valid before {since}; check this host's clock"
+    if error.verify_code in _HOST_MISMATCH:
+        hosts = ", ".join(_hosts(certificate)) or "no host names"
+        return (
+            f"{subject} is valid for {hosts}, not {name}; use one of those names in the endpoint, "
             "or reissue the certificate with this name"
         )
-    where = f"by a CA in {tls.name('ca')}" if tls.ca else "by a CA that the system trusts"
+    expected_issuer = f"by a CA in {tls.name('ca')}" if tls.ca else "by a CA that the system trusts"
     return (
-        f"{whose} was not signed {where}, but by {_title(shown)}; specify that CA's certificate "
-        "(ca=, --cacert)"
+        f"{subject} was not signed {expected_issuer}, but by {_issuer_name(certificate)}; specify "
+        "that CA's certificate (ca=, --cacert)"
     )
 
 
-def _refused_by_them(reason: str, endpoint: Endpoint, tls: _TlsSettings) -> str:
-    there = endpoint.text
-    own = (
+def _describe_server_alert(reason: str, endpoint: Endpoint, tls: _TlsSettings) -> str:
+    server = endpoint.text
+    client = (
         f"the client certificate {tls.name('cert')}"
         if tls.cert
         else "a client without a certificate"
     )
     if "INTERNAL_ERROR" in reason:
-        return f"{there} cannot load its own certificates; see the server log"
-    if tls.cert is None and any(sign in reason for sign in _WANTS_CERTIFICATE):
+        return f"{server} cannot load its own certificates; see the server log"
+    if tls.cert is None and any(marker in reason for marker in _CERTIFICATE_REQUIRED):
         return (
-            f"{there} requires a client certificate; specify one with its key (cert= and key=, "
+            f"{server} requires a client certificate; specify one with its key (cert= and key=, "
             "--cert and --key)"
         )
     if "UNKNOWN_CA" in reason:
         return (
-            f"{there} does not trust the CA that signed {own}; use a certificate from a CA that "
-            "it trusts"
+            f"{server} does not trust the CA that signed {client}; use a certificate from a CA "
+            "that it trusts"
         )
     if "EXPIRED" in reason:
-        return f"{there} reports that {own} has expired; replace it"
+        return f"{server} reports that {client} has expired; replace it"
     if "REVOKED" in reason:
-        return f"{there} reports that {own} has been revoked; replace it"
-    return f"{there} rejected {own} ({reason.replace('_', ' ').lower()}); see the server log"
+        return f"{server} reports that {client} has been revoked; replace it"
+    return f"{server} rejected {client} ({reason.replace('_', ' ').lower()}); see the server log"
 
 
 def _certificate_of(endpoint: Endpoint, tls: _TlsSettings, name: str) -> x509.Certificate:
@@ -283,8 +292,8 @@ def _certificate_of(endpoint: Endpoint, tls: _TlsSettings, name: str) -> x509.Ce
     from cryptography import x509
 
     with (
-        _connect(endpoint) as plain,
-        context_of(tls, verify=False).wrap_socket(plain, server_hostname=name) as secure,
+        _connect(endpoint) as sock,
+        context_of(tls, verify=False).wrap_socket(sock, server_hostname=name) as secure,
     ):
         return x509.load_der_x509_certificate(secure.getpeercert(True) or b"")
 
@@ -299,7 +308,7 @@ def _hosts(certificate: x509.Certificate) -> list[str]:
     return [str(each.value) for each in names]
 
 
-def _title(certificate: x509.Certificate) -> str:
+def _issuer_name(certificate: x509.Certificate) -> str:
     if certificate.issuer == certificate.subject:
         return "itself"
     return certificate.issuer.rfc4514_string()

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from kvstore.client.call import Effect, Unary
 from kvstore.pb import identity_pb2 as pb
 
-__all__ = ("Signed", "Trusted", "authorities", "rotate", "sign")
+__all__ = ("IssuedCertificate", "TrustBundle", "authorities", "rotate", "sign")
 
 
-class Signed(NamedTuple):
+class IssuedCertificate(NamedTuple):
     """A newly issued workload certificate."""
 
     identity: str
@@ -29,7 +29,7 @@ class Signed(NamedTuple):
     """The CA that signed the certificate."""
 
 
-class Trusted(NamedTuple):
+class TrustBundle(NamedTuple):
     """The current trust bundle."""
 
     authorities: str
@@ -38,13 +38,13 @@ class Trusted(NamedTuple):
     """The active signing CA. Certificates signed by another CA should be renewed."""
 
 
-def _trusted(answer: pb.AuthoritiesResponse) -> Trusted:
-    return Trusted(answer.certificates, answer.signer)
+def _trust_bundle(response: pb.AuthoritiesResponse) -> TrustBundle:
+    return TrustBundle(response.certificates, response.signer)
 
 
 def sign(
     service: str, request: bytes, *, namespace: str = "", timeout: float | None = None
-) -> Unary[Signed]:
+) -> Unary[IssuedCertificate]:
     """Issues a certificate for a service.
 
     Args:
@@ -59,20 +59,20 @@ def sign(
     return Unary.of(
         pb.SignRequest(namespace=namespace, service=service, request=request),
         Effect.REPEATABLE,
-        lambda answer: Signed(
-            answer.identity,
-            answer.certificates,
-            answer.authorities,
-            answer.renew_after_ms / 1000,
-            answer.signer,
+        lambda response: IssuedCertificate(
+            response.identity,
+            response.certificates,
+            response.authorities,
+            response.renew_after_ms / 1000,
+            response.signer,
         ),
         timeout,
     )
 
 
-def authorities(*, timeout: float | None = None) -> Unary[Trusted]:
+def authorities(*, timeout: float | None = None) -> Unary[TrustBundle]:
     """Reads the bundle of CAs that services should trust."""
-    return Unary.of(pb.AuthoritiesRequest(), Effect.READ, _trusted, timeout)
+    return Unary.of(pb.AuthoritiesRequest(), Effect.READ, _trust_bundle, timeout)
 
 
 def rotate(
@@ -81,7 +81,7 @@ def rotate(
     *,
     overlap_s: float = 0.0,
     timeout: float | None = None,
-) -> Unary[Trusted]:
+) -> Unary[TrustBundle]:
     """Rotates the signing CA, to either a supplied or a newly generated one.
 
     Args:
@@ -97,4 +97,4 @@ def rotate(
     request = pb.RotateRequest(
         certificates=certificates, key=key, overlap_ms=round(overlap_s * 1000)
     )
-    return Unary.of(request, Effect.WRITE, _trusted, timeout)
+    return Unary.of(request, Effect.WRITE, _trust_bundle, timeout)

@@ -26,7 +26,7 @@ def is_due(ttl_s: int, age_s: float) -> bool:
 
 
 @dataclass(slots=True)
-class _Entry:
+class _ScheduledLease:
     ttl_s: int
     due: float
     expires: float
@@ -36,14 +36,16 @@ class KeepAliveSchedule:
     """The renewal and expiry times of a client's leases."""
 
     def __init__(self) -> None:
-        self._entries: dict[int, _Entry] = {}
+        self._entries: dict[int, _ScheduledLease] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def add(self, lease_id: int, ttl_s: int, sent: float) -> None:
-        """Schedules a lease whose grant or renewal request was sent at the time `sent`."""
-        self._entries[lease_id] = _Entry(ttl_s, sent + ttl_s / KEEP_ALIVE_FRACTION, sent + ttl_s)
+    def add(self, lease_id: int, ttl_s: int, sent_at: float) -> None:
+        """Schedules a lease whose grant or renewal request was sent at the time `sent_at`."""
+        self._entries[lease_id] = _ScheduledLease(
+            ttl_s, sent_at + ttl_s / KEEP_ALIVE_FRACTION, sent_at + ttl_s
+        )
 
     def drop(self, lease_id: int) -> None:
         self._entries.pop(lease_id, None)
@@ -55,23 +57,24 @@ class KeepAliveSchedule:
         """
         ready = [(e.expires, i) for i, e in self._entries.items() if e.due <= now]
         ready.sort()
-        taken = []
+        renewals = []
         for _, lease_id in ready[:KEEP_ALIVE_PARALLEL]:
             entry = self._entries[lease_id]
             timeout_s = min(entry.ttl_s / KEEP_ALIVE_FRACTION, KEEP_ALIVE_TIMEOUT_MAX_S)
             timeout_s = max(timeout_s, KEEP_ALIVE_TIMEOUT_MIN_S)
             entry.due = now + timeout_s + KEEP_ALIVE_RETRY_S
-            taken.append((lease_id, timeout_s))
-        return taken
+            renewals.append((lease_id, timeout_s))
+        return renewals
 
-    def renewed(self, lease_id: int, ttl_s: int, sent: float) -> bool:
-        """Records the response to a renewal sent at `sent`. Returns False if the lease is gone."""
+    def renewed(self, lease_id: int, ttl_s: int, sent_at: float) -> bool:
+        """Records the response to a renewal sent at `sent_at`. Returns False if the lease is
+        gone."""
         if lease_id not in self._entries:
             return True
         if ttl_s <= 0:
             del self._entries[lease_id]
             return False
-        self.add(lease_id, ttl_s, sent)
+        self.add(lease_id, ttl_s, sent_at)
         return True
 
     def failed(self, lease_id: int, now: float) -> None:
@@ -82,10 +85,10 @@ class KeepAliveSchedule:
 
     def expired(self, now: float) -> list[int]:
         """Removes and returns the leases whose TTL has elapsed without a successful renewal."""
-        gone = [lease_id for lease_id, e in self._entries.items() if e.expires <= now]
-        for lease_id in gone:
+        expired_ids = [lease_id for lease_id, e in self._entries.items() if e.expires <= now]
+        for lease_id in expired_ids:
             del self._entries[lease_id]
-        return gone
+        return expired_ids
 
     def next_wake(self) -> float | None:
         """Returns the time of the next renewal or expiry, or None if there are no leases."""

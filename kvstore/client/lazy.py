@@ -12,7 +12,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, TypeVar, cast
 
-__all__ = ("LazyMethod", "RECIPES", "adopt", "adopted", "find", "load", "methods_of")
+__all__ = ("LazyMethod", "RECIPES", "copy_metadata", "wraps_lazily", "find", "load", "methods_of")
 
 RECIPES = (
     "barrier",
@@ -37,16 +37,18 @@ def find(package: str, name: str, *modules: str) -> Any:
 
     Returns a public name from the first of `modules` that exports it, or a submodule.
     """
-    here = sys.modules[package]
-    if name in here.__all__:
+    package_module = sys.modules[package]
+    if name in package_module.__all__:
         for each in modules:
             module = import_module(f"{package}.{each}")
             if name in module.__all__:
-                setattr(here, name, getattr(module, name))
+                setattr(package_module, name, getattr(module, name))
                 return getattr(module, name)
     if not name.startswith("_") and find_spec(f"{package}.{name}") is not None:
         return import_module(f"{package}.{name}")
-    raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name, obj=here)
+    raise AttributeError(
+        f"module {package!r} has no attribute {name!r}", name=name, obj=package_module
+    )
 
 
 def load(module: str, name: str) -> Any:
@@ -75,33 +77,33 @@ def methods_of(module: str, name: str, methods: tuple[str, ...]) -> type:
     The module is imported when one of `methods` is first accessed.
     """
 
-    def later(method: str) -> LazyMethod:
+    def lazy_method(method: str) -> LazyMethod:
         return LazyMethod(lambda: getattr(load(module, name), method))
 
-    return type(name, (), {each: later(each) for each in methods})
+    return type(name, (), {each: lazy_method(each) for each in methods})
 
 
 M = TypeVar("M", bound=Callable[..., Any])
 
 
-def adopted(method: M, build: Callable[..., Any]) -> M:
+def wraps_lazily(method: M, build: Callable[..., Any]) -> M:
     """Returns a lazy descriptor that gives `method` the metadata of `build` on first access."""
 
     def make() -> M:
         if not sys.is_finalizing():  # during shutdown, other modules may already be gone
-            adopt(method, build)
+            copy_metadata(method, build)
         return method
 
     return cast("M", LazyMethod(make))
 
 
-def adopt(method: Any, build: Callable[..., Any]) -> None:
+def copy_metadata(method: Any, build: Callable[..., Any]) -> None:
     """Copies the name, signature and docstring of `build` to `method`, for `help` and editors."""
     signature = inspect.signature(build)
-    own = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    self_parameter = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
     parameters = [each for each in signature.parameters.values() if each.name != "self"]
     method.__signature__ = signature.replace(
-        parameters=[own, *parameters],
+        parameters=[self_parameter, *parameters],
         return_annotation=_unwrapped(signature.return_annotation),
     )
     method.__name__ = build.__name__

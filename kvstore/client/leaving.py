@@ -8,13 +8,13 @@ from contextlib import contextmanager
 
 from kvstore.client.errors import ClientClosedError, KvError
 
-__all__ = ("leaving",)
+__all__ = ("preserve_error",)
 
 logger = logging.getLogger("kvstore.client")
 
 
 @contextmanager
-def leaving(failure: object) -> Iterator[None]:
+def preserve_error(failure: object) -> Iterator[None]:
     """Wraps cleanup code, logging its KvError instead of raising it if `failure` is set.
 
     An outage often makes both the block and the cleanup fail. Only the block's exception shows

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 __all__ = (
-    "ANSWER_S",
+    "RESPONSE_TIMEOUT_S",
     "BACKOFF_FIRST_S",
     "BACKOFF_JITTER",
     "BACKOFF_MAX_S",
-    "CLEANUP_PART",
+    "CLEANUP_FRACTION",
     "CLEANUP_S",
     "CONNECT_TIMEOUT_S",
     "DEFAULT_PORT",
     "DEFAULT_TIMEOUT_S",
-    "ENDING_S",
+    "SHUTDOWN_TIMEOUT_S",
     "KEEP_ALIVE_FRACTION",
     "KEEP_ALIVE_PARALLEL",
     "KEEP_ALIVE_RETRY_S",
@@ -23,11 +23,11 @@ __all__ = (
     "PING_INTERVAL_S",
     "PING_TIMEOUT_S",
     "HANDSHAKE_S",
-    "LAST_WORDS_S",
+    "TLS_ALERT_WAIT_S",
     "RECONNECT_MAX_S",
     "SCAN_PAGE",
     "SESSION_TTL_S",
-    "TLS_LOOK_S",
+    "TLS_DIAGNOSIS_INTERVAL_S",
     "WATCH_BACKOFF_MAX_S",
     "WATCH_BUFFER",
     "WATCH_FRAGMENTS_MAX",
@@ -47,10 +47,10 @@ LOGINS_PER_CALL = 3
 CLEANUP_S = 0.2
 """Maximum time that a recipe reserves from the caller's timeout for cleanup."""
 
-CLEANUP_PART = 0.25
+CLEANUP_FRACTION = 0.25
 """Maximum fraction of the timeout reserved for cleanup. The rest runs in the background."""
 
-ENDING_S = 1.0
+SHUTDOWN_TIMEOUT_S = 1.0
 """How long `cancel` and `close` wait for threads and connections before abandoning them."""
 
 CONNECT_TIMEOUT_S = 2.0
@@ -59,10 +59,10 @@ CONNECT_TIMEOUT_S = 2.0
 HANDSHAKE_S = 1.0
 """Timeout of each step of the handshake that diagnoses a TLS failure."""
 
-LAST_WORDS_S = 0.3
+TLS_ALERT_WAIT_S = 0.3
 """How long the diagnostic handshake waits for the server to reject the client certificate."""
 
-TLS_LOOK_S = 1.0
+TLS_DIAGNOSIS_INTERVAL_S = 1.0
 """Minimum interval between TLS diagnoses of the same endpoint."""
 
 RECONNECT_MAX_S = 1.0
@@ -74,7 +74,7 @@ PING_INTERVAL_S = 10.0
 PING_TIMEOUT_S = 5.0
 """How long to wait for a ping response before closing the connection."""
 
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 """Time allowed for a response, on top of any requested wait, before failing over."""
 
 BACKOFF_FIRST_S = 0.025

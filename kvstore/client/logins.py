@@ -22,7 +22,7 @@ Secret: TypeAlias = str | Path
 
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
 
-_TOKEN_ENDED = frozenset(
+_STALE_TOKEN_ERRORS = frozenset(
     {
         catalogue.INVALID_AUTH_TOKEN.message,
         catalogue.AUTH_OLD_REVISION.message,
@@ -41,7 +41,7 @@ class Login:
         """The metadata to send with each call, or None if a login is required first."""
         self.attempts = 0
         """The number of completed login attempts, successful or not."""
-        self._refusal: KvError | None = None
+        self._last_error: KvError | None = None
         self.user = user
         self._password = password
         self._token = token
@@ -70,7 +70,7 @@ class Login:
     def succeeded(self, token: str) -> Metadata:
         """Stores the token from a successful login; it is empty if authentication is disabled."""
         self.attempts += 1
-        self._refusal = None
+        self._last_error = None
         self.metadata = metadata = _metadata(token)
         return metadata
 
@@ -79,22 +79,23 @@ class Login:
         if error.message == catalogue.AUTH_NOT_ENABLED.message:
             return self.succeeded("")
         self.attempts += 1
-        self._refusal = error
+        self._last_error = error
         raise error
 
-    def share(self, attempts: int) -> None:
+    def raise_concurrent_failure(self, attempts: int) -> None:
         """Raises the error of any login that failed since the attempt count was `attempts`.
 
         A wrong password is therefore sent once, not once per waiting thread.
         """
-        if self.attempts != attempts and self._refusal is not None:
-            raise copy.copy(self._refusal)
+        if self.attempts != attempts and self._last_error is not None:
+            raise copy.copy(self._last_error)
 
-    def ended(self, error: KvError, sent: Metadata) -> bool:
-        """Returns whether a call rejected with the metadata `sent` may succeed with a new token."""
-        if error.message not in _TOKEN_ENDED:
+    def handle_stale_token(self, error: KvError, sent_metadata: Metadata) -> bool:
+        """Returns whether a call rejected with the metadata `sent_metadata` may succeed with a new
+        token."""
+        if error.message not in _STALE_TOKEN_ERRORS:
             return False
-        if sent != self.metadata:
+        if sent_metadata != self.metadata:
             return True  # the token has already been replaced
         if self.user:
             self.metadata = None
@@ -104,34 +105,36 @@ class Login:
                 self.metadata = _metadata(_read(self._token))
             except (OSError, ValueError):
                 return False  # the file may be in the middle of an update
-            return sent != self.metadata
+            return sent_metadata != self.metadata
         return False
 
-    def after_stream(self, error: KvError, sent: Metadata, *, served: bool) -> KvError:
+    def after_stream(
+        self, error: KvError, sent_metadata: Metadata, *, established: bool
+    ) -> KvError:
         """Maps a stream's final error to UnavailableError if the stream should be reopened.
 
-        A stream that was already established (`served`) waits for new credentials instead of
+        A stream that was already established (`established`) waits for new credentials instead of
         failing.
         """
-        if self.ended(error, sent):
+        if self.handle_stale_token(error, sent_metadata):
             return UnavailableError("the token has expired")
         if isinstance(error, DeadlineError):  # from the login; streams have no deadline
             return UnavailableError(error.message)
-        waits = isinstance(error, LoginError) or error.message in _TOKEN_ENDED
-        if served and waits and (self.user or isinstance(self._token, Path)):
+        is_auth_error = isinstance(error, LoginError) or error.message in _STALE_TOKEN_ERRORS
+        if established and is_auth_error and (self.user or isinstance(self._token, Path)):
             return UnavailableError(error.message)
         return error
 
     def explain(self, error: KvError) -> None:
         """Adds a note with the user and the remedy to an authentication or permission error."""
-        about = f"user {self.user!r}" if self.user else "this client's token"
+        subject = f"user {self.user!r}" if self.user else "this client's token"
         if isinstance(error, LoginError):
             error.add_note(
-                f"login failed for {about}; check the password, and use set_login() to update a "
+                f"login failed for {subject}; check the password, and use set_login() to update a "
                 "running client"
             )
         elif error.code is catalogue.Code.PERMISSION_DENIED:
-            error.add_note(f"{about} has no role that grants this permission")
+            error.add_note(f"{subject} has no role that grants this permission")
         elif error.message == catalogue.USER_EMPTY.message and not self.user:
             error.add_note(
                 "authentication is enabled; pass user and password, or token, to the client"

@@ -25,7 +25,7 @@ from kvstore.client.cluster_operations import (
 )
 from kvstore.client.keys import Key
 from kvstore.client.limits import LONG_TIMEOUT_S
-from kvstore.client.requests import Sealed, delete_request, put_request, range_request
+from kvstore.client.requests import RedactedRequest, delete_request, put_request, range_request
 from kvstore.client.values import (
     DeleteResult,
     Header,
@@ -424,7 +424,7 @@ def keep_alive_once(lease_id: int, *, timeout: float | None = None) -> Unary[Lea
 def authenticate(name: str, password: str, *, timeout: float | None = None) -> Unary[str]:
     """Exchanges a user name and password for a token."""
     return Unary.of(
-        Sealed(pb.AuthenticateRequest(name=name, password=password)),
+        RedactedRequest(pb.AuthenticateRequest(name=name, password=password)),
         Effect.READ,
         lambda m: str(m.token),
         timeout,

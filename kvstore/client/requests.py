@@ -9,10 +9,10 @@ from kvstore.client.keys import NUL, Key, span, to_bytes
 from kvstore.client.values import SortOrder, SortTarget, WatchFilter
 from kvstore.pb import rpc_pb2 as pb
 
-__all__ = ("Sealed", "delete_request", "put_request", "range_request", "watch_request")
+__all__ = ("RedactedRequest", "delete_request", "put_request", "range_request", "watch_request")
 
 
-class Sealed:
+class RedactedRequest:
     """Wraps a request that contains a secret, to keep it out of logs and tracebacks."""
 
     __slots__ = ("DESCRIPTOR", "_message")

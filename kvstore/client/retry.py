@@ -28,10 +28,10 @@ from kvstore.client.errors import (
     UnavailableError,
 )
 from kvstore.client.limits import (
-    ANSWER_S,
     BACKOFF_FIRST_S,
     BACKOFF_JITTER,
     BACKOFF_MAX_S,
+    RESPONSE_TIMEOUT_S,
 )
 
 __all__ = ("Attempts", "backoff_s", "blames_endpoint")
@@ -39,7 +39,7 @@ __all__ = ("Attempts", "backoff_s", "blames_endpoint")
 _HALVING_MIN_S = 0.5
 """The lower limit when an attempt's timeout is halved."""
 
-_REFUSED_UNDONE = frozenset(
+_REJECTED_BEFORE_APPLY = frozenset(
     {
         catalogue.PROPOSAL_DROPPED.message,
         catalogue.NOT_SUPPORTED_FOR_LEARNER.message,
@@ -52,15 +52,15 @@ _REFUSED_UNDONE = frozenset(
 
 def backoff_s(rounds: int, random: Callable[[], float], limit_s: float = BACKOFF_MAX_S) -> float:
     """Returns the exponential backoff, with jitter, after `rounds` failed rounds (at least 1)."""
-    pause = min(BACKOFF_FIRST_S * 2.0 ** min(rounds - 1, 16), limit_s)
-    return pause * (1 + BACKOFF_JITTER * (2 * random() - 1))
+    backoff = min(BACKOFF_FIRST_S * 2.0 ** min(rounds - 1, 16), limit_s)
+    return backoff * (1 + BACKOFF_JITTER * (2 * random() - 1))
 
 
 def blames_endpoint(error: KvError) -> bool:
     """Returns whether the error is specific to its endpoint, so that another may succeed."""
     return (
         isinstance(error, (UnavailableError, DeadlineError))
-        or error.message in _REFUSED_UNDONE
+        or error.message in _REJECTED_BEFORE_APPLY
         or (error.code == catalogue.Code.CANCELLED and error.message not in catalogue.CATALOGUE)
     )
 
@@ -73,8 +73,8 @@ class Attempts:
         "_effect",
         "_endpoints",
         "_failures",
-        "_least_s",
-        "_maybe_done",
+        "_maybe_applied",
+        "_min_attempt_s",
         "_random",
         "_single",
     )
@@ -98,9 +98,9 @@ class Attempts:
         self._endpoints = endpoints
         self._random = random
         self._single = single
-        self._least_s = max(waits_s + ANSWER_S if waits_s else 0.0, _HALVING_MIN_S)
+        self._min_attempt_s = max(waits_s + RESPONSE_TIMEOUT_S if waits_s else 0.0, _HALVING_MIN_S)
         self._failures = 0
-        self._maybe_done = False
+        self._maybe_applied = False
 
     @property
     def deadline(self) -> float:
@@ -109,13 +109,13 @@ class Attempts:
 
     def timeout_s(self, now: float) -> float | None:
         """Returns the timeout of the next attempt, or None if there is no deadline."""
-        left = self._deadline - now
-        if math.isinf(left):
+        remaining_s = self._deadline - now
+        if math.isinf(remaining_s):
             return None
         halve = self._effect is not Effect.WRITE and self._endpoints > 1 and not self._single
         if halve:
-            return max(left / 2, min(left, self._least_s), 0.0)
-        return max(left, 0.0)
+            return max(remaining_s / 2, min(remaining_s, self._min_attempt_s), 0.0)
+        return max(remaining_s, 0.0)
 
     def failed(self, error: KvError, now: float) -> float | None:
         """Returns the backoff before the next attempt, or None if `error` should be raised.
@@ -123,21 +123,24 @@ class Attempts:
         If any attempt had an unknown outcome, the final error is marked as unknown too.
         """
         self._failures += 1
-        self._maybe_done |= error.outcome is Outcome.UNKNOWN
-        if not self._single and self._repeats(error):
-            pause = 0.0
+        self._maybe_applied |= error.outcome is Outcome.UNKNOWN
+        if not self._single and self._should_retry(error):
+            backoff = 0.0
             if self._failures % self._endpoints == 0:
-                pause = backoff_s(self._failures // self._endpoints, self._random)
-            if now + pause < self._deadline:
-                return pause
-        if self._maybe_done:
+                backoff = backoff_s(self._failures // self._endpoints, self._random)
+            if now + backoff < self._deadline:
+                return backoff
+        if self._maybe_applied:
             error.mark_unknown()
         return None
 
-    def _repeats(self, error: KvError) -> bool:
+    def _should_retry(self, error: KvError) -> bool:
         if isinstance(error, TlsError) and error.lasting and self._failures >= self._endpoints:
             return False  # retrying cannot help until the TLS configuration changes
-        if isinstance(error, (ConnectError, NoLeaderError)) or error.message in _REFUSED_UNDONE:
+        if (
+            isinstance(error, (ConnectError, NoLeaderError))
+            or error.message in _REJECTED_BEFORE_APPLY
+        ):
             return error.outcome is Outcome.NOT_APPLIED
         if self._effect is Effect.WRITE:
             return False

@@ -28,7 +28,7 @@ def put(name: str, text: Key, *, timeout: float | None = None) -> Unary[None]:
         timeout: Timeout in seconds.
     """
     request = pb.PutSecretRequest(name=name, text=to_bytes(text))
-    return Unary.of(request, Effect.REPEATABLE, lambda _answer: None, timeout)
+    return Unary.of(request, Effect.REPEATABLE, lambda _response: None, timeout)
 
 
 def get(name: str, *, timeout: float | None = None) -> Unary[bytes]:
@@ -43,7 +43,7 @@ def get(name: str, *, timeout: float | None = None) -> Unary[bytes]:
         secret.
     """
     request = pb.GetSecretRequest(name=name)
-    return Unary.of(request, Effect.READ, lambda answer: bytes(answer.text), timeout)
+    return Unary.of(request, Effect.READ, lambda response: bytes(response.text), timeout)
 
 
 def delete(name: str, *, timeout: float | None = None) -> Unary[DeleteResult]:
@@ -61,7 +61,7 @@ def secrets(*, timeout: float | None = None) -> Unary[Mapping[str, str]]:
     return Unary.of(
         pb.ListSecretsRequest(),
         Effect.READ,
-        lambda answer: {each.name: each.key for each in answer.secrets},
+        lambda response: {each.name: each.key for each in response.secrets},
         timeout,
     )
 
@@ -71,6 +71,6 @@ def reseal(*, timeout: float | None = None) -> Unary[int]:
     return Unary.of(
         pb.ResealRequest(),
         Effect.REPEATABLE,
-        lambda answer: int(answer.resealed),
+        lambda response: int(response.resealed),
         timeout,
     )

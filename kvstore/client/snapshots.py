@@ -84,7 +84,7 @@ class SnapshotTarget:
                 target = self._path.open("wb")
             else:
                 self._path = Path(os.path.realpath(self._path))
-                self._part, target = _draft(self._path)
+                self._part, target = _create_temp_file(self._path)
         self._file = target
 
     def write(self, blob: bytes) -> None:
@@ -137,31 +137,31 @@ def _sync_directory(path: Path) -> None:
             raise
 
 
-def _draft(target: Path) -> tuple[Path, BinaryIO]:
+def _create_temp_file(target: Path) -> tuple[Path, BinaryIO]:
     """Creates an exclusive temporary file, removing any that a killed process left at its path.
 
     A writer holds a lock on its file, and a file is removed only by the holder of its lock.
     """
     for number in count(1):
         path = Path(f"{target}.part" if number == 1 else f"{target}.{number}.part")
-        with suppress(OSError), path.open("r+b") as left:
-            if _locked(left, fcntl.LOCK_EX | fcntl.LOCK_NB) and _is_at(left, path):
+        with suppress(OSError), path.open("r+b") as leftover:
+            if _try_lock(leftover, fcntl.LOCK_EX | fcntl.LOCK_NB) and _is_at(leftover, path):
                 path.unlink()
         with suppress(FileExistsError):
             # Restrict access, because a backup contains all values and password hashes.
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            draft = os.fdopen(os.open(path, flags, 0o600), "wb")
-            _locked(draft, fcntl.LOCK_EX)
-            if _is_at(draft, path):
-                return path, draft
-            draft.close()  # another process removed it as abandoned before it was locked
+            temp_file = os.fdopen(os.open(path, flags, 0o600), "wb")
+            _try_lock(temp_file, fcntl.LOCK_EX)
+            if _is_at(temp_file, path):
+                return path, temp_file
+            temp_file.close()  # another process removed it as abandoned before it was locked
     raise AssertionError("unreachable")
 
 
-def _locked(file: BinaryIO, how: int) -> bool:
+def _try_lock(file: BinaryIO, operation: int) -> bool:
     """Returns whether the lock was acquired. Without lock support, stale files are not removed."""
     try:
-        fcntl.flock(file, how)
+        fcntl.flock(file, operation)
     except OSError:
         return False
     return True

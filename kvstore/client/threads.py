@@ -18,14 +18,21 @@ from typing import Any, Self
 
 import grpc
 
-from kvstore.client.limits import ENDING_S
+from kvstore.client.limits import SHUTDOWN_TIMEOUT_S
 
-__all__ = ("Stream", "StreamEnded", "close_channels", "in_time", "start_thread", "wait_ended")
+__all__ = (
+    "Stream",
+    "StreamClosedError",
+    "close_channels",
+    "finite_timeout",
+    "start_thread",
+    "join_threads",
+)
 
 logger = logging.getLogger("kvstore.client")
 
 
-def in_time(timeout: float | None) -> float | None:
+def finite_timeout(timeout: float | None) -> float | None:
     """Converts math.inf to None, because threading and grpcio raise OverflowError for it."""
     return None if timeout == math.inf else timeout
 
@@ -37,22 +44,24 @@ def start_thread(work: Callable[[], None], name: str) -> threading.Thread:
     return thread
 
 
-def wait_ended(threads: Iterable[threading.Thread], within_s: float = ENDING_S) -> None:
-    """Joins the threads, except the current one, for at most `within_s` seconds in total."""
-    until = time.monotonic() + within_s
+def join_threads(
+    threads: Iterable[threading.Thread], timeout_s: float = SHUTDOWN_TIMEOUT_S
+) -> None:
+    """Joins the threads, except the current one, for at most `timeout_s` seconds in total."""
+    until = time.monotonic() + timeout_s
     for thread in threads:
         if thread is not threading.current_thread():
             thread.join(max(until - time.monotonic(), 0.0))
             if thread.is_alive():
-                logger.debug("%s did not exit within %g s; abandoning it", thread, within_s)
+                logger.debug("%s did not exit within %g s; abandoning it", thread, timeout_s)
 
 
 def close_channels(channels: Iterable[Any]) -> None:
     """Closes channels in separate threads, because grpcio blocks until their calls finish."""
-    wait_ended([start_thread(channel.close, "kvstore-close") for channel in channels])
+    join_threads([start_thread(channel.close, "kvstore-close") for channel in channels])
 
 
-class StreamEnded(grpc.RpcError):  # type: ignore[misc]
+class StreamClosedError(grpc.RpcError):  # type: ignore[misc]
     """The final status of a stream. Unlike grpcio's error, it does not reference the call."""
 
     def __init__(self, code: Any, details: str | None) -> None:
@@ -70,8 +79,8 @@ class StreamEnded(grpc.RpcError):  # type: ignore[misc]
 class Stream(Iterator[Any]):
     """An iterator over the responses of a streaming call. The reader must cancel it.
 
-    A failed stream raises `StreamEnded`. grpcio's calls take a lock when they are finalized. At
-    interpreter shutdown, a killed grpcio daemon thread may hold that lock, which would hang the
+    A failed stream raises `StreamClosedError`. grpcio's calls take a lock when they are finalized.
+    At interpreter shutdown, a killed grpcio daemon thread may hold that lock, which would hang the
     process. No call may therefore be left to the final garbage collection.
     """
 
@@ -93,11 +102,11 @@ class Stream(Iterator[Any]):
         try:
             return next(call)
         except grpc.RpcError as failure:
-            ended = StreamEnded(failure.code(), failure.details())
+            error = StreamClosedError(failure.code(), failure.details())
             # The exception is the call itself. Break the reference cycle through its traceback.
             failure.__traceback__ = None
         self._call = call = None
-        raise ended
+        raise error
 
     def write(self, request: Any) -> None:
         """Sends a request on a client-streaming call."""

@@ -17,7 +17,7 @@ __all__ = ("Pem", "Tls")
 Pem: TypeAlias = str | Path | bytes | None
 """PEM data, or the path of a PEM file."""
 
-_Marks: TypeAlias = tuple[tuple[int, int, int], ...]
+_FileStamps: TypeAlias = tuple[tuple[int, int, int], ...]
 
 
 class Tls:
@@ -39,7 +39,7 @@ class Tls:
         self.server_name = server_name
         self.verify = verify
         self._credentials: Any = None
-        self._marks = self._look()
+        self._stamps = self._stat_files()
         self.ca, self.cert, self.key = map(_content, self._sources)
         self._check()
 
@@ -68,10 +68,10 @@ class Tls:
         Invalid files are ignored until they change again, because a certificate and its key are not
         replaced atomically.
         """
-        marks = self._look()
-        if marks == self._marks:
+        stamps = self._stat_files()
+        if stamps == self._stamps:
             return False
-        self._marks = marks
+        self._stamps = stamps
         before = self.ca, self.cert, self.key
         try:
             self.ca, self.cert, self.key = map(_content, self._sources)
@@ -94,16 +94,16 @@ class Tls:
 
             context_of(self)
 
-    def _look(self) -> _Marks:
-        marks = []
+    def _stat_files(self) -> _FileStamps:
+        stamps = []
         for source in self._sources:
             if isinstance(source, str | Path):
                 try:
-                    found = os.stat(source)
-                    marks.append((found.st_ino, found.st_size, found.st_mtime_ns))
+                    stat = os.stat(source)
+                    stamps.append((stat.st_ino, stat.st_size, stat.st_mtime_ns))
                 except OSError:
-                    marks.append((0, 0, 0))
-        return tuple(marks)
+                    stamps.append((0, 0, 0))
+        return tuple(stamps)
 
 
 def _content(source: Pem) -> bytes | None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvstore.client.handshakes import context_of, server_name_of
-from kvstore.client.limits import CONNECT_TIMEOUT_S, ENDING_S
+from kvstore.client.limits import CONNECT_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
 
 if TYPE_CHECKING:
     from kvstore.client.endpoints import Endpoint
@@ -38,7 +38,7 @@ class Tunnels:
         self._directory = Path(tempfile.mkdtemp(prefix="kvstore-"))
         self._remove = weakref.finalize(self, _remove, self._directory, os.getpid())
         self._count = 0
-        self._carriers: set[asyncio.Task[None]] = set()
+        self._forwarders: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="kvstore-tls", daemon=True)
         self._thread.start()
@@ -55,7 +55,7 @@ class Tunnels:
         """Closes all tunnels and removes their sockets. Idempotent."""
         with contextlib.suppress(RuntimeError):  # the loop is already closed
             self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(ENDING_S)
+        self._thread.join(SHUTDOWN_TIMEOUT_S)
         self._remove()
 
     # Methods that run in the tunnel thread.
@@ -73,20 +73,20 @@ class Tunnels:
     def _accept(
         self, endpoint: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        carrier = self._loop.create_task(self._carry(endpoint, reader, writer))
-        self._carriers.add(carrier)
-        carrier.add_done_callback(self._carriers.discard)
+        forwarder = self._loop.create_task(self._forward(endpoint, reader, writer))
+        self._forwarders.add(forwarder)
+        forwarder.add_done_callback(self._forwarders.discard)
 
-    async def _carry(
+    async def _forward(
         self, endpoint: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         writers = [writer]
         try:
-            there, back = await self._connect(endpoint)
-            writers.append(back)
-            async with asyncio.TaskGroup() as both:
-                both.create_task(_copy(reader, back))
-                both.create_task(_copy(there, writer))
+            upstream_reader, upstream_writer = await self._connect(endpoint)
+            writers.append(upstream_writer)
+            async with asyncio.TaskGroup() as group:
+                group.create_task(_copy(reader, upstream_writer))
+                group.create_task(_copy(upstream_reader, writer))
         except* OSError:
             pass  # gRPC sees the connection close and reconnects
         finally:

@@ -12,7 +12,7 @@ from typing import Any
 
 from kvstore.client.call import Effect, Unary
 from kvstore.client.keys import NUL, Key, span
-from kvstore.client.requests import Sealed
+from kvstore.client.requests import RedactedRequest
 from kvstore.pb import auth_pb2 as auth
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tokens_pb2 as tokens
@@ -67,7 +67,7 @@ def user_add(name: str, password: str | None) -> Unary[None]:
         password=password or "",
         options=auth.UserAddOptions(no_password=password is None),
     )
-    return _change(Sealed(request))
+    return _change(RedactedRequest(request))
 
 
 def user_delete(name: str) -> Unary[None]:
@@ -83,7 +83,7 @@ def user_passwd(name: str, password: str) -> Unary[None]:
         password: The new password.
     """
     request = pb.AuthUserChangePasswordRequest(name=name, password=password)
-    return _change(Sealed(request))
+    return _change(RedactedRequest(request))
 
 
 def user_get(name: str) -> Unary[tuple[str, ...]]:
@@ -222,7 +222,7 @@ def token_revoke(name: str) -> Unary[None]:
 
 
 def _change(request: Any) -> Unary[None]:
-    return Unary.of(request, Effect.WRITE, lambda _answer: None)
+    return Unary.of(request, Effect.WRITE, lambda _response: None)
 
 
 def _range(key: Key, prefix: bool, from_key: bool, range_end: Key) -> tuple[bytes, bytes]:

@@ -9,8 +9,8 @@
   server sends them again.
 - A watch without a start revision takes it from the first `created` response.
 - If a server reports an older revision than the watch has seen, either the member is lagging or the
-  cluster was restored from a backup. `in_doubt` is then true, and the caller must execute the
-  request from `question` and pass the result to `compare`.
+  cluster was restored from a backup. `needs_revision_check` is then true, and the caller must
+  execute the request from `revision_request` and pass the result to `check_revision`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ __all__ = ("WATCH", "WatchCursor")
 
 WATCH = Method("/etcdserverpb.Watch/Watch", pb.WatchResponse)
 
-_ALL_OF_THE_STREAM = -1
+_STREAM_WATCH_ID = -1
 """The watch ID in the response to `request_progress`, which applies to the entire stream."""
 
 _LOG = logging.getLogger(__name__)
@@ -57,13 +57,13 @@ class WatchCursor:
         """Creates a cursor. `seen` is a revision that the cluster is known to have reached."""
         self._create = create
         self._require_leader = require_leader
-        self._pieces: list[Any] = []
+        self._fragments: list[Any] = []
         self._leaderless = 0
         self.next_revision = create.start_revision
         """The first undelivered revision; 0 until a watch without a start revision is created."""
         self.created = False
         """Whether the server has accepted the watch on the current stream."""
-        self.in_doubt = False
+        self.needs_revision_check = False
         self._seen = seen
         """The latest revision that a server has reported."""
 
@@ -74,8 +74,8 @@ class WatchCursor:
 
     def open_request(self) -> pb.WatchRequest:
         """Resets the per-stream state and returns the first request for a new stream."""
-        self._pieces.clear()
-        self.created = self.in_doubt = False
+        self._fragments.clear()
+        self.created = self.needs_revision_check = False
         create = pb.WatchCreateRequest()
         create.CopyFrom(self._create)
         create.start_revision = self.next_revision
@@ -89,9 +89,9 @@ class WatchCursor:
         NoLeaderError if another stream should be tried (see `stream_failed`).
         """
         if message.canceled:
-            raise _end_of_watch(message)
+            raise _cancellation_error(message)
         revision = message.header.revision
-        self.in_doubt = message.created and revision < self._seen
+        self.needs_revision_check = message.created and revision < self._seen
         self._seen = max(self._seen, revision)
         if message.created:
             self.created = True
@@ -99,18 +99,18 @@ class WatchCursor:
             if self.next_revision == 0:
                 self.next_revision = message.header.revision + 1
             return None
-        if message.fragment or self._pieces:
+        if message.fragment or self._fragments:
             return self._collect(message)
         return self._deliver(message.events, message)
 
-    def question(self) -> Unary[RangeResult]:
+    def revision_request(self) -> Unary[RangeResult]:
         """Returns a linearizable read, whose revision is at least any that a client has seen."""
         return operations.range(self._create.key, count_only=True)
 
-    def compare(self, answer: RangeResult) -> None:
+    def check_revision(self, result: RangeResult) -> None:
         """Raises WatchCompacted if the cluster's revision is lower than the watch has seen."""
-        self.in_doubt = False
-        revision = answer.header.revision
+        self.needs_revision_check = False
+        revision = result.header.revision
         if revision < self._seen:
             _LOG.warning(
                 "cluster revision went back to %d from %d; it was restored from a backup",
@@ -119,16 +119,16 @@ class WatchCursor:
             raise WatchCompacted(revision + 1)
 
     def _collect(self, message: Any) -> WatchResponse | None:
-        self._pieces.append(message)
-        if len(self._pieces) > WATCH_FRAGMENTS_MAX:
+        self._fragments.append(message)
+        if len(self._fragments) > WATCH_FRAGMENTS_MAX:
             raise KvError(
                 f"watch: more than {WATCH_FRAGMENTS_MAX} fragments of one response",
                 code=Code.INTERNAL,
             )
         if message.fragment:
             return None
-        pieces, self._pieces = self._pieces, []
-        return self._deliver([each for piece in pieces for each in piece.events], message)
+        fragments, self._fragments = self._fragments, []
+        return self._deliver([each for fragment in fragments for each in fragment.events], message)
 
     def _deliver(self, changes: Any, message: Any) -> WatchResponse | None:
         start = self.next_revision
@@ -149,8 +149,8 @@ class WatchCursor:
         if revision == 0 or revision + 1 < self.next_revision:
             return None
         self.next_revision = revision + 1
-        asked_for = self._create.progress_notify or message.watch_id == _ALL_OF_THE_STREAM
-        return WatchResponse(header(message.header), (), revision) if asked_for else None
+        requested = self._create.progress_notify or message.watch_id == _STREAM_WATCH_ID
+        return WatchResponse(header(message.header), (), revision) if requested else None
 
     def stream_failed(self, error: KvError, endpoints: int) -> KvError | None:
         """Returns None if a stream that failed should be reopened, otherwise the final error.
@@ -168,7 +168,7 @@ class WatchCursor:
         return None if error.code in _RESUMABLE else error
 
 
-def _end_of_watch(message: Any) -> KvError:
+def _cancellation_error(message: Any) -> KvError:
     if message.compact_revision:
         return WatchCompacted(message.compact_revision)
     reason: str = message.cancel_reason

@@ -9,11 +9,11 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from kvstore.mesh.issuers import configuration_url
-from kvstore.mesh.shapes import Labels, TextMatch
+from kvstore.mesh.shapes import Labels, StringMatch
 from kvstore.model.names import ServiceName
 
 __all__ = (
-    "AccessRule",
+    "AuthorizationRule",
     "Action",
     "AuthorizationPolicy",
     "Condition",
@@ -56,19 +56,19 @@ class Source:
     """Conditions on the caller. Each set field must match one of its values, and each `not_…` field
     none."""
 
-    principals: tuple[TextMatch, ...] = ()
+    principals: tuple[StringMatch, ...] = ()
     """Identities without `spiffe://`: `cluster.local/ns/shop/sa/order`."""
-    not_principals: tuple[TextMatch, ...] = ()
-    request_principals: tuple[TextMatch, ...] = ()
+    not_principals: tuple[StringMatch, ...] = ()
+    request_principals: tuple[StringMatch, ...] = ()
     """The JWT's `issuer/subject`."""
-    not_request_principals: tuple[TextMatch, ...] = ()
-    namespaces: tuple[TextMatch, ...] = ()
-    not_namespaces: tuple[TextMatch, ...] = ()
+    not_request_principals: tuple[StringMatch, ...] = ()
+    namespaces: tuple[StringMatch, ...] = ()
+    not_namespaces: tuple[StringMatch, ...] = ()
     service_accounts: tuple[ServiceName, ...] = ()
     """Services, matched against the caller's identity."""
     not_service_accounts: tuple[ServiceName, ...] = ()
-    trust_domains: tuple[TextMatch, ...] = ()
-    not_trust_domains: tuple[TextMatch, ...] = ()
+    trust_domains: tuple[StringMatch, ...] = ()
+    not_trust_domains: tuple[StringMatch, ...] = ()
     ip_blocks: tuple[str, ...] = ()
     """CIDR ranges (`10.0.0.0/8`) matched against the peer address."""
     not_ip_blocks: tuple[str, ...] = ()
@@ -81,23 +81,23 @@ class Source:
 class Operation:
     """Conditions on the request. Each set field must match one of its values."""
 
-    hosts: tuple[TextMatch, ...] = ()
+    hosts: tuple[StringMatch, ...] = ()
     """The `Host` as sent, including its port. Case-insensitive."""
-    not_hosts: tuple[TextMatch, ...] = ()
+    not_hosts: tuple[StringMatch, ...] = ()
     ports: tuple[int, ...] = ()
     """Workload ports."""
     not_ports: tuple[int, ...] = ()
-    methods: tuple[TextMatch, ...] = ()
-    not_methods: tuple[TextMatch, ...] = ()
-    paths: tuple[TextMatch, ...] = ()
+    methods: tuple[StringMatch, ...] = ()
+    not_methods: tuple[StringMatch, ...] = ()
+    paths: tuple[StringMatch, ...] = ()
     """Paths without the query."""
-    not_paths: tuple[TextMatch, ...] = ()
+    not_paths: tuple[StringMatch, ...] = ()
 
     @property
     def is_http(self) -> bool:
         """Whether it has conditions that apply only to HTTP."""
-        given = (self.hosts, self.not_hosts, self.methods, self.not_methods)
-        return any((*given, self.paths, self.not_paths))
+        fields = (self.hosts, self.not_hosts, self.methods, self.not_methods)
+        return any((*fields, self.paths, self.not_paths))
 
 
 class Condition(NamedTuple):
@@ -107,14 +107,14 @@ class Condition(NamedTuple):
     """The Istio attribute, such as `request.headers`, `source.ip` or `connection.sni`."""
     names: tuple[str, ...] = ()
     """The bracketed names after the key: a header name or a claim path."""
-    values: tuple[TextMatch, ...] = ()
+    values: tuple[StringMatch, ...] = ()
     """Any of these must match. Addresses and ports are stored as exact matchers."""
-    not_values: tuple[TextMatch, ...] = ()
+    not_values: tuple[StringMatch, ...] = ()
     """None of these may match."""
 
 
 @dataclass(frozen=True, slots=True)
-class AccessRule:
+class AuthorizationRule:
     """An authorization rule. It matches if any source, any operation and all conditions match."""
 
     sources: tuple[Source, ...] = ()
@@ -143,7 +143,7 @@ class AuthorizationPolicy:
     selector: Labels = field(default_factory=dict)
     """Selects workloads in the policy's namespace. Empty selects all of them."""
     action: Action = Action.ALLOW
-    rules: tuple[AccessRule, ...] = ()
+    rules: tuple[AuthorizationRule, ...] = ()
     """Any of these must match. Empty matches nothing, so an ALLOW policy without rules denies
     everything."""
     provider: str = ""

@@ -8,27 +8,36 @@ from dataclasses import replace
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from kvstore.mesh.diff import Change, changes
+from kvstore.mesh.diff import FieldChange, changes
 from kvstore.mesh.limits import DOCUMENTS_MAX
 from kvstore.mesh.lint import check
 from kvstore.mesh.lint.access import without_keys
 from kvstore.mesh.model import LATER_KINDS, AnyDocument
 from kvstore.mesh.names import Scope
-from kvstore.mesh.reading import Problem, encode, read, repetition
+from kvstore.mesh.reading import Problem, duplicate_warning, encode, read
 from kvstore.mesh.workloads import ServiceView
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
-__all__ = ("File", "Loaded", "Outcome", "Step", "Written", "load", "step_of", "warnings")
+__all__ = (
+    "Manifest",
+    "LoadResult",
+    "ApplyOutcome",
+    "ApplyStep",
+    "ParsedResource",
+    "load",
+    "step_of",
+    "warnings",
+)
 
 
-class File(NamedTuple):
+class Manifest(NamedTuple):
     """A manifest to apply."""
 
     name: str
     content: bytes
 
 
-class Written(NamedTuple):
+class ParsedResource(NamedTuple):
     """A parsed resource with its source file and serialized value."""
 
     source: str
@@ -38,49 +47,49 @@ class Written(NamedTuple):
     """The value that will be stored."""
 
 
-class Loaded(NamedTuple):
+class LoadResult(NamedTuple):
     """The result of parsing several manifests."""
 
-    documents: tuple[Written, ...]
+    documents: tuple[ParsedResource, ...]
     problems: tuple[Problem, ...]
 
     @property
-    def mistakes(self) -> tuple[Problem, ...]:
+    def errors(self) -> tuple[Problem, ...]:
         """The errors, without warnings. If there are any, nothing is applied."""
         return tuple(each for each in self.problems if not each.is_warning)
 
 
-def load(files: Iterable[File], scope: Scope, *, are_new: bool = True) -> Loaded:
+def load(files: Iterable[Manifest], scope: Scope, *, are_new: bool = True) -> LoadResult:
     """Parses manifests, in which each resource may appear only once. If `are_new` is set, the
     resources are about to be applied, and JWT rules that can never work are rejected."""
-    found: dict[bytes, Written] = {}
+    found: dict[bytes, ParsedResource] = {}
     problems: list[Problem] = []
     for file in files:
         reading = read(file.content, file.name, scope)
         problems += reading.problems
         for document in reading.documents:
-            if are_new and (useless := list(without_keys(document))):
+            if are_new and (unverifiable := list(without_keys(document))):
                 problems += (
                     Problem(file.name, each.line, each.field, each.text, document=str(document))
-                    for each in useless
+                    for each in unverifiable
                 )
                 continue
             if document.kind in LATER_KINDS and (earlier := found.pop(document.key, None)):
-                problems += repetition(earlier.document, document, file.name)
+                problems += duplicate_warning(earlier.document, document, file.name)
             text = _excess(document, found)
             try:
                 value = b"" if text else encode(document)
-            except Invalid as error:
+            except ValidationError as error:
                 text = str(error)
             if text:
                 line = document.lines.get("spec", 0)
                 problems.append(Problem(file.name, line, "", text, document=str(document)))
             else:
-                found[document.key] = Written(file.name, document, value)
-    return Loaded(tuple(found.values()), tuple(problems))
+                found[document.key] = ParsedResource(file.name, document, value)
+    return LoadResult(tuple(found.values()), tuple(problems))
 
 
-def _excess(document: AnyDocument, found: dict[bytes, Written]) -> str:
+def _excess(document: AnyDocument, found: dict[bytes, ParsedResource]) -> str:
     if other := found.get(document.key):
         return f"{document} is also defined in {other.source}; remove one of the definitions"
     if len(found) >= DOCUMENTS_MAX:
@@ -88,7 +97,7 @@ def _excess(document: AnyDocument, found: dict[bytes, Written]) -> str:
     return ""
 
 
-class Outcome(StrEnum):
+class ApplyOutcome(StrEnum):
     """The effect of applying a resource."""
 
     CREATED = "created"
@@ -96,23 +105,23 @@ class Outcome(StrEnum):
     UNCHANGED = "unchanged"
 
 
-class Step(NamedTuple):
+class ApplyStep(NamedTuple):
     """The planned change to one resource."""
 
-    written: Written
-    outcome: Outcome
-    changes: tuple[Change, ...] = ()
+    written: ParsedResource
+    outcome: ApplyOutcome
+    changes: tuple[FieldChange, ...] = ()
     """The field changes, if the resource already exists."""
 
 
-def step_of(written: Written, stored: bytes | None) -> Step:
+def step_of(written: ParsedResource, stored: bytes | None) -> ApplyStep:
     """Compares a resource with its stored value, which is None if it does not exist."""
     if stored is None:
-        return Step(written, Outcome.CREATED)
+        return ApplyStep(written, ApplyOutcome.CREATED)
     if stored == written.value:
-        return Step(written, Outcome.UNCHANGED)
+        return ApplyStep(written, ApplyOutcome.UNCHANGED)
     found = changes(_object(stored), written.document.written)
-    return Step(written, Outcome.CHANGED if found else Outcome.UNCHANGED, found)
+    return ApplyStep(written, ApplyOutcome.CHANGED if found else ApplyOutcome.UNCHANGED, found)
 
 
 def _object(stored: bytes) -> dict[str, Any]:
@@ -125,16 +134,16 @@ def _object(stored: bytes) -> dict[str, Any]:
 
 
 def warnings(
-    applied: Sequence[Written],
-    in_force: Sequence[AnyDocument],
+    applied: Sequence[ParsedResource],
+    active: Sequence[AnyDocument],
     services: Iterable[ServiceView],
     domain: str,
 ) -> list[Problem]:
     """Returns the lint warnings that the applied resources would have once active, in file
     order."""
     sources = {each.document.key: each.source for each in applied}
-    created = {each.key: each.created for each in in_force if each.key in sources}
-    documents = [each for each in in_force if each.key not in sources]
+    created = {each.key: each.created for each in active if each.key in sources}
+    documents = [each for each in active if each.key not in sources]
     for written in applied:
         document = written.document
         documents.append(replace(document, created=created.get(document.key, 0)))

@@ -18,12 +18,12 @@ from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import DEFAULT_SCOPE, Scope, document_of_key
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import decode
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
-__all__ = ("Book", "Edition", "Stored")
+__all__ = ("ConfigCache", "ConfigSnapshot", "StoredResource")
 
 
-class Stored(Protocol):
+class StoredResource(Protocol):
     """A stored resource."""
 
     @property
@@ -39,7 +39,7 @@ class Stored(Protocol):
         """The key's mod revision."""
 
 
-class Edition(NamedTuple):
+class ConfigSnapshot(NamedTuple):
     """An immutable snapshot of all resources."""
 
     revision: int
@@ -49,66 +49,66 @@ class Edition(NamedTuple):
     """The parse errors of invalid values, by key."""
 
 
-_CLOSED: Final = {
+_FAIL_CLOSED: Final = {
     "authorizationpolicy": ("AuthorizationPolicy", {"action": "DENY", "rules": [{}]}),
     "peerauthentication": ("PeerAuthentication", {"mtls": {"mode": "STRICT"}}),
 }
 """The namespace-wide policy that replaces an invalid resource of each kind."""
 
 
-class _Page(NamedTuple):
+class _CacheEntry(NamedTuple):
     revision: int
     document: AnyDocument | None
     problem: str = ""
 
 
-class Book:
+class ConfigCache:
     """A cache of parsed resources."""
 
     def __init__(self, scope: Scope = DEFAULT_SCOPE) -> None:
         self._scope = scope
-        self._pages: dict[bytes, _Page] = {}
+        self._entries: dict[bytes, _CacheEntry] = {}
 
-    def read(self, stored: Mapping[bytes, Stored]) -> Iterator[None]:
+    def read(self, stored: Mapping[bytes, StoredResource]) -> Iterator[None]:
         """Parses new and changed resources, yielding after each."""
-        for key in self._pages.keys() - stored.keys():
-            del self._pages[key]
+        for key in self._entries.keys() - stored.keys():
+            del self._entries[key]
         for key, each in stored.items():
-            known = self._pages.get(key)
-            if known is None or known.revision != each.revision:
-                self._pages[key] = self._page(key, each)
+            cached = self._entries.get(key)
+            if cached is None or cached.revision != each.revision:
+                self._entries[key] = self._parse(key, each)
                 yield
 
-    def _page(self, key: bytes, stored: Stored) -> _Page:
+    def _parse(self, key: bytes, stored: StoredResource) -> _CacheEntry:
         try:
             document = decode(key, stored.value, stored.created, self._scope)
-        except Invalid as error:
-            return _Page(stored.revision, self._closed(key, stored), str(error))
-        return _Page(stored.revision, document)
+        except ValidationError as error:
+            return _CacheEntry(stored.revision, self._fail_closed(key, stored), str(error))
+        return _CacheEntry(stored.revision, document)
 
-    def _closed(self, key: bytes, stored: Stored) -> AnyDocument | None:
+    def _fail_closed(self, key: bytes, stored: StoredResource) -> AnyDocument | None:
         """Returns the fail-closed replacement for an invalid resource, or None if its kind has
         none."""
         try:
             stem, name = document_of_key(key)
-        except Invalid:
+        except ValidationError:
             return None
-        if stem not in _CLOSED:
+        if stem not in _FAIL_CLOSED:
             return None
-        kind, spec = _CLOSED[stem]
-        told = {
+        kind, spec = _FAIL_CLOSED[stem]
+        manifest = {
             "apiVersion": "security.istio.io/v1",
             "kind": kind,
             "metadata": {"name": name.name, "namespace": name.namespace},
             "spec": spec,
         }
-        return decode(key, json.dumps(told).encode(), stored.created, self._scope)
+        return decode(key, json.dumps(manifest).encode(), stored.created, self._scope)
 
     def __len__(self) -> int:
-        return len(self._pages)
+        return len(self._entries)
 
-    def edition(self, revision: int) -> Edition:
+    def snapshot(self, revision: int) -> ConfigSnapshot:
         """Returns a snapshot of the cached resources."""
-        documents = (page.document for page in self._pages.values() if page.document)
-        problems = {key: page.problem for key, page in self._pages.items() if page.problem}
-        return Edition(revision, Policies(documents, self._scope), problems)
+        documents = (entry.document for entry in self._entries.values() if entry.document)
+        problems = {key: entry.problem for key, entry in self._entries.items() if entry.problem}
+        return ConfigSnapshot(revision, Policies(documents, self._scope), problems)

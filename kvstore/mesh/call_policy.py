@@ -12,7 +12,7 @@ from kvstore.mesh.merging import traffic_policy_of
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.precedence import destination_rule_of, routes_for, virtual_service_of
-from kvstore.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Target, shares
+from kvstore.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Target, weighted_targets
 from kvstore.mesh.shapes import Labels
 from kvstore.mesh.traffic import (
     Balance,
@@ -67,7 +67,7 @@ def call_policy(policies: Policies, host: Host, port: int, caller: Caller) -> Ca
     return CallPolicy(
         shares=tuple(
             Share(target.destination.host, _labels(policies, target.destination, caller), weight)
-            for target, weight in shares(route.route)
+            for target, weight in weighted_targets(route.route)
         ),
         timeout_ms=route.timeout_ms,
         attempts=route.retries.attempts + 1,
@@ -75,7 +75,7 @@ def call_policy(policies: Policies, host: Host, port: int, caller: Caller) -> Ca
         backoff_ms=route.retries.backoff_ms,
         balance=balancer.simple,
         by_key=hashed,
-        prefers_near=policy.nearness.enabled,
+        prefers_near=policy.locality_settings.enabled,
         outliers=policy.outlier_detection,
         requests_max=(policy.connection_pool or ConnectionPool()).http.http2_max_requests,
     )
@@ -85,7 +85,7 @@ def _route(policies: Policies, host: Host, port: int, caller: Caller) -> HttpRou
     """Returns the catch-all route, or a default route to the host itself."""
     document = virtual_service_of(policies, host, caller).document
     routes = routes_for(document.spec, caller, port).http if document else ()
-    if routes and routes[-1].takes_all and routes[-1].route:
+    if routes and routes[-1].is_catch_all and routes[-1].route:
         return routes[-1]
     return HttpRoute(route=(Target(Destination(host)),), retries=policies.retries)
 

@@ -12,7 +12,7 @@ from kvstore.mesh.gateway_reports import RunningGateway, credential_error
 from kvstore.mesh.gateway_selection import serves_listeners
 from kvstore.mesh.model import AnyDocument, Document
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.shapes import CREDENTIALS_LABEL, fits, is_visible
+from kvstore.mesh.shapes import CREDENTIALS_LABEL, is_visible, matches_labels
 from kvstore.mesh.traffic import DestinationRule
 
 __all__ = ("CredentialReference", "backend_references", "listener_references", "server_field")
@@ -94,7 +94,7 @@ def backend_references(
                 each
                 for each in (running if credential.files else candidates)
                 if is_visible(rule.spec.export_to, each.namespace)
-                and fits(rule.spec.workload_selector, each.labels)
+                and matches_labels(rule.spec.workload_selector, each.labels)
             )
             yield CredentialReference(rule, "spec", credential, gateways, rule.spec.host.name)
 

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from kvstore.mesh.model import AnyDocument
 
-__all__ = ("Change", "changes", "diff")
+__all__ = ("FieldChange", "changes", "diff")
 
 
-class Change(NamedTuple):
+class FieldChange(NamedTuple):
     """A changed field."""
 
     field: str
@@ -24,24 +24,24 @@ class Change(NamedTuple):
 
     def __str__(self) -> str:
         if self.before is None:
-            return f"+ {self.field}: {_shown(self.after)}"
+            return f"+ {self.field}: {_format(self.after)}"
         if self.after is None:
-            return f"- {self.field}: {_shown(self.before)}"
-        return f"~ {self.field}: {_shown(self.before)} → {_shown(self.after)}"
+            return f"- {self.field}: {_format(self.before)}"
+        return f"~ {self.field}: {_format(self.before)} → {_format(self.after)}"
 
 
-def diff(before: AnyDocument | None, after: AnyDocument | None) -> tuple[Change, ...]:
+def diff(before: AnyDocument | None, after: AnyDocument | None) -> tuple[FieldChange, ...]:
     """Returns the changes between two resources, ignoring field order. None means that the resource
     does not exist."""
     return changes(before.written if before else {}, after.written if after else {})
 
 
-def changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> tuple[Change, ...]:
+def changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> tuple[FieldChange, ...]:
     """Returns the changes between two resources in stored form."""
     return tuple(_changes("", before, after))
 
 
-def _changes(path: str, before: Any, after: Any) -> Iterator[Change]:
+def _changes(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if isinstance(before, Mapping) and isinstance(after, Mapping):
         for name in dict.fromkeys((*before, *after)):
             inner = f"{path}.{name}" if path else str(name)
@@ -49,14 +49,14 @@ def _changes(path: str, before: Any, after: Any) -> Iterator[Change]:
     elif isinstance(before, list) and isinstance(after, list):
         yield from _list_changes(path, before, after)
     elif before != after:
-        yield Change(path, before, after)
+        yield FieldChange(path, before, after)
 
 
-def _list_changes(path: str, before: list[Any], after: list[Any]) -> Iterator[Change]:
+def _list_changes(path: str, before: list[Any], after: list[Any]) -> Iterator[FieldChange]:
     """Compares lists, aligning items so that an insertion or removal does not mark later items as
     changed."""
-    alike = SequenceMatcher(None, _texts(before), _texts(after), autojunk=False)
-    for what, start, end, new_start, new_end in alike.get_opcodes():
+    matcher = SequenceMatcher(None, _serialized(before), _serialized(after), autojunk=False)
+    for what, start, end, new_start, new_end in matcher.get_opcodes():
         if what == "equal":
             continue
         both = min(end - start, new_end - new_start)
@@ -64,14 +64,14 @@ def _list_changes(path: str, before: list[Any], after: list[Any]) -> Iterator[Ch
             inner = f"{path}[{new_start + at}]"
             yield from _changes(inner, before[start + at], after[new_start + at])
         for at in range(start + both, end):
-            yield Change(f"{path}[{at}]", before[at], None)
+            yield FieldChange(f"{path}[{at}]", before[at], None)
         for at in range(new_start + both, new_end):
-            yield Change(f"{path}[{at}]", None, after[at])
+            yield FieldChange(f"{path}[{at}]", None, after[at])
 
 
-def _texts(items: list[Any]) -> list[str]:
+def _serialized(items: list[Any]) -> list[str]:
     return [json.dumps(item, sort_keys=True) for item in items]
 
 
-def _shown(value: Any) -> str:
+def _format(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

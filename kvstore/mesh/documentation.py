@@ -13,14 +13,14 @@ from itertools import groupby
 from pathlib import Path
 
 from kvstore.mesh.gateway_api import schema as gateway_api
-from kvstore.mesh.lint.targets import LOST, WHOLE, Target
+from kvstore.mesh.lint.targets import UNSUPPORTED_FIELDS, UNSUPPORTED_KINDS, ClientType
 from kvstore.mesh.model import Kind
 from kvstore.mesh.reading import SCHEMA
-from kvstore.mesh.schema.fields import Field, FieldType, Leaf, ListOf, MapOf, Message
+from kvstore.mesh.schema.fields import Field, FieldType, ListOf, MapOf, Message, Scalar
 from kvstore.mesh.schema.left_out import KINDS
-from kvstore.mesh.schema.notes import NOTES, PREFIX
+from kvstore.mesh.schema.notes import ANNOTATIONS, PREFIX
 
-__all__ = ("losses", "main", "markdown", "messages", "table_row", "tables")
+__all__ = ("limitations", "main", "markdown", "messages", "table_row", "tables")
 
 _INTRODUCTION = """\
 # Istio resource reference
@@ -140,15 +140,15 @@ _SMALL = 4
 _SHORT = 2
 """The same limit for a type that is used only once."""
 _RULE = "|---"
-_SMALL_PARTS = "## Common types\n"
-_OTHERS = """
+_COMMON_TYPES = "## Common types\n"
+_UNSUPPORTED_KINDS = """
 ## Unsupported kinds
 
 These Istio kinds are rejected:
 
 | kind | alternative |
 |---|---|"""
-_PROGRAMS = """
+_LIMITATIONS = """
 ## Limitations by client type
 
 Sidecars support everything on this page, with the few exceptions below. Proxyless gRPC
@@ -161,10 +161,10 @@ supported.
 
 def markdown() -> str:
     """Returns the contents of docs/reference/mesh-resources.md."""
-    lines = [_INTRODUCTION, _AT_GATEWAYS, *_notes(), ""]
+    lines = [_INTRODUCTION, _AT_GATEWAYS, *_annotations(), ""]
     lines += tables([SCHEMA[kind] for kind in Kind if kind not in gateway_api.SCHEMA])
-    lines += [_OTHERS, *(table_row(kind, text) for kind, text in KINDS.items())]
-    lines += [_PROGRAMS, *losses(kind for kind in Kind if kind not in gateway_api.SCHEMA)]
+    lines += [_UNSUPPORTED_KINDS, *(table_row(kind, text) for kind, text in KINDS.items())]
+    lines += [_LIMITATIONS, *limitations(kind for kind in Kind if kind not in gateway_api.SCHEMA)]
     return "\n".join(lines) + "\n"
 
 
@@ -174,17 +174,24 @@ def tables(roots: Sequence[Message]) -> Iterator[str]:
     small = [each for each in parts.values() if _is_small(each, parts)]
     for message in (*roots, *(each for each in parts.values() if each not in roots)):
         if message not in small:
-            yield from (f"## {message.title}", "", message.text, "", *_table(message, parts), "")
-    yield from (_SMALL_PARTS, table_row("type", "fields"), _RULE * 2 + "|")
+            yield from (
+                f"## {message.title}",
+                "",
+                message.description,
+                "",
+                *_table(message, parts),
+                "",
+            )
+    yield from (_COMMON_TYPES, table_row("type", "fields"), _RULE * 2 + "|")
     yield from (table_row(each.title, _in_a_line(each, parts)) for each in small)
 
 
-def _notes() -> Iterator[str]:
+def _annotations() -> Iterator[str]:
     """Yields the table of annotations."""
     yield table_row("annotation", "value", "meaning")
     yield _RULE * 3 + "|"
-    for name, note in NOTES.items():
-        yield table_row(f"`{PREFIX}{name}`", note.value, note.text)
+    for name, annotation in ANNOTATIONS.items():
+        yield table_row(f"`{PREFIX}{name}`", annotation.value, annotation.text)
 
 
 def messages(root: Message) -> Iterator[Message]:
@@ -199,22 +206,22 @@ def messages(root: Message) -> Iterator[Message]:
 def _within(message: Message) -> Iterator[tuple[str, Message]]:
     """Yields the directly nested message types with their field names."""
     for each in message.fields:
-        inner = _inmost(each.type)
-        if isinstance(inner, Message) and not each.refused:
+        inner = _innermost(each.type)
+        if isinstance(inner, Message) and not each.unsupported:
             yield each.name, inner
 
 
 def _parts(roots: Iterable[Message]) -> dict[str, Message]:
     """Returns the types that get their own entry, by title: those used in several fields, and
     nested types that are also resource kinds."""
-    places: dict[str, set[tuple[str, str]]] = {}
+    uses: dict[str, set[tuple[str, str]]] = {}
     found = {each.title: each for root in roots for each in messages(root)}
     for message in found.values():
         for name, inner in _within(message):
-            places.setdefault(inner.title, set()).add((message.title, name))
+            uses.setdefault(inner.title, set()).add((message.title, name))
     for root in roots:
-        places.get(root.title, set()).add((root.title, ""))
-    return {title: each for title, each in found.items() if len(places.get(title, ())) > 1}
+        uses.get(root.title, set()).add((root.title, ""))
+    return {title: each for title, each in found.items() if len(uses.get(title, ())) > 1}
 
 
 def _is_small(part: Message, parts: Mapping[str, Message]) -> bool:
@@ -232,17 +239,19 @@ def _table(message: Message, parts: Mapping[str, Message]) -> list[str]:
 def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator[str]:
     """Yields a row for each field, followed by its nested fields unless their type has its own
     entry."""
-    for _, same in groupby(message.fields, key=lambda each: each.refused or each.idle or each.name):
+    for _, same in groupby(
+        message.fields, key=lambda each: each.unsupported or each.ignored or each.name
+    ):
         fields = list(same)
-        first, inner = fields[0], _inmost(fields[0].type)
+        first, inner = fields[0], _innermost(fields[0].type)
         # In a long group, only the first name gets the path prefix.
         before = path if len(fields) <= _SMALL else ""
         others = (f"{before}{each.name}" for each in fields[1:])
         names = ", ".join(f"`{each}`" for each in (f"{path}{first.name}", *others))
-        if isinstance(inner, Message) and inner.title not in parts and not first.refused:
+        if isinstance(inner, Message) and inner.title not in parts and not first.unsupported:
             kind = {ListOf: "list", MapOf: "map"}
             is_short = _is_small(inner, parts) and len(inner.fields) <= _SHORT
-            more = _in_a_line(inner, parts) if is_short else inner.text
+            more = _in_a_line(inner, parts) if is_short else inner.description
             text = ". ".join(filter(None, (_meaning(first), more.removesuffix("."))))
             yield table_row(names, kind.get(type(first.type), "object"), text)
             if not is_short:
@@ -254,22 +263,22 @@ def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator
 def _in_a_line(message: Message, parts: Mapping[str, Message]) -> str:
     fields = []
     for each in message.fields:
-        summary = f"`{each.name}` ({_type(each, parts)}{', required' if each.needed else ''})"
-        meaning = _meaning(replace(each, needed=False))
+        summary = f"`{each.name}` ({_type(each, parts)}{', required' if each.required else ''})"
+        meaning = _meaning(replace(each, required=False))
         fields.append(f"{summary}: {meaning}" if meaning else summary)
-    return f"{message.text} {'. '.join(fields)}".lstrip()
+    return f"{message.description} {'. '.join(fields)}".lstrip()
 
 
-def _inmost(of: FieldType) -> FieldType:
+def _innermost(of: FieldType) -> FieldType:
     while isinstance(of, ListOf | MapOf):
         of = of.of
     return of
 
 
 def _type(row: Field, parts: Mapping[str, Message]) -> str:
-    if row.refused or row.idle:
+    if row.unsupported or row.ignored:
         return ""
-    inner = _inmost(row.type)
+    inner = _innermost(row.type)
     if not isinstance(inner, Message):
         return row.type.title
     anchor = "common-types" if _is_small(inner, parts) else inner.title.lower()
@@ -280,45 +289,49 @@ def _type(row: Field, parts: Mapping[str, Message]) -> str:
 
 
 def _meaning(row: Field) -> str:
-    if row.refused:
-        return f"unsupported: {row.refused}"
-    if row.idle:
-        return f"ignored: {row.idle}"
-    if row.old:
-        return f"deprecated; use `{row.old}`"
-    words = _inmost(row.type)
-    refused = words.refused if isinstance(words, Leaf) else {}
-    text = f"{row.text} (required)".lstrip() if row.needed else row.text
-    return "; ".join((text, *(f"`{word}` is unsupported: {why}" for word, why in refused.items())))
+    if row.unsupported:
+        return f"unsupported: {row.unsupported}"
+    if row.ignored:
+        return f"ignored: {row.ignored}"
+    if row.replaced_by:
+        return f"deprecated; use `{row.replaced_by}`"
+    words = _innermost(row.type)
+    unsupported = words.unsupported if isinstance(words, Scalar) else {}
+    text = f"{row.description} (required)".lstrip() if row.required else row.description
+    return "; ".join(
+        (text, *(f"`{word}` is unsupported: {why}" for word, why in unsupported.items()))
+    )
 
 
 # ---- limitations by client type -----------------------------------------------------------------
 
 
-def losses(kinds: Iterable[Kind]) -> Iterator[str]:
+def limitations(kinds: Iterable[Kind]) -> Iterator[str]:
     """Yields the rows for fields that some clients do not support. Fields with the same limitations
     share a row. Subset and port policies are omitted because they behave like host policies."""
     for kind in kinds:
-        fates: dict[str, dict[Target, str]] = {}
-        for target in Target:
-            if text := WHOLE[target].get(kind):
-                fates.setdefault("all fields", {})[target] = text
-            for path, told in LOST[target].get(kind, {}).items():
+        effects: dict[str, dict[ClientType, str]] = {}
+        for target in ClientType:
+            if text := UNSUPPORTED_KINDS[target].get(kind):
+                effects.setdefault("all fields", {})[target] = text
+            for path, effect in UNSUPPORTED_FIELDS[target].get(kind, {}).items():
                 if "subsets." not in path and "portLevelSettings." not in path:
-                    for field, text in _lost_field(path, told):
-                        fates.setdefault(field, {})[target] = text
+                    for field, text in _unsupported_field(path, effect):
+                        effects.setdefault(field, {})[target] = text
         together: dict[tuple[str, ...], list[str]] = {}
-        for field, texts in fates.items():
-            together.setdefault(tuple(texts.get(each, "") for each in Target), []).append(field)
+        for field, by_client in effects.items():
+            together.setdefault(tuple(by_client.get(each, "") for each in ClientType), []).append(
+                field
+            )
         for cells, fields in together.items():
             yield table_row(f"{kind}: {', '.join(fields)}", *cells)
 
 
-def _lost_field(path: str, told: str | Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    if isinstance(told, str):
-        yield f"`{path}`", told
+def _unsupported_field(path: str, effect: str | Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    if isinstance(effect, str):
+        yield f"`{path}`", effect
     else:
-        yield from ((f"`{path}: {value}`", text) for value, text in told.items())
+        yield from ((f"`{path}: {value}`", text) for value, text in effect.items())
 
 
 def table_row(*cells: str) -> str:

@@ -12,13 +12,13 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from kvstore.mesh.names import Host
-from kvstore.mesh.shapes import EVERYBODY, TLS_MODE, Labels, ServicePort
+from kvstore.mesh.shapes import ALL_NAMESPACES, TLS_MODE, Labels, ServicePort
 
 __all__ = (
-    "NOWHERE",
+    "NO_LOCALITY",
     "Endpoint",
     "KubernetesService",
-    "Place",
+    "Locality",
     "Resolution",
     "ServiceEntry",
     "lookup_of",
@@ -42,7 +42,7 @@ class Resolution(StrEnum):
     """The addresses of the host in each request. Used for wildcard hosts."""
 
 
-class Place(NamedTuple):
+class Locality(NamedTuple):
     """The locality of an endpoint. Empty parts are unknown."""
 
     region: str = ""
@@ -50,7 +50,7 @@ class Place(NamedTuple):
     subzone: str = ""
 
 
-NOWHERE: Final = Place()
+NO_LOCALITY: Final = Locality()
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,14 +66,14 @@ class Endpoint:
     ports: Mapping[str, int] = field(default_factory=dict)
     """Port overrides by service port name."""
     labels: Labels = field(default_factory=dict)
-    place: Place = NOWHERE
+    place: Locality = NO_LOCALITY
     weight: int = 1
     service_account: str = ""
     """If set, callers use mutual TLS and expect this account's identity in the entry's
     namespace."""
 
     @property
-    def proves_identity(self) -> bool:
+    def has_identity(self) -> bool:
         """Whether callers use mutual TLS. As in Istio, a label can disable it."""
         name, mode = TLS_MODE
         return bool(self.service_account) and self.labels.get(name, mode) == mode
@@ -98,7 +98,7 @@ class ServiceEntry:
     entry's namespace."""
     subject_alt_names: tuple[str, ...] = ()
     """An endpoint's certificate must have one of these names."""
-    export_to: tuple[str, ...] = EVERYBODY
+    export_to: tuple[str, ...] = ALL_NAMESPACES
 
 
 def lookup_of(entry: ServiceEntry, host: Host) -> Resolution:

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
-from kvstore.mesh.access import AccessRule, AuthorizationPolicy, Condition, Source
+from kvstore.mesh.access import AuthorizationPolicy, AuthorizationRule, Condition, Source
 from kvstore.mesh.model import Document
 from kvstore.mesh.routing import DEFAULT_RETRIES, Retries, VirtualService
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("with_domains", "with_retries")
 
@@ -20,10 +20,10 @@ def with_retries(
     """Sets the default retry policy on all routes that specify none."""
     if retries is None:
         return documents
-    return [replace(each, spec=_repeating(each.spec, retries)) for each in documents]
+    return [replace(each, spec=_with_default_retries(each.spec, retries)) for each in documents]
 
 
-def _repeating(spec: VirtualService, retries: Retries) -> VirtualService:
+def _with_default_retries(spec: VirtualService, retries: Retries) -> VirtualService:
     # Compare by identity: a route that explicitly sets the default values has an equal but distinct
     # object.
     http = (
@@ -48,13 +48,15 @@ def with_domains(
     return [
         replace(
             each,
-            spec=replace(each.spec, rules=tuple(_alike(rule, domains) for rule in each.spec.rules)),
+            spec=replace(
+                each.spec, rules=tuple(_with_aliases(rule, domains) for rule in each.spec.rules)
+            ),
         )
         for each in documents
     ]
 
 
-def _alike(rule: AccessRule, domains: tuple[str, ...]) -> AccessRule:
+def _with_aliases(rule: AuthorizationRule, domains: tuple[str, ...]) -> AuthorizationRule:
     return replace(
         rule,
         sources=tuple(_source(each, domains) for each in rule.sources),
@@ -67,39 +69,41 @@ def _source(found: Source, domains: tuple[str, ...]) -> Source:
         found,
         principals=_identities(found.principals, domains),
         not_principals=_identities(found.not_principals, domains),
-        trust_domains=_firsts(found.trust_domains, domains),
-        not_trust_domains=_firsts(found.not_trust_domains, domains),
+        trust_domains=_trust_domains(found.trust_domains, domains),
+        not_trust_domains=_trust_domains(found.not_trust_domains, domains),
     )
 
 
 def _condition(found: Condition, domains: tuple[str, ...]) -> Condition:
-    meant = {"source.principal": _identities, "source.trustDomain": _firsts}.get(found.key)
-    if meant is None:
+    expand = {"source.principal": _identities, "source.trustDomain": _trust_domains}.get(found.key)
+    if expand is None:
         return found
     return found._replace(
-        values=meant(found.values, domains), not_values=meant(found.not_values, domains)
+        values=expand(found.values, domains), not_values=expand(found.not_values, domains)
     )
 
 
-def _identities(found: Iterable[TextMatch], domains: tuple[str, ...]) -> tuple[TextMatch, ...]:
+def _identities(found: Iterable[StringMatch], domains: tuple[str, ...]) -> tuple[StringMatch, ...]:
     """Returns the principal matchers, each followed by its equivalents in the other domains."""
-    return tuple(dict.fromkeys(it for each in found for it in (each, *_others(each, domains))))
+    return tuple(dict.fromkeys(it for each in found for it in (each, *_aliases(each, domains))))
 
 
-def _others(found: TextMatch, domains: tuple[str, ...]) -> Iterator[TextMatch]:
+def _aliases(found: StringMatch, domains: tuple[str, ...]) -> Iterator[StringMatch]:
     first, slash, rest = found.text.partition("/")
     if found.how is Match.SUFFIX:
         # The wildcard may cover part of the domain: `*.local/ns/shop/sa/order`.
-        is_whole = found.text.count("/") == _PARTS - 1 and first != ""
-        if is_whole and any(each.endswith(first) for each in domains):
-            yield from (TextMatch(Match.EXACT, f"{each}/{rest}") for each in domains)
+        is_complete = found.text.count("/") == _PARTS - 1 and first != ""
+        if is_complete and any(each.endswith(first) for each in domains):
+            yield from (StringMatch(Match.EXACT, f"{each}/{rest}") for each in domains)
     elif slash and first in domains:
-        yield from (TextMatch(found.how, f"{each}/{rest}") for each in domains)
+        yield from (StringMatch(found.how, f"{each}/{rest}") for each in domains)
 
 
-def _firsts(found: Iterable[TextMatch], domains: tuple[str, ...]) -> tuple[TextMatch, ...]:
+def _trust_domains(
+    found: Iterable[StringMatch], domains: tuple[str, ...]
+) -> tuple[StringMatch, ...]:
     """Returns the trust domain matchers with their equivalents for the other domains."""
-    wanted = dict.fromkeys(found)
-    if any(each.how is Match.EXACT and each.text in domains for each in wanted):
-        wanted |= dict.fromkeys(TextMatch(Match.EXACT, each) for each in domains)
-    return tuple(wanted)
+    matchers = dict.fromkeys(found)
+    if any(each.how is Match.EXACT and each.text in domains for each in matchers):
+        matchers |= dict.fromkeys(StringMatch(Match.EXACT, each) for each in domains)
+    return tuple(matchers)

@@ -1,6 +1,6 @@
 """Model of Istio's Gateway, which configures the listeners of edge proxies.
 
-`EdgeNotes` holds the VirtualService annotations that apply only at gateways.
+`GatewayAnnotations` holds the VirtualService annotations that apply only at gateways.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.shapes import Labels, Protocol
 
 __all__ = (
-    "NO_NOTES",
+    "NO_ANNOTATIONS",
     "CertificateFiles",
-    "EdgeNotes",
+    "GatewayAnnotations",
     "Gateway",
     "GatewayHost",
     "Rate",
@@ -139,7 +139,7 @@ class Rate(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class EdgeNotes:
+class GatewayAnnotations:
     """The `kvstore/…` annotations of a VirtualService, which apply only at gateways."""
 
     is_open: bool | None = None
@@ -162,4 +162,4 @@ class EdgeNotes:
     """The resource that defines these limits, if it is merged with others for the same host."""
 
 
-NO_NOTES: Final = EdgeNotes()
+NO_ANNOTATIONS: Final = GatewayAnnotations()

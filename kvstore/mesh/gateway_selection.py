@@ -12,7 +12,7 @@ from typing import Final
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import DocumentName
-from kvstore.mesh.shapes import Labels, fits
+from kvstore.mesh.shapes import Labels, matches_labels
 
 __all__ = ("DEDICATED_LABEL", "serves", "serves_listeners")
 
@@ -22,11 +22,11 @@ DEDICATED_LABEL: Final = "kvstore/gateway"
 
 def serves(labels: Labels, name: DocumentName, selector: Labels) -> bool:
     """Whether a process with these labels serves the Gateway API's Gateway of this name."""
-    return labels.get(DEDICATED_LABEL, str(name)) == str(name) and fits(selector, labels)
+    return labels.get(DEDICATED_LABEL, str(name)) == str(name) and matches_labels(selector, labels)
 
 
 def serves_listeners(labels: Labels, gateway: Document[Gateway]) -> bool:
     """Like `serves`, for an Istio Gateway or a translated listener of the Gateway API."""
     if gateway.parts:
         return serves(labels, gateway.parts[0].name, gateway.spec.selector)
-    return DEDICATED_LABEL not in labels and fits(gateway.spec.selector, labels)
+    return DEDICATED_LABEL not in labels and matches_labels(gateway.spec.selector, labels)

@@ -22,16 +22,16 @@ from urllib.parse import parse_qs, urlencode, urlsplit
 
 __all__ = (
     "ISSUERS",
-    "KNOWN",
-    "Question",
+    "KEYS_LOADED",
+    "KeyRequest",
     "configuration_url",
-    "read_told",
-    "write_told",
+    "parse_key_status",
+    "format_key_status",
 )
 
 ISSUERS: Final = "issuers"
 """The static cluster through which Envoy reaches its agent."""
-KNOWN: Final = "its keys are known"
+KEYS_LOADED: Final = "its keys are known"
 _CONFIGURATION: Final = "/.well-known/openid-configuration"
 
 
@@ -49,7 +49,7 @@ def configuration_url(issuer: str) -> str:
     return issuer.removesuffix("/") + _CONFIGURATION
 
 
-class Question(NamedTuple):
+class KeyRequest(NamedTuple):
     """Envoy's request to its agent for an issuer's keys."""
 
     issuer: str
@@ -65,23 +65,23 @@ class Question(NamedTuple):
         return f"http://{ISSUERS}/?{urlencode({name: self.issuer, 'timeout_ms': self.timeout_ms})}"
 
     @classmethod
-    def of_path(cls, path: str) -> Question:
+    def of_path(cls, path: str) -> KeyRequest:
         """Parses the path of such a URL. Raises `ValueError`."""
-        told = parse_qs(urlsplit(path).query)
-        source = "jwks_uri" if "jwks_uri" in told else "issuer"
-        if not all(len(told.get(name, ())) == 1 for name in (source, "timeout_ms")):
+        query = parse_qs(urlsplit(path).query)
+        source = "jwks_uri" if "jwks_uri" in query else "issuer"
+        if not all(len(query.get(name, ())) == 1 for name in (source, "timeout_ms")):
             raise ValueError(f"invalid key request {path!r:.200}")
-        return cls(told[source][0], int(told["timeout_ms"][0]), source == "jwks_uri")
+        return cls(query[source][0], int(query["timeout_ms"][0]), source == "jwks_uri")
 
 
-def write_told(problems: Mapping[str, str]) -> str:
+def format_key_status(problems: Mapping[str, str]) -> str:
     """Formats the agent's check result. `problems` maps each issuer to its error, or to an empty
     string. Errors come first because long results are truncated."""
     ordered = sorted(problems.items(), key=lambda it: (not it[1], it[0]))
-    return "\n".join(f"{issuer}: {problem or KNOWN}" for issuer, problem in ordered)
+    return "\n".join(f"{issuer}: {problem or KEYS_LOADED}" for issuer, problem in ordered)
 
 
-def read_told(text: str) -> dict[str, str]:
-    """Parses the output of `write_told`."""
+def parse_key_status(text: str) -> dict[str, str]:
+    """Parses the output of `format_key_status`."""
     lines = (line.partition(": ") for line in text.splitlines())
-    return {issuer: "" if problem == KNOWN else problem for issuer, _, problem in lines}
+    return {issuer: "" if problem == KEYS_LOADED else problem for issuer, _, problem in lines}

@@ -6,11 +6,11 @@ import difflib
 from typing import Final
 
 from kvstore.mesh.model import Kind
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
-__all__ = ("SHORT", "kind_of")
+__all__ = ("SHORT_NAMES", "kind_of")
 
-SHORT: Final = {
+SHORT_NAMES: Final = {
     "vs": Kind.VIRTUAL_SERVICE,
     "dr": Kind.DESTINATION_RULE,
     "se": Kind.SERVICE_ENTRY,
@@ -42,18 +42,22 @@ def _plural(word: str) -> str:
     return f"{word[:-1]}ies" if word.endswith("y") else f"{word}s"
 
 
-_KNOWN: Final = {
-    **SHORT,
+_KINDS_BY_NAME: Final = {
+    **SHORT_NAMES,
     **{kind.lower(): kind for kind in Kind},
     **{_plural(kind.lower()): kind for kind in Kind},
 }
 
 
 def kind_of(text: str) -> Kind:
-    """Parses a kind name. Raises `Invalid` with a suggestion."""
+    """Parses a kind name. Raises `ValidationError` with a suggestion."""
     word = text.lower()
-    if word in _KNOWN:
-        return _KNOWN[word]
-    near = difflib.get_close_matches(word[:40], _KNOWN, 1, 0.6)
-    hint = f"did you mean {_KNOWN[near[0]]}?" if near else f"supported kinds: {', '.join(Kind)}"
-    raise Invalid(f"unknown kind {text[:40]!r}; {hint}")
+    if word in _KINDS_BY_NAME:
+        return _KINDS_BY_NAME[word]
+    near = difflib.get_close_matches(word[:40], _KINDS_BY_NAME, 1, 0.6)
+    hint = (
+        f"did you mean {_KINDS_BY_NAME[near[0]]}?"
+        if near
+        else f"supported kinds: {', '.join(Kind)}"
+    )
+    raise ValidationError(f"unknown kind {text[:40]!r}; {hint}")

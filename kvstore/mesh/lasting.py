@@ -18,30 +18,30 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvstore.mesh.limits import LASTING_HOST_CHARS, LASTING_PATH_CHARS, PATTERNS_KEPT
+from kvstore.mesh.limits import REGEX_CACHE_SIZE, REPORT_HOST_CHARS_MAX, REPORT_PATH_CHARS_MAX
 
 __all__ = (
-    "PLACE",
-    "InForce",
-    "Lasting",
+    "LOCATION_FIELD",
+    "ActiveRules",
+    "OpenStream",
     "Rules",
-    "is_refused",
-    "read_lasting",
+    "is_denied",
+    "parse_stream_report",
 )
 
 Rules: TypeAlias = Mapping[str, Any]
 """An Envoy `RBAC` message in JSON form: a set of rules with one action."""
-Known: TypeAlias = bool | None
+MatchResult: TypeAlias = bool | None
 """A match result, or None if it is unknown."""
 
-PLACE: Final = "lasting"
+LOCATION_FIELD: Final = "lasting"
 """The report field that names the route configuration or listener. The other fields are those of
-`Lasting`."""
+`OpenStream`."""
 _HTTP_FILTER: Final = "envoy.filters.network.http_connection_manager"
 _DENY_ALL: Final[Rules] = {"action": "ALLOW"}
 
 
-class Lasting(NamedTuple):
+class OpenStream(NamedTuple):
     """An open connection or in-flight request."""
 
     place: str
@@ -61,15 +61,15 @@ class Lasting(NamedTuple):
     path: str = ""
 
 
-def read_lasting(line: str) -> Lasting | None:
+def parse_stream_report(line: str) -> OpenStream | None:
     """Parses a report from a line of Envoy's log. Returns None for other lines."""
     if not line.startswith("{"):
         return None
     try:
-        found = json.loads(line)
-        place = found.pop(PLACE)
-        told = {name: str(value) for name, value in found.items() if value is not None}
-        return Lasting(place, **told)
+        report = json.loads(line)
+        place = report.pop(LOCATION_FIELD)
+        fields = {name: str(value) for name, value in report.items() if value is not None}
+        return OpenStream(place, **fields)
     except (ValueError, TypeError, AttributeError, KeyError):
         return None
 
@@ -77,7 +77,7 @@ def read_lasting(line: str) -> Lasting | None:
 # ---- Envoy's active configuration ---------------------------------------------------------------
 
 
-class InForce(NamedTuple):
+class ActiveRules(NamedTuple):
     """The active RBAC rules of one Envoy."""
 
     requests: Mapping[str, Sequence[Rules]]
@@ -86,7 +86,7 @@ class InForce(NamedTuple):
     """The rules by listener name and filter chain name."""
 
     @classmethod
-    def of(cls, tables: Mapping[str, Any], listeners: Mapping[str, Any]) -> InForce:
+    def of(cls, tables: Mapping[str, Any], listeners: Mapping[str, Any]) -> ActiveRules:
         """Extracts the rules from the route and listener dumps of Envoy's admin API."""
         requests = {
             each["route_config"]["name"]: [*_of_table(each["route_config"])]
@@ -99,16 +99,16 @@ class InForce(NamedTuple):
         ]
         return cls(requests, {each["name"]: dict(_of_listener(each)) for each in active})
 
-    def refuse(self, found: Lasting) -> bool:
+    def denies(self, stream: OpenStream) -> bool:
         """Returns whether an open stream would now certainly be denied."""
-        if found.method:
-            return is_refused(found, self.requests.get(found.place, ()))
-        chains = self.connections.get(found.place, {})
+        if stream.method:
+            return is_denied(stream, self.requests.get(stream.place, ()))
+        chains = self.connections.get(stream.place, {})
         if "" in chains or not chains:  # a gateway applies the same rules to all connections
-            return is_refused(found, chains.get("", ()))
-        chain = "mutual-tls" if found.caller else "plain"
+            return is_denied(stream, chains.get("", ()))
+        chain = "mutual-tls" if stream.caller else "plain"
         # Without a plaintext chain, callers need a certificate.
-        return is_refused(found, chains[chain]) if chain in chains else not found.caller
+        return is_denied(stream, chains[chain]) if chain in chains else not stream.caller
 
 
 def _of_table(table: Mapping[str, Any]) -> Iterator[Rules]:
@@ -134,98 +134,98 @@ def _of_listener(listener: Mapping[str, Any]) -> Iterator[tuple[str, Sequence[Ru
 # ---- evaluation ---------------------------------------------------------------------------------
 
 
-def is_refused(found: Lasting, rules: Iterable[Rules]) -> bool:
+def is_denied(stream: OpenStream, rules: Iterable[Rules]) -> bool:
     """Returns whether any of these rules certainly denies the stream."""
     for each in rules:
         action = each.get("action", "ALLOW")
         policies = each.get("policies", {}).values()
-        fits = _any(_policy(policy, found) for policy in policies)
-        if (action, fits) in (("DENY", True), ("ALLOW", False)):
+        is_match = _any(_policy(policy, stream) for policy in policies)
+        if (action, is_match) in (("DENY", True), ("ALLOW", False)):
             return True
     return False
 
 
-def _policy(policy: Mapping[str, Any], found: Lasting) -> Known:
+def _policy(policy: Mapping[str, Any], stream: OpenStream) -> MatchResult:
     return _all(
         (
-            _any(_permission(each, found) for each in policy["permissions"]),
-            _any(_principal(each, found) for each in policy["principals"]),
+            _any(_permission(each, stream) for each in policy["permissions"]),
+            _any(_principal(each, stream) for each in policy["principals"]),
         )
     )
 
 
-def _permission(wanted: Mapping[str, Any], found: Lasting) -> Known:
-    ((kind, value),) = wanted.items()
+def _permission(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
+    ((kind, value),) = matcher.items()
     match kind:
         case "any":
             return True
         case "and_rules":
-            return _all(_permission(each, found) for each in value["rules"])
+            return _all(_permission(each, stream) for each in value["rules"])
         case "or_rules":
-            return _any(_permission(each, found) for each in value["rules"])
+            return _any(_permission(each, stream) for each in value["rules"])
         case "not_rule":
-            return _not(_permission(value, found))
+            return _not(_permission(value, stream))
         case "url_path":
             # Very long paths and hosts are truncated in reports.
-            is_whole = found.path and len(found.path) < LASTING_PATH_CHARS
-            return _text(value["path"], found.path) if is_whole else None
+            is_complete = stream.path and len(stream.path) < REPORT_PATH_CHARS_MAX
+            return _matches_string(value["path"], stream.path) if is_complete else None
         case "header":
-            return _header(value, found)
+            return _header(value, stream)
         case "destination_ip":
-            return _among(found.near, value)
+            return _in_network(stream.near, value)
         case _:
             return None
 
 
-def _header(wanted: Mapping[str, Any], found: Lasting) -> Known:
-    value = {":method": found.method, ":authority": found.host}.get(wanted["name"])
-    if not value or len(value) >= LASTING_HOST_CHARS or "string_match" not in wanted:
+def _header(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
+    value = {":method": stream.method, ":authority": stream.host}.get(matcher["name"])
+    if not value or len(value) >= REPORT_HOST_CHARS_MAX or "string_match" not in matcher:
         return None
-    fits = _text(wanted["string_match"], value)
-    return _not(fits) if wanted.get("invert_match") else fits
+    is_match = _matches_string(matcher["string_match"], value)
+    return _not(is_match) if matcher.get("invert_match") else is_match
 
 
-def _principal(wanted: Mapping[str, Any], found: Lasting) -> Known:
-    ((kind, value),) = wanted.items()
+def _principal(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
+    ((kind, value),) = matcher.items()
     match kind:
         case "any":
             return True
         case "and_ids":
-            return _all(_principal(each, found) for each in value["ids"])
+            return _all(_principal(each, stream) for each in value["ids"])
         case "or_ids":
-            return _any(_principal(each, found) for each in value["ids"])
+            return _any(_principal(each, stream) for each in value["ids"])
         case "not_id":
-            return _not(_principal(value, found))
+            return _not(_principal(value, stream))
         case "authenticated":
-            if found.caller:
-                return _text(value["principal_name"], found.caller)
-            return None if found.certificate else False
+            if stream.caller:
+                return _matches_string(value["principal_name"], stream.caller)
+            return None if stream.certificate else False
         case "header" if value["name"] == "x-forwarded-client-cert":
-            return bool(found.certificate)
+            return bool(stream.certificate)
         case "direct_remote_ip":
-            return _among(found.far, value)
+            return _in_network(stream.far, value)
         case "remote_ip":
-            return _among(found.client, value)
+            return _in_network(stream.client, value)
         case _:
             return None
 
 
-def _among(address: str, network: Mapping[str, Any]) -> Known:
+def _in_network(address: str, network: Mapping[str, Any]) -> MatchResult:
     host = address if address.count(":") != 1 else address.partition(":")[0]
     host = host.partition("]")[0].removeprefix("[")
     try:
-        wanted = ip_network(f"{network['address_prefix']}/{network.get('prefix_len', 0)}")
-        return ip_address(host) in wanted
+        cidr = ip_network(f"{network['address_prefix']}/{network.get('prefix_len', 0)}")
+        return ip_address(host) in cidr
     except ValueError:
         return None
 
 
-def _text(wanted: Mapping[str, Any], text: str) -> Known:
-    if "safe_regex" in wanted:
-        return _fits(wanted["safe_regex"]["regex"], text)
-    (how,) = (each for each in wanted if each != "ignore_case")
-    value = wanted[how]
-    if wanted.get("ignore_case"):
+def _matches_string(matcher: Mapping[str, Any], text: str) -> MatchResult:
+    if "safe_regex" in matcher:
+        return _matches_regex(matcher["safe_regex"]["regex"], text)
+    (how,) = (each for each in matcher if each != "ignore_case")
+    value = matcher[how]
+    if matcher.get("ignore_case"):
         value, text = value.lower(), text.lower()
     match how:
         case "exact":
@@ -240,8 +240,8 @@ def _text(wanted: Mapping[str, Any], text: str) -> Known:
             return None
 
 
-@lru_cache(maxsize=PATTERNS_KEPT)
-def _fits(regex: str, text: str) -> bool:
+@lru_cache(maxsize=REGEX_CACHE_SIZE)
+def _matches_regex(regex: str, text: str) -> bool:
     import re2  # imported lazily: most rules have no regular expression
 
     return re2.fullmatch(regex, text) is not None
@@ -250,14 +250,14 @@ def _fits(regex: str, text: str) -> bool:
 # ---- three-valued logic -------------------------------------------------------------------------
 
 
-def _not(value: Known) -> Known:
+def _not(value: MatchResult) -> MatchResult:
     return None if value is None else not value
 
 
-def _all(values: Iterable[Known]) -> Known:
-    found = [*values]
-    return False if False in found else None if None in found else True
+def _all(values: Iterable[MatchResult]) -> MatchResult:
+    results = [*values]
+    return False if False in results else None if None in results else True
 
 
-def _any(values: Iterable[Known]) -> Known:
+def _any(values: Iterable[MatchResult]) -> MatchResult:
     return _not(_all(_not(each) for each in values))

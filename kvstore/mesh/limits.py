@@ -14,22 +14,22 @@ __all__ = (
     "ENDPOINTS_MAX",
     "ENTRY_HOSTS_MAX",
     "FILE_BYTES_MAX",
-    "HOSTS_KEPT",
+    "HOST_CACHE_SIZE",
     "HOST_CHARS_MAX",
-    "LASTING_HOST_CHARS",
-    "LASTING_PATH_CHARS",
-    "LASTING_S",
+    "REPORT_HOST_CHARS_MAX",
+    "REPORT_PATH_CHARS_MAX",
+    "STREAM_REPORT_INTERVAL_S",
     "NUMBER_MAX",
-    "PATTERNS_KEPT",
+    "REGEX_CACHE_SIZE",
     "PROBLEMS_MAX",
     "REGEX_CHARS_MAX",
     "REGEX_STEPS_MAX",
     "RULES_MAX",
-    "SENTENCE_CHARS_MAX",
+    "MAINTENANCE_MESSAGE_CHARS_MAX",
     "SERVICE_ACCOUNTS_MAX",
     "TABLE_SIZE_END",
-    "TELL_S",
-    "VISITORS_MAX",
+    "STATS_INTERVAL_S",
+    "RATE_LIMIT_ADDRESSES_MAX",
 )
 
 FILE_BYTES_MAX: Final = 4 * 1024**2
@@ -45,7 +45,7 @@ PROBLEMS_MAX: Final = 100
 
 DOCUMENT_NAME_CHARS_MAX: Final = 253
 HOST_CHARS_MAX: Final = 255
-HOSTS_KEPT: Final = 65_536
+HOST_CACHE_SIZE: Final = 65_536
 """Number of parsed host names to cache, at about 300 bytes each."""
 NUMBER_MAX: Final = 2**31 - 1
 """Istio's numbers are signed 32-bit integers."""
@@ -61,23 +61,23 @@ ENDPOINTS_MAX: Final = 4_096
 """Maximum numbers of hosts and endpoints in a ServiceEntry."""
 RULES_MAX: Final = 512
 """Maximum number of rules in an AuthorizationPolicy."""
-SENTENCE_CHARS_MAX: Final = 1_000
+MAINTENANCE_MESSAGE_CHARS_MAX: Final = 1_000
 """Maximum length of a maintenance message."""
 SERVICE_ACCOUNTS_MAX: Final = 16
 TABLE_SIZE_END: Final = 5_000_011
 """Envoy's largest Maglev table."""
-VISITORS_MAX: Final = 10_000
+RATE_LIMIT_ADDRESSES_MAX: Final = 10_000
 """Number of client addresses that a gateway tracks per rate limit. Beyond that, the least recently
 seen is evicted."""
 
-TELL_S: Final = 2.0
+STATS_INTERVAL_S: Final = 2.0
 """Interval of traffic reports while a client is watching, and of Envoy's histogram flushes."""
-LASTING_S: Final = 10.0
+STREAM_REPORT_INTERVAL_S: Final = 10.0
 """Interval at which open connections and streams are reported, so that denied ones can be
 closed."""
-LASTING_HOST_CHARS: Final = 512
-LASTING_PATH_CHARS: Final = 4_096
+REPORT_HOST_CHARS_MAX: Final = 512
+REPORT_PATH_CHARS_MAX: Final = 4_096
 """Lengths to which the host and path are truncated in these reports, to bound the lines that the
 agent reads."""
-PATTERNS_KEPT: Final = 4_096
+REGEX_CACHE_SIZE: Final = 4_096
 """Number of regular expression results to cache."""

@@ -9,10 +9,10 @@ from dataclasses import replace
 from kvstore.mesh.model import Document, Remark
 from kvstore.mesh.names import DocumentName
 from kvstore.mesh.routing import DEFAULT_RETRIES, Headers, HttpMatch, HttpRoute, VirtualService
-from kvstore.mesh.shapes import Match, TextMatch, is_visible
+from kvstore.mesh.shapes import Match, StringMatch, is_visible
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 
-__all__ = ("traffic_policy_of", "united", "with_delegates")
+__all__ = ("traffic_policy_of", "merge_rules", "with_delegates")
 
 # ---- delegation ---------------------------------------------------------------------------------
 
@@ -30,12 +30,12 @@ def with_delegates(
             routes.append(route)
             continue
         other = others.get(route.delegate)
-        problem = _no_delegate(root, route.delegate, other)
+        problem = _delegate_error(root, route.delegate, other)
         if other is None or problem:
             remarks.append(Remark(f"spec.http[{at}].delegate", problem))
             continue
         for inner_at, inner in enumerate(other.spec.http):
-            joined = _joined(route, inner, root.spec.gateways)
+            joined = _merge_route(route, inner, root.spec.gateways)
             if joined is None:
                 text = f"http[{inner_at}] of {other.name} conflicts with this match"
                 remarks.append(Remark(f"spec.http[{at}].match", f"{text} and is ignored"))
@@ -44,7 +44,7 @@ def with_delegates(
     return replace(root.spec, http=tuple(routes)), remarks
 
 
-def _no_delegate(
+def _delegate_error(
     root: Document[VirtualService], name: DocumentName, other: Document[VirtualService] | None
 ) -> str:
     if other is None:
@@ -56,7 +56,7 @@ def _no_delegate(
     return ""
 
 
-def _joined(
+def _merge_route(
     root: HttpRoute, inner: HttpRoute, gateways: tuple[DocumentName, ...]
 ) -> HttpRoute | None:
     """Merges a root route with a delegate's route, whose settings take precedence. Returns None if
@@ -65,7 +65,7 @@ def _joined(
         found
         for outer in root.match or (HttpMatch(),)
         for own in inner.match or (HttpMatch(),)
-        if (found := _both(outer, own, gateways)) is not None
+        if (found := _intersect(outer, own, gateways)) is not None
     ]
     if not matches:
         return None
@@ -84,16 +84,18 @@ def _joined(
     )
 
 
-def _both(
+def _intersect(
     root: HttpMatch, inner: HttpMatch, gateways: tuple[DocumentName, ...]
 ) -> HttpMatch | None:
     """Returns the intersection of two matches, or None if it is empty."""
     uri = inner.uri or root.uri
-    places = root.gateways
+    bound_gateways = root.gateways
     if inner.gateways:
         # Delegation must not expose a mesh-only route at a gateway.
-        places = tuple(each for each in inner.gateways if each in (root.gateways or gateways))
-        if not places:
+        bound_gateways = tuple(
+            each for each in inner.gateways if each in (root.gateways or gateways)
+        )
+        if not bound_gateways:
             return None
     if root.uri and inner.uri and not _lies_within(inner.uri, root.uri):
         return None
@@ -129,12 +131,12 @@ def _both(
         port=inner.port or root.port,
         source_labels={**root.source_labels, **inner.source_labels},
         source_namespace=inner.source_namespace or root.source_namespace,
-        gateways=places,
+        gateways=bound_gateways,
         stat_prefix=inner.stat_prefix or root.stat_prefix,
     )
 
 
-def _lies_within(inner: TextMatch, root: TextMatch) -> bool:
+def _lies_within(inner: StringMatch, root: StringMatch) -> bool:
     if root.how is Match.PREFIX:
         return inner.how is not Match.REGEX and inner.text.startswith(root.text)
     return inner == root
@@ -143,7 +145,7 @@ def _lies_within(inner: TextMatch, root: TextMatch) -> bool:
 # ---- DestinationRules ---------------------------------------------------------------------------
 
 
-def united(rules: Iterable[DestinationRule]) -> DestinationRule:
+def merge_rules(rules: Iterable[DestinationRule]) -> DestinationRule:
     """Merges the rules for one host, given oldest first. The result has all their subsets and the
     first traffic policy."""
     first, *others = rules

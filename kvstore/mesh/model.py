@@ -14,7 +14,7 @@ A `Document` is a parsed and validated resource. Its `spec` is one of these type
 | AuthorizationPolicy | `AuthorizationPolicy` | destinations | `access` |
 | RequestAuthentication | `RequestAuthentication` | destinations | `access` |
 | Gateway | `Gateway` | gateways | `gateway` |
-| Sidecar | `OutsideCalls` | callers | `outside` |
+| Sidecar | `EgressPolicy` | callers | `outside` |
 | IstioOperator | `MeshSettings` | everywhere | `settings` |
 
 The Gateway API types are in `gateway_api.values`.
@@ -51,7 +51,7 @@ from kvstore.mesh.gateway_api.values import (
     Route,
 )
 from kvstore.mesh.names import DocumentName, document_key
-from kvstore.mesh.outside import OutsideCalls
+from kvstore.mesh.outside import EgressPolicy
 from kvstore.mesh.routing import VirtualService
 from kvstore.mesh.settings import MeshSettings
 from kvstore.mesh.traffic import DestinationRule
@@ -66,7 +66,7 @@ __all__ = (
     "SpecT",
     "by_age",
     "of_kind",
-    "told_apart",
+    "qualified_name",
 )
 
 
@@ -117,7 +117,7 @@ Spec: TypeAlias = (
     | Gateway
     | KubernetesService
     | EndpointSlice
-    | OutsideCalls
+    | EgressPolicy
     | MeshSettings
     | KubernetesGateway
     | Route
@@ -180,7 +180,7 @@ class Document(Generic[SpecT]):
 AnyDocument: TypeAlias = Document[Spec]
 
 
-def told_apart(document: AnyDocument, other: AnyDocument) -> str:
+def qualified_name(document: AnyDocument, other: AnyDocument) -> str:
     """Returns a resource's name, including its kind if `other` may be of another kind."""
     return str(document if document.parts or other.parts else document.name)
 

@@ -13,12 +13,12 @@ import re
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from kvstore.mesh.limits import DOCUMENT_NAME_CHARS_MAX, HOST_CHARS_MAX, HOSTS_KEPT
+from kvstore.mesh.limits import DOCUMENT_NAME_CHARS_MAX, HOST_CACHE_SIZE, HOST_CHARS_MAX
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     MESH_PREFIX,
-    Invalid,
     ServiceName,
+    ValidationError,
     check_label,
 )
 
@@ -37,7 +37,7 @@ __all__ = (
     "document_of_key",
     "host_of_service",
     "identity_of",
-    "spell_host",
+    "parse_host",
 )
 
 DOMAIN: Final = "cluster.local"
@@ -106,9 +106,9 @@ def identity_of(service: ServiceName, domain: str = DOMAIN) -> str:
     return f"spiffe://{domain}/ns/{service.namespace}/sa/{service.service}"
 
 
-@lru_cache(maxsize=HOSTS_KEPT)
-def spell_host(text: str, scope: Scope) -> Host:
-    """Parses a host name and resolves it in a scope. Raises `Invalid`."""
+@lru_cache(maxsize=HOST_CACHE_SIZE)
+def parse_host(text: str, scope: Scope) -> Host:
+    """Parses a host name and resolves it in a scope. Raises `ValidationError`."""
     name = text.lower().removesuffix(".")
     if _is_address(name):
         return Host(name)
@@ -134,8 +134,8 @@ def _service_host(service: str, namespace: str, text: str, scope: Scope) -> Host
     try:
         check_label(service, "service")
         check_label(namespace, "namespace")
-    except Invalid as error:
-        raise Invalid(f"invalid host {text!r:.100}: {error}") from None
+    except ValidationError as error:
+        raise ValidationError(f"invalid host {text!r:.100}: {error}") from None
     return host_of_service(ServiceName(namespace, service), scope.domain)
 
 
@@ -149,18 +149,22 @@ def _is_address(name: str) -> bool:
 
 def _check_host(name: str, text: str) -> None:
     if not name or len(name) > HOST_CHARS_MAX:
-        raise Invalid(f"invalid host: must have 1 to {HOST_CHARS_MAX} characters, not {len(name)}")
+        raise ValidationError(
+            f"invalid host: must have 1 to {HOST_CHARS_MAX} characters, not {len(name)}"
+        )
     first, *others = name.split(".")
     if not (_LABEL.fullmatch(first) or _WILD.fullmatch(first)):
-        raise Invalid(
+        raise ValidationError(
             f"invalid host {text!r:.100}: use letters, digits and hyphens between dots; only the "
             "first label may contain a *"
         )
     for label in others:
         if not _LABEL.fullmatch(label):
-            raise Invalid(f"invalid host {text!r:.100}: {label!r:.70} is not a valid DNS label")
+            raise ValidationError(
+                f"invalid host {text!r:.100}: {label!r:.70} is not a valid DNS label"
+            )
     if others and others[-1].isdigit():
-        raise Invalid(f"{text!r:.100} is neither an IP address nor a host name")
+        raise ValidationError(f"{text!r:.100} is neither an IP address nor a host name")
 
 
 def covers(pattern: str, name: str) -> bool:
@@ -171,13 +175,13 @@ def covers(pattern: str, name: str) -> bool:
 
 
 def check_document_name(name: str) -> str:
-    """Validates and returns a resource name. Raises `Invalid`."""
+    """Validates and returns a resource name. Raises `ValidationError`."""
     if len(name) > DOCUMENT_NAME_CHARS_MAX:
-        raise Invalid(
+        raise ValidationError(
             f"name is too long: {len(name)} characters (maximum {DOCUMENT_NAME_CHARS_MAX})"
         )
     if not _DOCUMENT_NAME.fullmatch(name):
-        raise Invalid(
+        raise ValidationError(
             f"invalid name {name!r:.100}: use lowercase letters, digits, hyphens and dots, and "
             "start and end with a letter or digit"
         )
@@ -190,13 +194,13 @@ def document_key(kind: str, name: DocumentName) -> bytes:
 
 
 def document_of_key(key: bytes) -> tuple[str, DocumentName]:
-    """Returns the lowercase kind and the name in a key. Raises `Invalid`."""
+    """Returns the lowercase kind and the name in a key. Raises `ValidationError`."""
     try:
         parts = key.removeprefix(MESH_PREFIX).decode().split("/")
     except UnicodeDecodeError as error:
-        raise Invalid(f"invalid key {key!r:.200}: not UTF-8") from error
+        raise ValidationError(f"invalid key {key!r:.200}: not UTF-8") from error
     if len(parts) != 3 or not key.startswith(MESH_PREFIX):
-        raise Invalid(f"invalid key {key!r:.200}: expected <kind>/<namespace>/<name>")
+        raise ValidationError(f"invalid key {key!r:.200}: expected <kind>/<namespace>/<name>")
     kind, namespace, name = parts
     check_label(namespace, "namespace")
     return kind, DocumentName(namespace, check_document_name(name))

@@ -7,10 +7,10 @@ from enum import StrEnum
 
 from kvstore.mesh.shapes import Labels
 
-__all__ = ("Outside", "OutsideCalls")
+__all__ = ("OutboundMode", "EgressPolicy")
 
 
-class Outside(StrEnum):
+class OutboundMode(StrEnum):
     """The outbound traffic policy mode."""
 
     ALLOW_ANY = "ALLOW_ANY"
@@ -19,10 +19,10 @@ class Outside(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class OutsideCalls:
+class EgressPolicy:
     """The egress policy of workloads with traffic interception."""
 
     selector: Labels = field(default_factory=dict)
     """Selects workloads in the resource's namespace. Empty selects all of them."""
-    outbound_traffic_policy: Outside | None = None
+    outbound_traffic_policy: OutboundMode | None = None
     """None uses the mesh setting."""

@@ -22,21 +22,21 @@ from kvstore.mesh.everywhere import with_domains, with_retries
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_api.attaching import translated
 from kvstore.mesh.gateway_api.encrypting import client_certificates_of
-from kvstore.mesh.gateway_api.targeting import aimed_at
+from kvstore.mesh.gateway_api.targeting import target_gateways
 from kvstore.mesh.merging import with_delegates
 from kvstore.mesh.model import AnyDocument, Document, Remark, SpecT, by_age, of_kind
 from kvstore.mesh.names import DEFAULT_SCOPE, MESH, DocumentName, Scope, covers
-from kvstore.mesh.outside import OutsideCalls
+from kvstore.mesh.outside import EgressPolicy
 from kvstore.mesh.reading import reread
 from kvstore.mesh.routing import DEFAULT_RETRIES, VirtualService
 from kvstore.mesh.settings import NO_SETTINGS, MeshSettings
-from kvstore.mesh.shapes import Labels, fits, fitting_labels
+from kvstore.mesh.shapes import Labels, matchable_labels, matches_labels
 from kvstore.mesh.traffic import DestinationRule
 
-__all__ = ("Caller", "Choice", "Hidden", "Hosts", "Policies", "Selectors")
+__all__ = ("Caller", "Choice", "Hidden", "HostIndex", "Policies", "SelectorIndex")
 
 SelectorT = TypeVar(
-    "SelectorT", PeerAuthentication, AuthorizationPolicy, RequestAuthentication, OutsideCalls
+    "SelectorT", PeerAuthentication, AuthorizationPolicy, RequestAuthentication, EgressPolicy
 )
 
 
@@ -65,7 +65,7 @@ class Choice(NamedTuple, Generic[SpecT]):
     hidden: tuple[Hidden, ...] = ()
 
 
-class Hosts(Generic[SpecT]):
+class HostIndex(Generic[SpecT]):
     """An index of resources by host."""
 
     def __init__(self, pairs: Iterable[tuple[str, Document[SpecT]]]) -> None:
@@ -73,7 +73,9 @@ class Hosts(Generic[SpecT]):
         for host, document in pairs:
             by_name[host].append(document)
         self._by_name = dict(by_name)
-        self._odd = [name for name in by_name if name[:1] == "*" and name[1:2] not in ("", ".")]
+        self._partial_wildcards = [
+            name for name in by_name if name[:1] == "*" and name[1:2] not in ("", ".")
+        ]
         """Patterns such as `*-eu.example.com`, which cannot be looked up by domain suffix."""
 
     def of(self, host: str) -> list[tuple[str, Document[SpecT]]]:
@@ -81,14 +83,14 @@ class Hosts(Generic[SpecT]):
         first, then the longest patterns, then older resources."""
         if not self._by_name:
             return []
-        names = {host, "*", *(name for name in self._odd if covers(name, host))}
+        names = {host, "*", *(name for name in self._partial_wildcards if covers(name, host))}
         names.update("*" + host[at:] for at, letter in enumerate(host) if letter == "." and at)
         found = [name for name in names if name in self._by_name]
         found.sort(key=lambda name: (name != host, -len(name)))
         return [(name, document) for name in found for document in self._by_name[name]]
 
 
-class Selectors(Generic[SelectorT]):
+class SelectorIndex(Generic[SelectorT]):
     """An index of resources by selector label."""
 
     def __init__(self, documents: Sequence[Document[SelectorT]]) -> None:
@@ -96,8 +98,12 @@ class Selectors(Generic[SelectorT]):
         self._by_label: dict[tuple[str, str] | None, list[int]] = {}
         for at, document in enumerate(documents):
             # An instance must have every label of a selector, so indexing one is enough.
-            wanted = document.spec.selector
-            label = ("app", wanted["app"]) if "app" in wanted else min(wanted.items(), default=None)
+            selector = document.spec.selector
+            label = (
+                ("app", selector["app"])
+                if "app" in selector
+                else min(selector.items(), default=None)
+            )
             self._by_label.setdefault(label, []).append(at)
 
     def of(self, labels: Labels) -> list[Document[SelectorT]]:
@@ -105,16 +111,18 @@ class Selectors(Generic[SelectorT]):
         first."""
         if not self._documents:
             return []
-        near = (at for it in (None, *fitting_labels(labels)) for at in self._by_label.get(it, ()))
-        found = (self._documents[at] for at in sorted(near))
-        return [each for each in found if fits(each.spec.selector, labels)]
+        positions = (
+            at for it in (None, *matchable_labels(labels)) for at in self._by_label.get(it, ())
+        )
+        found = (self._documents[at] for at in sorted(positions))
+        return [each for each in found if matches_labels(each.spec.selector, labels)]
 
 
 class Policies:
     """An immutable index of all active resources. Any change builds a new one."""
 
     def __init__(self, documents: Iterable[AnyDocument], scope: Scope = DEFAULT_SCOPE) -> None:
-        found = _settled(by_age(documents), scope)
+        found = _resolve_ambiguous_hosts(by_age(documents), scope)
         self.domain: Final = scope.domain
         self.settings_document: Final = next(iter(of_kind(found, MeshSettings)), None)
         """The resource with the mesh-wide settings, or None if there is none."""
@@ -123,7 +131,7 @@ class Policies:
         )
         self.retries: Final = self.settings.default_http_retry_policy or DEFAULT_RETRIES
         """The default retry policy."""
-        self.domains: Final = tuple(dict.fromkeys((scope.domain, *self.settings.other_domains)))
+        self.domains: Final = tuple(dict.fromkeys((scope.domain, *self.settings.domain_aliases)))
         """The mesh's trust domain, followed by its aliases."""
         self.documents: Final = found
         """All resources as stored."""
@@ -170,39 +178,39 @@ class Policies:
             owner = DocumentName(part.name.namespace, part.spec.service)
             self.endpoint_slices.setdefault(owner, []).append(part)
         self.peer_authentications: Final = of_kind(found, PeerAuthentication)
-        self.turn_tls_off: Final = any(
+        self.disables_mutual_tls: Final = any(
             MutualTls.DISABLE in (each.spec.mtls, *each.spec.port_level_mtls.values())
             for each in self.peer_authentications
         )
         """Whether any policy disables mutual TLS."""
-        self.aimed: Final = aimed_at(self.gateway_api.gateways)
+        self.target_gateways: Final = target_gateways(self.gateway_api.gateways)
         """The Gateway API Gateways that security policies can target."""
         self.authorization_policies: Final = with_domains(
             of_kind(found, AuthorizationPolicy), self.domains
         )
         self.request_authentications: Final = of_kind(found, RequestAuthentication)
-        self.outside_calls: Final = of_kind(found, OutsideCalls)
-        self.peer_authentications_by_label: Final = Selectors(self.peer_authentications)
-        self.authorization_policies_by_label: Final = Selectors(self.authorization_policies)
-        self.request_authentications_by_label: Final = Selectors(self.request_authentications)
-        self.outside_calls_by_label: Final = Selectors(self.outside_calls)
+        self.egress_policies: Final = of_kind(found, EgressPolicy)
+        self.peer_authentications_by_label: Final = SelectorIndex(self.peer_authentications)
+        self.authorization_policies_by_label: Final = SelectorIndex(self.authorization_policies)
+        self.request_authentications_by_label: Final = SelectorIndex(self.request_authentications)
+        self.egress_policies_by_label: Final = SelectorIndex(self.egress_policies)
         self.gateways: Final = by_age((*of_kind(found, Gateway), *self.gateway_api.gateways))
-        self.routes_by_host: Final = Hosts(
+        self.routes_by_host: Final = HostIndex(
             (host.name, each) for each in inside for host in each.spec.hosts
         )
         self.routes_by_gateway: Final[dict[DocumentName, list[Document[VirtualService]]]] = {}
         for each in self.virtual_services:
             for name in each.spec.all_gateways():
                 self.routes_by_gateway.setdefault(name, []).append(each)
-        self.rules_by_host: Final = Hosts(
+        self.rules_by_host: Final = HostIndex(
             (each.spec.host.name, each) for each in self.destination_rules
         )
-        self.entries_by_host: Final = Hosts(
+        self.entries_by_host: Final = HostIndex(
             (host.name, each) for each in self.service_entries for host in each.spec.hosts
         )
 
 
-def _settled(documents: list[AnyDocument], scope: Scope) -> list[AnyDocument]:
+def _resolve_ambiguous_hosts(documents: list[AnyDocument], scope: Scope) -> list[AnyDocument]:
     """Reparses resources in which a host such as `httpbin.org` was read as a service although a
     ServiceEntry declares it."""
     foreign = frozenset(

@@ -36,14 +36,14 @@ from kvstore.mesh.entries import Endpoint, ServiceEntry
 from kvstore.mesh.gateway import Gateway, Server
 from kvstore.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
 from kvstore.mesh.gateway_selection import serves_listeners
-from kvstore.mesh.merging import united
-from kvstore.mesh.model import AnyDocument, Document, told_apart
+from kvstore.mesh.merging import merge_rules
+from kvstore.mesh.model import AnyDocument, Document, qualified_name
 from kvstore.mesh.names import ROOT_NAMESPACE, Host, covers
-from kvstore.mesh.outside import Outside, OutsideCalls
-from kvstore.mesh.policies import Caller, Choice, Hidden, Policies, Selectors
+from kvstore.mesh.outside import EgressPolicy, OutboundMode
+from kvstore.mesh.policies import Caller, Choice, Hidden, Policies, SelectorIndex
 from kvstore.mesh.routing import HttpMatch, HttpRoute, StreamMatch, StreamRoute, VirtualService
 from kvstore.mesh.settings import MeshSettings
-from kvstore.mesh.shapes import Labels, TextMatch, fits, is_visible
+from kvstore.mesh.shapes import Labels, StringMatch, is_visible, matches_labels
 from kvstore.mesh.traffic import DestinationRule
 
 __all__ = (
@@ -56,7 +56,7 @@ __all__ = (
     "jwt_rules_of",
     "mode_of",
     "mutual_tls_of",
-    "outside_calls_of",
+    "egress_policy_of",
     "peer_authentication_of",
     "request_authentications_of",
     "routes_for",
@@ -67,7 +67,7 @@ __all__ = (
 )
 
 MatchT = TypeVar("MatchT", HttpMatch, StreamMatch)
-SelectingT = TypeVar("SelectingT", PeerAuthentication, OutsideCalls)
+SelectingT = TypeVar("SelectingT", PeerAuthentication, EgressPolicy)
 
 
 class Routes(NamedTuple):
@@ -105,7 +105,7 @@ def virtual_service_of(policies: Policies, host: Host, caller: Caller) -> Choice
             why = f"which is exported specifically to {caller.namespace}"
         else:
             why = "which is older"
-        hidden.append(Hidden(each, f"is hidden by {told_apart(best[2], each)}, {why}"))
+        hidden.append(Hidden(each, f"is hidden by {qualified_name(best[2], each)}, {why}"))
     return Choice(best[2], tuple(hidden))
 
 
@@ -120,7 +120,7 @@ def routes_for(service: VirtualService, caller: Caller, port: int = 0) -> Routes
         matches = _matches(route.match, service, caller, port)
         if matches is not None:
             http.append(replace(route, match=matches))
-            if http[-1].takes_all:
+            if http[-1].is_catch_all:
                 break
     return Routes(
         tuple(http),
@@ -153,7 +153,7 @@ def _is_for(
     return (
         caller.gateway in (match.gateways or service.gateways)
         and match.source_namespace in ("", caller.namespace)
-        and fits(match.source_labels, caller.labels)
+        and matches_labels(match.source_labels, caller.labels)
     )
 
 
@@ -164,28 +164,31 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
     """Returns the DestinationRule that applies to a caller. Its spec includes the subsets of merged
     rules."""
     hidden: list[Hidden] = []
-    fitting: list[tuple[str, Document[DestinationRule]]] = []
+    matching: list[tuple[str, Document[DestinationRule]]] = []
     for named, each in policies.rules_by_host.of(host.name):
         if not is_visible(each.spec.export_to, caller.namespace):
             hidden.append(Hidden(each, f"is not exported to {caller.namespace}"))
         elif each.spec.workload_selector and (
             each.name.namespace != caller.namespace
-            or not fits(each.spec.workload_selector, caller.labels)
+            or not matches_labels(each.spec.workload_selector, caller.labels)
         ):
             hidden.append(Hidden(each, "selects other callers (workloadSelector)"))
         else:
-            fitting.append((named, each))
-    places = (caller.namespace, _owner(policies, host, caller), ROOT_NAMESPACE)
-    there = next((found for place in places if (found := _in_namespace(fitting, place))), [])
-    if not there:
+            matching.append((named, each))
+    namespaces = (caller.namespace, _owner(policies, host, caller), ROOT_NAMESPACE)
+    candidates = next(
+        (found for namespace in namespaces if (found := _in_namespace(matching, namespace))), []
+    )
+    if not candidates:
         hidden += (
-            Hidden(each, f"applies only to callers in {each.name.namespace}") for _, each in fitting
+            Hidden(each, f"applies only to callers in {each.name.namespace}")
+            for _, each in matching
         )
         return Choice(None, tuple(hidden))
-    selected = [pair for pair in there if pair[1].spec.workload_selector] or there
+    selected = [pair for pair in candidates if pair[1].spec.workload_selector] or candidates
     named, best = selected[0]
     joined = [each for how, each in selected if how == named]
-    for how, each in fitting:
+    for how, each in matching:
         if each not in joined:
             why = _why_hidden(how, each, named, best, caller)
             hidden.append(Hidden(each, f"is hidden by {best.name}, {why}"))
@@ -194,7 +197,7 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
                 f"contributes only its subsets; the trafficPolicy comes from the older {best.name}"
             )
             hidden.append(Hidden(each, why))
-    return Choice(replace(best, spec=united(each.spec for each in joined)), tuple(hidden))
+    return Choice(replace(best, spec=merge_rules(each.spec for each in joined)), tuple(hidden))
 
 
 def _in_namespace(
@@ -236,8 +239,8 @@ def workload_entries_of(
     policies: Policies, namespace: str, labels: Labels
 ) -> list[Document[Endpoint]]:
     """Returns the WorkloadEntries in a namespace that have all these labels."""
-    there = policies.workload_entries_by_app.get((namespace, labels.get("app", "")), ())
-    return [each for each in there if fits(labels, each.spec.labels)]
+    candidates = policies.workload_entries_by_app.get((namespace, labels.get("app", "")), ())
+    return [each for each in candidates if matches_labels(labels, each.spec.labels)]
 
 
 def _owner(policies: Policies, host: Host, caller: Caller) -> str:
@@ -281,21 +284,21 @@ def peer_authentication_of(
     return Choice(best, tuple(hidden))
 
 
-def outside_calls_of(
+def egress_policy_of(
     policies: Policies, caller: Caller
-) -> Document[OutsideCalls] | Document[MeshSettings] | None:
+) -> Document[EgressPolicy] | Document[MeshSettings] | None:
     """Returns the resource that sets a workload's outbound traffic policy."""
-    levels = _levels(policies.outside_calls_by_label, caller.namespace, caller.labels)
+    levels = _levels(policies.egress_policies_by_label, caller.namespace, caller.labels)
     found = next((each for _, each in levels), None)
     if found and found.spec.outbound_traffic_policy:
         return found
     # As in Istio, a Sidecar that sets no policy inherits only from the mesh settings.
-    is_closed = policies.settings.outbound_traffic_policy is Outside.REGISTRY_ONLY
+    is_closed = policies.settings.outbound_traffic_policy is OutboundMode.REGISTRY_ONLY
     return policies.settings_document if is_closed else found
 
 
 def _levels(
-    documents: Selectors[SelectingT], namespace: str, labels: Labels | None
+    documents: SelectorIndex[SelectingT], namespace: str, labels: Labels | None
 ) -> Iterator[tuple[int, Document[SelectingT]]]:
     """Yields resources from most to least specific, oldest first within a level."""
     found = []
@@ -325,7 +328,10 @@ def authorization_policies_of(
         for each in policies.authorization_policies_by_label.of(labels)
         if each.name.namespace in (namespace, ROOT_NAMESPACE)
     ]
-    return [*found, *rules_at(policies.aimed, policies.authorization_policies, labels, found)]
+    return [
+        *found,
+        *rules_at(policies.target_gateways, policies.authorization_policies, labels, found),
+    ]
 
 
 def request_authentications_of(
@@ -333,14 +339,14 @@ def request_authentications_of(
 ) -> list[Document[RequestAuthentication]]:
     """Returns all RequestAuthentications that apply to an instance. Their issuers are additive."""
     found = _selecting_authentications(policies, namespace, labels)
-    return [*found, *tokens_at(policies.aimed, policies.request_authentications, labels)]
+    return [*found, *tokens_at(policies.target_gateways, policies.request_authentications, labels)]
 
 
 class JwtRules(NamedTuple):
     """The JWT rules of one listener."""
 
     common: list[JwtRule]
-    by_host: list[tuple[TextMatch, list[JwtRule]]]
+    by_host: list[tuple[StringMatch, list[JwtRule]]]
     """The first host that matches a request adds its rules to the common ones."""
 
 
@@ -352,7 +358,9 @@ def jwt_rules_of(
     def rules(documents: list[Document[RequestAuthentication]]) -> list[JwtRule]:
         return [rule for each in documents for rule in each.spec.jwt_rules]
 
-    by_host = tokens_by_host(policies.aimed, policies.request_authentications, labels, ports)
+    by_host = tokens_by_host(
+        policies.target_gateways, policies.request_authentications, labels, ports
+    )
     return JwtRules(
         rules(_selecting_authentications(policies, namespace, labels)),
         [(host, rules(documents)) for host, documents in by_host],
@@ -387,7 +395,7 @@ def bound_to(
 def hosts_of(server: Server, document: Document[VirtualService]) -> list[str]:
     """Returns the intersection of a server's and a VirtualService's hosts, keeping the more
     specific of two overlapping names."""
-    met = {
+    overlapping = {
         name if covers(host.name, name) else host.name
         for host in server.hosts
         if host.namespace in ("*", document.name.namespace)
@@ -395,7 +403,7 @@ def hosts_of(server: Server, document: Document[VirtualService]) -> list[str]:
         for name in _names(own)
         if covers(host.name, name) or covers(name, host.name)
     }
-    return sorted(met)
+    return sorted(overlapping)
 
 
 def _names(host: Host) -> tuple[str, ...]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-__all__ = ("GatewayAck", "GatewayAcks", "Proxy", "Refused", "Taken")
+__all__ = ("GatewayAck", "GatewayAcks", "Proxy", "RejectedResource", "ResourceStatus")
 
 
-class Taken(NamedTuple):
+class ResourceStatus(NamedTuple):
     """The state of one resource at a proxy."""
 
     kind: str
@@ -19,7 +19,7 @@ class Taken(NamedTuple):
     is_newest: bool
 
 
-class Refused(NamedTuple):
+class RejectedResource(NamedTuple):
     """A resource version that a proxy rejected (NACK). The proxy keeps the previous version."""
 
     kind: str
@@ -46,8 +46,8 @@ class Proxy(NamedTuple):
     """The time at which it connected."""
     revision: int
     """The store revision that its endpoints reflect."""
-    taken: tuple[Taken, ...]
-    refused: tuple[Refused, ...]
+    taken: tuple[ResourceStatus, ...]
+    refused: tuple[RejectedResource, ...]
     hidden: tuple[str, ...]
     """Services (`shop/payment`) that its user may not read, and that are therefore hidden from
     it."""
@@ -72,9 +72,9 @@ class Proxy(NamedTuple):
             str(user),
             int(since_ms),
             int(revision),
-            tuple(Taken(*each) for each in taken),
+            tuple(ResourceStatus(*each) for each in taken),
             tuple(
-                Refused(kind, name, text, tuple(documents))
+                RejectedResource(kind, name, text, tuple(documents))
                 for kind, name, text, documents in refused
             ),
             tuple(hidden),

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import BadDocument, Place, parse_yaml_stream, place_of_json
+from kvstore.base.documents import DocumentError, SourceNode, node_from_json, parse_yaml_stream
 from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import KubernetesService
-from kvstore.mesh.gateway import EdgeNotes
+from kvstore.mesh.gateway import GatewayAnnotations
 from kvstore.mesh.gateway_api import schema as gateway_api
 from kvstore.mesh.gateway_api.values import GROUP, Namespace, Route
 from kvstore.mesh.limits import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, FILE_BYTES_MAX, PROBLEMS_MAX
@@ -38,19 +38,34 @@ from kvstore.mesh.schema.access import (
 )
 from kvstore.mesh.schema.endpoint_slices import DISCOVERY, ENDPOINT_SLICE, with_labels
 from kvstore.mesh.schema.entries import KUBERNETES_SERVICE, SERVICE_ENTRY, WORKLOAD_ENTRY
-from kvstore.mesh.schema.fields import FieldProblem, HasMistakes, Message, Reader, TooMuch
+from kvstore.mesh.schema.fields import (
+    FieldProblem,
+    InvalidFieldsError,
+    Message,
+    ParseLimitError,
+    Reader,
+)
 from kvstore.mesh.schema.gateway import GATEWAY
 from kvstore.mesh.schema.left_out import KINDS, KUBERNETES_GROUPS
 from kvstore.mesh.schema.namespaces import KUBERNETES_NAMESPACE
-from kvstore.mesh.schema.notes import read_notes
+from kvstore.mesh.schema.notes import read_annotations
 from kvstore.mesh.schema.outside import SIDECAR
 from kvstore.mesh.schema.routing import VIRTUAL_SERVICE
 from kvstore.mesh.schema.settings import INSTALLATION, ISTIO_OPERATOR, as_operator, has_settings
 from kvstore.mesh.schema.targets import with_selector
 from kvstore.mesh.schema.traffic import DESTINATION_RULE
-from kvstore.model.names import Invalid, ServiceName, check_label
+from kvstore.model.names import ServiceName, ValidationError, check_label
 
-__all__ = ("SCHEMA", "Problem", "Reading", "decode", "encode", "read", "repetition", "reread")
+__all__ = (
+    "SCHEMA",
+    "Problem",
+    "ParseResult",
+    "decode",
+    "encode",
+    "read",
+    "duplicate_warning",
+    "reread",
+)
 
 SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.VIRTUAL_SERVICE: VIRTUAL_SERVICE,
@@ -88,12 +103,12 @@ _OTHER_VERSIONS: Final = {
     DISCOVERY: ("v1", "v1beta1"),
 }
 """Accepted versions of the other groups."""
-_OWN_GROUPS: Final = (_ISTIO, "security.istio.io", GROUP)
+_MESH_GROUPS: Final = (_ISTIO, "security.istio.io", GROUP)
 """Mesh API groups. An unknown kind in one of these is an error."""
-_LIKENESS: Final = 0.85
+_TYPO_SIMILARITY: Final = 0.85
 """Similarity above which a group is considered a typo of a mesh group. `networking.k8s.io`
 (Ingress) is below it."""
-_SHARED: Final = (
+_AMBIGUOUS_KINDS: Final = (
     Kind.AUTHORIZATION_POLICY,
     Kind.ENDPOINT_SLICE,
     Kind.GATEWAY,
@@ -137,7 +152,7 @@ class Problem(NamedTuple):
         return ": ".join(part for part in (at, self.field, self.text) if part)
 
 
-class Reading(NamedTuple):
+class ParseResult(NamedTuple):
     """The result of parsing a manifest."""
 
     documents: tuple[AnyDocument, ...]
@@ -146,40 +161,40 @@ class Reading(NamedTuple):
     """Errors and warnings, in file order."""
 
     @property
-    def mistakes(self) -> tuple[Problem, ...]:
+    def errors(self) -> tuple[Problem, ...]:
         """The errors, without warnings. A manifest with errors must not be applied."""
         return tuple(each for each in self.problems if not each.is_warning)
 
 
-def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> Reading:
+def read(content: bytes | str, source: str, scope: Scope = DEFAULT_SCOPE) -> ParseResult:
     """Parses a manifest. `source` is the file name, and `scope` supplies the defaults for short
     names."""
     if isinstance(content, str):
         content = content.encode("utf-8", "replace")
     if len(content) > FILE_BYTES_MAX:
         text = f"file is too large: {len(content)} bytes (maximum {FILE_BYTES_MAX})"
-        return Reading((), (Problem(source, 0, "", text),))
+        return ParseResult((), (Problem(source, 0, "", text),))
     documents: dict[bytes, AnyDocument] = {}
     problems: list[Problem] = []
     try:
-        for place in _each(parse_yaml_stream(content, source)):
-            _read_into(place, source, scope, documents, problems)
+        for node in _iter_resources(parse_yaml_stream(content, source)):
+            _read_into(node, source, scope, documents, problems)
             if sum(not each.is_warning for each in problems) >= PROBLEMS_MAX:
                 break
-    except BadDocument as error:
-        problem = _of_file(error, source)
+    except DocumentError as error:
+        problem = _file_problem(error, source)
         if _TEMPLATE.search(content):
             text = (
                 f"{problem.text}; the file looks like a template: render it first (`helm template`)"
             )
             problem = problem._replace(text=text)
         problems.append(problem)
-    return Reading(tuple(documents.values()), tuple(problems))
+    return ParseResult(tuple(documents.values()), tuple(problems))
 
 
-def _of_file(error: BadDocument, source: str) -> Problem:
-    if error.place is not None:
-        return Problem(source, error.place.line, error.place.field, error.problem)
+def _file_problem(error: DocumentError, source: str) -> Problem:
+    if error.source_node is not None:
+        return Problem(source, error.source_node.line, error.source_node.field, error.problem)
     text = str(error).removeprefix(source)
     at = re.match(r":([0-9]+): ", text)
     if at is None:
@@ -187,47 +202,49 @@ def _of_file(error: BadDocument, source: str) -> Problem:
     return Problem(source, int(at[1]), "", text[at.end() :])
 
 
-def _each(places: list[Place]) -> Iterator[Place]:
+def _iter_resources(nodes: list[SourceNode]) -> Iterator[SourceNode]:
     """Yields each resource, expanding lists."""
     count = 0
-    for place in places:
-        fields = place.pairs()
+    for node in nodes:
+        fields = node.pairs()
         is_list = "items" in fields and "spec" not in fields
-        inner = [each.apart() for each in fields["items"].items()] if is_list else [place]
+        inner = [each.as_root() for each in fields["items"].items()] if is_list else [node]
         for each in inner:
             count += 1
             if count > DOCUMENTS_MAX:
-                raise each.wrong(f"file has more than {DOCUMENTS_MAX} resources; split it")
+                raise each.error(f"file has more than {DOCUMENTS_MAX} resources; split it")
             yield each
 
 
 def _read_into(
-    place: Place,
+    node: SourceNode,
     source: str,
     scope: Scope,
     documents: dict[bytes, AnyDocument],
     problems: list[Problem],
 ) -> None:
     reader = Reader(scope)
-    document, title = _document(place, reader)
+    document, title = _document(node, reader)
     if document is not None and document.kind in LATER_KINDS:
-        problems += repetition(documents.get(document.key), document, source)
+        problems += duplicate_warning(documents.get(document.key), document, source)
         documents[document.key] = document
     elif document is not None and document.key in documents:
-        reader.findings.append(
+        reader.problems.append(
             FieldProblem(
-                place.line, "", f"{document} is defined twice in this file", is_warning=False
+                node.line, "", f"{document} is defined twice in this file", is_warning=False
             )
         )
     elif document is not None:
         documents[document.key] = document
     problems.extend(
         Problem(source, each.line, each.field, each.text, each.is_warning, title)
-        for each in reader.findings
+        for each in reader.problems
     )
 
 
-def repetition(earlier: AnyDocument | None, later: AnyDocument, source: str) -> list[Problem]:
+def duplicate_warning(
+    earlier: AnyDocument | None, later: AnyDocument, source: str
+) -> list[Problem]:
     """Returns a warning if a resource replaces a different one of the same name. Manifests often
     repeat their Namespace, so `LATER_KINDS` may occur twice; the last applies, as with kubectl."""
     if earlier is None or earlier.written == later.written:
@@ -236,18 +253,18 @@ def repetition(earlier: AnyDocument | None, later: AnyDocument, source: str) -> 
     return [Problem(source, 0, "", text, is_warning=True)]
 
 
-def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
+def _document(node: SourceNode, reader: Reader) -> tuple[AnyDocument | None, str]:
     """Returns a resource and its title. The resource is None if it is invalid or skipped."""
     title = ""
     try:
-        fields = as_operator(place.pairs(), reader)
-        kind = _kind(place, fields)
+        fields = as_operator(node.pairs(), reader)
+        kind = _kind(node, fields)
         if kind is None:
             written, version = fields["kind"].text(), fields["apiVersion"].text()
             what = f"{written:.100} ({version:.100})"
-            reader.warn(place, f"skipped {what}: not a mesh resource")
+            reader.warn(node, f"skipped {what}: not a mesh resource")
             return None, title
-        name, metadata = _metadata(place, fields, reader.scope)
+        name, metadata = _metadata(node, fields, reader.scope)
         if kind is Kind.NAMESPACE:
             own = (
                 fields["metadata"]
@@ -258,30 +275,30 @@ def _document(place: Place, reader: Reader) -> tuple[AnyDocument | None, str]:
             del metadata["namespace"]
         title = f"{kind} {name}"
         reader.scope = reader.scope._replace(namespace=name.namespace)
-        spec = place.without(_ENVELOPE) if kind is Kind.ENDPOINT_SLICE else _spec(place, fields)
-        notes = read_notes(kind, fields["metadata"].pairs().get("annotations"), reader)
-        return _made(kind, name, metadata, notes, spec, reader), title
-    except BadDocument as error:
-        at = error.place or place
-        reader.findings.append(FieldProblem(at.line, at.field, error.problem or str(error), False))
-    except (HasMistakes, TooMuch):
+        spec = node.without(_ENVELOPE) if kind is Kind.ENDPOINT_SLICE else _spec(node, fields)
+        annotations = read_annotations(kind, fields["metadata"].pairs().get("annotations"), reader)
+        return _build_resource(kind, name, metadata, annotations, spec, reader), title
+    except DocumentError as error:
+        at = error.source_node or node
+        reader.problems.append(FieldProblem(at.line, at.field, error.problem or str(error), False))
+    except (InvalidFieldsError, ParseLimitError):
         pass
     return None, title
 
 
-def _spec(place: Place, fields: Mapping[str, Place]) -> Place:
+def _spec(node: SourceNode, fields: Mapping[str, SourceNode]) -> SourceNode:
     for unknown in fields.keys() - _ENVELOPE - {"spec"}:
-        raise fields[unknown].wrong("unknown field; does it belong under spec?")
+        raise fields[unknown].error("unknown field; does it belong under spec?")
     spec = fields.get("spec")
-    return place.empty("spec") if spec is None or spec.is_empty else spec
+    return node.empty("spec") if spec is None or spec.is_empty else spec
 
 
-def _made(
+def _build_resource(
     kind: Kind,
     name: DocumentName,
     metadata: dict[str, Any],
-    notes: EdgeNotes,
-    spec: Place,
+    annotations: GatewayAnnotations,
+    spec: SourceNode,
     reader: Reader,
 ) -> AnyDocument:
     reader.root = SCHEMA[kind]
@@ -299,7 +316,7 @@ def _made(
         dry_run = metadata.get("annotations", {}).get(_DRY_RUN) == "true"
         value = replace(value, dry_run=dry_run)
     if isinstance(value, VirtualService | Route):
-        value = replace(value, notes=notes)
+        value = replace(value, notes=annotations)
     group = _GROUPS.get(kind, _ISTIO)
     return Document(
         kind,
@@ -313,72 +330,74 @@ def _made(
         },
         guessed=frozenset(reader.guessed),
         lines=reader.lines,
-        remarks=tuple(Remark(each.field, each.text) for each in reader.findings),
+        remarks=tuple(Remark(each.field, each.text) for each in reader.problems),
     )
 
 
-def _kind(place: Place, fields: Mapping[str, Place]) -> Kind | None:
+def _kind(node: SourceNode, fields: Mapping[str, SourceNode]) -> Kind | None:
     """Returns a resource's kind, or None for the unrelated resources that Kubernetes manifests
     often contain."""
     for name in ("kind", "apiVersion"):
         if name not in fields:
-            raise place.wrong(f"{name} is required; every resource needs apiVersion and kind")
+            raise node.error(f"{name} is required; every resource needs apiVersion and kind")
     written, version = fields["kind"].text(), fields["apiVersion"].text()
     group, _, number = version.rpartition("/")
-    kind = gateway_api.kind_called(written, group)
-    wanted = _GROUPS.get(kind, _ISTIO) if kind else ""
-    if kind and group == wanted:
-        if number not in (known := _versions(group)):
-            raise fields["apiVersion"].wrong(f"unknown version {number:.40}; use {known[0]}")
+    kind = gateway_api.parse_kind(written, group)
+    expected_group = _GROUPS.get(kind, _ISTIO) if kind else ""
+    if kind and group == expected_group:
+        if number not in (versions := _versions(group)):
+            raise fields["apiVersion"].error(f"unknown version {number:.40}; use {versions[0]}")
         return kind if kind is not Kind.ISTIO_OPERATOR or has_settings(fields) else None
-    is_shared = kind in _SHARED and not KUBERNETES_GROUPS.fullmatch(group)
-    if not _is_own(group) and (kind is None or is_shared):
+    is_shared = kind in _AMBIGUOUS_KINDS and not KUBERNETES_GROUPS.fullmatch(group)
+    if not _is_mesh_group(group) and (kind is None or is_shared):
         return None
     others = KINDS if group.endswith("istio.io") else gateway_api.KINDS
     if written in others:
-        raise fields["kind"].wrong(f"{written} is not supported: {others[written]}")
+        raise fields["kind"].error(f"{written} is not supported: {others[written]}")
     if kind:
         article = "an" if written[0] in "AEH" else "a"
-        right = f"{wanted}/{_versions(wanted)[0]}".lstrip("/")
+        expected = f"{expected_group}/{_versions(expected_group)[0]}".lstrip("/")
         if written == "Gateway":
-            right += f", or {GROUP}/v1 if it has listeners"
-        raise fields["apiVersion"].wrong(f"{article} {written} requires apiVersion: {right}")
+            expected += f", or {GROUP}/v1 if it has listeners"
+        raise fields["apiVersion"].error(f"{article} {written} requires apiVersion: {expected}")
     near = difflib.get_close_matches(written[:40], list(Kind), 1, 0.7)
     hint = f"did you mean {near[0]}?" if near else f"supported kinds: {', '.join(Kind)}"
     if group.endswith("istio.io"):
-        raise fields["kind"].wrong(f"unknown kind {written:.40}; {hint}")
-    raise fields["apiVersion"].wrong(f"unknown kind {written:.40} in group {group:.60}; {hint}")
+        raise fields["kind"].error(f"unknown kind {written:.40}; {hint}")
+    raise fields["apiVersion"].error(f"unknown kind {written:.40} in group {group:.60}; {hint}")
 
 
 def _versions(group: str) -> tuple[str, ...]:
     return _OTHER_VERSIONS.get(group, _VERSIONS)
 
 
-def _is_own(group: str) -> bool:
+def _is_mesh_group(group: str) -> bool:
     """Returns whether a group is a mesh API group or a likely typo of one."""
-    is_near = difflib.get_close_matches(group[:60], _OWN_GROUPS, 1, _LIKENESS)
+    is_near = difflib.get_close_matches(group[:60], _MESH_GROUPS, 1, _TYPO_SIMILARITY)
     return group.endswith("istio.io") or bool(is_near)
 
 
 def _metadata(
-    place: Place, fields: Mapping[str, Place], scope: Scope
+    node: SourceNode, fields: Mapping[str, SourceNode], scope: Scope
 ) -> tuple[DocumentName, dict[str, Any]]:
     if "metadata" not in fields or not fields["metadata"].is_mapping:
-        raise place.wrong("metadata with a name is required")
-    given = {name: each for name, each in fields["metadata"].pairs().items() if not each.is_empty}
-    if "name" not in given:
-        raise fields["metadata"].wrong("name is required")
-    name = given.pop("name").read(lambda each: check_document_name(each.text()))
+        raise node.error("metadata with a name is required")
+    entries = {name: each for name, each in fields["metadata"].pairs().items() if not each.is_empty}
+    if "name" not in entries:
+        raise fields["metadata"].error("name is required")
+    name = entries.pop("name").read(lambda each: check_document_name(each.text()))
     namespace = scope.namespace
-    if "namespace" in given:
-        namespace = given.pop("namespace").read(lambda each: check_label(each.text(), "namespace"))
+    if "namespace" in entries:
+        namespace = entries.pop("namespace").read(
+            lambda each: check_label(each.text(), "namespace")
+        )
     metadata: dict[str, Any] = {"name": name, "namespace": namespace}
     for what in ("labels", "annotations"):
-        if what in given:
-            pairs = given.pop(what).pairs()
+        if what in entries:
+            pairs = entries.pop(what).pairs()
             metadata[what] = {key: each.text() for key, each in pairs.items() if key != _APPLIED}
-    for unknown in given.keys() - _MANAGED:
-        raise given[unknown].wrong(
+    for unknown in entries.keys() - _MANAGED:
+        raise entries[unknown].error(
             "unknown field; valid fields: name, namespace, labels, annotations"
         )
     return DocumentName(namespace, name), metadata
@@ -388,43 +407,45 @@ def _metadata(
 
 
 def encode(document: AnyDocument) -> bytes:
-    """Serializes a resource for the store. Raises `Invalid` if it is too large."""
+    """Serializes a resource for the store. Raises `ValidationError` if it is too large."""
     value = json.dumps(document.written, ensure_ascii=False, separators=(",", ":")).encode()
     if len(value) > DOCUMENT_BYTES_MAX:
-        raise Invalid(
+        raise ValidationError(
             f"{document} is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX}); split it"
         )
     return value
 
 
 def decode(key: bytes, value: bytes, created: int = 0, scope: Scope = DEFAULT_SCOPE) -> AnyDocument:
-    """Parses the resource stored under a key. Raises `Invalid` if the value is not a valid
+    """Parses the resource stored under a key. Raises `ValidationError` if the value is not a valid
     resource.
 
     This takes about a millisecond, so callers should decode large sets in batches.
     """
     kind, name = document_of_key(key)
     if len(value) > DOCUMENT_BYTES_MAX:
-        raise Invalid(f"value is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX})")
+        raise ValidationError(
+            f"value is too large: {len(value)} bytes (maximum {DOCUMENT_BYTES_MAX})"
+        )
     try:
-        place = place_of_json(json.loads(value), "")
+        node = node_from_json(json.loads(value), "")
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"value is not JSON: {error}") from None
+        raise ValidationError(f"value is not JSON: {error}") from None
     reader = Reader(scope._replace(namespace=name.namespace))
-    document, _ = _document(place, reader)
+    document, _ = _document(node, reader)
     if document is None:
         # Without an error there is a warning that the kind is not a mesh resource.
-        wrong = min(reader.findings, key=lambda each: each.is_warning)
-        raise Invalid(f"{wrong.field}: {wrong.text}" if wrong.field else wrong.text)
+        problem = min(reader.problems, key=lambda each: each.is_warning)
+        raise ValidationError(f"{problem.field}: {problem.text}" if problem.field else problem.text)
     if (document.kind.lower(), document.name) != (kind, name):
-        raise Invalid(f"value is {document}, which does not match its key")
+        raise ValidationError(f"value is {document}, which does not match its key")
     return replace(document, created=created)
 
 
 def reread(document: AnyDocument, scope: Scope) -> AnyDocument:
     """Parses a resource again in another scope, where its host names may resolve differently."""
     reader = Reader(scope._replace(namespace=document.name.namespace))
-    found, _ = _document(place_of_json(dict(document.written), ""), reader)
+    found, _ = _document(node_from_json(dict(document.written), ""), reader)
     if found is None:
         return document
     return replace(found, created=document.created, remarks=document.remarks, lines=document.lines)

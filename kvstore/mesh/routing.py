@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from kvstore.mesh.gateway import NO_NOTES, EdgeNotes
+from kvstore.mesh.gateway import NO_ANNOTATIONS, GatewayAnnotations
 from kvstore.mesh.names import MESH, DocumentName, Host
-from kvstore.mesh.shapes import EVERY_MILLIONTH, EVERYBODY, Labels, Match, TextMatch
+from kvstore.mesh.shapes import ALL_NAMESPACES, ONE_MILLION, Labels, Match, StringMatch
 
 __all__ = (
     "DEFAULT_RETRIES",
@@ -34,7 +34,7 @@ __all__ = (
     "StreamRoute",
     "Target",
     "VirtualService",
-    "shares",
+    "weighted_targets",
 )
 
 
@@ -79,12 +79,12 @@ class Target:
 
     destination: Destination
     weight: int = 0
-    """The relative weight. See `shares`."""
+    """The relative weight. See `weighted_targets`."""
     headers: Headers = Headers()
     """Operations for this destination only, applied after those of the route."""
 
 
-def shares(route: tuple[Target, ...]) -> tuple[tuple[Target, int], ...]:
+def weighted_targets(route: tuple[Target, ...]) -> tuple[tuple[Target, int], ...]:
     """Returns the targets that receive traffic, with their weights. A single target receives all of
     it."""
     if len(route) == 1:
@@ -92,7 +92,7 @@ def shares(route: tuple[Target, ...]) -> tuple[tuple[Target, int], ...]:
     return tuple((target, target.weight) for target in route if target.weight)
 
 
-_ALL_PATHS: Final = (TextMatch(Match.PREFIX, "/"), TextMatch(Match.PREFIX, ""))
+_ALL_PATHS: Final = (StringMatch(Match.PREFIX, "/"), StringMatch(Match.PREFIX, ""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,22 +100,22 @@ class HttpMatch:
     """Conditions that a request must all match."""
 
     name: str = ""
-    uri: TextMatch | None = None
+    uri: StringMatch | None = None
     """The path without the query. Prefixes are string prefixes: `/api` also matches `/apix`."""
     ignore_uri_case: bool = False
     """Applies to exact and prefix matches."""
-    headers: Mapping[str, TextMatch] = field(default_factory=dict)
+    headers: Mapping[str, StringMatch] = field(default_factory=dict)
     """Keyed by lowercase name, including `:path`, `:method`, `:authority` and `:scheme`."""
-    without_headers: Mapping[str, TextMatch] = field(default_factory=dict)
+    without_headers: Mapping[str, StringMatch] = field(default_factory=dict)
     """Negated header matches. A request without the header matches."""
-    method: TextMatch | None = None
-    authority: TextMatch | None = None
-    scheme: TextMatch | None = None
-    query_params: Mapping[str, TextMatch] = field(default_factory=dict)
-    claims: Mapping[tuple[str, ...], TextMatch] = field(default_factory=dict)
+    method: StringMatch | None = None
+    authority: StringMatch | None = None
+    scheme: StringMatch | None = None
+    query_params: Mapping[str, StringMatch] = field(default_factory=dict)
+    claims: Mapping[tuple[str, ...], StringMatch] = field(default_factory=dict)
     """Claims of a JWT verified by a RequestAuthentication, keyed by path, such as `("realm",
     "roles")`. Applies only at gateways."""
-    without_claims: Mapping[tuple[str, ...], TextMatch] = field(default_factory=dict)
+    without_claims: Mapping[tuple[str, ...], StringMatch] = field(default_factory=dict)
     port: int = 0
     """The port that the caller used, or 0 for any."""
     source_labels: Labels = field(default_factory=dict)
@@ -127,7 +127,7 @@ class HttpMatch:
     stat_prefix: str = ""
 
     @property
-    def takes_all(self) -> bool:
+    def is_catch_all(self) -> bool:
         """Whether this matches every request from every caller."""
         if self.uri is not None and self.uri not in _ALL_PATHS:
             return False
@@ -253,7 +253,7 @@ class Mirror:
     """A destination that receives copies of requests. Its responses are ignored."""
 
     destination: Destination
-    per_million: int = EVERY_MILLIONTH
+    per_million: int = ONE_MILLION
     """Mirrored requests per million. Never 0."""
 
 
@@ -261,7 +261,7 @@ class Mirror:
 class CorsPolicy:
     """A CORS policy. Headers for unset fields are not sent."""
 
-    allow_origins: tuple[TextMatch, ...] = ()
+    allow_origins: tuple[StringMatch, ...] = ()
     allow_methods: tuple[str, ...] = ()
     allow_headers: tuple[str, ...] = ()
     expose_headers: tuple[str, ...] = ()
@@ -294,16 +294,16 @@ class HttpRoute:
     mirrors: tuple[Mirror, ...] = ()
     cors_policy: CorsPolicy | None = None
     headers: Headers = Headers()
-    notes: EdgeNotes | None = None
+    notes: GatewayAnnotations | None = None
     """If set, overrides the annotations of the VirtualService."""
     invalid_backend_status: int = 0
     """The HTTP status returned for the traffic share of a nonexistent target. With 0, as in Istio
     routes, such a target is treated as a service without instances."""
 
     @property
-    def takes_all(self) -> bool:
+    def is_catch_all(self) -> bool:
         """Whether this matches every request, making later routes unreachable."""
-        return not self.match or any(match.takes_all for match in self.match)
+        return not self.match or any(match.is_catch_all for match in self.match)
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,15 +340,15 @@ class VirtualService:
     tls: tuple[StreamRoute, ...] = ()
     """Routes for TLS connections that the proxy does not terminate."""
     tcp: tuple[StreamRoute, ...] = ()
-    export_to: tuple[str, ...] = EVERYBODY
+    export_to: tuple[str, ...] = ALL_NAMESPACES
     """The client namespaces that see it. See `is_visible`."""
-    notes: EdgeNotes = NO_NOTES
+    notes: GatewayAnnotations = NO_ANNOTATIONS
 
     def all_gateways(self) -> set[DocumentName]:
         """Returns the gateways named at the top level or in any match."""
-        found = set(self.gateways)
+        names = set(self.gateways)
         for requests in self.http:
-            found.update(name for match in requests.match for name in match.gateways)
+            names.update(name for match in requests.match for name in match.gateways)
         for streams in (*self.tls, *self.tcp):
-            found.update(name for match in streams.match for name in match.gateways)
-        return found
+            names.update(name for match in streams.match for name in match.gateways)
+        return names

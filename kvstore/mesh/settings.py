@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.mesh.names import ROOT_NAMESPACE, DocumentName, Host
-from kvstore.mesh.outside import Outside
+from kvstore.mesh.outside import OutboundMode
 from kvstore.mesh.routing import Retries
-from kvstore.mesh.shapes import TextMatch
+from kvstore.mesh.shapes import StringMatch
 
 __all__ = (
     "NO_SETTINGS",
@@ -61,15 +61,15 @@ class HttpAuthorizer(Authorizer):
 
     path_prefix: str = ""
     """Prepended to the request path."""
-    include_request_headers_in_check: tuple[TextMatch, ...] = ()
+    include_request_headers_in_check: tuple[StringMatch, ...] = ()
     """Request headers to send in addition to the host, method and path."""
     include_additional_headers_in_check: Mapping[str, str] = field(default_factory=dict)
     """Headers added to every check request."""
-    headers_to_upstream_on_allow: tuple[TextMatch, ...] = ()
+    headers_to_upstream_on_allow: tuple[StringMatch, ...] = ()
     """Response headers forwarded to the application."""
-    headers_to_downstream_on_allow: tuple[TextMatch, ...] = ()
+    headers_to_downstream_on_allow: tuple[StringMatch, ...] = ()
     """Response headers returned to the client if the request is allowed."""
-    headers_to_downstream_on_deny: tuple[TextMatch, ...] = ()
+    headers_to_downstream_on_deny: tuple[StringMatch, ...] = ()
     """Response headers returned to the client if the request is denied. Empty means all."""
 
 
@@ -98,21 +98,21 @@ class MeshSettings:
     trust_domain: str = ""
     trust_domain_aliases: tuple[str, ...] = ()
     """Trust domains treated as equivalent to the mesh's own."""
-    outbound_traffic_policy: Outside = Outside.ALLOW_ANY
+    outbound_traffic_policy: OutboundMode = OutboundMode.ALLOW_ANY
     extension_providers: tuple[Provider, ...] = ()
 
     @property
-    def other_domains(self) -> tuple[str, ...]:
+    def domain_aliases(self) -> tuple[str, ...]:
         """All aliases of the mesh's trust domain. They include `trust_domain`, because policies
         written along with this resource may use it."""
         return tuple(filter(None, (self.trust_domain, *self.trust_domain_aliases)))
 
-    def authorizer(self, name: str, *, sees_requests: bool = True) -> Authorizer | None:
+    def authorizer(self, name: str, *, is_http: bool = True) -> Authorizer | None:
         """Returns the named authorizer, or None if it is unknown or unusable. An HTTP authorizer
         needs a request, so it cannot authorize a TCP connection."""
         named = (each.authorizer for each in self.extension_providers if each.name == name)
         found = next(named, None)
-        return found if sees_requests or not isinstance(found, HttpAuthorizer) else None
+        return found if is_http or not isinstance(found, HttpAuthorizer) else None
 
 
 NO_SETTINGS: Final = MeshSettings()

@@ -7,12 +7,12 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore.model.limits import SERVICES_KEPT
+from kvstore.model.limits import SERVICE_NAME_CACHE_SIZE
 
 __all__ = (
     "CREDENTIALS_LABEL",
-    "EVERYBODY",
-    "EVERY_MILLIONTH",
+    "ALL_NAMESPACES",
+    "ONE_MILLION",
     "GATEWAY_LABELS",
     "GATEWAY_NAME",
     "Labels",
@@ -20,13 +20,13 @@ __all__ = (
     "Protocol",
     "ServicePort",
     "TLS_MODE",
-    "TextMatch",
-    "USUAL_PORTS",
-    "fits",
-    "fitting_labels",
+    "StringMatch",
+    "APP_PORTS_KEY",
+    "matches_labels",
+    "matchable_labels",
     "is_visible",
     "protocol_of",
-    "usual_ports",
+    "application_ports",
 )
 
 Labels: TypeAlias = Mapping[str, str]
@@ -40,33 +40,33 @@ GATEWAY_LABELS: Final = {"istio": "ingressgateway"}
 """Labels that every gateway has, so that resources written for Istio select it."""
 GATEWAY_NAME: Final = "gateway.networking.k8s.io/gateway-name"
 """In a policy's selector, this label selects the proxies that serve a Gateway API Gateway."""
-USUAL_PORTS: Final = "usual-ports"
+APP_PORTS_KEY: Final = "usual-ports"
 """Metadata key for the application ports of an instance behind a sidecar, such as `main=8080
 grpc=9090`. Callers and policies use these ports; the instance is registered with its sidecar's
 ports."""
 
-EVERY_MILLIONTH: Final = 1_000_000
+ONE_MILLION: Final = 1_000_000
 """100% in parts per million. For example, 12.5% is 125,000."""
 
-EVERYBODY: Final = ("*",)
+ALL_NAMESPACES: Final = ("*",)
 """The default `exportTo`: all namespaces."""
 
 
-def fits(wanted: Labels, labels: Labels) -> bool:
+def matches_labels(selector: Labels, labels: Labels) -> bool:
     """Returns whether `labels` match a selector. An empty selector matches everything."""
     return all(
-        labels.get(name) == value or (name == "app" and _is_istios(value, labels))
-        for name, value in wanted.items()
+        labels.get(name) == value or (name == "app" and _is_istio_gateway_app(value, labels))
+        for name, value in selector.items()
     )
 
 
-def fitting_labels(labels: Labels) -> set[tuple[str, str]]:
-    """Returns every label pair that `fits` accepts for these labels."""
+def matchable_labels(labels: Labels) -> set[tuple[str, str]]:
+    """Returns every label pair that `matches_labels` accepts for these labels."""
     role = labels.get("istio")
     return {*labels.items(), *([] if role is None else [("app", f"istio-{role}")])}
 
 
-def _is_istios(app: str, labels: Labels) -> bool:
+def _is_istio_gateway_app(app: str, labels: Labels) -> bool:
     """Returns whether Istio would give this gateway the `app` label. Istio's gateways have both
     `app: istio-ingressgateway` and `istio: ingressgateway`, and resources select on either."""
     role = labels.get("istio")
@@ -96,7 +96,7 @@ class Match(StrEnum):
     """Any string. In authorization policies, any non-empty string."""
 
 
-class TextMatch(NamedTuple):
+class StringMatch(NamedTuple):
     """A case-sensitive string matcher."""
 
     how: Match
@@ -142,7 +142,7 @@ _BY_NAME: Final = {
 }
 
 
-@lru_cache(maxsize=SERVICES_KEPT)
+@lru_cache(maxsize=SERVICE_NAME_CACHE_SIZE)
 def protocol_of(name: str) -> Protocol:
     """Infers the protocol from a port name such as `grpc-web`, `tcp-admin` or `main`."""
     for length in (2, 1):
@@ -164,16 +164,16 @@ class ServicePort(NamedTuple):
     """Whether a field of the resource sets the protocol. Otherwise it is inferred from the name."""
 
 
-def usual_ports(ports: Mapping[str, int], metadata: Labels) -> Mapping[str, int]:
+def application_ports(ports: Mapping[str, int], metadata: Labels) -> Mapping[str, int]:
     """Returns an instance's ports by name, as callers address them. The first is the main port."""
-    told = metadata.get(USUAL_PORTS)
-    if not told:
+    encoded = metadata.get(APP_PORTS_KEY)
+    if not encoded:
         return ports
-    known = _numbers(told)
-    return {name: known.get(name, port) for name, port in ports.items()}
+    numbers = _numbers(encoded)
+    return {name: numbers.get(name, port) for name, port in ports.items()}
 
 
-@lru_cache(maxsize=SERVICES_KEPT)
-def _numbers(told: str) -> Mapping[str, int]:
-    pairs = (each.partition("=") for each in told.split())
+@lru_cache(maxsize=SERVICE_NAME_CACHE_SIZE)
+def _numbers(encoded: str) -> Mapping[str, int]:
+    pairs = (each.partition("=") for each in encoded.split())
     return {name: int(port) for name, _, port in pairs if port.isascii() and port.isdigit()}

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.endpoint_slices import SliceTarget
-from kvstore.mesh.entries import Endpoint, KubernetesService, Place
+from kvstore.mesh.entries import Endpoint, KubernetesService, Locality
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
@@ -36,7 +36,7 @@ def as_endpoints(
             endpoint.address,
             {port.name: port.number},
             labels,
-            Place(zone=endpoint.zone),
+            Locality(zone=endpoint.zone),
             service_account=labels["app"] if is_mutual else "",
         )
         yield converted, port.number

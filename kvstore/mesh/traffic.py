@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.names import Host
-from kvstore.mesh.shapes import EVERYBODY, Labels
+from kvstore.mesh.shapes import ALL_NAMESPACES, Labels
 
 __all__ = (
     "Balance",
@@ -213,7 +213,7 @@ class LoadBalancer:
     """Ignored if `consistent_hash` is set."""
     consistent_hash: ConsistentHash | None = None
     locality_lb_setting: LocalityBalance | None = None
-    """None selects the default. See `TrafficPolicy.nearness`."""
+    """None selects the default. See `TrafficPolicy.locality_settings`."""
     warmup: Warmup | None = None
 
 
@@ -304,7 +304,7 @@ class TrafficPolicy:
     """Policies for individual service ports. Each replaces the whole policy on its port."""
 
     @property
-    def nearness(self) -> LocalityBalance:
+    def locality_settings(self) -> LocalityBalance:
         """The effective locality settings. Locality preference needs explicit settings or outlier
         detection, because a zone may have too few instances for all the traffic of its callers."""
         balancer = self.load_balancer or LoadBalancer()
@@ -333,6 +333,6 @@ class DestinationRule:
     host: Host
     traffic_policy: TrafficPolicy | None = None
     subsets: tuple[Subset, ...] = ()
-    export_to: tuple[str, ...] = EVERYBODY
+    export_to: tuple[str, ...] = ALL_NAMESPACES
     workload_selector: Labels = field(default_factory=dict)
     """Restricts the rule to matching callers in its namespace. Empty means all callers."""

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvstore.mesh.entries import NOWHERE, Place
+from kvstore.mesh.entries import NO_LOCALITY, Locality
 from kvstore.mesh.names import identity_of
-from kvstore.mesh.shapes import Labels, ServicePort, protocol_of, usual_ports
+from kvstore.mesh.shapes import Labels, ServicePort, application_ports, protocol_of
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 
@@ -46,7 +46,7 @@ class Workload(NamedTuple):
     identity: str = ""
     """The identity in its certificate. If empty, the instance is outside the mesh and is reached in
     plaintext."""
-    place: Place = NOWHERE
+    locality: Locality = NO_LOCALITY
     address: str = ""
     """The address of a registered instance."""
 
@@ -66,19 +66,19 @@ class ServiceView:
 
 def service_ports(workloads: Iterable[Workload]) -> tuple[ServicePort, ...]:
     """Returns the union of the workloads' ports, as callers address them."""
-    found: dict[int, ServicePort] = {}
+    ports: dict[int, ServicePort] = {}
     for each in workloads:
         for name, number in each.ports.items():
             if number:
-                found.setdefault(number, ServicePort(number, name, protocol_of(name)))
-    return tuple(found.values())
+                ports.setdefault(number, ServicePort(number, name, protocol_of(name)))
+    return tuple(ports.values())
 
 
 def workload_of(instance: Instance, identity: str = "") -> Workload:
     """Converts a registered instance to a `Workload`."""
-    place = Place(instance.region, instance.zone)
-    ports = usual_ports(instance.ports, instance.metadata)
-    return Workload(instance.id, labels_of(instance), ports, identity, place, instance.address)
+    locality = Locality(instance.region, instance.zone)
+    ports = application_ports(instance.ports, instance.metadata)
+    return Workload(instance.id, labels_of(instance), ports, identity, locality, instance.address)
 
 
 def service_view(

@@ -27,14 +27,14 @@ from typing import Any, Final, TypeVar
 from kvstore.model import limits
 from kvstore.model.checks.places import is_ip
 from kvstore.model.instances import Instance, Status
-from kvstore.model.names import DEFAULT_NAMESPACE, Invalid
+from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
 from kvstore.model.written import id_of, label_of
 
 __all__ = (
     "KEY",
     "instance_id",
     "instance_of",
-    "kept",
+    "consul_data",
     "node_address_of",
     "node_of",
     "service_id_of",
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 KEY: Final = "consul"
 """Key of the Consul-specific data in an instance's `extra`."""
-_MORE: Final = (
+_VERBATIM_FIELDS: Final = (
     "Kind",
     "TaggedAddresses",
     "Ports",
@@ -58,12 +58,12 @@ _MORE: Final = (
     "Locality",
 )
 """Fields that are stored verbatim."""
-_SHOWN_AS_META: Final = ("zone", "region", "version")
+_META_FIELDS: Final = ("zone", "region", "version")
 """Instance fields that are mapped to and from Consul's Meta."""
 
 
 def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -> Instance:
-    """Converts a service on a node to an instance. Raises `Invalid`.
+    """Converts a service on a node to an instance. Raises `ValidationError`.
 
     Register the result with `portless=True`, because Consul services need no port, and with
     `lasting` set unless it will receive heartbeats.
@@ -71,7 +71,7 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
     node_address = node_address or node
     name = _text(service, "Service")
     if not name:
-        raise Invalid("service name is required")
+        raise ValidationError("service name is required")
     id_ = _text(service, "ID") or name
     own_address = _text(service, "Address")
     address = own_address or node_address
@@ -86,21 +86,21 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
     meta_taken = _meta_that_fits(meta)
     locality = _map(service, "Locality")
     more = _more(service, own_address, port)
-    told: dict[str, Any] = {"node": node, "id": id_}
+    data: dict[str, Any] = {"node": node, "id": id_}
     if node_address not in (node, address):
-        told["at"] = node_address
+        data["at"] = node_address
     if label_of(name) != name:
-        told["name"] = name
+        data["name"] = name
     if not own_address:
-        told["own"] = False
+        data["own"] = False
     if len(tags_taken) != len(tags):
-        told["tags"] = tags
+        data["tags"] = tags
     if len(meta_taken) != len(meta):
-        told["meta"] = meta
+        data["meta"] = meta
     if warning != 1:
-        told["warning"] = warning
+        data["warning"] = warning
     if more:
-        told["more"] = more
+        data["more"] = more
     return Instance(
         namespace=DEFAULT_NAMESPACE,
         service=label_of(name),
@@ -113,25 +113,25 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
         weight=passing,
         tags=tuple(tags_taken),
         metadata=meta_taken,
-        extra={KEY: told},
+        extra={KEY: data},
     )
 
 
 def service_of(instance: Instance) -> dict[str, Any]:
     """Converts an instance to a Consul service definition."""
-    told = kept(instance)
-    address = "" if told.get("own") is False else instance.address
-    tags = told.get("tags")
-    meta = told.get("meta")
-    warning = told.get("warning")
-    more = told.get("more")
+    data = consul_data(instance)
+    address = "" if data.get("own") is False else instance.address
+    tags = data.get("tags")
+    meta = data.get("meta")
+    warning = data.get("warning")
+    more = data.get("more")
     service: dict[str, Any] = {
         "ID": service_id_of(instance),
         "Service": service_name_of(instance),
-        "Tags": tags if isinstance(tags, list) and _are_texts(tags) else list(instance.tags),
+        "Tags": tags if isinstance(tags, list) and _are_strings(tags) else list(instance.tags),
         "Meta": meta
-        if isinstance(meta, dict) and _are_texts(meta.values())
-        else _meta_of(instance, own="node" in told),
+        if isinstance(meta, dict) and _are_strings(meta.values())
+        else _meta_of(instance, own="node" in data),
         "Port": instance.port,
         "Address": address,
         "TaggedAddresses": _tagged(address, instance.port),
@@ -143,16 +143,16 @@ def service_of(instance: Instance) -> dict[str, Any]:
     }
     if isinstance(more, dict):
         tagged = more.get("TaggedAddresses")
-        service.update((field, value) for field, value in more.items() if field in _MORE)
+        service.update((field, value) for field, value in more.items() if field in _VERBATIM_FIELDS)
         if isinstance(tagged, dict):
             service["TaggedAddresses"] = {**_tagged(address, instance.port), **tagged}
     return service
 
 
-def kept(instance: Instance) -> Mapping[str, Any]:
+def consul_data(instance: Instance) -> Mapping[str, Any]:
     """Returns the instance's Consul-specific data. The content is untrusted."""
-    told = instance.extra.get(KEY)
-    return told if isinstance(told, dict) else {}
+    data = instance.extra.get(KEY)
+    return data if isinstance(data, dict) else {}
 
 
 def instance_id(node: str, service_id: str) -> str:
@@ -162,26 +162,26 @@ def instance_id(node: str, service_id: str) -> str:
 
 def node_of(instance: Instance) -> str:
     """Returns the name of the instance's node."""
-    return _told_text(instance, "node") or instance.address
+    return _stored_string(instance, "node") or instance.address
 
 
 def node_address_of(instance: Instance) -> str:
     """Returns the address of the instance's node, as recorded in the instance."""
-    told = kept(instance)
-    if told.get("own") is False:
+    data = consul_data(instance)
+    if data.get("own") is False:
         return instance.address
     node = node_of(instance)
-    return _told_text(instance, "at") or (node if is_ip(node) else instance.address)
+    return _stored_string(instance, "at") or (node if is_ip(node) else instance.address)
 
 
 def service_id_of(instance: Instance) -> str:
     """Returns the Consul service ID."""
-    return _told_text(instance, "id") or instance.id
+    return _stored_string(instance, "id") or instance.id
 
 
 def service_name_of(instance: Instance) -> str:
     """Returns the service name as it was registered."""
-    return _told_text(instance, "name") or instance.service
+    return _stored_string(instance, "name") or instance.service
 
 
 _STATUSES: Final[Mapping[str, Status]] = {
@@ -199,17 +199,17 @@ def status_of(checks: Iterable[str]) -> Status:
 
 # ---- helpers -------------------------------------------------------------------------------------
 
-_WANTED: Final[Mapping[type, str]] = {str: "a string", int: "an integer", list: "a list"}
+_TYPE_NAMES: Final[Mapping[type, str]] = {str: "a string", int: "an integer", list: "a list"}
 
 
 def _of(kind: type[T], value: Any, field: str) -> T:
     if type(value) is not kind:
-        raise Invalid(f"{field}: expected {_WANTED[kind]}")
+        raise ValidationError(f"{field}: expected {_TYPE_NAMES[kind]}")
     return value
 
 
-def _are_texts(told: Iterable[Any]) -> bool:
-    return all(type(each) is str for each in told)
+def _are_strings(data: Iterable[Any]) -> bool:
+    return all(type(each) is str for each in data)
 
 
 def _text(service: Mapping[str, Any], field: str) -> str:
@@ -219,7 +219,7 @@ def _text(service: Mapping[str, Any], field: str) -> str:
 def _map(service: Mapping[str, Any], field: str) -> dict[str, Any]:
     found = service.get(field) or {}
     if not isinstance(found, dict):
-        raise Invalid(f"{field}: expected an object")
+        raise ValidationError(f"{field}: expected an object")
     return found
 
 
@@ -227,20 +227,22 @@ def _ports(service: Mapping[str, Any]) -> dict[str, int]:
     """Returns the ports by name, the main port first. That is the default in `Ports`, or otherwise
     its first entry."""
     port = _of(int, service.get("Port") or 0, "Port")
-    told: list[dict[str, Any]] = _of(list, service.get("Ports") or [], "Ports")
-    if not told:
+    data: list[dict[str, Any]] = _of(list, service.get("Ports") or [], "Ports")
+    if not data:
         return {"main": port}
-    if not all(isinstance(each, dict) for each in told):
-        raise Invalid("Ports: expected an object for each port")
-    numbers = {_text(each, "Name"): _of(int, each.get("Port") or 0, "Port") for each in told}
-    if "" in numbers or len(numbers) != len(told):
-        raise Invalid("Ports: each port needs a unique name")
-    defaults = [_text(each, "Name") for each in told if each.get("Default")]
+    if not all(isinstance(each, dict) for each in data):
+        raise ValidationError("Ports: expected an object for each port")
+    numbers = {_text(each, "Name"): _of(int, each.get("Port") or 0, "Port") for each in data}
+    if "" in numbers or len(numbers) != len(data):
+        raise ValidationError("Ports: each port needs a unique name")
+    defaults = [_text(each, "Name") for each in data if each.get("Default")]
     if len(defaults) > 1:
-        raise Invalid(f"Ports: {len(defaults)} ports are marked as default; at most one is allowed")
+        raise ValidationError(
+            f"Ports: {len(defaults)} ports are marked as default; at most one is allowed"
+        )
     main = next(iter(defaults or numbers))
     if port not in (0, numbers[main]):
-        raise Invalid(
+        raise ValidationError(
             f"Port {port} conflicts with the default port {numbers[main]} in Ports; specify only "
             "one"
         )
@@ -250,8 +252,8 @@ def _ports(service: Mapping[str, Any]) -> dict[str, int]:
     return ports
 
 
-def _told_text(instance: Instance, field: str) -> str:
-    text = kept(instance).get(field)
+def _stored_string(instance: Instance, field: str) -> str:
+    text = consul_data(instance).get(field)
     return text if isinstance(text, str) else ""
 
 
@@ -280,7 +282,7 @@ def _meta_of(instance: Instance, *, own: bool) -> dict[str, str]:
     """Returns the metadata. For instances from other APIs, adds the fields that Consul lacks."""
     meta = dict(instance.metadata)
     if not own:
-        for field in _SHOWN_AS_META:
+        for field in _META_FIELDS:
             text = getattr(instance, field)
             if text:
                 meta.setdefault(field, text)
@@ -289,7 +291,7 @@ def _meta_of(instance: Instance, *, own: bool) -> dict[str, str]:
 
 def _more(service: Mapping[str, Any], address: str, port: int) -> dict[str, Any]:
     """Returns the remaining fields that have non-default values."""
-    more = {field: service[field] for field in _MORE if _says_something(service.get(field))}
+    more = {field: service[field] for field in _VERBATIM_FIELDS if _is_set(service.get(field))}
     tagged = _map(more, "TaggedAddresses")
     derived = _tagged(address, port)
     own = {name: each for name, each in tagged.items() if derived.get(name) != each}
@@ -300,10 +302,10 @@ def _more(service: Mapping[str, Any], address: str, port: int) -> dict[str, Any]
     return more
 
 
-def _says_something(value: Any) -> bool:
+def _is_set(value: Any) -> bool:
     """Returns whether a value is not empty or zero, recursively."""
     if isinstance(value, dict):
-        return any(map(_says_something, value.values()))
+        return any(map(_is_set, value.values()))
     return bool(value)
 
 
@@ -312,5 +314,5 @@ def _tagged(address: str, port: int) -> dict[str, Any]:
     if not is_ip(address):
         return {}
     family = "ipv6" if ":" in address else "ipv4"
-    place = {"Address": address, "Port": port}
-    return {f"lan_{family}": place, f"wan_{family}": place}
+    endpoint = {"Address": address, "Port": port}
+    return {f"lan_{family}": endpoint, f"wan_{family}": endpoint}

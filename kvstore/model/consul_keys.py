@@ -39,16 +39,16 @@ __all__ = (
     "RELEASE",
     "ROOT",
     "SESSIONS",
-    "Entry",
-    "Found",
-    "Pair",
+    "ConsulEntry",
+    "StoredEntry",
+    "StoredValue",
     "Session",
-    "found_of",
+    "assemble_entry",
     "lease_of",
     "new_id",
     "note_of",
     "prefix_end",
-    "shown_key",
+    "key_text",
 )
 
 # ---- keys ----------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ PENDING: Final = -1
 """Placeholder for the revision of the write in progress."""
 
 
-class Entry(NamedTuple):
+class ConsulEntry(NamedTuple):
     """A key as Consul's clients see it."""
 
     key: bytes
@@ -80,20 +80,20 @@ class Entry(NamedTuple):
     modified: int = 0
     """`created` and `modified` are revisions, or 0 if the key does not exist."""
 
-    def shown(self, *, with_value: bool = True) -> dict[str, Any]:
+    def to_json(self, *, with_value: bool = True) -> dict[str, Any]:
         """Returns the JSON representation for Consul clients."""
-        told: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "LockIndex": self.lock_index,
-            "Key": shown_key(self.key),
+            "Key": key_text(self.key),
             "Flags": self.flags,
             "Value": b64encode(self.value).decode() if with_value and self.value else None,
         }
         if self.session:
-            told["Session"] = self.session
-        return {**told, "CreateIndex": self.created, "ModifyIndex": self.modified}
+            fields["Session"] = self.session
+        return {**fields, "CreateIndex": self.created, "ModifyIndex": self.modified}
 
 
-class Pair(NamedTuple):
+class StoredValue(NamedTuple):
     """A stored value and its metadata."""
 
     value: bytes
@@ -102,10 +102,10 @@ class Pair(NamedTuple):
     lease: int
 
 
-class Found(NamedTuple):
+class StoredEntry(NamedTuple):
     """The stored state of one Consul key."""
 
-    entry: Entry | None = None
+    entry: ConsulEntry | None = None
     lease: int = 0
     """The value's lease."""
     note: int = 0
@@ -114,18 +114,20 @@ class Found(NamedTuple):
     not exist."""
 
 
-def found_of(key: bytes, value: Pair | None, note: Pair | None, lock: Pair | None) -> Found:
+def assemble_entry(
+    key: bytes, value: StoredValue | None, note: StoredValue | None, lock: StoredValue | None
+) -> StoredEntry:
     """Assembles a Consul key from its three stored parts."""
-    beside = (note.modified if note else 0, lock.modified if lock else 0)
+    companion_revisions = (note.modified if note else 0, lock.modified if lock else 0)
     if value is None:
-        return Found(None, 0, *beside)
+        return StoredEntry(None, 0, *companion_revisions)
     flags = lock_index = 0
     if note is not None and note.modified == value.modified:
         flags, lock_index = _read_note(note.value)
     session = ""
     if lock is not None and lock.modified >= value.created:
         session = lock.value.decode("utf-8", "replace")
-    entry = Entry(
+    entry = ConsulEntry(
         key,
         value.value,
         flags,
@@ -135,37 +137,37 @@ def found_of(key: bytes, value: Pair | None, note: Pair | None, lock: Pair | Non
         value.created,
         value.modified,
     )
-    return Found(entry, value.lease, *beside)
+    return StoredEntry(entry, value.lease, *companion_revisions)
 
 
-def note_of(entry: Entry) -> bytes:
+def note_of(entry: ConsulEntry) -> bytes:
     """Returns the note to store with a value, or empty bytes if none is needed."""
-    told = {"Flags": entry.flags, "LockIndex": entry.lock_index}
-    told = {name: number for name, number in told.items() if number}
-    return json.dumps(told, separators=(",", ":")).encode() if told else b""
+    fields = {"Flags": entry.flags, "LockIndex": entry.lock_index}
+    fields = {name: number for name, number in fields.items() if number}
+    return json.dumps(fields, separators=(",", ":")).encode() if fields else b""
 
 
 def _read_note(value: bytes) -> tuple[int, int]:
     """Parses the flags and lock index. Any etcd client can write a note, so malformed values are
     read as 0."""
-    told = json_object(value)
-    return _number(told, "Flags"), _number(told, "LockIndex")
+    fields = json_object(value)
+    return _number(fields, "Flags"), _number(fields, "LockIndex")
 
 
-def _number(told: Mapping[str, Any], name: str) -> int:
-    number = told.get(name)
+def _number(fields: Mapping[str, Any], name: str) -> int:
+    number = fields.get(name)
     return number if type(number) is int and number > 0 else 0
 
 
-def shown_key(key: bytes) -> str:
+def key_text(key: bytes) -> str:
     """Decodes a key, replacing invalid UTF-8."""
     return key.decode("utf-8", "replace")
 
 
 def prefix_end(prefix: bytes) -> bytes:
     """Returns the etcd range end that covers all keys with a prefix."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes((kept[-1] + 1,)) if kept else b"\x00"
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else b"\x00"
 
 
 # ---- sessions ------------------------------------------------------------------------------------
@@ -192,13 +194,13 @@ class Session(NamedTuple):
 
     def stored(self) -> bytes:
         """Returns the stored representation."""
-        return json.dumps(self._fields_shown(), separators=(",", ":")).encode()
+        return json.dumps(self._json_fields(), separators=(",", ":")).encode()
 
-    def shown(self, revision: int) -> dict[str, Any]:
+    def to_json(self, revision: int) -> dict[str, Any]:
         """Returns the JSON representation for Consul clients. Sessions are immutable."""
-        return {**self._fields_shown(), "CreateIndex": revision, "ModifyIndex": revision}
+        return {**self._json_fields(), "CreateIndex": revision, "ModifyIndex": revision}
 
-    def _fields_shown(self) -> dict[str, Any]:
+    def _json_fields(self) -> dict[str, Any]:
         return {
             "ID": self.id,
             "Name": self.name,
@@ -214,22 +216,22 @@ class Session(NamedTuple):
     def read(cls, value: bytes) -> Session | None:
         """Parses the output of `stored`. Returns None if the value is malformed."""
         try:
-            told = json.loads(value)
+            fields = json.loads(value)
             return cls(
-                _of(str, told, "ID"),
-                _of(str, told, "Name"),
-                _of(str, told, "Node"),
-                _of(int, told, "LockDelay"),
-                _of(str, told, "Behavior"),
-                _of(str, told, "TTL"),
-                tuple(map(str, _of(list, told, "NodeChecks"))),
+                _of(str, fields, "ID"),
+                _of(str, fields, "Name"),
+                _of(str, fields, "Node"),
+                _of(int, fields, "LockDelay"),
+                _of(str, fields, "Behavior"),
+                _of(str, fields, "TTL"),
+                tuple(map(str, _of(list, fields, "NodeChecks"))),
             )
         except (ValueError, TypeError, KeyError, RecursionError):
             return None
 
 
-def _of(kind: type, told: Mapping[str, Any], name: str) -> Any:
-    value = told[name]
+def _of(kind: type, fields: Mapping[str, Any], name: str) -> Any:
+    value = fields[name]
     if type(value) is not kind:
         raise TypeError(name)
     return value

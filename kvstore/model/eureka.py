@@ -14,15 +14,15 @@ from typing import Any, Final
 
 from kvstore.model.instances import Instance, Status, eureka_status
 from kvstore.model.limits import DURATION_MAX_S, TEXT_CHARS_MAX
-from kvstore.model.names import DEFAULT_NAMESPACE, Invalid
+from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
 from kvstore.model.written import id_of, label_of
 
 __all__ = (
     "AMAZON_CLASS",
     "STATUSES",
-    "USUAL_CLASS",
-    "Malformed",
-    "Missing",
+    "DEFAULT_CLASS",
+    "MalformedRecordError",
+    "MissingFieldError",
     "app_of",
     "dirty_ms",
     "from_eureka",
@@ -34,9 +34,9 @@ __all__ = (
 STATUSES: Final = ("DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN", "UP")
 """Eureka's instance statuses."""
 AMAZON_CLASS: Final = "com.netflix.appinfo.AmazonInfo"
-USUAL_CLASS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
+DEFAULT_CLASS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 """Java class names that Eureka uses for Amazon data centers and for all others."""
-_MY_OWN: Final[Mapping[str, Any]] = MappingProxyType({"@class": USUAL_CLASS, "name": "MyOwn"})
+_MY_OWN: Final[Mapping[str, Any]] = MappingProxyType({"@class": DEFAULT_CLASS, "name": "MyOwn"})
 _DATA_CENTERS: Final = {"myown": "MyOwn", "netflix": "Netflix", "amazon": "Amazon"}
 """Eureka's data center names, keyed by their lowercase form."""
 _LEASE_S: Final = 90
@@ -50,18 +50,18 @@ _OUR_STATUS: Final = "kvstore-status"
 """Metadata key that carries a status with no Eureka equivalent."""
 
 
-class Malformed(Invalid):
+class MalformedRecordError(ValidationError):
     """A record has a field of the wrong type."""
 
 
-class Missing(Invalid):
+class MissingFieldError(ValidationError):
     """A record lacks a field that Eureka requires."""
 
 
 # ---- from Eureka ---------------------------------------------------------------------------------
 
 
-def from_eureka(told: Mapping[str, Any]) -> Instance:
+def from_eureka(raw: Mapping[str, Any]) -> Instance:
     """Converts a record to an instance in the `default` namespace.
 
     The instance becomes DOWN after its lease duration without a heartbeat, and is removed one
@@ -70,16 +70,17 @@ def from_eureka(told: Mapping[str, Any]) -> Instance:
 
     The result's `override` is for importers; registering does not apply it.
 
-    Raises `Malformed`, `Missing`, or another `Invalid` for values that the registry cannot store.
+    Raises `MalformedRecordError`, `MissingFieldError`, or another `ValidationError` for values that
+    the registry cannot store.
     """
-    record = _read(told, strict=True)
+    record = _read(raw, strict=True)
     if "app" not in record:
-        raise Malformed("app: expected a string")
-    for name, what in _NEEDED.items():
+        raise MalformedRecordError("app: expected a string")
+    for name, what in _REQUIRED.items():
         if name not in record:
-            raise Missing(f"Missing {what}")
+            raise MissingFieldError(f"Missing {what}")
     app: str = record["app"]
-    id_: str = record.setdefault("instanceId", _usual_id(record))
+    id_: str = record.setdefault("instanceId", _default_id(record))
     metadata: dict[str, str] = record.pop("metadata", {})
     lease = record.pop("leaseInfo", {})
     ttl_s = min(lease.get("durationInSecs", 0), DURATION_MAX_S)
@@ -103,19 +104,19 @@ def from_eureka(told: Mapping[str, Any]) -> Instance:
         grace_s=min(renewal_s, ttl_s // 2),
     )
     derived = to_eureka(instance)
-    kept = {name: value for name, value in record.items() if value != derived.get(name)}
+    extra_fields = {name: value for name, value in record.items() if value != derived.get(name)}
     if renewal_s != derived["leaseInfo"]["renewalIntervalInSecs"]:
-        kept["leaseInfo"] = {"renewalIntervalInSecs": renewal_s}
-    return instance._replace(extra={"eureka": kept})
+        extra_fields["leaseInfo"] = {"renewalIntervalInSecs": renewal_s}
+    return instance._replace(extra={"eureka": extra_fields})
 
 
-def records_in(answer: Any) -> Iterator[Mapping[str, Any]]:
-    """Yields the records in a JSON response to `GET /eureka/apps`. Raises `Malformed`.
+def records_in(response: Any) -> Iterator[Mapping[str, Any]]:
+    """Yields the records in a JSON response to `GET /eureka/apps`. Raises `MalformedRecordError`.
 
     Some servers write a single-element list as the element alone.
     """
-    for application in _listed(_object(_object(answer).get("applications")).get("application")):
-        for record in _listed(_object(application).get("instance")):
+    for application in _as_list(_object(_object(response).get("applications")).get("application")):
+        for record in _as_list(_object(application).get("instance")):
             yield _object(record)
 
 
@@ -124,11 +125,11 @@ def service_of(app: str) -> str:
     return label_of(app.upper().lower())  # Eureka registers names in uppercase, where ß becomes SS
 
 
-def _usual_id(record: Mapping[str, Any]) -> str:
+def _default_id(record: Mapping[str, Any]) -> str:
     """Returns the ID that clients use when there is no `instanceId`: the EC2 instance ID on Amazon,
     and otherwise the host name."""
-    machine: str = record["dataCenterInfo"].get("metadata", {}).get("instance-id", "")
-    return machine or record["hostName"]
+    ec2_id: str = record["dataCenterInfo"].get("metadata", {}).get("instance-id", "")
+    return ec2_id or record["hostName"]
 
 
 def _ports(record: Mapping[str, Any]) -> dict[str, int]:
@@ -154,9 +155,9 @@ def _short(text: str) -> str:
 
 def to_eureka(instance: Instance) -> dict[str, Any]:
     """Converts an instance from any API to a Eureka record."""
-    kept = _kept(instance)
+    extra_fields = _extra_fields(instance)
     ttl_s = instance.ttl_s or _LEASE_S
-    renewal_s = kept.pop("leaseInfo", {}).get("renewalIntervalInSecs", max(1, ttl_s // 3))
+    renewal_s = extra_fields.pop("leaseInfo", {}).get("renewalIntervalInSecs", max(1, ttl_s // 3))
     registered_ms, changed_ms = instance.registered_ms, instance.changed_ms
     secure = instance.ports.get("https", 0)
     is_secure = next(iter(instance.ports)) == "https"
@@ -170,7 +171,7 @@ def to_eureka(instance: Instance) -> dict[str, Any]:
         "status": eureka_status(instance.status),
         "overriddenStatus": "UNKNOWN" if override is None else eureka_status(override),
         # Some clients ignore `@enabled`, so always give a port that is open.
-        "port": {"$": plain or secure, "@enabled": _truth(plain > 0)},
+        "port": {"$": plain or secure, "@enabled": _boolean(plain > 0)},
         "securePort": {"$": secure, "@enabled": "true"} if secure else dict(_NO_SECURE_PORT),
         "countryId": 1,
         "dataCenterInfo": dict(_MY_OWN),
@@ -189,13 +190,13 @@ def to_eureka(instance: Instance) -> dict[str, Any]:
         "lastUpdatedTimestamp": str(changed_ms),
         "lastDirtyTimestamp": str(registered_ms),
         "actionType": "ADDED" if changed_ms == registered_ms else "MODIFIED",
-        **kept,
+        **extra_fields,
     }
 
 
 def app_of(instance: Instance) -> str:
     """Returns the application name as registered, or otherwise the service name, in uppercase."""
-    app = _written(instance).get("app")
+    app = _raw_extra(instance).get("app")
     # `extra` is untrusted and must not move an instance to another service.
     if isinstance(app, str) and service_of(app) == instance.service:
         return app.upper()
@@ -204,34 +205,38 @@ def app_of(instance: Instance) -> str:
 
 def dirty_ms(instance: Instance) -> int:
     """Returns the client's `lastDirtyTimestamp`, or otherwise the registration time."""
-    told = _written(instance).get("lastDirtyTimestamp")
+    raw = _raw_extra(instance).get("lastDirtyTimestamp")
     try:
-        return instance.registered_ms if told is None else _number(told)
-    except Malformed:
+        return instance.registered_ms if raw is None else _number(raw)
+    except MalformedRecordError:
         return instance.registered_ms
 
 
-def _written(instance: Instance) -> Mapping[str, Any]:
-    told = instance.extra.get("eureka")
-    return told if isinstance(told, dict) else {}
+def _raw_extra(instance: Instance) -> Mapping[str, Any]:
+    raw = instance.extra.get("eureka")
+    return raw if isinstance(raw, dict) else {}
 
 
-def _kept(instance: Instance) -> dict[str, Any]:
+def _extra_fields(instance: Instance) -> dict[str, Any]:
     """Returns the stored Eureka fields, validated again because other clients can modify them."""
-    written = _written(instance)
-    if not written:
+    raw_extra = _raw_extra(instance)
+    if not raw_extra:
         return {}
-    kept = {name: value for name, value in _read(written, strict=False).items() if name in _KEPT}
-    if "app" in kept:
-        kept["app"] = app_of(instance)
-    if id_of(kept.get("instanceId", "")) != instance.id:
-        kept.pop("instanceId", None)
-    return kept
+    extra_fields = {
+        name: value
+        for name, value in _read(raw_extra, strict=False).items()
+        if name in _EXTRA_FIELDS
+    }
+    if "app" in extra_fields:
+        extra_fields["app"] = app_of(instance)
+    if id_of(extra_fields.get("instanceId", "")) != instance.id:
+        extra_fields.pop("instanceId", None)
+    return extra_fields
 
 
 def _metadata(instance: Instance) -> dict[str, str]:
     metadata = dict(instance.metadata)
-    if not _written(instance):
+    if not _raw_extra(instance):
         for name, value in (("zone", instance.zone), ("version", instance.version)):
             if value:
                 metadata.setdefault(name, value)
@@ -243,111 +248,111 @@ def _metadata(instance: Instance) -> dict[str, str]:
 # ---- fields --------------------------------------------------------------------------------------
 
 
-def _read(told: Mapping[str, Any], *, strict: bool) -> dict[str, Any]:
+def _read(raw: Mapping[str, Any], *, strict: bool) -> dict[str, Any]:
     """Returns the known fields, normalized as Eureka writes them.
 
     Unless `strict` is set, invalid fields are skipped.
     """
     record = {}
     for name, read in _FIELDS.items():
-        value = told.get(name)
+        value = raw.get(name)
         if value is None:
             continue
         try:
             value = read(value)
-        except Malformed as error:
+        except MalformedRecordError as error:
             if strict:
-                raise Malformed(f"{name}: {error}") from None
+                raise MalformedRecordError(f"{name}: {error}") from None
         else:
             if value != "":
-                record[_SPELLED.get(name, name)] = value
+                record[_ALIASES.get(name, name)] = value
     return record
 
 
-def _text(told: Any) -> str:
-    if isinstance(told, bool):
-        return _truth(told)
-    if isinstance(told, str | int | float):
-        return str(told)
-    raise Malformed("expected a string")
+def _text(raw: Any) -> str:
+    if isinstance(raw, bool):
+        return _boolean(raw)
+    if isinstance(raw, str | int | float):
+        return str(raw)
+    raise MalformedRecordError("expected a string")
 
 
-def _number(told: Any) -> int:
-    if isinstance(told, str) and told.removeprefix("-").isdecimal() and len(told) < 20:
-        told = int(told)
-    if type(told) is not int or abs(told) > _NUMBER_MAX:
-        raise Malformed("expected an integer")
-    return told
+def _number(raw: Any) -> int:
+    if isinstance(raw, str) and raw.removeprefix("-").isdecimal() and len(raw) < 20:
+        raw = int(raw)
+    if type(raw) is not int or abs(raw) > _NUMBER_MAX:
+        raise MalformedRecordError("expected an integer")
+    return raw
 
 
-def _digits(told: Any) -> str:
-    return str(_number(told))
+def _digits(raw: Any) -> str:
+    return str(_number(raw))
 
 
-def _truth(told: Any) -> str:
-    if isinstance(told, bool):
-        return "true" if told else "false"
-    if isinstance(told, str) and told.lower() in ("true", "false"):
-        return told.lower()
-    raise Malformed("expected true or false")
+def _boolean(raw: Any) -> str:
+    if isinstance(raw, bool):
+        return "true" if raw else "false"
+    if isinstance(raw, str) and raw.lower() in ("true", "false"):
+        return raw.lower()
+    raise MalformedRecordError("expected true or false")
 
 
-def _status(told: Any) -> str:
+def _status(raw: Any) -> str:
     """Parses a Eureka status, ignoring case."""
-    status = _text(told).strip().upper()
+    status = _text(raw).strip().upper()
     return status if status in STATUSES else "UNKNOWN"
 
 
-def _upper(told: Any) -> str:
-    return _text(told).upper()
+def _upper(raw: Any) -> str:
+    return _text(raw).upper()
 
 
-def _port(told: Any) -> dict[str, Any]:
-    port = _object(told)
+def _port(raw: Any) -> dict[str, Any]:
+    port = _object(raw)
     number = _number(port.get("$"))
     if not 0 <= number <= 65_535:
-        raise Malformed("port must be between 0 and 65535")
-    return {"$": number, "@enabled": _truth(port.get("@enabled", True))}
+        raise MalformedRecordError("port must be between 0 and 65535")
+    return {"$": number, "@enabled": _boolean(port.get("@enabled", True))}
 
 
-def _data_center(told: Any) -> dict[str, Any]:
-    center = _object(told)
+def _data_center(raw: Any) -> dict[str, Any]:
+    center = _object(raw)
     name = _DATA_CENTERS.get(str(center.get("name")).strip().lower())
     if name is None or "@class" not in center:
-        known = ", ".join(_DATA_CENTERS.values())
-        raise Malformed(f"expected an @class and a name, which must be one of {known}")
+        choices = ", ".join(_DATA_CENTERS.values())
+        raise MalformedRecordError(f"expected an @class and a name, which must be one of {choices}")
     read = {"@class": _text(center["@class"]), "name": name}
     metadata = _text_map(center.get("metadata") or {})
     return {**read, "metadata": metadata} if metadata else read
 
 
-def _lease(told: Any) -> dict[str, int]:
-    lease = _object(told)
+def _lease(raw: Any) -> dict[str, int]:
+    lease = _object(raw)
     names = ("renewalIntervalInSecs", "durationInSecs")
     return {name: _number(lease[name]) for name in names if lease.get(name) is not None}
 
 
-def _text_map(told: Any) -> dict[str, str]:
+def _text_map(raw: Any) -> dict[str, str]:
     return {
         name: _text(value)
-        for name, value in _object(told).items()
+        for name, value in _object(raw).items()
         if value is not None and name != _NOT_METADATA
     }
 
 
-def _object(told: Any) -> Mapping[str, Any]:
-    if not isinstance(told, dict):
-        raise Malformed("expected an object")
-    return told
+def _object(raw: Any) -> Mapping[str, Any]:
+    if not isinstance(raw, dict):
+        raise MalformedRecordError("expected an object")
+    return raw
 
 
-def _listed(told: Any) -> list[Any]:
-    if told is None:
+def _as_list(raw: Any) -> list[Any]:
+    if raw is None:
         return []
-    return told if isinstance(told, list) else [told]
+    return raw if isinstance(raw, list) else [raw]
 
 
-_SPELLED: Final = {"overriddenstatus": "overriddenStatus"}
+_ALIASES: Final = {"overriddenstatus": "overriddenStatus"}
 """Alternative spellings of field names."""
 _FIELDS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "instanceId": _text,
@@ -371,15 +376,20 @@ _FIELDS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "secureHealthCheckUrl": _text,
     "vipAddress": _text,
     "secureVipAddress": _text,
-    "isCoordinatingDiscoveryServer": _truth,
+    "isCoordinatingDiscoveryServer": _boolean,
     "lastDirtyTimestamp": _digits,
     "asgName": _text,
 }
-_NEEDED: Final = {
+_REQUIRED: Final = {
     "hostName": "hostname",
     "ipAddr": "ip address",
     "dataCenterInfo": "dataCenterInfo",
 }
 """Required fields, with the names that Eureka's error messages use for them."""
-_KEPT: Final = frozenset(_FIELDS) - {"status", "overriddenstatus", "overriddenStatus", "metadata"}
+_EXTRA_FIELDS: Final = frozenset(_FIELDS) - {
+    "status",
+    "overriddenstatus",
+    "overriddenStatus",
+    "metadata",
+}
 """Fields that may be stored in `extra`. All others are derived."""

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.model.limits import (
     ADDRESS_CHARS_MAX,
     DURATION_MAX_S,
-    SERVICES_KEPT,
+    SERVICE_NAME_CACHE_SIZE,
     TEXT_CHARS_MAX,
     WEIGHT_MAX,
 )
@@ -31,7 +31,7 @@ __all__ = (
     "DEFAULT_NAMESPACE",
     "FIELDS",
     "PROBES",
-    "RARELY_ASKED",
+    "OPTIONAL_PROBE_FIELDS",
     "ROUTABLE",
     "Field",
     "InstanceName",
@@ -73,7 +73,7 @@ class InstanceName(NamedTuple):
         return f"{self.namespace}/{self.service}/{self.id}"
 
 
-@lru_cache(maxsize=SERVICES_KEPT)
+@lru_cache(maxsize=SERVICE_NAME_CACHE_SIZE)
 def service_name(namespace: str, service: str) -> ServiceName:
     """Returns a cached `ServiceName`. Each change needs it about ten times."""
     return ServiceName(namespace, service)
@@ -105,7 +105,7 @@ class Kind(Enum):
     NAME = "a component of the instance's name"
     HOST = "an IP address or a host name"
     TEXT = "a string"
-    TEXTS = "a list of strings"
+    STRING_LIST = "a list of strings"
     TEXT_MAP = "a map of strings"
     NUMBER = "an integer"
     SECONDS = "a duration"
@@ -127,7 +127,7 @@ class Field(NamedTuple):
     """The JSON name. Python and protobuf use the same name unless they need another
     representation."""
     kind: Kind
-    most: int = 0
+    limit: int = 0
     """Maximum length of a string, or maximum value of a number."""
     flag: str = ""
     """The flag of `kvstore service register`, or "" if only the registry sets this field."""
@@ -150,7 +150,7 @@ FIELDS: Final = (
     Field("region", Kind.TEXT, TEXT_CHARS_MAX, "region", "Region, such as eu-1."),
     Field("version", Kind.TEXT, TEXT_CHARS_MAX, "version", "Application version."),
     Field("weight", Kind.NUMBER, WEIGHT_MAX, "weight", "Load-balancing weight (default 1)."),
-    Field("tags", Kind.TEXTS, 0, "tag", "Tag; repeatable."),
+    Field("tags", Kind.STRING_LIST, 0, "tag", "Tag; repeatable."),
     Field("metadata", Kind.TEXT_MAP, 0, "meta", "Metadata entry; repeatable."),
     Field("status", Kind.STATUS),
     Field("reported", Kind.STATUS, 0, "status", "Status that the instance reports (default UP)."),
@@ -178,14 +178,14 @@ FIELDS: Final = (
 """The stored fields of an instance, in display order."""
 
 
-def to_json(instance: Any, check: Any, checks: list[Any], **beside: Any) -> dict[str, Any]:
+def to_json(instance: Any, check: Any, checks: list[Any], **extra: Any) -> dict[str, Any]:
     """Returns the JSON object for a server or client instance.
 
-    `check`, `checks` and the extra fields in `beside` are already JSON. The fields are listed
+    `check`, `checks` and the extra fields in `extra` are already JSON. The fields are listed
     explicitly because a loop over the table takes 50% longer.
     """
     override = instance.override
-    told: dict[str, Any] = {
+    data: dict[str, Any] = {
         "id": instance.id,
         "namespace": instance.namespace,
         "service": instance.service,
@@ -209,25 +209,25 @@ def to_json(instance: Any, check: Any, checks: list[Any], **beside: Any) -> dict
         "registered_at": instance.registered_at,
         "changed_at": instance.changed_at,
         "reason": {"code": instance.reason.code, "text": instance.reason.text},
-        **beside,
+        **extra,
     }
     if instance.drain_s is not None:
-        told["drain_s"] = instance.drain_s
+        data["drain_s"] = instance.drain_s
     if instance.lease:
         # Hexadecimal, as `etcdctl lease keep-alive` expects. The ID is too large for a JSON number.
-        told["lease"] = f"{instance.lease:x}"
+        data["lease"] = f"{instance.lease:x}"
     if check is not None:
-        told["check"] = check
+        data["check"] = check
     if checks:
-        told["checks"] = checks
-    return told
+        data["checks"] = checks
+    return data
 
 
 # ---- health checks -------------------------------------------------------------------------
 
 PROBES: Final = ("http", "tcp", "grpc")
 """Check types that the cluster can run. Other types run only in an agent."""
-RARELY_ASKED: Final = ("follow_redirects", "use_tls", "tls_server_name", "tls_skip_verify")
+OPTIONAL_PROBE_FIELDS: Final = ("follow_redirects", "use_tls", "tls_server_name", "tls_skip_verify")
 """Probe fields that are omitted from JSON unless set. Each probe type has a subset of them."""
 
 
@@ -236,24 +236,24 @@ def check_to_json(
 ) -> dict[str, Any]:
     """Returns the JSON form of a client or protobuf health check. Protobuf accepts the same
     form."""
-    asked: dict[str, Any]
+    probe_fields: dict[str, Any]
     if kind == "http":
-        asked = {
+        probe_fields = {
             "url": probe.url,
             "method": probe.method,
             "headers": dict(probe.headers),
             "expected_statuses": list(probe.expected_statuses),
         }
     else:
-        asked = {"target": probe.target}
+        probe_fields = {"target": probe.target}
         if kind == "grpc":
-            asked["service"] = probe.service
-    for name in RARELY_ASKED:
+            probe_fields["service"] = probe.service
+    for name in OPTIONAL_PROBE_FIELDS:
         if value := getattr(probe, name, None):
-            asked[name] = value
+            probe_fields[name] = value
     return {
         "name": check.name,
-        kind: asked,
+        kind: probe_fields,
         "interval_ms": interval_ms,
         "timeout_ms": timeout_ms,
         "healthy_after": check.healthy_after,

@@ -17,7 +17,7 @@ __all__ = (
     "OPEN_LABEL",
     "TCP_LABEL",
     "definition_key",
-    "document_name",
+    "resource_name",
     "fixed_port_key",
     "ports_in",
 )
@@ -29,14 +29,14 @@ TCP_LABEL: Final = ("tcp-ports", "true")
 GATEWAYS_PREFIX: Final = MESH_PREFIX + b"gateway/"
 
 
-def document_name(service: str) -> str:
+def resource_name(service: str) -> str:
     """Returns the name of the resources that assign a service its gateway port."""
     return f"lb-{service}"
 
 
 def fixed_port_key(name: ServiceName) -> bytes:
     """Returns the key of a service's Gateway resource."""
-    return GATEWAYS_PREFIX + f"{name.namespace}/{document_name(name.service)}".encode()
+    return GATEWAYS_PREFIX + f"{name.namespace}/{resource_name(name.service)}".encode()
 
 
 def definition_key(name: ServiceName) -> bytes:

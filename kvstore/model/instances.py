@@ -20,16 +20,16 @@ from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.checks.limits import CHECKS_MAX
 from kvstore.model.checks.places import is_host
 from kvstore.model.checks.spec import (
-    BadCheck,
+    BadCheckError,
     Check,
-    check_of_json,
+    check_from_json,
     distinct,
     sets_tls,
     validate,
 )
 from kvstore.model.checks.spec import to_json as check_to_json
 from kvstore.model.fields import ROUTABLE, Status
-from kvstore.model.names import InstanceName, Invalid, check_label
+from kvstore.model.names import InstanceName, ValidationError, check_label
 from kvstore.model.times import milliseconds, rfc3339
 
 __all__ = (
@@ -41,7 +41,7 @@ __all__ = (
     "TLS_CHECKS",
     "CheckResult",
     "Instance",
-    "Invalid",
+    "ValidationError",
     "Reason",
     "Status",
     "check",
@@ -197,9 +197,9 @@ def to_json(instance: Instance) -> dict[str, Any]:
     """Returns the object that `-w json` prints. The stored form differs only in the name of
     `checks`."""
     check = None if instance.check is None else dict(instance.check)
-    told = fields.to_json(instance, check, [check_to_json(each) for each in instance.checks])
+    data = fields.to_json(instance, check, [check_to_json(each) for each in instance.checks])
     # Known fields take precedence over extra fields with the same name.
-    return {**instance.extra, **told} if instance.extra else told
+    return {**instance.extra, **data} if instance.extra else data
 
 
 TLS_CHECKS: Final = "tls_checks"
@@ -253,14 +253,14 @@ def ports_in_order(ports: Mapping[str, int]) -> dict[str, int]:
     return {first: main, **by_name}
 
 
-def encode(instance: Instance, most: int = limits.VALUE_BYTES_MAX) -> bytes:
-    """Serializes an instance for storage. Raises `Invalid` if it exceeds `most` bytes."""
+def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
+    """Serializes an instance for storage. Raises `ValidationError` if it exceeds `limit` bytes."""
     try:
         value = _json(instance).encode()
     except UnicodeEncodeError as error:
-        raise Invalid("instance contains invalid Unicode") from error
-    if len(value) > most:
-        raise Invalid(f"instance is too large: {len(value)} bytes (limit {most})")
+        raise ValidationError("instance contains invalid Unicode") from error
+    if len(value) > limit:
+        raise ValidationError(f"instance is too large: {len(value)} bytes (limit {limit})")
     return value
 
 
@@ -278,10 +278,10 @@ def _json(instance: Instance) -> str:
     """Serializes `to_json`, with a much faster path for instances that have only known fields."""
     over_tls = any(map(sets_tls, instance.checks))
     if instance.extra or over_tls:
-        told = to_json(instance)
+        data = to_json(instance)
         if over_tls:
-            told[TLS_CHECKS] = told.pop("checks")
-        return _COMPACT.encode(told)
+            data[TLS_CHECKS] = data.pop("checks")
+        return _COMPACT.encode(data)
     quoted = _quoted
     code, text = instance.reason
     changed_at = registered_at = rfc3339(instance.changed_ms)
@@ -305,86 +305,88 @@ def _json(instance: Instance) -> str:
         f'"ports":{{{ports}}},"reason":{{"code":{quoted(code)},"text":{quoted(text)}}},'
         f'"region":{quoted(instance.region)},"registered_at":"{registered_at}",'
         f'"reported":"{instance.reported}","service":{quoted(instance.service)},'
-        f'"silent":{_SPELLED[instance.silent]},"stale":{_SPELLED[instance.stale]},'
+        f'"silent":{_JSON_BOOLEANS[instance.silent]},"stale":{_JSON_BOOLEANS[instance.stale]},'
         f'"status":"{instance.status}","tags":[{tags}],"ttl_s":{instance.ttl_s},'
         f'"version":{quoted(instance.version)},"weight":{instance.weight},'
         f'"zone":{quoted(instance.zone)}}}'
     )
 
 
-_SPELLED: Final = ("false", "true")
+_JSON_BOOLEANS: Final = ("false", "true")
 
 
 def decode(value: bytes, name: InstanceName) -> Instance:
-    """Parses the value stored under the key of `name`. Raises `Invalid`."""
-    if len(value) > limits.VALUE_BYTES_MAX + limits.PULSE_BYTES:
-        raise Invalid(f"value is too large: {len(value)} bytes (limit {limits.VALUE_BYTES_MAX})")
+    """Parses the value stored under the key of `name`. Raises `ValidationError`."""
+    if len(value) > limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES:
+        raise ValidationError(
+            f"value is too large: {len(value)} bytes (limit {limits.VALUE_BYTES_MAX})"
+        )
     try:
-        told = json.loads(value)
+        raw = json.loads(value)
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"value is not JSON: {error}") from error
-    if not isinstance(told, dict):
-        raise Invalid("value is not a JSON object")
+        raise ValidationError(f"value is not JSON: {error}") from error
+    if not isinstance(raw, dict):
+        raise ValidationError("value is not a JSON object")
     for part in ("namespace", "service", "id"):
-        if told.get(part, getattr(name, part)) != getattr(name, part):
-            raise Invalid(f"{part} in the value does not match the key")
-    instance = _instance(told, name)
+        if raw.get(part, getattr(name, part)) != getattr(name, part):
+            raise ValidationError(f"{part} in the value does not match the key")
+    instance = _instance(raw, name)
     _check_stored(instance)
     return instance
 
 
-def _instance(told: dict[str, Any], name: InstanceName) -> Instance:
+def _instance(raw: dict[str, Any], name: InstanceName) -> Instance:
     """Builds an instance by removing the known fields from a JSON object. The rest becomes
     `extra`."""
     for part in ("namespace", "service", "id"):
-        told.pop(part, None)
-    status = _optional(told, "status", _status)
-    reported = _optional(told, "reported", _status)
-    registered_ms, changed_ms = _times(told)
+        raw.pop(part, None)
+    status = _optional(raw, "status", _status)
+    reported = _optional(raw, "reported", _status)
+    registered_ms, changed_ms = _times(raw)
     return Instance(
         namespace=name.namespace,
         service=name.service,
         id=name.id,
-        address=_plain(told, "address", ""),
-        ports=_ports(told),
-        zone=_plain(told, "zone", ""),
-        region=_plain(told, "region", ""),
-        version=_plain(told, "version", ""),
-        weight=_plain(told, "weight", 1),
-        tags=_take(told, "tags", _texts, ()),
-        metadata=_take(told, "metadata", _text_map, _NOTHING),
+        address=_scalar(raw, "address", ""),
+        ports=_ports(raw),
+        zone=_scalar(raw, "zone", ""),
+        region=_scalar(raw, "region", ""),
+        version=_scalar(raw, "version", ""),
+        weight=_scalar(raw, "weight", 1),
+        tags=_take(raw, "tags", _strings, ()),
+        metadata=_take(raw, "metadata", _text_map, _NOTHING),
         # Handwritten values use `status` instead of `reported`.
         reported=reported or status or Status.UP,
-        override=_optional(told, "override", _status),
-        silent=_plain(told, "silent", False),
-        stale=_plain(told, "stale", False),
-        ttl_s=_plain(told, "ttl_s", 0),
-        grace_s=_plain(told, "grace_s", 0),
-        drain_s=_optional(told, "drain_s", _number),
-        lease=_take(told, "lease", _hexadecimal, 0),
+        override=_optional(raw, "override", _status),
+        silent=_scalar(raw, "silent", False),
+        stale=_scalar(raw, "stale", False),
+        ttl_s=_scalar(raw, "ttl_s", 0),
+        grace_s=_scalar(raw, "grace_s", 0),
+        drain_s=_optional(raw, "drain_s", _number),
+        lease=_take(raw, "lease", _hexadecimal, 0),
         registered_ms=registered_ms,
         changed_ms=changed_ms,
-        reason=_take(told, "reason", _reason, REGISTERED),
-        check=_optional(told, "check", _object),
-        checks=_all_checks(told),
-        extra=told or _NOTHING,
+        reason=_take(raw, "reason", _reason, REGISTERED),
+        check=_optional(raw, "check", _object),
+        checks=_all_checks(raw),
+        extra=raw or _NOTHING,
     )
 
 
-def _times(told: dict[str, Any]) -> tuple[int, int]:
+def _times(raw: dict[str, Any]) -> tuple[int, int]:
     """Returns the registration and change times. They are typically equal and then parsed only
     once."""
-    registered_at = told.get("registered_at")
-    registered_ms = _take(told, "registered_at", _time, 0)
-    if registered_at is not None and told.get("changed_at") == registered_at:
-        del told["changed_at"]
+    registered_at = raw.get("registered_at")
+    registered_ms = _take(raw, "registered_at", _time, 0)
+    if registered_at is not None and raw.get("changed_at") == registered_at:
+        del raw["changed_at"]
         return registered_ms, registered_ms
-    return registered_ms, _take(told, "changed_at", _time, 0)
+    return registered_ms, _take(raw, "changed_at", _time, 0)
 
 
-def _ports(told: dict[str, Any]) -> Mapping[str, int]:
-    main = _optional(told, "port", _number)
-    ports: dict[str, int] = _take(told, "ports", _number_map, {})
+def _ports(raw: dict[str, Any]) -> Mapping[str, int]:
+    main = _optional(raw, "port", _number)
+    ports: dict[str, int] = _take(raw, "ports", _number_map, {})
     if not ports:
         return {} if main is None else {"main": main}
     if main is None:
@@ -392,34 +394,36 @@ def _ports(told: dict[str, Any]) -> Mapping[str, int]:
     for name, number in ports.items():
         if number == main:
             return {name: main, **ports}
-    raise Invalid(f"port {main} is not listed in ports")
+    raise ValidationError(f"port {main} is not listed in ports")
 
 
-def _plain(told: dict[str, Any], name: str, default: Any) -> Any:
+def _scalar(raw: dict[str, Any], name: str, default: Any) -> Any:
     """Removes and returns a field that must have exactly the type of its default."""
-    found = told.pop(name, default)
+    found = raw.pop(name, default)
     if type(found) is not type(default):
-        raise Invalid(f"{name}: expected {_WANTED[type(default)]}, got {_shown(found)}")
+        raise ValidationError(
+            f"{name}: expected {_TYPE_NAMES[type(default)]}, got {_preview(found)}"
+        )
     return found
 
 
-def _take(told: dict[str, Any], name: str, read: Callable[[Any], Any], default: Any) -> Any:
-    if name not in told:
+def _take(raw: dict[str, Any], name: str, read: Callable[[Any], Any], default: Any) -> Any:
+    if name not in raw:
         return default
     try:
-        return read(told.pop(name))
+        return read(raw.pop(name))
     except (TypeError, ValueError) as error:
-        raise Invalid(f"{name}: {error}") from error
+        raise ValidationError(f"{name}: {error}") from error
 
 
-def _optional(told: dict[str, Any], name: str, read: Callable[[Any], Any]) -> Any:
-    if told.get(name) is None:
-        told.pop(name, None)
+def _optional(raw: dict[str, Any], name: str, read: Callable[[Any], Any]) -> Any:
+    if raw.get(name) is None:
+        raw.pop(name, None)
         return None
-    return _take(told, name, read, None)
+    return _take(raw, name, read, None)
 
 
-_WANTED: Final[Mapping[type, str]] = {
+_TYPE_NAMES: Final[Mapping[type, str]] = {
     str: "a string",
     int: "an integer",
     bool: "true or false",
@@ -429,79 +433,79 @@ _WANTED: Final[Mapping[type, str]] = {
 """Names of JSON types for error messages."""
 
 
-def _shown(told: Any) -> str:
-    return json.dumps(told)[:40]
+def _preview(raw: Any) -> str:
+    return json.dumps(raw)[:40]
 
 
-def _of(kind: type[T], told: Any) -> T:
-    if type(told) is not kind:
-        raise TypeError(f"expected {_WANTED[kind]}, got {_shown(told)}")
-    return told
+def _of(kind: type[T], raw: Any) -> T:
+    if type(raw) is not kind:
+        raise TypeError(f"expected {_TYPE_NAMES[kind]}, got {_preview(raw)}")
+    return raw
 
 
-def _text(told: Any) -> str:
-    return _of(str, told)
+def _text(raw: Any) -> str:
+    return _of(str, raw)
 
 
-def _number(told: Any) -> int:
-    return _of(int, told)
+def _number(raw: Any) -> int:
+    return _of(int, raw)
 
 
-def _object(told: Any) -> dict[str, Any]:
-    return _of(dict, told)
+def _object(raw: Any) -> dict[str, Any]:
+    return _of(dict, raw)
 
 
-def _texts(told: Any) -> tuple[str, ...]:
-    return tuple(map(_text, _of(list, told)))
+def _strings(raw: Any) -> tuple[str, ...]:
+    return tuple(map(_text, _of(list, raw)))
 
 
-def _text_map(told: Any) -> Mapping[str, str]:
-    return {name: _text(value) for name, value in _object(told).items()} or _NOTHING
+def _text_map(raw: Any) -> Mapping[str, str]:
+    return {name: _text(value) for name, value in _object(raw).items()} or _NOTHING
 
 
-def _number_map(told: Any) -> dict[str, int]:
-    return {name: _number(value) for name, value in _object(told).items()}
+def _number_map(raw: Any) -> dict[str, int]:
+    return {name: _number(value) for name, value in _object(raw).items()}
 
 
-def _all_checks(told: dict[str, Any]) -> tuple[Check, ...]:
-    checks: tuple[Check, ...] = _take(told, "checks", _checks, ())
-    if TLS_CHECKS not in told:
+def _all_checks(raw: dict[str, Any]) -> tuple[Check, ...]:
+    checks: tuple[Check, ...] = _take(raw, "checks", _checks, ())
+    if TLS_CHECKS not in raw:
         return checks
     # Both fields exist only if an older version added checks without seeing the TLS ones.
-    known = _take(told, TLS_CHECKS, _checks, ())
-    titles = {each.title for each in known}
-    return (*known, *(each for each in checks if each.title not in titles))
+    tls_checks = _take(raw, TLS_CHECKS, _checks, ())
+    titles = {each.title for each in tls_checks}
+    return (*tls_checks, *(each for each in checks if each.title not in titles))
 
 
-def _checks(told: Any) -> tuple[Check, ...]:
-    return tuple(map(check_of_json, _of(list, told)))
+def _checks(raw: Any) -> tuple[Check, ...]:
+    return tuple(map(check_from_json, _of(list, raw)))
 
 
 _STATUSES: Final = {str(status): status for status in Status}
 
 
-def _status(told: Any) -> Status:
-    status = _STATUSES.get(_text(told))
+def _status(raw: Any) -> Status:
+    status = _STATUSES.get(_text(raw))
     if status is None:
-        raise Invalid(f"{told[:40]!r} is not one of {', '.join(Status)}")
+        raise ValidationError(f"{raw[:40]!r} is not one of {', '.join(Status)}")
     return status
 
 
-def _hexadecimal(told: Any) -> int:
-    return int(_text(told), 16)
+def _hexadecimal(raw: Any) -> int:
+    return int(_text(raw), 16)
 
 
-def _time(told: Any) -> int:
-    return milliseconds(_text(told))
+def _time(raw: Any) -> int:
+    return milliseconds(_text(raw))
 
 
-def _reason(told: Any) -> Reason:
-    found = _object(told)
+def _reason(raw: Any) -> Reason:
+    found = _object(raw)
     return Reason(_text(found.get("code", "")), _text(found.get("text", "")))
 
 
 def check(instance: Instance, before: Instance | None = None) -> None:
-    """Raises `Invalid` if the instance cannot be registered.
+    """Raises `ValidationError` if the instance cannot be registered.
 
     An update of the stored instance `before` may keep its wildcard address.
     """
@@ -509,22 +513,22 @@ def check(instance: Instance, before: Instance | None = None) -> None:
     if not is_host(instance.address):
         raise _no_host(instance.address)
     if is_wildcard(instance.address) and (before is None or before.address != instance.address):
-        raise Invalid(wildcard_message(instance.address))
+        raise ValidationError(wildcard_message(instance.address))
 
 
 def _check_stored(instance: Instance) -> None:
     """Validates a stored instance. Its address need not be a valid host name."""
-    _check_place(instance)
+    _check_address_and_ports(instance)
     _check_length("zone", instance.zone, limits.TEXT_CHARS_MAX)
     _check_length("region", instance.region, limits.TEXT_CHARS_MAX)
     _check_length("version", instance.version, limits.TEXT_CHARS_MAX)
     _check_length("reason", instance.reason.text, limits.REASON_CHARS_MAX)
     if not 0 <= instance.weight <= limits.WEIGHT_MAX:
-        raise Invalid(
+        raise ValidationError(
             f"invalid weight {instance.weight}: must be between 0 and {limits.WEIGHT_MAX}"
         )
     if len(instance.tags) > limits.TAGS_MAX:
-        raise Invalid(f"too many tags: {len(instance.tags)} (limit {limits.TAGS_MAX})")
+        raise ValidationError(f"too many tags: {len(instance.tags)} (limit {limits.TAGS_MAX})")
     for tag in instance.tags:
         _check_length("tag", tag, limits.TAG_CHARS_MAX)
     size = sum(
@@ -532,17 +536,19 @@ def _check_stored(instance: Instance) -> None:
         for name, value in instance.metadata.items()
     )
     if size > limits.METADATA_BYTES_MAX:
-        raise Invalid(f"metadata is too large: {size} bytes (limit {limits.METADATA_BYTES_MAX})")
+        raise ValidationError(
+            f"metadata is too large: {size} bytes (limit {limits.METADATA_BYTES_MAX})"
+        )
     if len(instance.checks) > CHECKS_MAX:
-        raise Invalid(f"too many checks: {len(instance.checks)} (limit {CHECKS_MAX})")
+        raise ValidationError(f"too many checks: {len(instance.checks)} (limit {CHECKS_MAX})")
     try:
         for each in distinct(instance.checks):
             validate(each)
-    except BadCheck as error:
-        raise Invalid(str(error)) from None
+    except BadCheckError as error:
+        raise ValidationError(str(error)) from None
     least = 1 if instance.lease else 0
     if not least <= instance.ttl_s <= limits.DURATION_MAX_S:
-        raise Invalid(
+        raise ValidationError(
             f"invalid TTL {instance.ttl_s} s: must be between {least} s and "
             f"{limits.DURATION_MAX_S} s"
         )
@@ -551,32 +557,34 @@ def _check_stored(instance: Instance) -> None:
         ("drain time", instance.drain_s or 0),
     ):
         if not 0 <= duration <= limits.DURATION_MAX_S:
-            raise Invalid(
+            raise ValidationError(
                 f"invalid {what} {duration} s: must be between 0 s and {limits.DURATION_MAX_S} s"
             )
 
 
-def _check_place(instance: Instance) -> None:
+def _check_address_and_ports(instance: Instance) -> None:
     address = instance.address
     if not address:
-        raise Invalid("instance has no address")
+        raise ValidationError("instance has no address")
     _check_length("address", address, limits.ADDRESS_CHARS_MAX)
     if not address.isascii() or not address.isprintable() or set(address) & set(" /\"'\\"):
         raise _no_host(address)
     if not instance.ports:
-        raise Invalid("instance has no port")
+        raise ValidationError("instance has no port")
     if len(instance.ports) > limits.PORTS_MAX:
-        raise Invalid(f"too many ports: {len(instance.ports)} (limit {limits.PORTS_MAX})")
+        raise ValidationError(f"too many ports: {len(instance.ports)} (limit {limits.PORTS_MAX})")
     for name, port in instance.ports.items():
         check_label(name, "port")
         if not 0 <= port <= 65_535:
-            raise Invalid(f"invalid port {name}={port}: must be between 1 and 65535, or 0 for none")
+            raise ValidationError(
+                f"invalid port {name}={port}: must be between 1 and 65535, or 0 for none"
+            )
 
 
-def _no_host(address: str) -> Invalid:
-    return Invalid(f"address {address!r} is neither an IP address nor a host name")
+def _no_host(address: str) -> ValidationError:
+    return ValidationError(f"address {address!r} is neither an IP address nor a host name")
 
 
-def _check_length(what: str, text: str, most: int) -> None:
-    if len(text) > most:
-        raise Invalid(f"{what} is too long: {len(text)} characters (limit {most})")
+def _check_length(what: str, text: str, limit: int) -> None:
+    if len(text) > limit:
+        raise ValidationError(f"{what} is too long: {len(text)} characters (limit {limit})")

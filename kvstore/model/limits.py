@@ -16,11 +16,11 @@ __all__ = (
     "INSTANCE_ID_CHARS_MAX",
     "LABEL_CHARS_MAX",
     "METADATA_BYTES_MAX",
-    "MINUTES_KEPT",
+    "MINUTE_CACHE_SIZE",
     "PORTS_MAX",
-    "PULSE_BYTES",
+    "HEARTBEAT_STATE_BYTES",
     "REASON_CHARS_MAX",
-    "SERVICES_KEPT",
+    "SERVICE_NAME_CACHE_SIZE",
     "TAGS_MAX",
     "TAG_CHARS_MAX",
     "TEXT_CHARS_MAX",
@@ -44,14 +44,14 @@ REASON_CHARS_MAX: Final = 512
 CHECK_OUTPUT_BYTES_MAX: Final = 4 * 1024
 VALUE_BYTES_MAX: Final = 64 * 1024
 """Maximum size of a stored instance."""
-PULSE_BYTES: Final = 1024
+HEARTBEAT_STATE_BYTES: Final = 1024
 """Additional space allowed when the cluster records a missed heartbeat."""
 WEIGHT_MAX: Final = 65_535
 """The maximum weight of an SRV record."""
 DURATION_MAX_S: Final = 86_400 * 30
 """Maximum TTL, grace period and drain time."""
-SERVICES_KEPT: Final = 4_096
-MINUTES_KEPT: Final = 256
+SERVICE_NAME_CACHE_SIZE: Final = 4_096
+MINUTE_CACHE_SIZE: Final = 256
 """Cache sizes for service names and for formatted minutes."""
 DEFAULT_TTL_S: Final = 10
 DEFAULT_GRACE_S: Final = 30

@@ -22,7 +22,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName, service_name
-from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX, SERVICES_KEPT
+from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX, SERVICE_NAME_CACHE_SIZE
 
 __all__ = (
     "ADDRESSES_PREFIX",
@@ -38,7 +38,7 @@ __all__ = (
     "TLS_CHECKERS_PREFIX",
     "USAGE_PREFIX",
     "InstanceName",
-    "Invalid",
+    "ValidationError",
     "ServiceName",
     "address_key",
     "check_instance_id",
@@ -76,49 +76,51 @@ _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _INSTANCE_ID = re.compile(r"[A-Za-z0-9._:-]+")
 
 
-class Invalid(ValueError):  # noqa: N818
+class ValidationError(ValueError):
     """A value is not valid for the registry. The message is returned to the client."""
 
 
 def check_label(name: str, what: str) -> str:
-    """Returns `name` if it is a DNS label, and otherwise raises `Invalid`. `what` names its kind in
-    the message."""
+    """Returns `name` if it is a DNS label, and otherwise raises `ValidationError`. `what` names its
+    kind in the message."""
     if not name:
-        raise Invalid(f"{what} name is required")
+        raise ValidationError(f"{what} name is required")
     if len(name) > LABEL_CHARS_MAX:
-        raise Invalid(
-            f"{what} name {_shown(name)} is too long: {len(name)} characters (limit "
+        raise ValidationError(
+            f"{what} name {_preview(name)} is too long: {len(name)} characters (limit "
             f"{LABEL_CHARS_MAX})"
         )
     if not _LABEL.fullmatch(name):
-        raise Invalid(
-            f"{what} name {_shown(name)} is not a DNS label: use lower-case letters, digits and "
+        raise ValidationError(
+            f"{what} name {_preview(name)} is not a DNS label: use lower-case letters, digits and "
             "inner hyphens"
         )
     return name
 
 
 def check_service(namespace: str, service: str) -> None:
-    """Raises Invalid unless both are DNS labels."""
+    """Raises ValidationError unless both are DNS labels."""
     check_label(namespace, "namespace")
     check_label(service, "service")
 
 
 def check_instance_id(name: str) -> str:
-    """Returns `name` if it is a valid instance ID, and otherwise raises `Invalid`."""
+    """Returns `name` if it is a valid instance ID, and otherwise raises `ValidationError`."""
     if not name:
-        raise Invalid("instance ID is required")
+        raise ValidationError("instance ID is required")
     if len(name) > INSTANCE_ID_CHARS_MAX:
-        raise Invalid(
-            f"instance ID {_shown(name)} is too long: {len(name)} characters (limit "
+        raise ValidationError(
+            f"instance ID {_preview(name)} is too long: {len(name)} characters (limit "
             f"{INSTANCE_ID_CHARS_MAX})"
         )
     if not _INSTANCE_ID.fullmatch(name):
-        raise Invalid(f"invalid instance ID {_shown(name)}: use only letters, digits and . _ : -")
+        raise ValidationError(
+            f"invalid instance ID {_preview(name)}: use only letters, digits and . _ : -"
+        )
     return name
 
 
-def _shown(name: str) -> str:
+def _preview(name: str) -> str:
     return repr(name if len(name) <= LABEL_CHARS_MAX else name[:LABEL_CHARS_MAX] + "…")
 
 
@@ -151,15 +153,15 @@ def namespace_key(namespace: str) -> bytes:
 
 
 def split_key(key: bytes) -> InstanceName:
-    """Parses an instance key. Raises `Invalid`."""
+    """Parses an instance key. Raises `ValidationError`."""
     before, _, id_ = key.rpartition(b"/")
     service = _service_before(before)
     if service is None or not id_.isascii():
-        raise Invalid(f"key {key!r:.200} is not <namespace>/<service>/<instance id>")
+        raise ValidationError(f"key {key!r:.200} is not <namespace>/<service>/<instance id>")
     return InstanceName(service.namespace, service.service, check_instance_id(id_.decode()))
 
 
-@lru_cache(maxsize=SERVICES_KEPT)
+@lru_cache(maxsize=SERVICE_NAME_CACHE_SIZE)
 def _service_before(key: bytes) -> ServiceName | None:
     """Parses an instance key without its ID. Returns None unless it has exactly two components."""
     parts = _parts(key, SERVICES_PREFIX)
@@ -170,19 +172,19 @@ def _service_before(key: bytes) -> ServiceName | None:
 
 
 def service_of_key(key: bytes, prefix: bytes) -> ServiceName:
-    """Parses a per-service key under `prefix`. Raises `Invalid`."""
+    """Parses a per-service key under `prefix`. Raises `ValidationError`."""
     parts = _parts(key, prefix)
     if len(parts) != 2:
-        raise Invalid(f"key {key!r:.200} is not <namespace>/<service>")
+        raise ValidationError(f"key {key!r:.200} is not <namespace>/<service>")
     check_service(*parts)
     return ServiceName(*parts)
 
 
 def namespace_of_key(key: bytes) -> str:
-    """Parses a namespace key. Raises `Invalid`."""
+    """Parses a namespace key. Raises `ValidationError`."""
     parts = _parts(key, NAMESPACES_PREFIX)
     if len(parts) != 1:
-        raise Invalid(f"key {key!r:.200} is not a namespace key")
+        raise ValidationError(f"key {key!r:.200} is not a namespace key")
     return check_label(parts[0], "namespace")
 
 
@@ -204,10 +206,10 @@ def checker_key(member_id: int, prefix: bytes = CHECKERS_PREFIX) -> bytes:
 
 
 def checker_of_key(key: bytes, prefix: bytes = CHECKERS_PREFIX) -> int:
-    """Returns the member ID in a checker key. Raises `Invalid`."""
+    """Returns the member ID in a checker key. Raises `ValidationError`."""
     (text,) = _parts(key, prefix) if key.count(b"/") == 3 else ("",)
     if not re.fullmatch(r"[0-9a-f]{1,16}", text):
-        raise Invalid(f"key {key!r:.200} does not contain a member ID")
+        raise ValidationError(f"key {key!r:.200} does not contain a member ID")
     return int(text, 16)
 
 
@@ -215,4 +217,4 @@ def _parts(key: bytes, prefix: bytes) -> list[str]:
     try:
         return key.removeprefix(prefix).decode().split("/")
     except UnicodeDecodeError as error:
-        raise Invalid(f"key {key!r:.200} is not UTF-8") from error
+        raise ValidationError(f"key {key!r:.200} is not UTF-8") from error

@@ -12,20 +12,20 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 
 from kvstore.base.values import BadValueError, parse_duration
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
 __all__ = (
     "QUERIES",
     "QUERIES_END",
-    "THE_CLIENT",
-    "Malformed",
+    "CLIENT_NODE_ALIASES",
+    "MalformedQueryError",
     "Query",
-    "Wanted",
-    "chosen",
-    "filled",
+    "QuerySelector",
+    "find_query",
+    "render_template",
     "read_query",
     "stored_query",
-    "successors",
+    "failover_order",
     "ttl_s_of",
 )
 
@@ -33,14 +33,14 @@ T = TypeVar("T")
 
 QUERIES: Final = b"/kvstore/consul/queries/"
 QUERIES_END: Final = b"/kvstore/consul/queries0"
-THE_CLIENT: Final = ("_agent", "_ip")
+CLIENT_NODE_ALIASES: Final = ("_agent", "_ip")
 """Special node names that refer to the client's node."""
 
 Query: TypeAlias = dict[str, Any]
 """A prepared query in the Consul API's format."""
 
 
-class Malformed(Invalid):
+class MalformedQueryError(ValidationError):
     """A definition has an unknown field or a field of the wrong type."""
 
 
@@ -63,98 +63,102 @@ _FIELDS: Final[Query] = {
     "DNS": {"TTL": ""},
 }
 """All fields with their defaults."""
-_OF_TEXTS: Final = ("Datacenters", "IgnoreCheckIDs", "Tags")
+_STRING_LISTS: Final = ("Datacenters", "IgnoreCheckIDs", "Tags")
 """Fields that are lists of strings."""
-_SENT_BACK: Final = frozenset(("id", "createindex", "modifyindex"))
+_READ_ONLY_FIELDS: Final = frozenset(("id", "createindex", "modifyindex"))
 _PREFIX_MATCH: Final = "name_prefix_match"
-_PLACE: Final = re.compile(r"\$\{([^{}]*)\}")
+_VARIABLE: Final = re.compile(r"\$\{([^{}]*)\}")
 _ANYTHING: Final = ("(.*)$", "(.+)$", "(.*?)$", "(.+?)$")
 
 
-def read_query(told: Mapping[str, Any]) -> Query:
+def read_query(raw: Mapping[str, Any]) -> Query:
     """Parses a query definition and fills in defaults.
 
-    Raises `Malformed`, or another `Invalid` for an unsupported query.
+    Raises `MalformedQueryError`, or another `ValidationError` for an unsupported query.
     """
-    query = _read(_FIELDS, told, "the body")
+    query = _read(_FIELDS, raw, "the body")
     if not query["Service"]["Service"]:
-        raise Invalid("Must provide a Service name to query")
+        raise ValidationError("Must provide a Service name to query")
     if query["Token"]:
-        raise Invalid(
+        raise ValidationError(
             "storing a token in a query is not supported: send it when you execute the query"
         )
     template = query["Template"]
     if template["Type"] not in ("", _PREFIX_MATCH):
-        raise Invalid(f"Bad Template.Type '{template['Type']:.100}'")
+        raise ValidationError(f"Bad Template.Type '{template['Type']:.100}'")
     if not template["Type"] and not query["Name"] and not query["Session"]:
-        raise Invalid("Must be bound to a session, or have a name")
-    if template["Regexp"] and not _takes_the_rest(query):
-        raise Invalid(
+        raise ValidationError("Must be bound to a session, or have a name")
+    if template["Regexp"] and not _captures_suffix(query):
+        raise ValidationError(
             "Template.Regexp can only capture the suffix after the query name: omit it and use "
             "${name.suffix}, or use ^NAME(.*)$ with ${match(1)}"
         )
-    filled(query, query["Name"])
+    render_template(query, query["Name"])
     return query
 
 
 def stored_query(value: bytes) -> Query | None:
     """Parses a stored query. Returns None if the value is invalid."""
     try:
-        told = json.loads(value)
-        return {"ID": str(told["ID"]), **read_query(told)}
+        raw = json.loads(value)
+        return {"ID": str(raw["ID"]), **read_query(raw)}
     except (ValueError, RecursionError, LookupError, TypeError):
         return None
 
 
-def _read(fields: Mapping[str, Any], told: Any, where: str) -> dict[str, Any]:
+def _read(fields: Mapping[str, Any], raw: Any, where: str) -> dict[str, Any]:
     """Parses an object with case-insensitive field names and fills in defaults."""
-    if not isinstance(told, dict):
-        raise Malformed(f"{where} must be an object")
-    given = {name.lower(): value for name, value in told.items() if value is not None}
+    if not isinstance(raw, dict):
+        raise MalformedQueryError(f"{where} must be an object")
+    provided = {name.lower(): value for name, value in raw.items() if value is not None}
     found: dict[str, Any] = {}
-    for name, usual in fields.items():
-        value = given.pop(name.lower(), None)
-        if isinstance(usual, dict) and usual:
-            found[name] = _read(usual, value or {}, name)
+    for name, default in fields.items():
+        value = provided.pop(name.lower(), None)
+        if isinstance(default, dict) and default:
+            found[name] = _read(default, value or {}, name)
         elif value is None:
-            found[name] = usual or (None if isinstance(usual, (list, dict)) else usual)
-        elif type(value) is not type(usual) or (name in _OF_TEXTS and not _are_texts(value)):
-            raise Malformed(f"invalid {name}: {value!r:.100}")
+            found[name] = default or (None if isinstance(default, (list, dict)) else default)
+        elif type(value) is not type(default) or (
+            name in _STRING_LISTS and not _are_strings(value)
+        ):
+            raise MalformedQueryError(f"invalid {name}: {value!r:.100}")
         else:
             found[name] = value
-    unknown = given.keys() - _SENT_BACK
+    unknown = provided.keys() - _READ_ONLY_FIELDS
     if unknown:
-        raise Malformed(f'json: unknown field "{min(unknown):.100}"')
+        raise MalformedQueryError(f'json: unknown field "{min(unknown):.100}"')
     return found
 
 
-def _are_texts(values: Iterable[Any]) -> bool:
+def _are_strings(values: Iterable[Any]) -> bool:
     return all(type(each) is str for each in values)
 
 
-def chosen(queries: Iterable[Query], asked: str) -> Query | None:
+def find_query(queries: Iterable[Query], name_or_id: str) -> Query | None:
     """Returns the query with this ID or name, or otherwise renders the template with the longest
     matching prefix.
 
     Names are case-insensitive, as DNS requires, but an exact match takes precedence.
     """
-    wanted = asked.lower()
-    alike: Query | None = None
+    lowered = name_or_id.lower()
+    case_insensitive_match: Query | None = None
     best: Query | None = None
     for query in queries:
         name = query["Name"]
         is_template = bool(query["Template"]["Type"])
-        if query["ID"] == asked or (name == asked and not is_template):
+        if query["ID"] == name_or_id or (name == name_or_id and not is_template):
             return query
         if not is_template:
-            if name.lower() == wanted:
-                alike = alike or query
-        elif wanted.startswith(name.lower()) and (best is None or len(name) > len(best["Name"])):
+            if name.lower() == lowered:
+                case_insensitive_match = case_insensitive_match or query
+        elif lowered.startswith(name.lower()) and (best is None or len(name) > len(best["Name"])):
             best = query
-    return alike or (filled(best, asked) if best is not None else None)
+    return case_insensitive_match or (
+        render_template(best, name_or_id) if best is not None else None
+    )
 
 
-def _takes_the_rest(query: Query) -> bool:
+def _captures_suffix(query: Query) -> bool:
     """Returns whether a template's regular expression captures exactly the suffix after the query's
     name."""
     starts = (f"^{query['Name']}", f"^{re.escape(query['Name'])}")
@@ -162,7 +166,7 @@ def _takes_the_rest(query: Query) -> bool:
     return any(regexp == start + rest for start in starts for rest in _ANYTHING)
 
 
-def filled(query: Query, name: str) -> Query:
+def render_template(query: Query, name: str) -> Query:
     """Renders a template for a name that has the template's prefix. Returns other queries
     unchanged."""
     template = query["Template"]
@@ -173,13 +177,15 @@ def filled(query: Query, name: str) -> Query:
     if template["Regexp"]:
         values |= {"match(0)": name, "match(1)": suffix}
 
-    def value_of(place: re.Match[str]) -> str:
-        value: str | None = values.get(place[1].strip())
+    def value_of(variable: re.Match[str]) -> str:
+        value: str | None = values.get(variable[1].strip())
         if value is None:
-            raise Invalid(f"unknown variable {place[0]:.100}; expected one of {', '.join(values)}")
+            raise ValidationError(
+                f"unknown variable {variable[0]:.100}; expected one of {', '.join(values)}"
+            )
         return value
 
-    service = _replaced(query["Service"], lambda text: _PLACE.sub(value_of, text))
+    service = _replaced(query["Service"], lambda text: _VARIABLE.sub(value_of, text))
     if template["RemoveEmptyTags"]:
         service["Tags"] = [tag for tag in service["Tags"] or () if tag]
     return {**query, "Service": service}
@@ -197,14 +203,14 @@ def _replaced(value: Any, change: Callable[[str], str]) -> Any:
 # ---- execution -----------------------------------------------------------------------------------
 
 
-class Wanted:
+class QuerySelector:
     """A query's conditions on an instance, all of which must hold."""
 
-    __slots__ = ("_refused", "_with", "_without", "ignored", "meta", "node_meta")
+    __slots__ = ("_rejected_states", "_with", "_without", "ignored", "meta", "node_meta")
 
     def __init__(self, service: Mapping[str, Any]) -> None:
         """`service` is the query's `Service` object."""
-        self._refused = ("critical", "warning") if service["OnlyPassing"] else ("critical",)
+        self._rejected_states = ("critical", "warning") if service["OnlyPassing"] else ("critical",)
         self.ignored = frozenset(service["IgnoreCheckIDs"] or ())
         """IDs of the checks to ignore."""
         tags = {tag.lower() for tag in service["Tags"] or ()}
@@ -213,40 +219,42 @@ class Wanted:
         self.meta: Mapping[str, str] = service["ServiceMeta"] or {}
         self.node_meta: Mapping[str, str] = service["NodeMeta"] or {}
 
-    def takes_state(self, state: str, check_id: str = "") -> bool:
+    def accepts_state(self, state: str, check_id: str = "") -> bool:
         """Returns whether the state of a check, or of the whole instance, is acceptable."""
-        return state not in self._refused or check_id in self.ignored
+        return state not in self._rejected_states or check_id in self.ignored
 
-    def takes_tags(self, tags: Iterable[str]) -> bool:
+    def accepts_tags(self, tags: Iterable[str]) -> bool:
         """Returns whether `tags` has all required tags and no excluded ones."""
         if not self._with and not self._without:
             return True
         found = {tag.lower() for tag in tags}
         return self._with <= found and self._without.isdisjoint(found)
 
-    def takes_meta(self, meta: Mapping[str, str] | None) -> bool:
+    def accepts_meta(self, meta: Mapping[str, str] | None) -> bool:
         """Returns whether `meta` includes the required service metadata."""
         return self.meta.items() <= (meta or {}).items()
 
-    def takes_node_meta(self, meta: Mapping[str, str] | None) -> bool:
+    def accepts_node_meta(self, meta: Mapping[str, str] | None) -> bool:
         """Returns whether `meta` includes the required node metadata."""
         return self.node_meta.items() <= (meta or {}).items()
 
 
-def successors(
-    wanted: Mapping[str, Any], known: Mapping[str, T], nearest: Callable[[], Sequence[T]]
+def failover_order(
+    service: Mapping[str, Any], remotes: Mapping[str, T], nearest: Callable[[], Sequence[T]]
 ) -> list[T]:
     """Returns the datacenters to fail over to, in order, when no local instance matches.
 
-    `known` maps names to remote datacenters. `nearest` sorts them by distance and is called only if
-    the query needs it. Unknown datacenters are skipped.
+    `remotes` maps names to remote datacenters. `nearest` sorts them by distance and is called only
+    if the query needs it. Unknown datacenters are skipped.
     """
-    failover = wanted["Failover"]
+    failover = service["Failover"]
     count = max(failover["NearestN"], 0)
     first = nearest()[:count] if count else ()
     targets = [each.get("Datacenter") for each in failover["Targets"] or () if type(each) is dict]
-    there = list(known)
-    named = [known[each] for each in (*(failover["Datacenters"] or ()), *targets) if each in there]
+    names = list(remotes)
+    named = [
+        remotes[each] for each in (*(failover["Datacenters"] or ()), *targets) if each in names
+    ]
     return list(dict.fromkeys((*first, *named)))
 
 

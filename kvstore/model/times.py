@@ -7,8 +7,8 @@ from datetime import date, datetime
 from functools import lru_cache
 from typing import Final
 
-from kvstore.model.limits import MINUTES_KEPT
-from kvstore.model.names import Invalid
+from kvstore.model.limits import MINUTE_CACHE_SIZE
+from kvstore.model.names import ValidationError
 
 __all__ = ("milliseconds", "rfc3339")
 
@@ -33,7 +33,7 @@ def rfc3339(unix_ms: int) -> str:
     return f"{_minute(minutes)}{digits[1:3]}.{digits[3:]}Z"
 
 
-@lru_cache(maxsize=MINUTES_KEPT)
+@lru_cache(maxsize=MINUTE_CACHE_SIZE)
 def _minute(unix_minutes: int) -> str:
     """Formats a timestamp up to its minute. Cached, because most timestamps are in the current
     minute."""
@@ -46,7 +46,8 @@ def _minute(unix_minutes: int) -> str:
 
 
 def milliseconds(text: str) -> int:
-    """Parses an RFC 3339 timestamp into Unix time, truncated to milliseconds. Raises `Invalid`."""
+    """Parses an RFC 3339 timestamp into Unix time, truncated to milliseconds. Raises
+    `ValidationError`."""
     if len(text) == _MINUTE_CHARS + 7 and text[-5] == "." and text[-1] == "Z":
         digits = text[-7:-5] + text[-4:-1]
         if digits.isascii() and digits.isdecimal() and digits < "60":
@@ -54,7 +55,7 @@ def milliseconds(text: str) -> int:
     return _read(text)
 
 
-@lru_cache(maxsize=MINUTES_KEPT)
+@lru_cache(maxsize=MINUTE_CACHE_SIZE)
 def _minute_ms(start: str) -> int:
     """Parses the output of `_minute` into Unix milliseconds."""
     return _read(f"{start}00Z")
@@ -64,7 +65,7 @@ def _read(text: str) -> int:
     """Slow path of `milliseconds` that accepts every RFC 3339 form."""
     found = _TIME.fullmatch(text)
     if found is None:
-        raise Invalid(
+        raise ValidationError(
             f"invalid timestamp {text[:40]!r}: expected a value such as 2026-03-01T12:00:00.000Z"
         )
     year, month, day, hour, minute, second = map(int, found.groups()[:6])
@@ -72,7 +73,7 @@ def _read(text: str) -> int:
     try:
         moment = datetime(year - cycles * _CYCLE_YEARS, month, day, hour, minute, second)
     except ValueError:
-        raise Invalid(f"invalid timestamp {text!r}: no such date or time") from None
+        raise ValidationError(f"invalid timestamp {text!r}: no such date or time") from None
     days = moment.toordinal() - _EPOCH_ORDINAL + cycles * _CYCLE_DAYS
     ms = int((found[7] or "").ljust(3, "0")[:3])
     unix_ms = (days * _DAY_MINUTES + hour * 60 + minute) * _MINUTE_MS + second * 1000 + ms

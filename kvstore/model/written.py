@@ -22,27 +22,27 @@ _NOT_IN_LABELS: Final = re.compile(r"[^a-z0-9-]")
 _NOT_IN_IDS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 
 
-def label_of(written: str) -> str:
+def label_of(original: str) -> str:
     """Converts a name to a DNS label: lowercase, with a hyphen for each character that is not a
     letter or digit.
 
     If the result is too long or empty, a hash of the full name is appended.
     """
-    label = _NOT_IN_LABELS.sub("-", written.lower()).strip("-")
+    label = _NOT_IN_LABELS.sub("-", original.lower()).strip("-")
     if label and len(label) <= LABEL_CHARS_MAX:
         return label
-    kept = label[: LABEL_CHARS_MAX - _LABEL_HASH_CHARS - 1].rstrip("-")
-    return f"{kept or 'x'}-{_hash(written, _LABEL_HASH_CHARS)}"
+    sanitized = label[: LABEL_CHARS_MAX - _LABEL_HASH_CHARS - 1].rstrip("-")
+    return f"{sanitized or 'x'}-{_hash(original, _LABEL_HASH_CHARS)}"
 
 
-def id_of(written: str) -> str:
+def id_of(original: str) -> str:
     """Converts a string to an instance ID. An invalid ID is sanitized and gets a hash of the
     original appended, so that distinct instances stay distinct."""
-    kept = _NOT_IN_IDS.sub("-", written)
-    if kept and kept == written and len(kept) <= INSTANCE_ID_CHARS_MAX:
-        return kept
-    kept = kept[: INSTANCE_ID_CHARS_MAX - _ID_HASH_CHARS - 1].strip("-")
-    return f"{kept or 'x'}-{_hash(written, _ID_HASH_CHARS)}"
+    sanitized = _NOT_IN_IDS.sub("-", original)
+    if sanitized and sanitized == original and len(sanitized) <= INSTANCE_ID_CHARS_MAX:
+        return sanitized
+    sanitized = sanitized[: INSTANCE_ID_CHARS_MAX - _ID_HASH_CHARS - 1].strip("-")
+    return f"{sanitized or 'x'}-{_hash(original, _ID_HASH_CHARS)}"
 
 
 def _hash(text: str, chars: int) -> str:

@@ -25,27 +25,34 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.base.values import json_object
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model import names
-from kvstore.model.instances import Instance, Invalid, Reason
+from kvstore.model.instances import Instance, Reason, ValidationError
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
-from kvstore.registry.catalog_entries import Delta, Entry, GuardNote, Service, Subscription, Told
-from kvstore.registry.catalog_tables import Documents, Places, Stored
-from kvstore.registry.guard import GuardSettings
+from kvstore.registry.catalog_entries import (
+    CatalogEntry,
+    Delta,
+    DeltaCallback,
+    SelfPreservationRecord,
+    Service,
+    Subscription,
+)
+from kvstore.registry.catalog_tables import AddressTables, ResourceTable, StoredResource
+from kvstore.registry.guard import SelfPreservationSettings
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.vacant_services import VacantServices
-from kvstore.store.machine import DELETE, Change, Job, View
+from kvstore.store.machine import DELETE, Change, Job, StateView
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Catalog", "Delta", "Entry", "GuardNote", "Service", "Subscription")
+__all__ = ("Catalog", "Delta", "CatalogEntry", "SelfPreservationRecord", "Service", "Subscription")
 
 _LOG = logging.getLogger(__name__)
 _ROOT: Final = b"/kvstore/"
 _ROOT_END: Final = b"/kvstore0"
-_BEHIND_USAGE: Final = names.USAGE_PREFIX[:-1] + b"0"
+_AFTER_USAGE: Final = names.USAGE_PREFIX[:-1] + b"0"
 
 
 class Catalog:
@@ -55,15 +62,16 @@ class Catalog:
         self._node = node
         self._content = _Content()
         self._loading = False
-        self._again = False
+        self._reload_pending = False
         self._buffer: list[Change] = []
         self._expected: dict[InstanceName, tuple[bytes, Instance]] = {}
         self._ready = asyncio.Event()
-        self._in_step = asyncio.Event()
-        self._everybody: dict[Subscription, None] = {}
-        self.document_followers: list[Callable[[], None]] = []
-        """Callbacks for changes to mesh resources. Like `Told`, they must only schedule work."""
-        self.gateway_followers: list[Callable[[Sequence[bytes] | None], None]] = []
+        self._in_sync = asyncio.Event()
+        self._global_subscriptions: dict[Subscription, None] = {}
+        self.resource_callbacks: list[Callable[[], None]] = []
+        """Callbacks for changes to mesh resources. Like `DeltaCallback`, they must only schedule
+        work."""
+        self.gateway_callbacks: list[Callable[[Sequence[bytes] | None], None]] = []
         """Callbacks for changes to `gateway`. They receive the changed keys, or None if any key may
         have changed."""
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
@@ -84,15 +92,15 @@ class Catalog:
         """Waits until the catalog can serve reads."""
         await self._ready.wait()
 
-    async def wait_in_step(self) -> None:
+    async def wait_in_sync(self) -> None:
         """Waits until the catalog reflects this member's applied state and no reload is in
         progress."""
-        await self._in_step.wait()
+        await self._in_sync.wait()
 
     async def catch_up(self) -> None:
         """Waits until the catalog reflects every change committed before this call."""
         await self._node.linearize()
-        await self._in_step.wait()
+        await self._in_sync.wait()
 
     @property
     def revision(self) -> int:
@@ -108,7 +116,7 @@ class Catalog:
         """Returns a service, or None if it has no instances."""
         return self._content.services.get(name)
 
-    def entries(self, name: ServiceName) -> list[Entry]:
+    def entries(self, name: ServiceName) -> list[CatalogEntry]:
         """Returns a copy of a service's current entries."""
         service = self._content.services.get(name)
         return list(service.entries.values()) if service is not None else []
@@ -118,12 +126,12 @@ class Catalog:
         service = self._content.services.get(name)
         return service.revision if service is not None else self._content.floor
 
-    def entry(self, name: InstanceName) -> Entry | None:
+    def entry(self, name: InstanceName) -> CatalogEntry | None:
         """Returns an instance's entry, or None."""
         service = self._content.services.get(name.of)
         return service.entries.get(name.id) if service is not None else None
 
-    def on_lease(self, lease: int) -> Entry | None:
+    def on_lease(self, lease: int) -> CatalogEntry | None:
         """Returns the instance to which the registry granted this lease, or None."""
         entry = self._content.by_lease.get(lease)
         return entry if entry is not None and entry.owned else None
@@ -152,13 +160,13 @@ class Catalog:
         """Returns whether a service has valid settings of its own."""
         return name in self._content.settings
 
-    def settings(self, name: ServiceName) -> GuardSettings:
+    def settings(self, name: ServiceName) -> SelfPreservationSettings:
         """Returns a service's self-preservation settings, or the defaults if it has no valid
         ones."""
         return self._content.settings.get(name, _DEFAULTS)
 
     @property
-    def guards(self) -> Mapping[ServiceName, GuardNote]:
+    def guards(self) -> Mapping[ServiceName, SelfPreservationRecord]:
         """Self-preservation records of the services for which it is active."""
         return self._content.guards
 
@@ -174,24 +182,24 @@ class Catalog:
         return self._content.tls_checkers
 
     @property
-    def documents(self) -> Documents:
+    def documents(self) -> ResourceTable:
         """A live view of the mesh resources."""
         return self._content.documents
 
     @property
-    def gateway(self) -> Mapping[bytes, Stored]:
+    def gateway(self) -> Mapping[bytes, StoredResource]:
         """A live view of gateway plans, clients and quotas, by key."""
         return self._content.gateway.by_key
 
     @property
     def addresses(self) -> Mapping[ServiceName, str]:
         """The address at which sidecars accept traffic for each service, the same on every host."""
-        return self._content.places.addresses
+        return self._content.address_tables.addresses
 
     @property
     def nodes(self) -> Mapping[str, tuple[bytes, bytes]]:
         """The key and value of each Consul node record, by lowercase node name."""
-        return self._content.places.nodes
+        return self._content.address_tables.nodes
 
     @property
     def strays(self) -> Mapping[bytes, str]:
@@ -200,21 +208,23 @@ class Catalog:
 
     # ---- subscriptions -------------------------------------------------------------------
 
-    def subscribe(self, told: Told, service: ServiceName | None = None) -> Subscription:
-        """Subscribes `told` to the changes of one service, or of all services."""
+    def subscribe(
+        self, callback: DeltaCallback, service: ServiceName | None = None
+    ) -> Subscription:
+        """Subscribes `callback` to the changes of one service, or of all services."""
         if service is None:
-            subscription = Subscription(told, self._everybody)
-            self._everybody[subscription] = None
+            subscription = Subscription(callback, self._global_subscriptions)
+            self._global_subscriptions[subscription] = None
         else:
-            among = self._by_service.setdefault(service, {})
-            none_left = partial(self._by_service.pop, service)
-            subscription = Subscription(told, among, none_left)
-            among[subscription] = None
+            subscriptions = self._by_service.setdefault(service, {})
+            on_empty = partial(self._by_service.pop, service)
+            subscription = Subscription(callback, subscriptions, on_empty)
+            subscriptions[subscription] = None
         return subscription
 
-    def _tell(self, deltas: list[Delta]) -> None:
-        for subscription in list(self._everybody):
-            subscription.told(deltas)
+    def _notify(self, deltas: list[Delta]) -> None:
+        for subscription in list(self._global_subscriptions):
+            subscription.callback(deltas)
         if not self._by_service:
             return
         by_service: dict[ServiceName, list[Delta]] = {}
@@ -222,28 +232,28 @@ class Catalog:
             service = delta.name.of
             if service in self._by_service:
                 by_service.setdefault(service, []).append(delta)
-        for service, some in by_service.items():
-            self._tell_service(service, some)
+        for service, service_deltas in by_service.items():
+            self._notify_service(service, service_deltas)
 
-    def _tell_service(self, service: ServiceName, deltas: list[Delta] | None) -> None:
+    def _notify_service(self, service: ServiceName, deltas: list[Delta] | None) -> None:
         for subscription in list(self._by_service.get(service, ())):
-            subscription.told(deltas)
+            subscription.callback(deltas)
 
-    def _tell_all_anew(self) -> None:
-        self._tell_of_documents()
-        self._tell_of_gateway(None)
-        for subscription in list(self._everybody):
-            subscription.told(None)
+    def _notify_reload(self) -> None:
+        self._notify_resources()
+        self._notify_gateway(None)
+        for subscription in list(self._global_subscriptions):
+            subscription.callback(None)
         for service in list(self._by_service):
-            self._tell_service(service, None)
+            self._notify_service(service, None)
 
-    def _tell_of_documents(self) -> None:
-        for told in self.document_followers:
-            told()
+    def _notify_resources(self) -> None:
+        for callback in self.resource_callbacks:
+            callback()
 
-    def _tell_of_gateway(self, keys: Sequence[bytes] | None) -> None:
-        for told in self.gateway_followers:
-            told(keys)
+    def _notify_gateway(self, keys: Sequence[bytes] | None) -> None:
+        for callback in self.gateway_callbacks:
+            callback(keys)
 
     # ---- member hooks --------------------------------------------------------------------
 
@@ -252,7 +262,7 @@ class Catalog:
         parsed."""
         self._expected[instance.name] = (value, instance)
 
-    def expect_no_more(self, name: InstanceName) -> None:
+    def cancel_expected(self, name: InstanceName) -> None:
         """Undoes `expect` after the write has succeeded or failed."""
         self._expected.pop(name, None)
 
@@ -273,42 +283,42 @@ class Catalog:
 
     def members_changed(self) -> None:
         """Marks the catalog ready if this member has just joined (see `member_hooks`)."""
-        if not self._ready.is_set() and self._in_step.is_set() and self._node.joined:
+        if not self._ready.is_set() and self._in_sync.is_set() and self._node.joined:
             self._ready.set()
-            self._tell_all_anew()
+            self._notify_reload()
 
     def _apply(self, changes: Sequence[Change]) -> None:
         deltas: list[Delta] = []
         documents_revision = self._content.documents.revision
         gateway_revision = self._content.gateway.revision
-        view: View | None = None
+        view: StateView | None = None
         try:
             for change in changes:
-                gone: Reason | None = None
+                removal_reason: Reason | None = None
                 if change.kind == DELETE and change.key.startswith(names.SERVICES_PREFIX):
                     view = view or self._node.machine.view()
-                    gone = _why_gone(view, change)
-                delta = self._content.take(change, gone)
+                    removal_reason = _removal_reason(view, change)
+                delta = self._content.take(change, removal_reason)
                 if delta is None:
                     continue
                 deltas.append(delta)
                 if self._expected and delta.after is not None:
-                    self._recognise(delta.after)
+                    self._attach_expected(delta.after)
         finally:
             if view is not None:
                 view.close()
         if deltas:
-            self._tell(deltas)
+            self._notify(deltas)
         if self._content.documents.revision != documents_revision:
-            self._tell_of_documents()
+            self._notify_resources()
         if self._content.gateway.revision != gateway_revision:
             keys = [each.key for each in changes if each.key.startswith(names.GATEWAY_PREFIX)]
-            self._tell_of_gateway(keys)
+            self._notify_gateway(keys)
 
-    def _recognise(self, entry: Entry) -> None:
+    def _attach_expected(self, entry: CatalogEntry) -> None:
         expected = self._expected.get(entry.name)
         if expected is not None and expected[0] == entry.value:
-            entry.is_known_as(expected[1])
+            entry.set_instance(expected[1])
 
     # ---- reloading -----------------------------------------------------------------------
 
@@ -316,18 +326,18 @@ class Catalog:
         """Starts a full reload. The current content is served until it completes."""
         self._buffer.clear()
         if self._loading:
-            self._again = True
+            self._reload_pending = True
             return
         self._loading = True
-        self._in_step.clear()
-        self._again = False
+        self._in_sync.clear()
+        self._reload_pending = False
         self._node.read(_read_everything, self._loaded, linearizable=False)
 
     def _loaded(self, content: _Content | None, error: EtcdError | None) -> None:
         if error == STOPPED:
             return
         self._loading = False
-        if content is None or self._again:
+        if content is None or self._reload_pending:
             if error is not None:
                 _LOG.info("cannot load the service catalog: %s; retrying", error)
             self._loading = True
@@ -340,10 +350,10 @@ class Catalog:
                 # The reason is irrelevant, because all subscribers reload after this.
                 self._content.take(change, Reason("deregistered"))
         content.revision = max(content.revision, self._node.revision)
-        self._in_step.set()
+        self._in_sync.set()
         if self._node.joined:
             self._ready.set()
-        self._tell_all_anew()
+        self._notify_reload()
 
     def _retry(self) -> None:
         self._loading = False
@@ -351,7 +361,7 @@ class Catalog:
             self.load()
 
 
-_DEFAULTS = GuardSettings()
+_DEFAULTS = SelfPreservationSettings()
 
 
 class _Content:
@@ -364,31 +374,33 @@ class _Content:
         """No service without instances has changed after this revision."""
         self.services: dict[ServiceName, Service] = {}
         self.count = 0
-        self.by_lease: dict[int, Entry] = {}
+        self.by_lease: dict[int, CatalogEntry] = {}
         """Entries by lease. If several keys share a lease, the most recently written one."""
         self.namespaces: set[str] = set()
-        self.settings: dict[ServiceName, GuardSettings] = {}
-        self.guards: dict[ServiceName, GuardNote] = {}
+        self.settings: dict[ServiceName, SelfPreservationSettings] = {}
+        self.guards: dict[ServiceName, SelfPreservationRecord] = {}
         self.checkers: frozenset[int] = frozenset()
         self.tls_checkers: frozenset[int] = frozenset()
-        self.documents = Documents()
-        self.gateway = Documents()
-        self.places = Places()
+        self.documents = ResourceTable()
+        self.gateway = ResourceTable()
+        self.address_tables = AddressTables()
         self.strays: dict[bytes, str] = {}
 
-    def take(self, change: Change, gone: Reason | None) -> Delta | None:
+    def take(self, change: Change, removal_reason: Reason | None) -> Delta | None:
         """Applies a change and returns the resulting instance delta, if any."""
         deleted = change.kind == DELETE
         kv = None if deleted else KeyValue.FromString(change.kv)
-        return self.put(change.key, kv, change.revision, gone)
+        return self.put(change.key, kv, change.revision, removal_reason)
 
-    def put(self, key: bytes, kv: Any, revision: int, gone: Reason | None = None) -> Delta | None:
+    def put(
+        self, key: bytes, kv: Any, revision: int, removal_reason: Reason | None = None
+    ) -> Delta | None:
         """Applies a key's current state. `kv` is None if the key was deleted."""
         if self.strays:
             self.strays.pop(key, None)
         try:
             if key.startswith(names.SERVICES_PREFIX):
-                return self._instance(names.split_key(key), kv, revision, gone)
+                return self._instance(names.split_key(key), kv, revision, removal_reason)
             if key.startswith(names.SETTINGS_PREFIX):
                 self._settings(names.service_of_key(key, names.SETTINGS_PREFIX), kv)
             elif key.startswith(names.GUARDS_PREFIX):
@@ -406,14 +418,14 @@ class _Content:
                 if not key.startswith(names.USAGE_PREFIX):
                     self.gateway.put(key, kv, revision)
             else:
-                self.places.put(key, kv)
-        except Invalid as error:
+                self.address_tables.put(key, kv)
+        except ValidationError as error:
             if kv is not None:
                 self.strays[key] = str(error)
         return None
 
     def _instance(
-        self, name: InstanceName, kv: Any, revision: int, gone: Reason | None
+        self, name: InstanceName, kv: Any, revision: int, removal_reason: Reason | None
     ) -> Delta | None:
         of = name.of
         service = self.services.get(of)
@@ -434,7 +446,7 @@ class _Content:
                 before.revision = revision
                 before.encoded = None
                 return None
-            after = Entry(name, value, revision, kv.lease, kv.create_revision)
+            after = CatalogEntry(name, value, revision, kv.lease, kv.create_revision)
             service.entries[name.id] = after
             self.count += before is None
         self._index(before, after)
@@ -442,9 +454,9 @@ class _Content:
         if not service.entries:
             del self.services[of]
             self.floor = max(self.floor, revision)
-        return Delta(revision, before, after, gone if kv is None else None)
+        return Delta(revision, before, after, removal_reason if kv is None else None)
 
-    def _index(self, before: Entry | None, after: Entry | None) -> None:
+    def _index(self, before: CatalogEntry | None, after: CatalogEntry | None) -> None:
         if before is not None and self.by_lease.get(before.lease) is before:
             del self.by_lease[before.lease]
         if after is not None and after.lease:
@@ -454,15 +466,15 @@ class _Content:
         self.settings.pop(service, None)
         if kv is not None:
             try:
-                self.settings[service] = GuardSettings.of_json(json.loads(kv.value))
+                self.settings[service] = SelfPreservationSettings.of_json(json.loads(kv.value))
             except (ValueError, RecursionError) as error:
-                raise Invalid(f"invalid settings for {service}: {error}") from error
+                raise ValidationError(f"invalid settings for {service}: {error}") from error
 
     def _guard(self, service: ServiceName, kv: Any) -> None:
         if kv is None:
             self.guards.pop(service, None)
             return
-        self.guards[service] = GuardNote(kv.mod_revision, json_object(kv.value))
+        self.guards[service] = SelfPreservationRecord(kv.mod_revision, json_object(kv.value))
 
     def _namespace(self, namespace: str, kv: Any) -> None:
         (self.namespaces.discard if kv is None else self.namespaces.add)(namespace)
@@ -473,15 +485,15 @@ def _with(members: frozenset[int], member: int, kv: Any) -> frozenset[int]:
     return members - {member} if kv is None else members | {member}
 
 
-def _read_everything(view: View) -> Job[_Content]:
+def _read_everything(view: StateView) -> Job[_Content]:
     """Builds the tables from a store view."""
     content = _Content()
     content.revision = content.floor = view.revision
     start = _ROOT
     while True:
         request = RangeRequest(key=start, range_end=_ROOT_END, limit=REBUILD_SLICE_INSTANCES)
-        answer = yield from view.range(request)
-        page = RangeResponse.FromString(answer.body)
+        response = yield from view.range(request)
+        page = RangeResponse.FromString(response.body)
         for kv in page.kvs:
             content.put(kv.key, kv, kv.mod_revision)
         if not page.more:
@@ -489,11 +501,11 @@ def _read_everything(view: View) -> Job[_Content]:
             return content
         start = page.kvs[-1].key + b"\0"
         if start.startswith(names.USAGE_PREFIX):
-            start = _BEHIND_USAGE
+            start = _AFTER_USAGE
         yield
 
 
-def _why_gone(view: View, change: Change) -> Reason:
+def _removal_reason(view: StateView, change: Change) -> Reason:
     """Looks up the reason for a deletion in the journal."""
     record = view.journal_at(change.revision, change.sub)
     return Reason("deregistered") if record is None else reason_of(record)

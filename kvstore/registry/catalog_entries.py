@@ -12,13 +12,21 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.model.instances import Instance, Invalid, Reason, decode, encode
+from kvstore.model.instances import Instance, Reason, ValidationError, decode, encode
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.model.times import milliseconds
 from kvstore.registry.lifecycle import WRITTEN_BY_CLIENT, event_of
-from kvstore.registry.limits import ALIKE_BYTES_MAX, ALIKE_MAX
+from kvstore.registry.limits import TEMPLATE_BYTES_MAX, TEMPLATES_MAX
 
-__all__ = ("Delta", "Entry", "GuardNote", "Service", "Subscription", "Told", "read")
+__all__ = (
+    "Delta",
+    "CatalogEntry",
+    "SelfPreservationRecord",
+    "Service",
+    "Subscription",
+    "DeltaCallback",
+    "read",
+)
 
 _HEAD: Final = re.compile(
     rb'\{"address":"([0-9A-Za-z.:-]{1,253})","changed_at":"([^"\\]{24})",'
@@ -27,14 +35,14 @@ _HEAD: Final = re.compile(
 _REGISTERED_AT: Final = b'"registered_at":"'
 _TIME_BYTES: Final = 24
 
-_known: Final[dict[tuple[bytes, bytes, bytes], Instance | None]] = {}
+_templates: Final[dict[tuple[bytes, bytes, bytes], Instance | None]] = {}
 """Maps the remainder of a value to a template instance, or to None if it has been seen only
 once."""
 
 
 def read(value: bytes, name: InstanceName) -> Instance:
     """A faster equivalent of `decode`."""
-    head = _HEAD.match(value) if len(value) <= ALIKE_BYTES_MAX else None
+    head = _HEAD.match(value) if len(value) <= TEMPLATE_BYTES_MAX else None
     if head is None:
         return decode(value, name)
     address, changed_at, durations, id_, lease = head.groups()
@@ -42,17 +50,17 @@ def read(value: bytes, name: InstanceName) -> Instance:
     registered_at, after = rest[:_TIME_BYTES], rest[_TIME_BYTES:]
     if id_ != name.id.encode() or _REGISTERED_AT in after:
         return decode(value, name)
-    left = (durations, before, after)
-    like = _known.get(left)
-    if like is None or like.name.of != name.of:
-        return _first(value, name, left)
+    remainder = (durations, before, after)
+    template = _templates.get(remainder)
+    if template is None or template.name.of != name.of:
+        return _parse_fully(value, name, remainder)
     try:
         changed_ms = milliseconds(changed_at.decode())
         same = registered_at == changed_at
         registered_ms = changed_ms if same else milliseconds(registered_at.decode())
-    except (Invalid, UnicodeDecodeError):
+    except (ValidationError, UnicodeDecodeError):
         return decode(value, name)
-    return like._replace(
+    return template._replace(
         id=name.id,
         address=address.decode(),
         lease=int(lease, 16),
@@ -61,20 +69,22 @@ def read(value: bytes, name: InstanceName) -> Instance:
     )
 
 
-def _first(value: bytes, name: InstanceName, left: tuple[bytes, bytes, bytes]) -> Instance:
+def _parse_fully(
+    value: bytes, name: InstanceName, remainder: tuple[bytes, bytes, bytes]
+) -> Instance:
     """Fully parses a value, and caches it as a template the second time its remainder is seen. Only
     canonically encoded values are cached, because a handwritten one could repeat a field."""
     instance = decode(value, name)
-    if left not in _known:
-        if len(_known) >= ALIKE_MAX:
-            _known.clear()
-        _known[left] = None
+    if remainder not in _templates:
+        if len(_templates) >= TEMPLATES_MAX:
+            _templates.clear()
+        _templates[remainder] = None
     elif encode(instance) == value:
-        _known[left] = instance
+        _templates[remainder] = instance
     return instance
 
 
-class Entry:
+class CatalogEntry:
     """A stored instance, parsed lazily."""
 
     __slots__ = (
@@ -111,23 +121,23 @@ class Entry:
         if self._instance is None and self._problem is None:
             try:
                 self._instance = read(self.value, self.name)
-            except Invalid as error:
+            except ValidationError as error:
                 self._problem = str(error)
         return self._instance
 
-    def is_known_as(self, instance: Instance) -> None:
+    def set_instance(self, instance: Instance) -> None:
         """Supplies the instance that the value encodes, so that it need not be parsed."""
         self._instance = instance
 
     @property
-    def known(self) -> Instance:
+    def valid_instance(self) -> Instance:
         """The parsed instance of an entry that must be valid."""
         instance = self.instance
         assert instance is not None, self._problem
         return instance
 
     @property
-    def is_read(self) -> bool:
+    def is_parsed(self) -> bool:
         """Whether the value has been parsed. If not, `instance` takes 10 to 30 µs."""
         return self._instance is not None or self._problem is not None
 
@@ -152,7 +162,7 @@ class Service:
         self.name = name
         self.revision = revision
         """The revision of the service's last change."""
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, CatalogEntry] = {}
         """Entries by instance ID."""
 
     def instances(self) -> Iterator[Instance]:
@@ -163,11 +173,11 @@ class Service:
                 yield instance
 
 
-class GuardNote(NamedTuple):
+class SelfPreservationRecord(NamedTuple):
     """The stored record of a service's active self-preservation."""
 
     revision: int
-    told: Mapping[str, Any]
+    fields: Mapping[str, Any]
     """The record's JSON object, or an empty one if it is invalid."""
 
 
@@ -175,10 +185,10 @@ class Delta(NamedTuple):
     """A change to one instance."""
 
     revision: int
-    before: Entry | None
-    after: Entry | None
+    before: CatalogEntry | None
+    after: CatalogEntry | None
     """None if the instance was removed."""
-    gone: Reason | None
+    removal_reason: Reason | None
     """The reason for the removal."""
 
     @property
@@ -191,8 +201,8 @@ class Delta(NamedTuple):
     @property
     def reason(self) -> Reason:
         """The reason for the change. A direct put by a client may not give one."""
-        if self.gone is not None:
-            return self.gone
+        if self.removal_reason is not None:
+            return self.removal_reason
         assert self.after is not None
         now = self.after.instance
         if now is None:
@@ -208,7 +218,7 @@ class Delta(NamedTuple):
         return "registered" if self.before is None else event_of(self.reason)
 
 
-Told = Callable[[Sequence[Delta] | None], None]
+DeltaCallback = Callable[[Sequence[Delta] | None], None]
 """Callback that receives the changes of one applied batch, in order. None means that anything may
 have changed and the subscriber must reload.
 
@@ -222,18 +232,18 @@ class Subscription:
 
     def __init__(
         self,
-        told: Told,
-        among: dict[Subscription, None],
-        none_left: Callable[[], object] = lambda: None,
+        callback: DeltaCallback,
+        subscriptions: dict[Subscription, None],
+        on_empty: Callable[[], object] = lambda: None,
     ) -> None:
-        """`none_left` is called when the last subscription in `among` closes."""
-        self.told = told
-        self._among = among
-        self._none_left = none_left
+        """`on_empty` is called when the last subscription in `subscriptions` closes."""
+        self.callback = callback
+        self._subscriptions = subscriptions
+        self._on_empty = on_empty
 
     def close(self) -> None:
         """Unsubscribes. Idempotent."""
-        if self in self._among:
-            del self._among[self]
-            if not self._among:
-                self._none_left()
+        if self in self._subscriptions:
+            del self._subscriptions[self]
+            if not self._subscriptions:
+                self._on_empty()

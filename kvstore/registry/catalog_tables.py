@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 from kvstore.model import names
 from kvstore.model.names import ServiceName
 
-__all__ = ("Documents", "Places", "Stored")
+__all__ = ("ResourceTable", "AddressTables", "StoredResource")
 
 
-class Stored(NamedTuple):
+class StoredResource(NamedTuple):
     """A stored resource."""
 
     value: bytes
@@ -23,14 +23,14 @@ class Stored(NamedTuple):
     """The number of writes since the key was created."""
 
 
-class Documents:
+class ResourceTable:
     """Resources by key, as unparsed bytes.
 
     Only `kvstore.mesh` parses them, so a corrupt resource cannot affect the registry.
     """
 
     def __init__(self) -> None:
-        self.by_key: dict[bytes, Stored] = {}
+        self.by_key: dict[bytes, StoredResource] = {}
         self.revision = 0
         """No resource has been changed or deleted after this revision."""
 
@@ -40,10 +40,10 @@ class Documents:
         if kv is None:
             self.by_key.pop(key, None)
         else:
-            self.by_key[key] = Stored(kv.value, kv.create_revision, revision, kv.version)
+            self.by_key[key] = StoredResource(kv.value, kv.create_revision, revision, kv.version)
 
 
-class Places:
+class AddressTables:
     """Sidecar addresses and Consul node records."""
 
     def __init__(self) -> None:
@@ -52,7 +52,8 @@ class Places:
         """The key and value of each node record, by lowercase node name."""
 
     def put(self, key: bytes, kv: Any) -> None:
-        """Applies a key's current state. `kv` is None if it was deleted. Raises `Invalid`."""
+        """Applies a key's current state. `kv` is None if it was deleted. Raises
+        `ValidationError`."""
         if key.startswith(names.ADDRESSES_PREFIX):
             service = names.service_of_key(key, names.ADDRESSES_PREFIX)
             self.addresses.pop(service, None)

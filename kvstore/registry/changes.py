@@ -7,7 +7,7 @@ After a few attempts the caller gets ABORTED.
 Concurrent single-key changes are batched into one log entry:
 
 1. If no entry is in flight, the changes from one event loop iteration are proposed in the next.
-   Otherwise they wait for the in-flight entries, for at most `JOINING_WAIT_S`, and are proposed
+   Otherwise they wait for the in-flight entries, for at most `BATCH_WAIT_S`, and are proposed
    together. Batches therefore grow with the load.
 2. A log entry has one user, so only changes by the same user are batched.
 3. Each change has its own condition and outcome (`kvstore/store/machine/batch.py`). If an entry is
@@ -27,19 +27,19 @@ from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, REQUEST_TOO_LARGE, EtcdErro
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry import limits
-from kvstore.registry.catalog import Catalog, Entry
-from kvstore.registry.errors import BATCH_REFUSED, CONTENDED, no_instance, not_written
+from kvstore.registry.catalog import Catalog, CatalogEntry
+from kvstore.registry.errors import BATCH_REJECTED, CONTENDED, no_instance, not_written
 from kvstore.registry.reserve import is_health_change, lacked_space, use_reserve
-from kvstore.registry.rights import ASKER
+from kvstore.registry.rights import PRINCIPAL
 from kvstore.store.machine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
-    from kvstore.store.node.users import Asker
+    from kvstore.store.node.users import Principal
 
-__all__ = ("Change", "Joining", "Writer")
+__all__ = ("InstanceUpdate", "WriteBatcher", "Writer")
 
-Change = Callable[[Instance, int], Instance]
+InstanceUpdate = Callable[[Instance, int], Instance]
 """Takes an instance and the Unix time in ms, and returns the updated instance. Returning the same
 object means no change."""
 
@@ -50,19 +50,19 @@ class Writer:
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
         self._catalog = catalog
-        self._joining = Joining(node)
+        self._batcher = WriteBatcher(node)
 
-    async def find(self, name: InstanceName) -> Entry | None:
+    async def find(self, name: InstanceName) -> CatalogEntry | None:
         """Returns a catalog entry, or None. On a miss, catches up first, because this member may be
         lagging."""
-        await self._catalog.wait_in_step()
+        await self._catalog.wait_in_sync()
         entry = self._catalog.entry(name)
         if entry is None:
             await self.catch_up()
             entry = self._catalog.entry(name)
         return entry
 
-    async def instance(self, name: InstanceName) -> Entry:
+    async def instance(self, name: InstanceName) -> CatalogEntry:
         """Like `find`, but raises NOT_FOUND if the instance does not exist."""
         entry = await self.find(name)
         if entry is None or entry.instance is None:
@@ -80,9 +80,9 @@ class Writer:
         """Proposes a batch and returns the revision and each item's outcome. Raises if the whole
         batch fails."""
         try:
-            answer = await self._node.submit_batch(items, asker=ASKER.get())
-            if not lacked_space(answer) or not self._may_use_reserve(items):
-                return answer.revision, answer.outcomes
+            response = await self._node.submit_batch(items, principal=PRINCIPAL.get())
+            if not lacked_space(response) or not self._may_use_reserve(items):
+                return response.revision, response.outcomes
         except EtcdError as error:
             if error != NO_SPACE or not self._may_use_reserve(items):
                 raise not_written(error) from None
@@ -92,7 +92,7 @@ class Writer:
     async def submit_one(self, item: BatchItem) -> int:
         """Proposes one item. Returns the revision, or 0 after a conflict."""
         try:
-            revision, outcome = await self._joining.submit(item)
+            revision, outcome = await self._batcher.submit(item)
             return revision if _applied(outcome) else 0
         except EtcdError as error:
             if error != NO_SPACE or not self._may_use_reserve((item,)):
@@ -108,21 +108,21 @@ class Writer:
         self, items: Sequence[BatchItem]
     ) -> tuple[int, list[BatchOutcome]]:
         try:
-            response = await use_reserve(self._node, items, asker=ASKER.get())
+            response = await use_reserve(self._node, items, principal=PRINCIPAL.get())
         except EtcdError as error:
             raise not_written(error) from None
         return response.revision, response.outcomes
 
-    async def submit_anew(self, item: BatchItem) -> int:
+    async def submit_recreate(self, item: BatchItem) -> int:
         """Like `submit_one` for a put that detaches a key from its lease. The key is deleted and
         recreated in one revision, so readers never see it missing."""
         reason = item.reason
-        gone = BatchItem(item.key, item.expected_mod, BatchAction.DELETE, reason=reason)
-        anew = BatchItem(item.key, ABSENT, item.action, item.value, reason=reason)
-        revision, outcomes = await self.submit((gone, anew))
+        delete = BatchItem(item.key, item.expected_mod, BatchAction.DELETE, reason=reason)
+        create = BatchItem(item.key, ABSENT, item.action, item.value, reason=reason)
+        revision, outcomes = await self.submit((delete, create))
         return revision if all(map(_applied, outcomes)) else 0
 
-    async def change_one(self, name: InstanceName, change: Change) -> Entry:
+    async def change_one(self, name: InstanceName, change: InstanceUpdate) -> CatalogEntry:
         """Changes one instance and returns its new entry. Raises NOT_FOUND if it does not exist."""
         await self.instance(name)
         changed = await self.change((name,), change)
@@ -131,39 +131,39 @@ class Writer:
         return changed[name]
 
     async def change(
-        self, names: Iterable[InstanceName], change: Change
-    ) -> dict[InstanceName, Entry]:
+        self, names: Iterable[InstanceName], change: InstanceUpdate
+    ) -> dict[InstanceName, CatalogEntry]:
         """Changes instances and returns their new entries, omitting any that no longer exist."""
-        done: dict[InstanceName, Entry] = {}
+        done: dict[InstanceName, CatalogEntry] = {}
         todo = list(names)
         for _ in range(limits.CHANGE_ATTEMPTS):
-            await self._catalog.wait_in_step()
-            again: list[InstanceName] = []
+            await self._catalog.wait_in_sync()
+            retry: list[InstanceName] = []
             while todo:
-                todo = await self._change_some(todo, change, done, again)
-            if not again:
+                todo = await self._change_some(todo, change, done, retry)
+            if not retry:
                 return done
-            todo = again
+            todo = retry
         raise CONTENDED
 
     async def _change_some(
         self,
         todo: Sequence[InstanceName],
-        change: Change,
-        done: dict[InstanceName, Entry],
-        again: list[InstanceName],
+        change: InstanceUpdate,
+        done: dict[InstanceName, CatalogEntry],
+        retry: list[InstanceName],
     ) -> list[InstanceName]:
         """Changes as many instances as one log entry can hold, and returns the rest."""
         now_ms = self._node.wall_ms()
         items: list[BatchItem] = []
-        entries: list[Entry] = []
+        entries: list[CatalogEntry] = []
         size = taken = 0
-        while taken < len(todo) and len(items) < limits.KEEPER_BATCH_ITEMS:
-            if size >= limits.KEEPER_BATCH_BYTES:
+        while taken < len(todo) and len(items) < limits.WRITE_BATCH_ITEMS:
+            if size >= limits.WRITE_BATCH_BYTES:
                 break
             name = todo[taken]
             taken += 1
-            if taken % limits.KEEPER_SLICE_ITEMS == 0:
+            if taken % limits.WRITE_SLICE_ITEMS == 0:
                 await asyncio.sleep(0)
             entry = self._catalog.entry(name)
             if entry is None or entry.instance is None:
@@ -187,11 +187,11 @@ class Writer:
             revision, outcomes = await self.submit(items)
             for entry, item, outcome in zip(entries, items, outcomes, strict=True):
                 if _applied(outcome):
-                    done[entry.name] = Entry(
+                    done[entry.name] = CatalogEntry(
                         entry.name, item.value, revision, entry.lease, entry.created
                     )
                 else:
-                    again.append(entry.name)
+                    retry.append(entry.name)
         return list(todo[taken:])
 
 
@@ -207,92 +207,96 @@ def _applied(outcome: BatchOutcome) -> bool:
             raise errors.NO_SPACE
         case BatchFailure.DENIED:
             raise errors.PERMISSION_DENIED
-    raise BATCH_REFUSED
+    raise BATCH_REJECTED
 
 
-_BY_SIZE: Final = (REQUEST_TOO_LARGE, NO_SPACE, DISK_SPACE_LOW)
+_SIZE_ERRORS: Final = (REQUEST_TOO_LARGE, NO_SPACE, DISK_SPACE_LOW)
 """Errors that can reject a batch whose items would succeed individually."""
 
 
-class _Waiting(NamedTuple):
+class _QueuedWrite(NamedTuple):
     item: BatchItem
-    asker: Asker | None
-    answer: asyncio.Future[tuple[int, BatchOutcome]]
+    principal: Principal | None
+    future: asyncio.Future[tuple[int, BatchOutcome]]
 
 
-class Joining:
+class WriteBatcher:
     """Collects this member's single-key changes and proposes them in batches."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._waiting: list[_Waiting] = []
-        self._under_way = 0
+        self._waiting: list[_QueuedWrite] = []
+        self._in_flight = 0
         """The number of log entries in flight."""
-        self._leaving: asyncio.Handle | None = None
+        self._send_handle: asyncio.Handle | None = None
         """The scheduled call that will propose the queued changes."""
 
     async def submit(self, item: BatchItem) -> tuple[int, BatchOutcome]:
         """Queues an item and returns the revision and its outcome."""
         loop = asyncio.get_running_loop()
-        waiting = _Waiting(item, ASKER.get(), loop.create_future())
+        waiting = _QueuedWrite(item, PRINCIPAL.get(), loop.create_future())
         self._waiting.append(waiting)
-        if self._leaving is None:
-            if self._under_way:
-                self._leaving = loop.call_later(limits.JOINING_WAIT_S, self._send)
+        if self._send_handle is None:
+            if self._in_flight:
+                self._send_handle = loop.call_later(limits.BATCH_WAIT_S, self._send)
             else:
-                self._leaving = loop.call_soon(self._send)
-        return await waiting.answer
+                self._send_handle = loop.call_soon(self._send)
+        return await waiting.future
 
-    def _answered(self) -> None:
+    def _on_entry_done(self) -> None:
         """Records that an entry completed. If it was the last in flight, sends the queued changes
         next."""
-        self._under_way -= 1
-        if self._leaving is not None and not self._under_way:
-            self._leaving.cancel()
-            self._leaving = asyncio.get_running_loop().call_soon(self._send)
+        self._in_flight -= 1
+        if self._send_handle is not None and not self._in_flight:
+            self._send_handle.cancel()
+            self._send_handle = asyncio.get_running_loop().call_soon(self._send)
 
     def _send(self) -> None:
-        self._leaving = None
+        self._send_handle = None
         waiting, self._waiting = self._waiting, []
-        some: list[_Waiting] = []
+        batch: list[_QueuedWrite] = []
         size = 0
-        if any(each.asker is not waiting[0].asker for each in waiting):
-            waiting.sort(key=lambda each: b"" if each.asker is None else each.asker.packed)
+        if any(each.principal is not waiting[0].principal for each in waiting):
+            waiting.sort(key=lambda each: b"" if each.principal is None else each.principal.packed)
         for each in waiting:
-            if some and not _same(each.asker, some[0].asker):
-                self._propose(some)
-                some, size = [], 0
-            some.append(each)
+            if batch and not _same(each.principal, batch[0].principal):
+                self._propose(batch)
+                batch, size = [], 0
+            batch.append(each)
             size += len(each.item.value)
-            if len(some) >= limits.KEEPER_BATCH_ITEMS or size >= limits.KEEPER_BATCH_BYTES:
-                self._propose(some)
-                some, size = [], 0
-        if some:
-            self._propose(some)
+            if len(batch) >= limits.WRITE_BATCH_ITEMS or size >= limits.WRITE_BATCH_BYTES:
+                self._propose(batch)
+                batch, size = [], 0
+        if batch:
+            self._propose(batch)
 
-    def _propose(self, some: Sequence[_Waiting]) -> None:
-        def done(answer: Any, error: EtcdError | None) -> None:
-            self._answered()
+    def _propose(self, batch: Sequence[_QueuedWrite]) -> None:
+        def done(response: Any, error: EtcdError | None) -> None:
+            self._on_entry_done()
             if error is None:
-                for each, outcome in zip(some, answer.outcomes, strict=True):
-                    if not each.answer.done():
-                        each.answer.set_result((answer.revision, outcome))
-            elif len(some) > 1 and error in _BY_SIZE:
-                for each in some:
+                for each, outcome in zip(batch, response.outcomes, strict=True):
+                    if not each.future.done():
+                        each.future.set_result((response.revision, outcome))
+            elif len(batch) > 1 and error in _SIZE_ERRORS:
+                for each in batch:
                     self._propose((each,))
             else:
-                told = not_written(error)
-                for each in some:
-                    if not each.answer.done():
+                client_error = not_written(error)
+                for each in batch:
+                    if not each.future.done():
                         # Create a separate exception for each waiter, because raising one attaches
                         # a traceback.
-                        each.answer.set_exception(
-                            EtcdError(told.code, told.message, outcome_known=told.outcome_known)
+                        each.future.set_exception(
+                            EtcdError(
+                                client_error.code,
+                                client_error.message,
+                                outcome_known=client_error.outcome_known,
+                            )
                         )
 
-        self._under_way += 1
-        self._node.batch([each.item for each in some], done, asker=some[0].asker)
+        self._in_flight += 1
+        self._node.batch([each.item for each in batch], done, principal=batch[0].principal)
 
 
-def _same(one: Asker | None, other: Asker | None) -> bool:
+def _same(one: Principal | None, other: Principal | None) -> bool:
     return one is other or (one is not None and other is not None and one.packed == other.packed)

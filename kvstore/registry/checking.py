@@ -28,28 +28,28 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.entrances import at_once
+from kvstore.base.entrances import outgoing_connection_limit
 from kvstore.errors import EtcdError
 from kvstore.model.checks.limits import CONCURRENCY
 from kvstore.model.checks.probes import Prober, Target
-from kvstore.model.checks.reach import Network, Reach
+from kvstore.model.checks.reach import Network, TargetPolicy
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.spec import Check, distinct, sets_tls
-from kvstore.model.checks.tally import Finding, Standing, Tally
+from kvstore.model.checks.tally import CheckStatus, ProbeResult, ThresholdState
 from kvstore.model.instances import Instance, Status, results_of
 from kvstore.model.names import TLS_CHECKERS_PREFIX, InstanceName, checker_key
 from kvstore.model.times import rfc3339
 from kvstore.registry import limits
-from kvstore.registry.catalog import Catalog, Delta, Entry
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.reserve import submit_health
-from kvstore.registry.rights import ASKER
+from kvstore.registry.rights import PRINCIPAL
 from kvstore.registry.service import RegistryService
 from kvstore.store.machine import ANY_REVISION, MEMBER, BatchAction, BatchItem
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Checking", "responsible")
+__all__ = ("HealthChecker", "responsible")
 
 _LOG = logging.getLogger(__name__)
 _HAS_CHECKS: Final = b'checks":'
@@ -71,10 +71,10 @@ def responsible(name: InstanceName, members: Collection[int]) -> int:
     return max(members, key=score, default=0)
 
 
-class _Duty:
+class _Assignment:
     """The check state of an instance assigned to this member."""
 
-    def __init__(self, entry: Entry, instance: Instance) -> None:
+    def __init__(self, entry: CatalogEntry, instance: Instance) -> None:
         self.name = entry.name
         self.lease = entry.lease
         self.ttl_s = instance.ttl_s
@@ -83,16 +83,17 @@ class _Duty:
         self.beat_at = 0.0
         stored = _stored(instance)
         reported = instance.reported, ""
-        self.tallies = [
-            Tally(_standing(stored.get(check.title, reported)[0])) for check in self.checks
+        self.states = [
+            ThresholdState(_check_status(stored.get(check.title, reported)[0]))
+            for check in self.checks
         ]
-        self.findings: list[Finding | None] = [None] * len(self.checks)
+        self.results: list[ProbeResult | None] = [None] * len(self.checks)
         """Each check's latest result. Until a check first passes, this explains why the instance is
         starting, and is replaced only every `unhealthy_after` failures."""
         self.is_new = not stored
         """Whether the instance has no stored results yet."""
 
-    def fits(self, entry: Entry, instance: Instance) -> bool:
+    def matches(self, entry: CatalogEntry, instance: Instance) -> bool:
         """Returns whether the running checks still apply, because none of the fields they use has
         changed."""
         return (self.lease, self.ttl_s, self.checks, self.target) == (
@@ -102,37 +103,37 @@ class _Duty:
             (instance.address, instance.port),
         )
 
-    def found(self, index: int, tally: Tally, finding: Finding) -> None:
+    def record(self, index: int, state: ThresholdState, probe_result: ProbeResult) -> None:
         """Records a probe result."""
-        self.tallies[index] = tally
-        waits = tally.standing is Standing.STARTING
-        if not waits or not (tally.good or tally.in_row % self.checks[index].unhealthy_after):
-            self.findings[index] = finding
+        self.states[index] = state
+        waits = state.status is CheckStatus.STARTING
+        if not waits or not (state.good or state.streak % self.checks[index].unhealthy_after):
+            self.results[index] = probe_result
 
-    def news(self, instance: Instance) -> list[tuple[Check, Status, Finding]]:
+    def unstored_results(self, instance: Instance) -> list[tuple[Check, Status, ProbeResult]]:
         """Returns the results that are not stored yet, worst first, because the worst determines
         the status.
 
         A new instance receives traffic only after every check has passed once. Until then, the
         results explain the delay.
         """
-        every = list(zip(self.checks, self.tallies, self.findings, strict=True))
-        starts = any(tally.standing is Standing.STARTING for tally in self.tallies)
-        if starts and any(finding is None for _, _, finding in every):
+        every = list(zip(self.checks, self.states, self.results, strict=True))
+        starts = any(state.status is CheckStatus.STARTING for state in self.states)
+        if starts and any(probe_result is None for _, _, probe_result in every):
             return []
         stored = _stored(instance)
-        found = []
-        for check, tally, finding in every:
-            if finding is None:
+        record = []
+        for check, state, probe_result in every:
+            if probe_result is None:
                 continue
-            status = Status(tally.standing.value)
+            status = Status(state.status.value)
             if starts and status is not Status.UP:
                 status = Status.STARTING  # DEGRADED would make the instance routable
-            before, why = stored.get(check.title, (None, ""))
-            says_why = status is Status.STARTING and why != finding.summary
-            if says_why or before is not status:
-                found.append((check, status, finding))
-        return sorted(found, key=lambda each: _BAD_FIRST.index(each[1]))
+            before, reason = stored.get(check.title, (None, ""))
+            summary_changed = status is Status.STARTING and reason != probe_result.summary
+            if summary_changed or before is not status:
+                record.append((check, status, probe_result))
+        return sorted(record, key=lambda each: _BAD_FIRST.index(each[1]))
 
 
 def _stored(instance: Instance) -> dict[str, tuple[Status, str]]:
@@ -144,15 +145,15 @@ def _stored(instance: Instance) -> dict[str, tuple[Status, str]]:
     }
 
 
-def _standing(status: Status) -> Standing:
+def _check_status(status: Status) -> CheckStatus:
     """Returns the initial status for a check taken over from another member."""
     try:
-        return Standing(status.value)
+        return CheckStatus(status.value)
     except ValueError:
-        return Standing.STARTING
+        return CheckStatus.STARTING
 
 
-class Checking:
+class HealthChecker:
     """Runs the checks assigned to one member. Call `start` and `stop`."""
 
     def __init__(
@@ -163,21 +164,23 @@ class Checking:
         networks: Sequence[Network],
         methods: Sequence[str],
         *,
-        chance: Callable[[], float] = random.random,
+        rng: Callable[[], float] = random.random,
     ) -> None:
         """`networks` and `methods` are the allowed target networks and HTTP methods."""
         self._node = node
         self._catalog = catalog
         self._service = service
-        self._chance = chance
-        self._prober = Prober(Reach(networks, methods))
-        self._scheduler = Scheduler(self._prober, concurrency=at_once(CONCURRENCY))
+        self._rng = rng
+        self._prober = Prober(TargetPolicy(networks, methods))
+        self._scheduler = Scheduler(
+            self._prober, concurrency=outgoing_connection_limit(CONCURRENCY)
+        )
         self._checked: dict[InstanceName, None] = {}
         """Every instance with checks, whichever member it is assigned to."""
-        self._duties: dict[InstanceName, _Duty] = {}
-        self._fresh: dict[InstanceName, None] = {}
+        self._assignments: dict[InstanceName, _Assignment] = {}
+        self._pending: dict[InstanceName, None] = {}
         """New or changed instances that have not been processed yet."""
-        self._anew = True
+        self._needs_rescan = True
         """Whether a full rescan is needed."""
         self._members: frozenset[int] = frozenset()
         """The participating members as of the last assignment."""
@@ -186,16 +189,16 @@ class Checking:
         self._lease = 0
         """The lease of this member's checker keys, or 0 if they must be written."""
         self._beat_at = 0.0
-        self._news: dict[InstanceName, None] = {}
+        self._dirty: dict[InstanceName, None] = {}
         self._woken = asyncio.Event()
         """Set when there are results to write."""
         self._tasks: list[asyncio.Task[None]] = []
         self._subscription = catalog.subscribe(self._changed)
 
     @property
-    def duties(self) -> frozenset[InstanceName]:
+    def assignments(self) -> frozenset[InstanceName]:
         """The instances assigned to this member."""
-        return frozenset(self._duties)
+        return frozenset(self._assignments)
 
     @property
     def _keys(self) -> tuple[bytes, bytes]:
@@ -208,7 +211,7 @@ class Checking:
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._run(), name="checking"),
-            loop.create_task(self._tell(), name="check results"),
+            loop.create_task(self._write_results(), name="check results"),
         ]
 
     async def stop(self) -> None:
@@ -235,7 +238,7 @@ class Checking:
             try:
                 if not self._lease and not self._node.is_learner:
                     await self._join()
-                await self._share_out()
+                await self._rebalance()
                 self._beat()
             except EtcdError as error:
                 _LOG.info("health checker error: %s; retrying", error)
@@ -262,38 +265,38 @@ class Checking:
     def _changed(self, deltas: Sequence[Delta] | None) -> None:
         """Queues the changed instances that have or had checks."""
         if deltas is None:
-            self._anew = True
+            self._needs_rescan = True
             return
         for delta in deltas:
             name = delta.name
             if name in self._checked or (
                 delta.after is not None and _HAS_CHECKS in delta.after.value
             ):
-                self._fresh[name] = None
+                self._pending[name] = None
 
-    async def _share_out(self) -> None:
+    async def _rebalance(self) -> None:
         """Starts and stops checks to match the current assignment, yielding to the event loop
         periodically."""
         members, tls_members = self._catalog.checkers, self._catalog.tls_checkers
-        if self._anew:
-            self._anew = False
-            self._fresh.update(self._checked)
-            for known in list(self._catalog.services.values()):
-                for entry in list(known.entries.values()):
+        if self._needs_rescan:
+            self._needs_rescan = False
+            self._pending.update(self._checked)
+            for service in list(self._catalog.services.values()):
+                for entry in list(service.entries.values()):
                     if _HAS_CHECKS in entry.value:
-                        self._fresh[entry.name] = None
+                        self._pending[entry.name] = None
                 await asyncio.sleep(0)
         if (members, tls_members) != (self._members, self._tls_members):
             _LOG.info("members that run checks: %s", ", ".join(f"{m:x}" for m in sorted(members)))
             self._members, self._tls_members = members, tls_members
-            self._fresh.update(self._checked)
-        left = limits.KEEPER_SLICE_ITEMS
-        for name in list(self._fresh):
-            self._fresh.pop(name, None)
+            self._pending.update(self._checked)
+        left = limits.WRITE_SLICE_ITEMS
+        for name in list(self._pending):
+            self._pending.pop(name, None)
             self._consider(name)
             left -= 1
             if not left:
-                left = limits.KEEPER_SLICE_ITEMS
+                left = limits.WRITE_SLICE_ITEMS
                 await asyncio.sleep(0)
 
     def _consider(self, name: InstanceName) -> None:
@@ -303,39 +306,39 @@ class Checking:
         instance = entry.instance if entry is not None and entry.owned else None
         if entry is None or instance is None or not instance.checks:
             self._checked.pop(name, None)
-            self._give_up(name)
+            self._stop_checks(name)
             return
         self._checked[name] = None
         over_tls = any(map(sets_tls, instance.checks))
         members = self._tls_members if over_tls else self._members
         if responsible(name, members) != self._node.member_id:
-            self._give_up(name)
+            self._stop_checks(name)
             return
-        duty = self._duties.get(name)
-        if duty is None or not duty.fits(entry, instance):
-            self._give_up(name)
-            self._take_up(_Duty(entry, instance))
-        elif duty.news(instance):
-            self._tell_of(name)
+        assignment = self._assignments.get(name)
+        if assignment is None or not assignment.matches(entry, instance):
+            self._stop_checks(name)
+            self._start_checks(_Assignment(entry, instance))
+        elif assignment.unstored_results(instance):
+            self._mark_dirty(name)
 
-    def _take_up(self, duty: _Duty) -> None:
-        self._duties[duty.name] = duty
-        for index, check in enumerate(duty.checks):
+    def _start_checks(self, assignment: _Assignment) -> None:
+        self._assignments[assignment.name] = assignment
+        for index, check in enumerate(assignment.checks):
             # Stagger instances taken over from another member, but check a new one soon.
-            spread_s = limits.CHECKING_SOON_S if duty.is_new else check.interval_s
+            spread_s = limits.FIRST_CHECK_S if assignment.is_new else check.interval_s
             self._scheduler.add(
-                (duty.name, index),
+                (assignment.name, index),
                 check,
-                duty.target,
-                partial(self._told, duty, index),
-                tally=duty.tallies[index],
-                first_after_s=spread_s * self._chance(),
+                assignment.target,
+                partial(self._on_result, assignment, index),
+                tally=assignment.states[index],
+                first_after_s=spread_s * self._rng(),
             )
 
-    def _give_up(self, name: InstanceName) -> None:
-        duty = self._duties.pop(name, None)
-        if duty is not None:
-            for index in range(len(duty.checks)):
+    def _stop_checks(self, name: InstanceName) -> None:
+        assignment = self._assignments.pop(name, None)
+        if assignment is not None:
+            for index in range(len(assignment.checks)):
                 self._scheduler.remove((name, index))
 
     # ---- heartbeats ------------------------------------------------------------------------
@@ -343,77 +346,83 @@ class Checking:
     def _beat(self) -> None:
         """Renews the leases that are due: this member's checker keys and its assigned instances."""
         now = self._node.clock()
-        due = [duty for duty in self._duties.values() if now >= duty.beat_at]
-        for duty in due:
-            jitter = 1 + limits.CHECKING_JITTER * (2 * self._chance() - 1)
-            duty.beat_at = now + duty.ttl_s / limits.BEATS_PER_TTL * jitter
+        due = [assignment for assignment in self._assignments.values() if now >= assignment.beat_at]
+        for assignment in due:
+            jitter = 1 + limits.CHECKING_JITTER * (2 * self._rng() - 1)
+            assignment.beat_at = now + assignment.ttl_s / limits.BEATS_PER_TTL * jitter
         own: list[int] = []
         if self._lease and now >= self._beat_at:
             self._beat_at = now + limits.CHECKER_TTL_S / limits.BEATS_PER_TTL
             own = [self._lease]
         size = limits.CHECKING_RENEWALS
         for start in range(0, max(len(due), len(own)), size):
-            some = due[start : start + size]
-            leases = own + [duty.lease for duty in some]
-            self._node.renew_leases(leases, partial(self._renewed, bool(own), some), True)
+            chunk = due[start : start + size]
+            leases = own + [assignment.lease for assignment in chunk]
+            self._node.renew_leases(leases, partial(self._renewed, bool(own), chunk), True)
             own = []
 
     def _renewed(
         self,
         with_own: bool,
-        duties: Sequence[_Duty],
+        assignments: Sequence[_Assignment],
         ttls: list[int] | None,
         _error: EtcdError | None,
     ) -> None:
         if ttls is None:
             again_at = self._node.clock() + limits.CHECKING_RETRY_S
             self._beat_at = min(self._beat_at, again_at) if with_own else self._beat_at
-            for duty in duties:
-                duty.beat_at = min(duty.beat_at, again_at)
+            for assignment in assignments:
+                assignment.beat_at = min(assignment.beat_at, again_at)
         elif with_own and not ttls[0]:
             self._lease = 0  # the lease expired and other members took over; join again
 
     # ---- results ---------------------------------------------------------------------------
 
-    def _told(self, duty: _Duty, index: int, tally: Tally, finding: Finding) -> None:
+    def _on_result(
+        self, assignment: _Assignment, index: int, state: ThresholdState, probe_result: ProbeResult
+    ) -> None:
         """Handles a probe result."""
-        duty.found(index, tally, finding)
-        entry = self._catalog.entry(duty.name)
-        if entry is not None and entry.instance is not None and duty.news(entry.instance):
-            self._tell_of(duty.name)
+        assignment.record(index, state, probe_result)
+        entry = self._catalog.entry(assignment.name)
+        if (
+            entry is not None
+            and entry.instance is not None
+            and assignment.unstored_results(entry.instance)
+        ):
+            self._mark_dirty(assignment.name)
 
-    def _tell_of(self, name: InstanceName) -> None:
-        self._news[name] = None
+    def _mark_dirty(self, name: InstanceName) -> None:
+        self._dirty[name] = None
         self._woken.set()
 
-    async def _tell(self) -> None:
+    async def _write_results(self) -> None:
         """Writes the results that differ from the stored ones, and retries failures."""
-        ASKER.set(MEMBER)
+        PRINCIPAL.set(MEMBER)
         while True:
             await self._woken.wait()
             self._woken.clear()
-            while self._news:
-                names = list(self._news)[: limits.CHECKING_TELLERS]
+            while self._dirty:
+                names = list(self._dirty)[: limits.CHECK_WRITE_CONCURRENCY]
                 for name in names:
-                    del self._news[name]
-                told = await asyncio.gather(*map(self._tell_one, names))
-                if not all(told):
+                    del self._dirty[name]
+                succeeded = await asyncio.gather(*map(self._write_one, names))
+                if not all(succeeded):
                     await asyncio.sleep(limits.CHECKING_RETRY_S)
 
-    async def _tell_one(self, name: InstanceName) -> bool:
+    async def _write_one(self, name: InstanceName) -> bool:
         """Writes one instance's results. Returns False if the write must be retried."""
-        duty, entry = self._duties.get(name), self._catalog.entry(name)
-        if duty is None or entry is None or entry.instance is None:
+        assignment, entry = self._assignments.get(name), self._catalog.entry(name)
+        if assignment is None or entry is None or entry.instance is None:
             return True
-        for check, status, finding in duty.news(entry.instance):
+        for check, status, probe_result in assignment.unstored_results(entry.instance):
             result = {
                 "name": check.title,
-                "output": f"{finding.summary}\n{finding.output}".rstrip(),
+                "output": f"{probe_result.summary}\n{probe_result.output}".rstrip(),
                 "checked_at": rfc3339(self._node.wall_ms()),
             }
             try:
                 await self._service.check_result(
-                    name, status, result, f"{check.title}: {finding.summary}"
+                    name, status, result, f"{check.title}: {probe_result.summary}"
                 )
             except EtcdError as error:
                 _LOG.info(
@@ -422,7 +431,7 @@ class Checking:
                     name,
                     error,
                 )
-                self._news[name] = None
+                self._dirty[name] = None
                 return False
             except ValueError as error:
                 _LOG.warning(

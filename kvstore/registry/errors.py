@@ -6,7 +6,7 @@ from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.model.names import InstanceName
 
 __all__ = (
-    "BATCH_REFUSED",
+    "BATCH_REJECTED",
     "CONTENDED",
     "NO_CHECKERS",
     "NO_TLS_CHECKERS",
@@ -31,7 +31,7 @@ NO_TLS_CHECKERS = EtcdError(
     "registry: a check has TLS settings, which no member that runs checks supports; upgrade those "
     "members first",
 )
-BATCH_REFUSED = EtcdError(
+BATCH_REJECTED = EtcdError(
     Code.ABORTED, "registry: the store rejected the change; nothing was changed, try again"
 )
 
@@ -46,9 +46,9 @@ def behind(revision: int, after: int) -> EtcdError:
     )
 
 
-def invalid(sentence: str) -> EtcdError:
+def invalid(message: str) -> EtcdError:
     """Returns the error for an invalid request."""
-    return EtcdError(Code.INVALID_ARGUMENT, f"registry: {sentence}")
+    return EtcdError(Code.INVALID_ARGUMENT, f"registry: {message}")
 
 
 def no_namespace(namespace: str) -> EtcdError:
@@ -74,10 +74,10 @@ def not_written(error: EtcdError) -> EtcdError:
         )
     if error.code is not Code.UNAVAILABLE:
         return error
-    known = "" if error.outcome_known else "; the change may or may not have been applied"
+    outcome_note = "" if error.outcome_known else "; the change may or may not have been applied"
     return EtcdError(
         Code.UNAVAILABLE,
         "registry: writes need a leader and a quorum, which this member cannot reach "
-        f"({error.message}){known}; reads are still served",
+        f"({error.message}){outcome_note}; reads are still served",
         outcome_known=error.outcome_known,
     )

@@ -30,8 +30,8 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError
-from kvstore.model.instances import Invalid, encode
-from kvstore.model.limits import PULSE_BYTES, VALUE_BYTES_MAX
+from kvstore.model.instances import ValidationError, encode
+from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
 from kvstore.model.names import (
     GUARDS_PREFIX,
     InstanceName,
@@ -42,17 +42,17 @@ from kvstore.model.names import (
 )
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.registry import limits
-from kvstore.registry.catalog import Catalog, Delta, Entry
-from kvstore.registry.guard import Decision, Guard, Verdict
-from kvstore.registry.lifecycle import Pulse, after_pulse, expired
-from kvstore.registry.liveness import Liveness, Tracked
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.guard import Decision, DecisionKind, SelfPreservation
+from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
+from kvstore.registry.liveness import Liveness, TrackedLease
 from kvstore.registry.reserve import submit_health
 from kvstore.store.machine import ABSENT, ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("CONFIRMED", "Keeper")
+__all__ = ("CONFIRMED", "ExpiryManager")
 
 _LOG = logging.getLogger(__name__)
 CONFIRMED: Final = "confirmed"
@@ -60,19 +60,19 @@ CONFIRMED: Final = "confirmed"
 _HOLDING: Final = "holding"
 
 
-class _Watched:
+class _TrackedService:
     """The leader's tracking state for one service."""
 
-    __slots__ = ("guard", "let_go", "total")
+    __slots__ = ("guard", "released", "total")
 
-    def __init__(self, guard: Guard) -> None:
+    def __init__(self, guard: SelfPreservation) -> None:
         self.guard = guard
         self.total = 0
-        self.let_go: tuple[int, ...] = ()
+        self.released: tuple[int, ...] = ()
         """The instances that were released when self-preservation last ended."""
 
 
-class Keeper:
+class ExpiryManager:
     """Expires instances while this member is the leader. `led`, `renewed` and `held` are member
     hooks."""
 
@@ -81,17 +81,17 @@ class Keeper:
         self._catalog = catalog
         self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S)
         self._names: dict[int, InstanceName] = {}
-        self._services: dict[ServiceName, _Watched] = {}
-        self._alert: dict[ServiceName, None] = {}
+        self._services: dict[ServiceName, _TrackedService] = {}
+        self._active: dict[ServiceName, None] = {}
         """Services whose self-preservation state is not idle."""
-        self._fresh: dict[InstanceName, list[Entry]] = {}
+        self._pending: dict[InstanceName, list[CatalogEntry]] = {}
         """New or changed instances that have not been processed yet, each with its previous
         entries."""
         self._confirmed: set[int] = set()
         self._todo: dict[int, None] = {}
         """Leases of instances that may need a write."""
         self._overdue: dict[int, None] = {}
-        self._notes: dict[ServiceName, None] = {}
+        self._dirty_records: dict[ServiceName, None] = {}
         """Services whose self-preservation record may need a write."""
         self._written: dict[ServiceName, bytes] = {}
         """The records that this leader has written."""
@@ -107,10 +107,10 @@ class Keeper:
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        self._forget()
+        self._reset()
         self._preparing = leads
         if leads and not self._stopped:
-            self._task = asyncio.get_running_loop().create_task(self._keep(), name="keeper")
+            self._task = asyncio.get_running_loop().create_task(self._run(), name="keeper")
 
     async def stop(self) -> None:
         """Stops permanently, before the member transfers leadership.
@@ -131,7 +131,7 @@ class Keeper:
             self._confirmed.discard(lease)
             service = self._names[lease].of
             watched = self._services[service]
-            self._decided(service, watched.guard.gone((lease,), watched.total))
+            self._apply_decision(service, watched.guard.discard((lease,), watched.total))
 
     def held(self, lease: int) -> bool:
         """Returns whether this manager, rather than the lessor, is responsible for expiring the
@@ -147,11 +147,11 @@ class Keeper:
 
     # ---- tracking ------------------------------------------------------------------------
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._liveness.demote()
         tables: tuple[dict[Any, Any] | set[int], ...] = (
-            *(self._names, self._services, self._alert, self._todo, self._overdue),
-            *(self._fresh, self._notes, self._written, self._confirmed),
+            *(self._names, self._services, self._active, self._todo, self._overdue),
+            *(self._pending, self._dirty_records, self._written, self._confirmed),
         )
         for table in tables:
             table.clear()
@@ -162,15 +162,15 @@ class Keeper:
         # Apply earlier leaders' decisions first. If they were applied later, an instance that
         # missed its heartbeat would appear to have sent one since.
         await self._node.linearize()
-        for known in self._catalog.services.values():
-            self._fresh.update((entry.name, []) for entry in known.entries.values())
-        await self._take_in()
-        for service, note in list(self._catalog.guards.items()):
+        for catalog_service in self._catalog.services.values():
+            self._pending.update((entry.name, []) for entry in catalog_service.entries.values())
+        await self._process_pending()
+        for service, record in list(self._catalog.guards.items()):
             if not self._is_engaged(service):
-                self._resume(service, note.told)
+                self._resume(service, record.fields)
         self._preparing = False
 
-    def _track(self, entry: Entry) -> None:
+    def _track(self, entry: CatalogEntry) -> None:
         """Tracks an instance if the registry granted its lease."""
         if not entry.owned:
             self._untrack(entry.lease, entry.name)  # overwritten by a client
@@ -182,12 +182,14 @@ class Keeper:
             self._names[lease] = entry.name
             self._watched(entry.name.of).total += 1
         silent = instance.silent or instance.stale
-        self._liveness.track(Tracked(lease, instance.ttl_s, instance.grace_s, silent), self._now())
+        self._liveness.track(
+            TrackedLease(lease, instance.ttl_s, instance.grace_s, silent), self._now()
+        )
         if silent or self._liveness.is_silent(lease):
             # Other instances need no write.
             self._todo[lease] = None
 
-    def _heed_return(self, states: Sequence[Entry]) -> None:
+    def _handle_reregistration(self, states: Sequence[CatalogEntry]) -> None:
         """Treats re-registration as a heartbeat for an instance that is tracked as having missed
         one.
 
@@ -205,29 +207,31 @@ class Keeper:
         if self._names.get(lease) != name:
             return
         del self._names[lease]
-        self._liveness.forget(lease)
+        self._liveness.untrack(lease)
         self._todo.pop(lease, None)
         self._overdue.pop(lease, None)
         self._confirmed.discard(lease)
         watched = self._services[name.of]
         watched.total -= 1
-        self._decided(name.of, watched.guard.gone((lease,), watched.total))
+        self._apply_decision(name.of, watched.guard.discard((lease,), watched.total))
         self._drop_if_idle(name.of)
 
     def _drop_if_idle(self, service: ServiceName) -> None:
         watched = self._services[service]
         if watched.guard.idle:
-            self._alert.pop(service, None)
+            self._active.pop(service, None)
             if not watched.total:
                 del self._services[service]
 
-    def _watched(self, service: ServiceName) -> _Watched:
+    def _watched(self, service: ServiceName) -> _TrackedService:
         watched = self._services.get(service)
         if watched is None:
-            watched = self._services[service] = _Watched(Guard(self._catalog.settings(service)))
+            watched = self._services[service] = _TrackedService(
+                SelfPreservation(self._catalog.settings(service))
+            )
         return watched
 
-    def _resume(self, service: ServiceName, told: Any) -> None:
+    def _resume(self, service: ServiceName, record_fields: Any) -> None:
         """Resumes self-preservation that the previous leader activated."""
         held = [
             entry.lease
@@ -235,8 +239,8 @@ class Keeper:
             if entry.owned and entry.instance is not None and entry.instance.stale
         ]
         try:
-            until_ms = milliseconds(str(told.get("until", "")))
-        except Invalid:
+            until_ms = milliseconds(str(record_fields.get("until", "")))
+        except ValidationError:
             until_ms = 0
         watched = self._watched(service)
         # The deadline is on the previous leader's clock. The local clock may be ahead of it,
@@ -245,11 +249,11 @@ class Keeper:
         left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.GUARD_HOLD_MAX_S)
         watched.guard.resume(held, self._now() + left_s)
         self._liveness.hold(held)
-        self._alert[service] = None
+        self._active[service] = None
         self._written[service] = b""
-        if told.get("state") == CONFIRMED:
-            self._decided(service, watched.guard.confirm())
-        self._decided(service, watched.guard.gone((), watched.total))
+        if record_fields.get("state") == CONFIRMED:
+            self._apply_decision(service, watched.guard.confirm())
+        self._apply_decision(service, watched.guard.discard((), watched.total))
 
     def _changed(self, deltas: Sequence[Delta] | None) -> None:
         """Handles catalog changes."""
@@ -267,26 +271,26 @@ class Keeper:
             if before is not None and (after is None or after.lease != before.lease):
                 self._untrack(before.lease, before.name)
             if after is not None:
-                befores = self._fresh.setdefault(after.name, [])
+                previous_entries = self._pending.setdefault(after.name, [])
                 if before is not None:
-                    befores.append(before)
+                    previous_entries.append(before)
 
-    async def _take_in(self) -> None:
+    async def _process_pending(self) -> None:
         """Processes new and changed instances, yielding to the event loop periodically.
 
         Parsing is deferred to this point because thousands can be committed together. Their
         deadlines start here instead of at the commit, which adds at most one tick.
         """
-        left = limits.KEEPER_SLICE_ITEMS
-        for name in list(self._fresh):
-            befores = self._fresh.pop(name, [])
+        left = limits.WRITE_SLICE_ITEMS
+        for name in list(self._pending):
+            previous_entries = self._pending.pop(name, [])
             entry = self._catalog.entry(name)
             if entry is not None:
                 self._track(entry)
-                self._heed_return([*befores, entry])
+                self._handle_reregistration([*previous_entries, entry])
             left -= 1
             if not left:
-                left = limits.KEEPER_SLICE_ITEMS
+                left = limits.WRITE_SLICE_ITEMS
                 await asyncio.sleep(0)
 
     # ---- deadlines -------------------------------------------------------------------------
@@ -294,69 +298,69 @@ class Keeper:
     def _tick(self) -> None:
         """Processes due deadlines and advances self-preservation."""
         now = self._now()
-        due = self._liveness.due(now, limits.LIVENESS_TURN_MAX)
-        fell: dict[ServiceName, list[int]] = {}
+        due = self._liveness.due(now, limits.DEADLINES_PER_ITERATION)
+        missed: dict[ServiceName, list[int]] = {}
         for lease in due.silent:
             self._todo[lease] = None
-            fell.setdefault(self._names[lease].of, []).append(lease)
-        for service, leases in fell.items():
+            missed.setdefault(self._names[lease].of, []).append(lease)
+        for service, leases in missed.items():
             watched = self._services[service]
             if not watched.guard.engaged:
                 watched.guard.settings = self._catalog.settings(service)
-            self._alert[service] = None
-            self._decided(service, watched.guard.fell(leases, now, watched.total))
+            self._active[service] = None
+            self._apply_decision(service, watched.guard.record_missed(leases, now, watched.total))
         for lease in due.overdue:
             self._overdue[lease] = None
-        for service in list(self._alert):
+        for service in list(self._active):
             alerted = self._services.get(service)
             if alerted is None:
-                del self._alert[service]
+                del self._active[service]
                 continue
-            self._heed_operator(service, alerted.guard)
-            self._decided(service, alerted.guard.tick(now))
+            self._apply_operator_action(service, alerted.guard)
+            self._apply_decision(service, alerted.guard.tick(now))
             self._drop_if_idle(service)
         if not self._preparing:
             # A write with an unknown outcome can create a record after self-preservation has ended.
             for service in self._catalog.guards:
                 if not self._is_engaged(service):
-                    self._notes[service] = None
+                    self._dirty_records[service] = None
 
-    def _heed_operator(self, service: ServiceName, guard: Guard) -> None:
+    def _apply_operator_action(self, service: ServiceName, guard: SelfPreservation) -> None:
         """Lifts self-preservation if its record was deleted, or confirms it if the record is
         confirmed."""
         if not guard.engaged or service not in self._written:
             return
-        note = self._catalog.guards.get(service)
-        if note is None:
-            self._decided(service, guard.lift())
-        elif note.told.get("state") == CONFIRMED:
-            self._decided(service, guard.confirm())
+        record = self._catalog.guards.get(service)
+        if record is None:
+            self._apply_decision(service, guard.lift())
+        elif record.fields.get("state") == CONFIRMED:
+            self._apply_decision(service, guard.confirm())
 
-    def _decided(self, service: ServiceName, decision: Decision | None) -> None:
+    def _apply_decision(self, service: ServiceName, decision: Decision | None) -> None:
         """Applies a self-preservation decision for a service."""
         if self._services[service].guard.engaged:
-            self._notes[service] = None
+            self._dirty_records[service] = None
         if decision is None:
             return
         verdict, leases = decision
-        self._notes[service] = None
-        if verdict is Verdict.ENGAGED:
-            leases += self._hold_on(self._services[service])
+        self._dirty_records[service] = None
+        if verdict is DecisionKind.ENGAGED:
+            leases += self._hold_released(self._services[service])
         self._todo.update(dict.fromkeys(leases))
         if verdict.ends:
-            self._services[service].let_go = leases
+            self._services[service].released = leases
             _LOG.warning(
                 "self-preservation ended for service %s (%s); released %d held instances",
                 service,
                 verdict.value,
                 len(leases),
             )
-            confirmed = verdict is Verdict.CONFIRMED
+            confirmed = verdict is DecisionKind.CONFIRMED
             if confirmed:
                 self._confirmed.update(leases)
-            self._liveness.let_go(leases, self._now(), gone=confirmed)
+            self._liveness.release(leases, self._now(), removed=confirmed)
         else:
-            if verdict is Verdict.ENGAGED:
+            if verdict is DecisionKind.ENGAGED:
                 _LOG.warning(
                     "self-preservation activated for service %s: holding %d of %d instances that "
                     "missed their heartbeats together",
@@ -368,7 +372,7 @@ class Keeper:
             for lease in leases:
                 self._overdue.pop(lease, None)
 
-    def _hold_on(self, watched: _Watched) -> tuple[int, ...]:
+    def _hold_released(self, watched: _TrackedService) -> tuple[int, ...]:
         """Holds the just-released instances again if self-preservation reactivates before their
         release was written.
 
@@ -376,49 +380,49 @@ class Keeper:
         stale.
         """
         guard, again = watched.guard, []
-        for lease in watched.let_go:
+        for lease in watched.released:
             entry = self._entry(lease) if lease not in guard else None
             if entry is None or entry.instance is None or not entry.instance.stale:
                 continue
             if self._liveness.is_silent(lease) and lease not in self._confirmed:
                 again.append(lease)
-        guard.hold_too(again)
+        guard.also_hold(again)
         return tuple(again)
 
-    def _pulse(self, lease: int) -> Pulse:
+    def _heartbeat_state(self, lease: int) -> HeartbeatState:
         """Returns an instance's heartbeat state."""
         if not self._liveness.is_silent(lease):
-            return Pulse.BEATING
+            return HeartbeatState.BEATING
         if lease in self._services[self._names[lease].of].guard:
-            return Pulse.HELD
-        return Pulse.CONFIRMED if lease in self._confirmed else Pulse.SILENT
+            return HeartbeatState.HELD
+        return HeartbeatState.CONFIRMED if lease in self._confirmed else HeartbeatState.SILENT
 
     # ---- writing ---------------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _run(self) -> None:
         """Runs the reconciliation loop until this member loses leadership."""
         while True:
-            pause_s = limits.KEEPER_RETRY_S
+            delay_s = limits.EXPIRY_RETRY_S
             try:
                 if self._preparing:
                     await self._prepare()
-                await self._take_in()
+                await self._process_pending()
                 # Collect all due instances first, because self-preservation depends on their
                 # number.
                 self._tick()
                 while self._liveness.has_due(self._now()):
                     await asyncio.sleep(0)
                     self._tick()
-                began = self._node.clock()
+                started = self._node.clock()
                 more = await self._write()
                 # Leave half of the time for other writes, which queue behind each batch.
-                took_s = self._node.clock() - began if more else limits.KEEPER_TICK_S
-                pause_s = min(took_s, limits.KEEPER_TICK_S)
+                took_s = self._node.clock() - started if more else limits.EXPIRY_TICK_S
+                delay_s = min(took_s, limits.EXPIRY_TICK_S)
             except EtcdError as error:
                 _LOG.info("cannot expire instances: %s; retrying", error)
             except Exception:
                 _LOG.exception("instance expiry failed; retrying")
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
 
     async def _write(self) -> bool:
         """Proposes pending writes. Returns True if there may be more.
@@ -442,53 +446,53 @@ class Keeper:
         size = 0
         full = False
         for number, (lease, item) in enumerate(source, 1):
-            if number % limits.KEEPER_SLICE_ITEMS == 0:
+            if number % limits.WRITE_SLICE_ITEMS == 0:
                 await asyncio.sleep(0)
             if item is None:
                 continue
             items.append(item)
             leases.append(lease)
             size += len(item.key) + len(item.value)
-            full = len(items) >= limits.KEEPER_BATCH_ITEMS or size >= limits.KEEPER_BATCH_BYTES
+            full = len(items) >= limits.WRITE_BATCH_ITEMS or size >= limits.WRITE_BATCH_BYTES
             if full:
                 break
         if not items:
             return False
         try:
-            answer = await submit_health(self._node, items, if_term=self._node.term)
+            response = await submit_health(self._node, items, if_term=self._node.term)
         except EtcdError:
             for lease, item in zip(leases, items, strict=True):
-                self._again(lease, item)
+                self._requeue(lease, item)
             raise
-        for lease, item, outcome in zip(leases, items, answer.outcomes, strict=True):
+        for lease, item, outcome in zip(leases, items, response.outcomes, strict=True):
             if outcome.failure is not BatchFailure.NONE:
-                self._again(lease, item)
+                self._requeue(lease, item)
             elif not lease and item.action == BatchAction.PUT_KEEP:
                 self._written[service_of_key(item.key, GUARDS_PREFIX)] = item.value
         return full
 
-    def _again(self, lease: int, item: BatchItem) -> None:
+    def _requeue(self, lease: int, item: BatchItem) -> None:
         """Requeues an item whose write failed or has an unknown outcome.
 
         Removals need no requeuing, because they become due again.
         """
         if not lease:
-            self._notes[service_of_key(item.key, GUARDS_PREFIX)] = None
+            self._dirty_records[service_of_key(item.key, GUARDS_PREFIX)] = None
         elif item.action == BatchAction.PUT_KEEP and lease in self._names:
             self._todo[lease] = None
 
     def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
         """Yields the pending deletions, dequeuing each as it is consumed."""
-        for service in list(self._notes):
+        for service in list(self._dirty_records):
             if not self._is_engaged(service):
-                del self._notes[service]
+                del self._dirty_records[service]
                 self._written.pop(service, None)
                 if service in self._catalog.guards:
                     yield 0, BatchItem(guard_key(service), ANY_REVISION, BatchAction.DELETE)
         # An instance confirmed as gone becomes DOWN first, unless an alarm could reject that write.
         down_first = self._confirmed if not self._node.machine.alarms else ()
         for lease in list(self._overdue):
-            if (lease in self._todo and lease in down_first) or self._is_said_to_be_held(lease):
+            if (lease in self._todo and lease in down_first) or self._has_stale_record(lease):
                 continue
             if lease in self._overdue:
                 del self._overdue[lease]
@@ -497,48 +501,52 @@ class Keeper:
     def _puts(self) -> Iterator[tuple[int, BatchItem | None]]:
         """Yields the pending puts, with None for state that is already up to date."""
         now_ms = self._node.wall_ms()
-        for service in list(self._notes):
+        for service in list(self._dirty_records):
             if self._is_engaged(service):
-                del self._notes[service]
-                yield 0, self._note_item(service, now_ms)
+                del self._dirty_records[service]
+                yield 0, self._record_item(service, now_ms)
         for lease in list(self._todo):
-            if lease in self._todo and not self._is_said_to_be_held(lease):
+            if lease in self._todo and not self._has_stale_record(lease):
                 del self._todo[lease]
-                yield lease, self._pulse_item(lease, now_ms)
+                yield lease, self._heartbeat_item(lease, now_ms)
 
     def _is_engaged(self, service: ServiceName) -> bool:
         watched = self._services.get(service)
         return watched is not None and watched.guard.engaged
 
-    def _is_said_to_be_held(self, lease: int) -> bool:
+    def _has_stale_record(self, lease: int) -> bool:
         """Returns whether self-preservation has ended but its record, which must be deleted first,
         still exists."""
         name = self._names.get(lease)
         return (
             name is not None
-            and name.of in self._notes
+            and name.of in self._dirty_records
             and name.of in self._catalog.guards
             and not self._is_engaged(name.of)
         )
 
-    def _pulse_item(self, lease: int, now_ms: int) -> BatchItem | None:
-        entry = self._known_entry(lease)
+    def _heartbeat_item(self, lease: int, now_ms: int) -> BatchItem | None:
+        entry = self._processed_entry(lease)
         if entry is None or entry.instance is None:
             return None
-        after = after_pulse(entry.instance, self._pulse(lease), now_ms)
+        after = after_heartbeat_state(entry.instance, self._heartbeat_state(lease), now_ms)
         if after is entry.instance:
             return None
         return BatchItem(
             instance_key(entry.name),
             entry.revision,
             BatchAction.PUT_KEEP,
-            encode(after, VALUE_BYTES_MAX + PULSE_BYTES),
+            encode(after, VALUE_BYTES_MAX + HEARTBEAT_STATE_BYTES),
             reason=after.reason.line,
         )
 
     def _removal_item(self, lease: int) -> BatchItem | None:
-        entry = self._known_entry(lease)
-        if entry is None or entry.instance is None or self._pulse(lease) is Pulse.HELD:
+        entry = self._processed_entry(lease)
+        if (
+            entry is None
+            or entry.instance is None
+            or self._heartbeat_state(lease) is HeartbeatState.HELD
+        ):
             return None
         self._node.expiring((lease,))
         reason = expired(entry.instance).line
@@ -546,31 +554,31 @@ class Keeper:
             instance_key(entry.name), entry.revision, BatchAction.DELETE, reason=reason
         )
 
-    def _entry(self, lease: int) -> Entry | None:
+    def _entry(self, lease: int) -> CatalogEntry | None:
         """Returns the current entry for a lease, or None."""
         name = self._names.get(lease)
         entry = self._catalog.entry(name) if name is not None else None
         return entry if entry is not None and entry.lease == lease else None
 
-    def _known_entry(self, lease: int) -> Entry | None:
+    def _processed_entry(self, lease: int) -> CatalogEntry | None:
         """Like `_entry`, but returns None while a change to the instance is unprocessed.
 
         That change may count as a heartbeat. The instance is evaluated again once it has been
         processed.
         """
         entry = self._entry(lease)
-        return None if entry is None or entry.name in self._fresh else entry
+        return None if entry is None or entry.name in self._pending else entry
 
-    def _note_item(self, service: ServiceName, now_ms: int) -> BatchItem | None:
+    def _record_item(self, service: ServiceName, now_ms: int) -> BatchItem | None:
         """Returns the write that updates a service's self-preservation record, if one is needed."""
         watched = self._services[service]
         guard = watched.guard
-        note = self._catalog.guards.get(service)
-        before = note.told if note is not None else {}
-        if service in self._written and (note is None or before.get("state") == CONFIRMED):
+        record = self._catalog.guards.get(service)
+        before = record.fields if record is not None else {}
+        if service in self._written and (record is None or before.get("state") == CONFIRMED):
             return None  # An operator ended it; the next tick handles that.
         left_ms = int((guard.until - self._now()) * 1000)
-        told = {
+        record_fields = {
             "since": before.get("since") or rfc3339(now_ms),
             "until": before.get("until") or rfc3339(now_ms + left_ms),
             "silent": len(guard.held),
@@ -578,13 +586,13 @@ class Keeper:
             "held_by": self._node.config.name,
             "state": _HOLDING,
         }
-        value = json.dumps(told, sort_keys=True, separators=(",", ":")).encode()
+        value = json.dumps(record_fields, sort_keys=True, separators=(",", ":")).encode()
         if self._written.get(service) == value:
             return None
-        expected = note.revision if note is not None else ABSENT
+        expected = record.revision if record is not None else ABSENT
         return BatchItem(guard_key(service), expected, BatchAction.PUT_KEEP, value)
 
 
-def _is_silent(entry: Entry) -> bool:
+def _is_silent(entry: CatalogEntry) -> bool:
     instance = entry.instance
     return instance is not None and (instance.silent or instance.stale)

@@ -9,15 +9,15 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from kvstore.model.routability import LIVE_PERCENT_MIN, StandbyRule
 from kvstore.model.times import rfc3339
-from kvstore.registry.catalog import Entry
+from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.errors import no_instance
-from kvstore.registry.history import What
-from kvstore.registry.selection import Health, Selection
+from kvstore.registry.history import HistoryEvent
+from kvstore.registry.selection import HealthFilter, Selection
 
-__all__ = ("Explanation", "Facts", "Finding", "explain")
+__all__ = ("Explanation", "ExplainContext", "RuleResult", "explain")
 
 
-class Finding(NamedTuple):
+class RuleResult(NamedTuple):
     """The result of one rule."""
 
     rule: str
@@ -25,7 +25,7 @@ class Finding(NamedTuple):
     text: str
 
 
-class Facts(NamedTuple):
+class ExplainContext(NamedTuple):
     """Context that an explanation needs in addition to the instance."""
 
     has_leader: bool
@@ -40,19 +40,19 @@ class Facts(NamedTuple):
 class Explanation(NamedTuple):
     """The rule results and overall verdict for an instance."""
 
-    entry: Entry | None
+    entry: CatalogEntry | None
     routable: bool
-    findings: list[Finding]
-    recent: list[What]
+    findings: list[RuleResult]
+    recent: list[HistoryEvent]
     """Recent events, newest first."""
     verdict: str
 
 
 def explain(
     name: InstanceName,
-    entry: Entry | None,
-    recent: Sequence[What],
-    facts: Facts,
+    entry: CatalogEntry | None,
+    recent: Sequence[HistoryEvent],
+    context: ExplainContext,
     selection: Selection,
 ) -> Explanation:
     """Evaluates the rules for an instance. Raises NOT_FOUND if it has neither an entry nor any
@@ -62,28 +62,30 @@ def explain(
             raise no_instance(name)
         last = recent[0]
         text = f"removed at {rfc3339(last.time_ms)}: {last.event}, {last.reason.line}"
-        findings = [Finding("registered", False, text)]
+        findings = [RuleResult("registered", False, text)]
         return Explanation(
             None, False, findings, list(recent), f"{name} receives no traffic: {text}"
         )
     instance = entry.instance
     if instance is None:
-        findings = [Finding("registered", False, f"the stored value is invalid: {entry.problem}")]
+        findings = [
+            RuleResult("registered", False, f"the stored value is invalid: {entry.problem}")
+        ]
         verdict = f"{name} receives no traffic: {findings[0].text}"
         return Explanation(entry, False, findings, list(recent), verdict)
     findings = [
-        Finding("registered", True, f"since {rfc3339(instance.registered_ms)}"),
-        _lease(entry, instance, facts),
-        _heartbeat(instance, facts),
+        RuleResult("registered", True, f"since {rfc3339(instance.registered_ms)}"),
+        _lease(entry, instance, context),
+        _heartbeat(instance, context),
         _override(instance),
         _reported(instance),
         _check(instance),
-        _guard(instance, facts),
+        _guard(instance, context),
         _selection(instance, selection),
     ]
-    on_standby = selection.is_healthy(instance) and facts.standby.excludes(instance)
+    on_standby = selection.is_healthy(instance) and context.standby.excludes(instance)
     if on_standby and findings[-1].passes:
-        findings.append(_standby(instance, facts.standby))
+        findings.append(_standby(instance, context.standby))
     chosen = findings[-1].passes
     if chosen:
         verdict = f"{name} receives traffic: it is {instance.status}"
@@ -101,58 +103,58 @@ def explain(
     return Explanation(entry, instance.routable and not on_standby, findings, list(recent), verdict)
 
 
-def _lease(entry: Entry, instance: Instance, facts: Facts) -> Finding:
+def _lease(entry: CatalogEntry, instance: Instance, context: ExplainContext) -> RuleResult:
     if not entry.owned:
         held = f"with lease {entry.lease:x}" if entry.lease else "without a lease"
         text = f"written directly by a client {held}; the registry does not track its heartbeats"
-        return Finding("lease", True, text)
+        return RuleResult("lease", True, text)
     text = f"{entry.lease:x}, TTL {instance.ttl_s} s, grace period {instance.grace_s} s"
-    if facts.lease_left_s is not None:
-        text += f"; {max(facts.lease_left_s, 0)} s until removal"
-    elif not facts.has_leader:
+    if context.lease_left_s is not None:
+        text += f"; {max(context.lease_left_s, 0)} s until removal"
+    elif not context.has_leader:
         text += "; it does not expire while there is no leader"
-    return Finding("lease", True, text)
+    return RuleResult("lease", True, text)
 
 
-def _heartbeat(instance: Instance, facts: Facts) -> Finding:
+def _heartbeat(instance: Instance, context: ExplainContext) -> RuleResult:
     if instance.silent:
-        return Finding("heartbeat", False, f"none for {instance.ttl_s} s or more")
+        return RuleResult("heartbeat", False, f"none for {instance.ttl_s} s or more")
     if instance.stale:
-        return Finding("heartbeat", True, "missing, but self-preservation is holding the status")
+        return RuleResult("heartbeat", True, "missing, but self-preservation is holding the status")
     text = "not required" if not instance.lease else "on time"
-    if instance.lease and not facts.has_leader:
+    if instance.lease and not context.has_leader:
         text = "unknown: heartbeats are not processed without a leader"
-    return Finding("heartbeat", True, text)
+    return RuleResult("heartbeat", True, text)
 
 
-def _override(instance: Instance) -> Finding:
+def _override(instance: Instance) -> RuleResult:
     if instance.override is None:
-        return Finding("override", True, "none")
+        return RuleResult("override", True, "none")
     passes = instance.override in (Status.UP, Status.DEGRADED)
-    return Finding("override", passes, f"an operator set {instance.override}")
+    return RuleResult("override", passes, f"an operator set {instance.override}")
 
 
-def _reported(instance: Instance) -> Finding:
+def _reported(instance: Instance) -> RuleResult:
     passes = instance.reported in (Status.UP, Status.DEGRADED)
     text = f"{instance.reported}"
     if instance.override is not None:
-        return Finding("reported", True, f"{text}, but the override takes precedence")
-    return Finding("reported", passes, text)
+        return RuleResult("reported", True, f"{text}, but the override takes precedence")
+    return RuleResult("reported", passes, text)
 
 
-def _check(instance: Instance) -> Finding:
-    told = instance.check
-    if told is None:
-        return Finding("check", True, "no results")
-    results = told.get("results")
+def _check(instance: Instance) -> RuleResult:
+    check_data = instance.check
+    if check_data is None:
+        return RuleResult("check", True, "no results")
+    results = check_data.get("results")
     if not isinstance(results, Mapping):
-        return Finding("check", True, _summary(told))
+        return RuleResult("check", True, _summary(check_data))
     bad = [
         f"{name}: {result.get('status')} {_summary(result)}".rstrip()
         for name, result in results.items()
         if isinstance(result, Mapping) and result.get("status") not in ("UP", "DEGRADED")
     ]
-    return Finding("check", not bad, ", ".join(bad) or f"{len(results)} passing")
+    return RuleResult("check", not bad, ", ".join(bad) or f"{len(results)} passing")
 
 
 def _summary(result: Mapping[str, Any]) -> str:
@@ -160,43 +162,43 @@ def _summary(result: Mapping[str, Any]) -> str:
     return str(result.get("summary") or result.get("output", "")).partition("\n")[0][:200]
 
 
-def _guard(instance: Instance, facts: Facts) -> Finding:
-    if facts.guard is None:
-        return Finding("guard", True, "self-preservation is not active")
+def _guard(instance: Instance, context: ExplainContext) -> RuleResult:
+    if context.guard is None:
+        return RuleResult("guard", True, "self-preservation is not active")
     held = "including this one" if instance.stale else "but not this one"
     text = (
-        f"self-preservation is holding {facts.guard.get('silent')} of {facts.guard.get('of')} "
+        f"self-preservation is holding {context.guard.get('silent')} of {context.guard.get('of')} "
         f"instances, {held}"
     )
-    return Finding("guard", True, f"{text}; until {facts.guard.get('until')}")
+    return RuleResult("guard", True, f"{text}; until {context.guard.get('until')}")
 
 
-def _standby(instance: Instance, rule: StandbyRule) -> Finding:
+def _standby(instance: Instance, rule: StandbyRule) -> RuleResult:
     if rule.zero_weight and not instance.weight:
-        return Finding(
+        return RuleResult(
             "standby", False, "its weight is 0, and other instances have a positive weight"
         )
     text = f"instances that send heartbeats have at least {LIVE_PERCENT_MIN} % of the weight"
-    return Finding("standby", False, f"it is stale, and {text}")
+    return RuleResult("standby", False, f"it is stale, and {text}")
 
 
-def _selection(instance: Instance, selection: Selection) -> Finding:
+def _selection(instance: Instance, selection: Selection) -> RuleResult:
     missing = [tag for tag in selection.tags if tag not in instance.tags]
     if missing:
-        return Finding("selection", False, f"missing the requested tags {', '.join(missing)}")
+        return RuleResult("selection", False, f"missing the requested tags {', '.join(missing)}")
     if selection.version and selection.version != instance.version:
         text = (
             f"requested version {selection.version}, but its version is "
             f"{instance.version or 'not set'}"
         )
-        return Finding("selection", False, text)
-    if selection.health is Health.ALL:
-        return Finding("selection", True, "all instances were requested, regardless of status")
+        return RuleResult("selection", False, text)
+    if selection.health is HealthFilter.ALL:
+        return RuleResult("selection", True, "all instances were requested, regardless of status")
     if selection.is_healthy(instance):
-        return Finding("selection", True, f"{instance.status} matches the request")
-    if selection.health is Health.HEALTHY_OR_ELSE_ALL:
+        return RuleResult("selection", True, f"{instance.status} matches the request")
+    if selection.health is HealthFilter.HEALTHY_OR_ELSE_ALL:
         text = f"{instance.status} instances are returned only if none is healthy"
-        return Finding("selection", False, text)
-    return Finding(
+        return RuleResult("selection", False, text)
+    return RuleResult(
         "selection", False, f"only healthy instances were requested, but it is {instance.status}"
     )

@@ -24,7 +24,13 @@ from kvstore.errors import STOPPED
 from kvstore.model.instances import Reason
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.registry import limits
-from kvstore.registry.catalog import Catalog, Delta, Entry, GuardNote, Subscription
+from kvstore.registry.catalog import (
+    Catalog,
+    CatalogEntry,
+    Delta,
+    SelfPreservationRecord,
+    Subscription,
+)
 from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
 from kvstore.registry.standby import StandbyTracker
@@ -32,7 +38,7 @@ from kvstore.registry.standby import StandbyTracker
 __all__ = (
     "ALL_NAMESPACES",
     "Batch",
-    "Event",
+    "FeedEvent",
     "Feed",
     "Progress",
     "Scope",
@@ -49,13 +55,13 @@ _ENTERED: Final = Reason("updated", "selected because other instances changed")
 _LEFT: Final = Reason("updated", "no longer selected because other instances changed")
 
 
-class Event(NamedTuple):
+class FeedEvent(NamedTuple):
     """A change to the set of selected instances."""
 
     event: str
     reason: Reason
     revision: int
-    entry: Entry
+    entry: CatalogEntry
     """The current entry, or the last one if the instance was removed."""
     left: bool
     """Whether the instance is no longer selected."""
@@ -71,9 +77,9 @@ class Batch:
         self,
         first: int,
         revision: int,
-        guard: GuardNote | None,
-        events: Sequence[Event] = (),
-        entries: Sequence[Entry] | None = None,
+        guard: SelfPreservationRecord | None,
+        events: Sequence[FeedEvent] = (),
+        entries: Sequence[CatalogEntry] | None = None,
     ) -> None:
         self.first = first
         """The revision of the first event, or 0 for a snapshot."""
@@ -91,7 +97,7 @@ class Progress(NamedTuple):
     """A notification that nothing has changed up to a revision."""
 
     revision: int
-    guard: GuardNote | None
+    guard: SelfPreservationRecord | None
 
 
 class Subscriber:
@@ -102,15 +108,15 @@ class Subscriber:
         self.id = id_
         """The subscriber ID, or "" if it does not send acknowledgments."""
         self.acked = 0
-        self.place = 0
+        self.position = 0
         """The number of the next batch to read from the feed."""
-        self.anew = True
+        self.needs_snapshot = True
         """Whether the next message must be a snapshot."""
         self.resumed: Batch | None = None
         self.progress_due = False
-        self.told_at = 0.0
+        self.sent_at = 0.0
         self.closed = False
-        self._owed: deque[tuple[int, int]] = deque()
+        self._unacked: deque[tuple[int, int]] = deque()
         """First and last revision of each unacknowledged batch, oldest first."""
         self._woken = asyncio.Event()
 
@@ -119,14 +125,14 @@ class Subscriber:
         feed = self.feed
         while not self.closed:
             self._woken.clear()
-            told = self._take()
-            if told is None:
+            message = self._take()
+            if message is None:
                 await self._woken.wait()
                 continue
-            if isinstance(told, Batch) and told.is_snapshot:
-                told = await feed.chosen(told)
-            self.told_at = asyncio.get_running_loop().time()
-            return told
+            if isinstance(message, Batch) and message.is_snapshot:
+                message = await feed.filter_snapshot(message)
+            self.sent_at = asyncio.get_running_loop().time()
+            return message
         raise STOPPED
 
     def _take(self) -> Batch | Progress | None:
@@ -134,22 +140,22 @@ class Subscriber:
         if self.resumed is not None:
             batch, self.resumed = self.resumed, None
             return batch
-        if self.anew or self.place < feed.oldest:
-            self.anew = False
+        if self.needs_snapshot or self.position < feed.oldest:
+            self.needs_snapshot = False
             feed.flush()
             snapshot = feed.snapshot()
-            self.place = feed.end
-            self.owe(snapshot)
+            self.position = feed.end
+            self.expect_ack(snapshot)
             return snapshot
-        if self.place < feed.end:
-            batch = feed.batch(self.place)
-            self.place += 1
+        if self.position < feed.end:
+            batch = feed.batch(self.position)
+            self.position += 1
             return batch
         if self.progress_due:
             self.progress_due = False
             feed.flush()
             # Do not report progress past changes that are committed but not yet sent.
-            return feed.progress() if self.place == feed.end else self._take()
+            return feed.progress() if self.position == feed.end else self._take()
         return None
 
     def wake(self) -> None:
@@ -165,31 +171,31 @@ class Subscriber:
 
     # ---- acknowledgments -----------------------------------------------------------------
 
-    def owe(self, batch: Batch) -> None:
+    def expect_ack(self, batch: Batch) -> None:
         """Records that the subscriber must acknowledge a batch."""
         if not self.id:
             return
         first = batch.first
-        if len(self._owed) >= _OWED_MAX:
-            first = min(first, self._owed.pop()[0])
-        self._owed.append((first, batch.revision))
+        if len(self._unacked) >= _UNACKED_MAX:
+            first = min(first, self._unacked.pop()[0])
+        self._unacked.append((first, batch.revision))
 
     def ack(self, revision: int) -> None:
         """Records that the subscriber has applied everything up to `revision`."""
         self.acked = max(self.acked, revision)
-        while self._owed and self._owed[0][1] <= self.acked:
-            self._owed.popleft()
+        while self._unacked and self._unacked[0][1] <= self.acked:
+            self._unacked.popleft()
 
     def has_acked(self, revision: int) -> bool:
         """Returns whether the subscriber has acknowledged all relevant changes up to `revision`."""
         if self.acked >= revision:
             return True
-        if self.anew:
+        if self.needs_snapshot:
             return False
-        return all(first > revision for first, _ in self._owed)
+        return all(first > revision for first, _ in self._unacked)
 
 
-_OWED_MAX: Final = 256
+_UNACKED_MAX: Final = 256
 """Maximum number of unacknowledged batches tracked individually per subscriber."""
 
 
@@ -201,11 +207,11 @@ class Feed:
         catalog: Catalog,
         scope: Scope,
         selection: Selection,
-        left: Callable[[Feed, Subscriber], None],
+        on_leave: Callable[[Feed, Subscriber], None],
     ) -> None:
-        """`left` is called with each subscriber that leaves."""
+        """`on_leave` is called with each subscriber that leaves."""
         self._catalog = catalog
-        self._left = left
+        self._on_leave = on_leave
         self.scope = scope
         self.selection = selection
         self.subscribers: dict[Subscriber, None] = {}
@@ -216,17 +222,17 @@ class Feed:
         self.oldest = 0
         """The number of the oldest retained batch."""
         self._pending: list[Delta] = []
-        self._anew = False
+        self._needs_snapshot = False
         self._scheduled = False
         self._waking: Iterator[Subscriber] | None = None
         self._wake_again = False
         self._snapshot: Batch | None = None
-        self._answers: dict[ServiceName, dict[str, Entry]] = {}
+        self._selected: dict[ServiceName, dict[str, CatalogEntry]] = {}
         """The selected entries of each service, tracked only if the selection is not `is_plain`."""
         self._standby = StandbyTracker(catalog, selection)
-        self._read_answers()
+        self._reload_selected()
         service = scope if isinstance(scope, ServiceName) else None
-        self._subscription: Subscription = catalog.subscribe(self._told, service)
+        self._subscription: Subscription = catalog.subscribe(self._on_catalog_change, service)
 
     @property
     def end(self) -> int:
@@ -245,17 +251,17 @@ class Feed:
     def leave(self, subscriber: Subscriber) -> None:
         """Removes a subscriber."""
         self.subscribers.pop(subscriber, None)
-        self._left(self, subscriber)
+        self._on_leave(self, subscriber)
 
     # ---- from deltas to batches ------------------------------------------------------------
 
-    def _told(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
         """Queues catalog changes and schedules a flush. Runs while entries are being applied."""
         if deltas is None:
-            self._anew = True
+            self._needs_snapshot = True
         else:
             self._pending += (delta for delta in deltas if self.covers(delta.name.of))
-        if (self._anew or self._pending) and not self._scheduled:
+        if (self._needs_snapshot or self._pending) and not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._scheduled_flush)
 
@@ -272,12 +278,12 @@ class Feed:
 
     def flush(self) -> None:
         """Publishes a batch if the pending changes affect the selected instances."""
-        if self._anew:
-            self._anew = False
+        if self._needs_snapshot:
+            self._needs_snapshot = False
             self._pending.clear()
-            self._read_answers()
+            self._reload_selected()
             for subscriber in self.subscribers:
-                subscriber.anew = True
+                subscriber.needs_snapshot = True
                 subscriber.resumed = None
             self._wake()
             return
@@ -286,7 +292,9 @@ class Feed:
         deltas, self._pending = self._pending, []
         self.flushes += 1
         events = (
-            self._plain(deltas, self._standby) if self.selection.is_plain else self._whole(deltas)
+            self._plain(deltas, self._standby)
+            if self.selection.is_plain
+            else self._diff_events(deltas)
         )
         if events:
             self._publish(Batch(events[0].revision, deltas[-1].revision, self.guard(), events))
@@ -297,19 +305,21 @@ class Feed:
             return False
         return any(StandbyTracker(self._catalog, self.selection).advance(self.scope, deltas).before)
 
-    def replay(self, deltas: Sequence[Delta]) -> list[Event]:
+    def replay(self, deltas: Sequence[Delta]) -> list[FeedEvent]:
         """Returns the events for all changes since a revision. The selection must be `is_plain`."""
         return self._plain(deltas, StandbyTracker(self._catalog, self.selection))
 
-    def _plain(self, deltas: Sequence[Delta], standby: StandbyTracker) -> list[Event]:
+    def _plain(self, deltas: Sequence[Delta], standby: StandbyTracker) -> list[FeedEvent]:
         if not self.selection.omits_standby:
             return plain_events(deltas, self.selection)
         touched: dict[ServiceName, list[Delta]] = {}
         for delta in deltas:
             touched.setdefault(delta.name.of, []).append(delta)
-        rules = {name: standby.advance(name, some) for name, some in touched.items()}
+        rules = {
+            name: standby.advance(name, service_deltas) for name, service_deltas in touched.items()
+        }
         changed: set[InstanceName] = set()
-        events: list[Event] = []
+        events: list[FeedEvent] = []
         for delta in deltas:
             before, after = rules[delta.name.of]
             old, new = standby.healthy(delta.before), standby.healthy(delta.after)
@@ -331,7 +341,7 @@ class Feed:
                 left = after.excludes(instance)
                 if left != before.excludes(instance):
                     events.append(
-                        Event("updated", _LEFT if left else _ENTERED, revision, entry, left)
+                        FeedEvent("updated", _LEFT if left else _ENTERED, revision, entry, left)
                     )
         events.sort(key=lambda event: event.revision)
         return events
@@ -342,17 +352,17 @@ class Feed:
         while self._events > limits.SUBSCRIBER_EVENTS_MAX and len(self._batches) > 1:
             self._drop_oldest()
         for subscriber in self.subscribers:
-            subscriber.owe(batch)
+            subscriber.expect_ack(batch)
         self._wake()
 
     def _drop_oldest(self) -> None:
         self._events -= len(self._batches.popleft().events)
         self.oldest += 1
 
-    def tidy(self) -> None:
+    def trim(self) -> None:
         """Drops the batches that all subscribers have read, and the cached snapshot."""
         self._snapshot = None
-        slowest = min((each.place for each in self.subscribers), default=self.end)
+        slowest = min((each.position for each in self.subscribers), default=self.end)
         while self.oldest < slowest:
             self._drop_oldest()
 
@@ -379,43 +389,43 @@ class Feed:
 
     # ---- selections that depend on the whole service -------------------------------------
 
-    def _read_answers(self) -> None:
-        self._answers.clear()
+    def _reload_selected(self) -> None:
+        self._selected.clear()
         self._standby.clear()
         if self.selection.is_plain:
             return
         for name, service in self._catalog.services.items():
             if self.covers(name):
-                self._answers[name] = self._choose(service.entries.values())
+                self._selected[name] = self._choose(service.entries.values())
 
-    def _choose(self, entries: Iterable[Entry]) -> dict[str, Entry]:
-        chosen, _ = chosen_entries(entries, self.selection)
-        return {entry.name.id: entry for entry in chosen}
+    def _choose(self, entries: Iterable[CatalogEntry]) -> dict[str, CatalogEntry]:
+        filter_snapshot, _ = chosen_entries(entries, self.selection)
+        return {entry.name.id: entry for entry in filter_snapshot}
 
-    def _whole(self, deltas: Sequence[Delta]) -> list[Event]:
+    def _diff_events(self, deltas: Sequence[Delta]) -> list[FeedEvent]:
         """Returns events by comparing each changed service's selected instances before and
         after."""
         touched: dict[ServiceName, list[Delta]] = {}
         for delta in deltas:
             touched.setdefault(delta.name.of, []).append(delta)
-        events: list[Event] = []
-        for name, some in touched.items():
-            before = self._answers.pop(name, {})
+        events: list[FeedEvent] = []
+        for name, service_deltas in touched.items():
+            before = self._selected.pop(name, {})
             after = self._choose(self._catalog.entries(name))
             if after:
-                self._answers[name] = after
-            changed = {delta.name.id for delta in some}
-            for delta in some:
+                self._selected[name] = after
+            changed = {delta.name.id for delta in service_deltas}
+            for delta in service_deltas:
                 id_ = delta.name.id
                 if id_ in before or id_ in after:
                     events.append(_event(delta, left=id_ not in after))
-            revision = some[-1].revision
+            revision = service_deltas[-1].revision
             for id_, entry in after.items():
                 if id_ not in before and id_ not in changed:
-                    events.append(Event("updated", _ENTERED, revision, entry, left=False))
+                    events.append(FeedEvent("updated", _ENTERED, revision, entry, left=False))
             for id_, entry in before.items():
                 if id_ not in after and id_ not in changed:
-                    events.append(Event("updated", _LEFT, revision, entry, left=True))
+                    events.append(FeedEvent("updated", _LEFT, revision, entry, left=True))
         events.sort(key=lambda event: event.revision)
         return events
 
@@ -424,7 +434,7 @@ class Feed:
     def snapshot(self) -> Batch:
         """Returns a snapshot of the scope, with its entries not yet parsed or filtered."""
         catalog = self._catalog
-        entries: list[Entry] = []
+        entries: list[CatalogEntry] = []
         if isinstance(self.scope, ServiceName):
             entries = catalog.entries(self.scope)
         else:
@@ -433,36 +443,36 @@ class Feed:
                     entries += service.entries.values()
         return Batch(0, catalog.revision, self.guard(), (), entries)
 
-    async def chosen(self, snapshot: Batch) -> Batch:
+    async def filter_snapshot(self, snapshot: Batch) -> Batch:
         """Applies the selection to a snapshot. Subscribers that start at the same revision share
         the result."""
         await read_entries(snapshot.entries)
         shared = self._snapshot
         if shared is not None and shared.revision == snapshot.revision:
             return shared
-        by_service: dict[ServiceName, list[Entry]] = {}
+        by_service: dict[ServiceName, list[CatalogEntry]] = {}
         for entry in snapshot.entries:
             by_service.setdefault(entry.name.of, []).append(entry)
-        chosen: list[Entry] = []
+        filter_snapshot: list[CatalogEntry] = []
         for name in sorted(by_service):
-            chosen += chosen_entries(by_service[name], self.selection)[0]
-        self._snapshot = Batch(0, snapshot.revision, snapshot.guard, (), chosen)
+            filter_snapshot += chosen_entries(by_service[name], self.selection)[0]
+        self._snapshot = Batch(0, snapshot.revision, snapshot.guard, (), filter_snapshot)
         return self._snapshot
 
     def progress(self) -> Progress:
         """Returns the progress notification for a subscriber that has read every batch."""
         return Progress(self._catalog.revision, self.guard())
 
-    def guard(self) -> GuardNote | None:
+    def guard(self) -> SelfPreservationRecord | None:
         """Returns the self-preservation record of a single-service feed, if any."""
         if not isinstance(self.scope, ServiceName):
             return None
         return self._catalog.guards.get(self.scope)
 
 
-def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[Event]:
+def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[FeedEvent]:
     """Returns the events for a selection that evaluates each instance independently."""
-    events: list[Event] = []
+    events: list[FeedEvent] = []
     for delta in deltas:
         was = _takes(selection, delta.before)
         now = _takes(selection, delta.after)
@@ -471,16 +481,16 @@ def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[Event]:
     return events
 
 
-def _takes(selection: Selection, entry: Entry | None) -> bool:
+def _takes(selection: Selection, entry: CatalogEntry | None) -> bool:
     if entry is None or entry.instance is None:
         return False
     return selection.takes(entry.instance)
 
 
-def _event(delta: Delta, *, left: bool) -> Event:
+def _event(delta: Delta, *, left: bool) -> FeedEvent:
     entry = delta.after
     if entry is None or entry.instance is None:
         # Removed, or overwritten with an invalid value.
         entry = delta.before
     assert entry is not None
-    return Event(delta.event, delta.reason, delta.revision, entry, left)
+    return FeedEvent(delta.event, delta.reason, delta.revision, entry, left)

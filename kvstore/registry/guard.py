@@ -20,14 +20,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, NamedTuple
 
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from kvstore.registry import limits
 
-__all__ = ("Decision", "Guard", "GuardSettings", "Verdict", "too_many")
+__all__ = ("Decision", "SelfPreservation", "SelfPreservationSettings", "DecisionKind", "too_many")
 
 
 @dataclass(frozen=True, slots=True)
-class GuardSettings:
+class SelfPreservationSettings:
     """Thresholds and duration of a service's self-preservation."""
 
     enabled: bool = True
@@ -41,43 +41,50 @@ class GuardSettings:
     """Maximum time for which instances are held."""
 
     @classmethod
-    def of_json(cls, told: Any) -> GuardSettings:
-        """Parses service settings of the form {"guard": {"percent": …, …}}. Raises `Invalid`."""
-        if not isinstance(told, Mapping):
-            raise Invalid("settings must be a JSON object")
-        guard = told.get("guard", {})
+    def of_json(cls, raw: Any) -> SelfPreservationSettings:
+        """Parses service settings of the form {"guard": {"percent": …, …}}. Raises
+        `ValidationError`."""
+        if not isinstance(raw, Mapping):
+            raise ValidationError("settings must be a JSON object")
+        guard = raw.get("guard", {})
         if not isinstance(guard, Mapping):
-            raise Invalid("guard: expected an object")
-        known = {"enabled": bool, "percent": int, "at_least": int, "window_s": int, "hold_s": int}
+            raise ValidationError("guard: expected an object")
+        field_types = {
+            "enabled": bool,
+            "percent": int,
+            "at_least": int,
+            "window_s": int,
+            "hold_s": int,
+        }
         fields: dict[str, Any] = {}
-        for name, kind in known.items():
+        for name, kind in field_types.items():
             if name not in guard:
                 continue
             value = guard[name]
             if kind is int and isinstance(value, float) and name.endswith("_s"):
                 pass
             elif not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-                raise Invalid(f"invalid guard.{name}: {value!r}")
+                raise ValidationError(f"invalid guard.{name}: {value!r}")
             fields[name] = value
         settings = cls(**fields)
         if not 0 <= settings.percent <= 100 or settings.at_least < 1:
-            raise Invalid(
+            raise ValidationError(
                 "guard: percent must be between 0 and 100, and at_least must be at least 1"
             )
         if not 0 < settings.window_s <= 3600 or not 0 <= settings.hold_s <= 3600:
-            raise Invalid(
+            raise ValidationError(
                 "guard: window_s must be above 0, hold_s at least 0, and both at most 3600"
             )
         return settings
 
 
-def too_many(silent: int, total: int, settings: GuardSettings) -> bool:
+def too_many(silent: int, total: int, settings: SelfPreservationSettings) -> bool:
     """Returns whether `silent` of `total` instances exceeds the threshold."""
     enough = silent >= settings.at_least
     return settings.enabled and enough and 100 * silent > settings.percent * total
 
 
-class Verdict(Enum):
+class DecisionKind(Enum):
     """The type of a self-preservation decision."""
 
     ENGAGED = "engaged"
@@ -91,25 +98,25 @@ class Verdict(Enum):
     @property
     def ends(self) -> bool:
         """Whether this decision ends self-preservation."""
-        return self not in (Verdict.ENGAGED, Verdict.HELD)
+        return self not in (DecisionKind.ENGAGED, DecisionKind.HELD)
 
 
 class Decision(NamedTuple):
     """A decision and the instances that it holds or releases."""
 
-    verdict: Verdict
+    verdict: DecisionKind
     instances: tuple[int, ...]
 
 
-class Guard:
+class SelfPreservation:
     """One service's self-preservation state machine. Instances are lease IDs, and times are in
     seconds.
 
     `total` is the number of the service's instances that are expected to send heartbeats.
     """
 
-    def __init__(self, settings: GuardSettings | None = None) -> None:
-        self.settings = settings or GuardSettings()
+    def __init__(self, settings: SelfPreservationSettings | None = None) -> None:
+        self.settings = settings or SelfPreservationSettings()
         self._recent: dict[int, float] = {}
         """Time of each recently missed heartbeat by instance, oldest first."""
         self._held: dict[int, None] = {}
@@ -136,61 +143,61 @@ class Guard:
         self.until = until
         self._held = dict.fromkeys(held)
 
-    def fell(self, instances: Iterable[int], now: float, total: int) -> Decision | None:
+    def record_missed(self, instances: Iterable[int], now: float, total: int) -> Decision | None:
         """Records instances that just missed their heartbeats."""
         if self.engaged:
             more = tuple(each for each in instances if each not in self._held)
             self._held.update(dict.fromkeys(more))
-            return Decision(Verdict.HELD, more) if more else None
+            return Decision(DecisionKind.HELD, more) if more else None
         for each in instances:
             self._recent.pop(each, None)
             self._recent[each] = now
-        self._forget_old(now)
+        self._prune(now)
         if not too_many(len(self._recent), total, self.settings):
             return None
         self.engaged = True
         self.until = now + self.settings.hold_s
         self._held = dict.fromkeys(self._recent)
         self._recent.clear()
-        return Decision(Verdict.ENGAGED, self.held)
+        return Decision(DecisionKind.ENGAGED, self.held)
 
-    def hold_too(self, instances: Iterable[int]) -> None:
+    def also_hold(self, instances: Iterable[int]) -> None:
         """Adds instances to an active hold, regardless of when they missed their heartbeats."""
         assert self.engaged, "self-preservation is not engaged"
         self._held.update(dict.fromkeys(instances))
 
-    def gone(self, instances: Iterable[int], total: int) -> Decision | None:
+    def discard(self, instances: Iterable[int], total: int) -> Decision | None:
         """Records instances that recovered or were removed."""
         for each in instances:
             self._recent.pop(each, None)
             self._held.pop(each, None)
         if self.engaged and not too_many(len(self._held), total, self.settings):
-            return self._end(Verdict.RECOVERED)
+            return self._end(DecisionKind.RECOVERED)
         return None
 
     def tick(self, now: float) -> Decision | None:
         """Ends the hold if it has timed out, and discards misses outside the window."""
         if self.engaged and now >= self.until:
-            return self._end(Verdict.TIMED_OUT)
-        self._forget_old(now)
+            return self._end(DecisionKind.TIMED_OUT)
+        self._prune(now)
         return None
 
     def lift(self) -> Decision | None:
         """Ends the hold at an operator's request."""
-        return self._end(Verdict.LIFTED) if self.engaged else None
+        return self._end(DecisionKind.LIFTED) if self.engaged else None
 
     def confirm(self) -> Decision | None:
         """Ends the hold because an operator confirmed that the held instances are gone."""
-        return self._end(Verdict.CONFIRMED) if self.engaged else None
+        return self._end(DecisionKind.CONFIRMED) if self.engaged else None
 
-    def _end(self, verdict: Verdict) -> Decision:
-        let_go = self.held
+    def _end(self, verdict: DecisionKind) -> Decision:
+        released = self.held
         self.engaged = False
         self._held.clear()
         self._recent.clear()
-        return Decision(verdict, let_go)
+        return Decision(verdict, released)
 
-    def _forget_old(self, now: float) -> None:
+    def _prune(self, now: float) -> None:
         oldest = now - self.settings.window_s
         while self._recent:
             first = next(iter(self._recent))

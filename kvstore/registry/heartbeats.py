@@ -18,14 +18,14 @@ from kvstore.registry.catalog import Catalog
 from kvstore.registry.errors import not_written
 from kvstore.registry.limits import HEARTBEAT_CHUNK
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.users import MEMBER, Asker
+from kvstore.store.node.users import MEMBER, Principal
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Beaten", "Heartbeats")
+__all__ = ("HeartbeatCallback", "Heartbeats")
 
-Beaten = Done[list[int]]
+HeartbeatCallback = Done[list[int]]
 """Callback that receives the TTLs, with 0 for unregistered instances, or an error."""
 
 
@@ -41,7 +41,7 @@ class Heartbeats:
         self,
         leases: Sequence[int],
         names: Sequence[InstanceName],
-        done: Beaten,
+        done: HeartbeatCallback,
         permitted: bool = False,
     ) -> None:
         """Processes heartbeats. `done` receives a TTL for each lease, followed by one for each
@@ -50,10 +50,10 @@ class Heartbeats:
         `permitted` is as in `Node.lease_keep_alive`.
         """
         catalog = self._catalog
-        known = all(catalog.on_lease(lease) is not None for lease in leases) and all(
+        all_known = all(catalog.on_lease(lease) is not None for lease in leases) and all(
             catalog.entry(name) is not None for name in names
         )
-        if known:
+        if all_known:
             self._renew([*leases, *map(self._lease_of, names)], done, permitted)
             return
 
@@ -73,49 +73,49 @@ class Heartbeats:
         task.add_done_callback(lambda done: self._catching_up.pop(done, None))
 
     def pending(
-        self, leases: Sequence[int], names: Sequence[InstanceName], asker: Asker | None
+        self, leases: Sequence[int], names: Sequence[InstanceName], principal: Principal | None
     ) -> AbstractContextManager[None]:
         """Keeps these instances alive while their heartbeat waits for this member to catch up."""
-        return self._node.renewals.keeping_alive([*leases, *map(self._lease_of, names)], asker)
+        return self._node.renewals.keeping_alive([*leases, *map(self._lease_of, names)], principal)
 
     def _lease_of(self, name: InstanceName) -> int:
         """Returns the lease that the registry granted to an instance, or 0."""
         entry = self._catalog.entry(name)
         return entry.lease if entry is not None and entry.owned else 0
 
-    def _renew(self, leases: list[int], done: Beaten, permitted: bool) -> None:
+    def _renew(self, leases: list[int], done: HeartbeatCallback, permitted: bool) -> None:
         """Renews leases in sequential chunks, skipping those that do not belong to instances."""
         ours = [lease for lease in leases if self._catalog.on_lease(lease) is not None]
         renewed: list[int] = []
 
-        def go_on() -> None:
+        def renew_next() -> None:
             chunk = ours[len(renewed) : len(renewed) + HEARTBEAT_CHUNK]
             if not chunk:
                 done(self._ttls(leases, dict(zip(ours, renewed, strict=True))), None)
             elif len(ours) == 1:
                 # Use the single keep-alive path, which a follower batches per event loop iteration.
-                self._node.lease_keep_alive(chunk[0], one_answered, permitted)
+                self._node.lease_keep_alive(chunk[0], on_one_renewed, permitted)
             else:
-                self._node.renew_leases(chunk, answered, permitted)
+                self._node.renew_leases(chunk, on_renewed, permitted)
 
-        def one_answered(ttl: int | None, error: EtcdError | None) -> None:
-            answered(None if error is not None else [ttl or 0], error)
+        def on_one_renewed(ttl: int | None, error: EtcdError | None) -> None:
+            on_renewed(None if error is not None else [ttl or 0], error)
 
-        def answered(ttls: list[int] | None, error: EtcdError | None) -> None:
+        def on_renewed(ttls: list[int] | None, error: EtcdError | None) -> None:
             if error is not None:
                 done(None, not_written(error))
             elif ttls is not None:
                 renewed.extend(ttls)
-                go_on()
+                renew_next()
 
-        go_on()
+        renew_next()
 
     def _ttls(self, leases: list[int], renewed: dict[int, int]) -> list[int]:
         """Returns the heartbeat TTLs, which are shorter than the lease TTLs."""
         ttls = []
         for lease in leases:
             entry = self._catalog.on_lease(lease) if renewed.get(lease) else None
-            ttls.append(0 if entry is None else entry.known.ttl_s)
+            ttls.append(0 if entry is None else entry.valid_instance.ttl_s)
         return ttls
 
     def close(self) -> None:

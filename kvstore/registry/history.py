@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvstore.errors import Code, EtcdError
-from kvstore.model.instances import Instance, Invalid, Reason, decode
+from kvstore.model.instances import Instance, Reason, ValidationError, decode
 from kvstore.model.names import (
     SERVICES_PREFIX,
     InstanceName,
@@ -24,18 +24,18 @@ from kvstore.model.times import rfc3339
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.lifecycle import event_of, reason_of
 from kvstore.registry.limits import HISTORY_SLICE_RECORDS
-from kvstore.store.machine import DELETE, Job, JournalRecord, View
+from kvstore.store.machine import DELETE, Job, JournalRecord, StateView
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("History", "Past", "Then", "What")
+__all__ = ("History", "PastService", "PastInstance", "HistoryEvent")
 
 
-About = ServiceName | InstanceName | str | None
+HistoryScope = ServiceName | InstanceName | str | None
 
 
-class What(NamedTuple):
+class HistoryEvent(NamedTuple):
     """An event in an instance's history."""
 
     revision: int
@@ -50,7 +50,7 @@ class What(NamedTuple):
     invalid."""
 
 
-class Then(NamedTuple):
+class PastInstance(NamedTuple):
     """An instance at a past revision."""
 
     name: InstanceName
@@ -60,13 +60,13 @@ class Then(NamedTuple):
     """The reason if `instance` is None, otherwise ""."""
 
 
-class Past(NamedTuple):
+class PastService(NamedTuple):
     """A service at a past revision."""
 
     revision: int
     time_ms: int
     """Time of the last change up to that revision."""
-    instances: list[Then]
+    instances: list[PastInstance]
     """Sorted by ID."""
 
 
@@ -80,7 +80,7 @@ class History:
         """Returns the revision and time in ms of the oldest record, or None if the journal is
         empty."""
 
-        def reading(view: View) -> Job[tuple[int, int] | None]:
+        def reading(view: StateView) -> Job[tuple[int, int] | None]:
             oldest = view.journal_oldest()
             return None if oldest is None else (oldest.revision, oldest.time_ms)
             yield
@@ -91,7 +91,7 @@ class History:
         """Returns a revision with the state at `time_ms`, or 0 if that time predates the
         history."""
 
-        def reading(view: View) -> Job[int]:
+        def reading(view: StateView) -> Job[int]:
             oldest = view.journal_oldest()
             if oldest is None or time_ms < oldest.time_ms:
                 return 0
@@ -102,30 +102,30 @@ class History:
 
     async def since(
         self,
-        of: About,
+        of: HistoryScope,
         *,
         revision: int = 0,
         until: int | None = None,
         limit: int = 1_000,
         newest_first: bool = False,
-    ) -> list[What]:
+    ) -> list[HistoryEvent]:
         """Returns the events with `revision` <= r < `until` for an instance, a service, a namespace
         (a string) or everything (None).
 
         A `revision` of 0 means the start of the journal. A revision before that start is rejected.
         """
 
-        def reading(view: View) -> Job[list[What]]:
+        def reading(view: StateView) -> Job[list[HistoryEvent]]:
             if revision:
-                _check_kept(view, revision)
-            found: list[What] = []
+                _check_retained(view, revision)
+            found: list[HistoryEvent] = []
             prefix = _prefix(of)
             records = view.journal_of(prefix, revision, until, newest_first=newest_first)
             for at, record in enumerate(records, 1):
                 if record is not None and _is_of(record.key, prefix, of):
-                    what = _what(record)
-                    if what is not None:
-                        found.append(what)
+                    event = _to_event(record)
+                    if event is not None:
+                        found.append(event)
                 if len(found) == limit:
                     break
                 if at % HISTORY_SLICE_RECORDS == 0:
@@ -140,12 +140,12 @@ class History:
         *,
         revision: int | None = None,
         time_ms: int | None = None,
-    ) -> Past:
+    ) -> PastService:
         """Returns a service's instances at a revision or time. Raises OUT_OF_RANGE if that is no
         longer retained."""
         assert (revision is None) != (time_ms is None), "pass exactly one of revision and time_ms"
 
-        def reading(view: View) -> Job[Past]:
+        def reading(view: StateView) -> Job[PastService]:
             at = _revision_at(view, time_ms) if time_ms is not None else revision
             assert at is not None
             if at > view.revision:
@@ -162,13 +162,13 @@ class History:
             else:
                 values = yield from _from_store(view, service, at)
             newest = next(view.journal(0, at + 1, newest_first=True), None)
-            then = [_then(key, value) for key, value in sorted(values.items())]
-            return Past(at, newest.time_ms if newest is not None else 0, then)
+            instances = [_past_instance(key, value) for key, value in sorted(values.items())]
+            return PastService(at, newest.time_ms if newest is not None else 0, instances)
 
         return await self._node.reading(reading, linearizable=False)
 
 
-def _prefix(of: About) -> bytes:
+def _prefix(of: HistoryScope) -> bytes:
     match of:
         case InstanceName():
             return instance_key(of)
@@ -180,11 +180,11 @@ def _prefix(of: About) -> bytes:
             return b""
 
 
-def _is_of(key: bytes, prefix: bytes, of: About) -> bool:
+def _is_of(key: bytes, prefix: bytes, of: HistoryScope) -> bool:
     return key == prefix if isinstance(of, InstanceName) else key.startswith(prefix)
 
 
-def _check_kept(view: View, revision: int) -> None:
+def _check_retained(view: StateView, revision: int) -> None:
     """Rejects a revision that predates the journal."""
     oldest = view.journal_oldest()
     if oldest is not None and revision < oldest.revision:
@@ -198,7 +198,7 @@ def _too_old(oldest: JournalRecord) -> EtcdError:
     )
 
 
-def _revision_at(view: View, time_ms: int) -> int:
+def _revision_at(view: StateView, time_ms: int) -> int:
     """Finds a revision with the state at `time_ms` by binary search. Log time never decreases."""
     oldest = view.journal_oldest()
     if oldest is None:
@@ -220,7 +220,9 @@ def _revision_at(view: View, time_ms: int) -> int:
     return view.revision if following is None else following.revision - 1
 
 
-def _from_store(view: View, service: ServiceName, revision: int) -> Job[dict[bytes, bytes | None]]:
+def _from_store(
+    view: StateView, service: ServiceName, revision: int
+) -> Job[dict[bytes, bytes | None]]:
     """Returns a service's keys and values at a revision that is not compacted."""
     values: dict[bytes, bytes | None] = {}
     start = service_prefix(service)
@@ -229,8 +231,8 @@ def _from_store(view: View, service: ServiceName, revision: int) -> Job[dict[byt
         request = RangeRequest(
             key=start, range_end=end, revision=revision, limit=HISTORY_SLICE_RECORDS
         )
-        answer = yield from view.range(request)
-        page = RangeResponse.FromString(answer.body)
+        response = yield from view.range(request)
+        page = RangeResponse.FromString(response.body)
         values.update((kv.key, kv.value) for kv in page.kvs)
         if not page.more:
             return values
@@ -239,7 +241,7 @@ def _from_store(view: View, service: ServiceName, revision: int) -> Job[dict[byt
 
 
 def _from_journal(
-    view: View, service: ServiceName, revision: int
+    view: StateView, service: ServiceName, revision: int
 ) -> Job[dict[bytes, bytes | None]]:
     """Reconstructs a service's keys and values at a compacted revision. A value of None is unknown.
 
@@ -247,7 +249,7 @@ def _from_journal(
     only later records existed if the first is its deletion, or if it was registered earlier. An
     instance without records has its current state.
     """
-    _check_kept(view, revision)
+    _check_retained(view, revision)
     prefix = service_prefix(service)
     values: dict[bytes, bytes | None] = {}
     seen: dict[bytes, None] = {}
@@ -267,7 +269,7 @@ def _from_journal(
             if record.op == DELETE:
                 values[record.key] = record.value
             else:
-                later = _then(record.key, record.value).instance
+                later = _past_instance(record.key, record.value).instance
                 if later is not None and later.registered_ms <= time_ms:
                     values[record.key] = None
         seen[record.key] = None
@@ -276,23 +278,23 @@ def _from_journal(
     return values
 
 
-def _then(key: bytes, value: bytes | None) -> Then:
+def _past_instance(key: bytes, value: bytes | None) -> PastInstance:
     try:
         name = split_key(key)
-    except Invalid as error:
-        return Then(InstanceName("", "", key.decode("utf-8", "replace")), None, str(error))
+    except ValidationError as error:
+        return PastInstance(InstanceName("", "", key.decode("utf-8", "replace")), None, str(error))
     if value is None:
-        return Then(name, None, "its state at that time is no longer retained")
+        return PastInstance(name, None, "its state at that time is no longer retained")
     try:
-        return Then(name, decode(value, name), "")
-    except Invalid as error:
-        return Then(name, None, str(error))
+        return PastInstance(name, decode(value, name), "")
+    except ValidationError as error:
+        return PastInstance(name, None, str(error))
 
 
-def _what(record: JournalRecord) -> What | None:
+def _to_event(record: JournalRecord) -> HistoryEvent | None:
     """Converts a journal record to an event. Returns None if its key is not an instance key."""
-    name, instance, _ = _then(record.key, record.value)
+    name, instance, _ = _past_instance(record.key, record.value)
     if not name.service:
         return None
     reason = reason_of(record)
-    return What(record.revision, record.time_ms, name, event_of(reason), reason, instance)
+    return HistoryEvent(record.revision, record.time_ms, name, event_of(reason), reason, instance)

@@ -14,17 +14,17 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import Any, Final
 
-from kvstore.model.instances import ISSUERS, Instance, Invalid, Reason, Status
+from kvstore.model.instances import ISSUERS, Instance, Reason, Status, ValidationError
 from kvstore.model.limits import CHECKS_MAX, REASON_CHARS_MAX
-from kvstore.store.machine import DELETE, Cause, JournalRecord
+from kvstore.store.machine import DELETE, ChangeCause, JournalRecord
 
 __all__ = (
     "EVENTS",
     "WRITTEN_BY_CLIENT",
-    "Pulse",
+    "HeartbeatState",
     "after_check",
     "after_override",
-    "after_pulse",
+    "after_heartbeat_state",
     "after_report",
     "after_result",
     "deregistered",
@@ -51,7 +51,7 @@ _CONFIRMED: Final = "no heartbeat, and an operator confirmed that it is gone"
 WRITTEN_BY_CLIENT: Final = Reason("updated", "written by a client")
 
 
-class Pulse(Enum):
+class HeartbeatState(Enum):
     """An instance's heartbeat state as seen by the leader."""
 
     BEATING = "beating"
@@ -70,11 +70,11 @@ def event_of(reason: Reason) -> str:
 def reason_of(record: JournalRecord) -> Reason:
     """Returns the reason for a journal record."""
     match record.cause:
-        case Cause.REGISTRY:
+        case ChangeCause.REGISTRY:
             return Reason.of_line(record.reason)
-        case Cause.LEASE_EXPIRED:
+        case ChangeCause.LEASE_EXPIRED:
             return Reason("expired", "its lease expired")
-        case Cause.LEASE_REVOKED:
+        case ChangeCause.LEASE_REVOKED:
             return Reason("deregistered", "its lease was revoked")
     if record.op == DELETE:
         return Reason("deregistered", "deleted by a client")
@@ -118,21 +118,21 @@ def after_result(
     only of output.
     """
     if status not in _WORST_FIRST:
-        raise Invalid(
+        raise ValidationError(
             f"invalid check status {status}: expected one of {', '.join(sorted(_WORST_FIRST))}"
         )
     name = str(result.get("name", ""))
     before = (instance.check or {}).get("results", {})
     results: dict[str, Any] = dict(before) if isinstance(before, Mapping) else {}
-    told = results.get(name)
-    if isinstance(told, Mapping) and told.get("status") == status:
-        says_why = status is Status.STARTING and _summary(told) != _summary(result)
-        is_told = name == ISSUERS and told.get("output") != result.get("output")
-        if not (says_why or is_told):
+    previous = results.get(name)
+    if isinstance(previous, Mapping) and previous.get("status") == status:
+        summary_changed = status is Status.STARTING and _summary(previous) != _summary(result)
+        issuers_changed = name == ISSUERS and previous.get("output") != result.get("output")
+        if not (summary_changed or issuers_changed):
             return instance
     results[name] = {**result, "status": str(status)}
     if len(results) > CHECKS_MAX:
-        raise Invalid(f"too many check results: {len(results)} (limit {CHECKS_MAX})")
+        raise ValidationError(f"too many check results: {len(results)} (limit {CHECKS_MAX})")
     check = {"results": results}
     if instance.reported in (Status.DRAINING, Status.OUT_OF_SERVICE):
         reason = Reason("updated", text or f"check {name!r} reported {status}")
@@ -164,14 +164,14 @@ def after_override(instance: Instance, status: Status | None, text: str, now_ms:
     return instance.changed(Reason(code, text), now_ms, override=status)
 
 
-def after_pulse(instance: Instance, pulse: Pulse, now_ms: int) -> Instance:
+def after_heartbeat_state(instance: Instance, state: HeartbeatState, now_ms: int) -> Instance:
     """Applies the heartbeat state that the leader determined."""
-    if pulse is Pulse.BEATING:
+    if state is HeartbeatState.BEATING:
         if not (instance.silent or instance.stale):
             return instance
         reason = Reason("recovered", "heartbeats resumed")
         return instance.changed(reason, now_ms, silent=False, stale=False)
-    if pulse is Pulse.HELD:
+    if state is HeartbeatState.HELD:
         if instance.stale:
             return instance
         reason = Reason(
@@ -182,7 +182,7 @@ def after_pulse(instance: Instance, pulse: Pulse, now_ms: int) -> Instance:
         return instance.changed(reason, now_ms, silent=False, stale=True)
     if instance.silent:
         return instance
-    if pulse is Pulse.CONFIRMED:
+    if state is HeartbeatState.CONFIRMED:
         reason = Reason("confirmed", _CONFIRMED)
     else:
         reason = Reason("missed_heartbeat", f"no heartbeat for {instance.ttl_s} s")

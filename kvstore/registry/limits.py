@@ -8,8 +8,8 @@ __all__ = (
     "ACK_SLICE_S",
     "ACK_WAITS_MAX",
     "ACK_WAIT_MAX_S",
-    "ALIKE_BYTES_MAX",
-    "ALIKE_MAX",
+    "TEMPLATE_BYTES_MAX",
+    "TEMPLATES_MAX",
     "BEATS_PER_TTL",
     "CHANGE_ATTEMPTS",
     "CHECKER_LEAVE_S",
@@ -17,11 +17,11 @@ __all__ = (
     "CHECKING_JITTER",
     "CHECKING_RENEWALS",
     "CHECKING_RETRY_S",
-    "CHECKING_SOON_S",
-    "CHECKING_TELLERS",
+    "FIRST_CHECK_S",
+    "CHECK_WRITE_CONCURRENCY",
     "CHECKING_TICK_S",
     "CLOCK_STEP_S",
-    "CONFIRMED_PAUSE_S",
+    "CONFIRMED_REMOVAL_DELAY_S",
     "EXPLAIN_EVENTS",
     "EXPLAIN_LEASE_S",
     "GUARD_AT_LEAST",
@@ -31,21 +31,21 @@ __all__ = (
     "HEARTBEAT_CHUNK",
     "HEARTBEAT_MARGIN_S",
     "HISTORY_SLICE_RECORDS",
-    "JOINING_WAIT_S",
-    "KEEPER_BATCH_BYTES",
-    "KEEPER_BATCH_ITEMS",
-    "KEEPER_RETRY_S",
-    "KEEPER_SLICE_ITEMS",
-    "KEEPER_TICK_S",
-    "LIVENESS_TURN_MAX",
-    "REACHED_LOOK_S",
+    "BATCH_WAIT_S",
+    "WRITE_BATCH_BYTES",
+    "WRITE_BATCH_ITEMS",
+    "EXPIRY_RETRY_S",
+    "WRITE_SLICE_ITEMS",
+    "EXPIRY_TICK_S",
+    "DEADLINES_PER_ITERATION",
+    "REVISION_POLL_S",
     "READING_SLICE_INSTANCES",
     "REBUILD_RETRY_S",
     "REBUILD_SLICE_INSTANCES",
     "RECENT_DELTAS",
     "REMOVAL_RETRY_S",
     "RESUME_WAIT_S",
-    "RETURN_S",
+    "RECONNECT_S",
     "STANDSTILL_S",
     "SUBSCRIBER_EVENTS_MAX",
     "SUBSCRIBER_ID_CHARS_MAX",
@@ -54,8 +54,8 @@ __all__ = (
     "WATCH_TICK_S",
 )
 
-ALIKE_MAX: Final = 1_024
-ALIKE_BYTES_MAX: Final = 2 * 1024
+TEMPLATES_MAX: Final = 1_024
+TEMPLATE_BYTES_MAX: Final = 2 * 1024
 """Maximum number of cached instance templates, and maximum size of a value that can use one."""
 
 GUARD_PERCENT: Final = 30
@@ -64,26 +64,26 @@ GUARD_WINDOW_S: Final = 60.0
 GUARD_HOLD_MAX_S: Final = 600.0
 """Self-preservation defaults: if more than this percentage, and at least this number, of a
 service's instances miss their heartbeats within the window, they are held for at most this long."""
-CONFIRMED_PAUSE_S: Final = 2.0
+CONFIRMED_REMOVAL_DELAY_S: Final = 2.0
 """How long an instance confirmed as gone stays DOWN before removal, so that watchers see the
 status."""
 
-LIVENESS_TURN_MAX: Final = 2_500
+DEADLINES_PER_ITERATION: Final = 2_500
 """Deadlines processed per event loop iteration. Each takes about 4 µs in total."""
 REMOVAL_RETRY_S: Final = 2.0
 """Delay before retrying a removal."""
 
-KEEPER_TICK_S: Final = 0.1
+EXPIRY_TICK_S: Final = 0.1
 """Interval at which the leader checks deadlines."""
 STANDSTILL_S: Final = 1.0
 """Unused; retained for backward compatibility. The lease clock accounts for a paused process."""
-KEEPER_RETRY_S: Final = 0.5
+EXPIRY_RETRY_S: Final = 0.5
 """Delay after a batch could not be proposed."""
-KEEPER_BATCH_ITEMS: Final = 100
-KEEPER_BATCH_BYTES: Final = 1024**2
+WRITE_BATCH_ITEMS: Final = 100
+WRITE_BATCH_BYTES: Final = 1024**2
 """Maximum size of a BATCH entry. Other writes queue behind it: on two cores, 1,000 items took 0.2
 to 0.7 s and 100 take about 30 ms."""
-KEEPER_SLICE_ITEMS: Final = 250
+WRITE_SLICE_ITEMS: Final = 250
 """Instances updated and encoded per event loop iteration. Each takes about 40 µs."""
 CLOCK_STEP_S: Final = 10.0
 """While there are instances, the leader advances log time at least this often."""
@@ -97,7 +97,7 @@ HEARTBEAT_MARGIN_S: Final = 0.2
 HISTORY_SLICE_RECORDS: Final = 1_000
 """Journal records scanned per event loop iteration."""
 
-JOINING_WAIT_S: Final = 0.02
+BATCH_WAIT_S: Final = 0.02
 """Maximum time that a change waits for in-flight entries in order to be batched."""
 CHANGE_ATTEMPTS: Final = 6
 """Maximum number of attempts for a change that conflicts with concurrent changes."""
@@ -115,7 +115,7 @@ RECENT_DELTAS: Final = 10_000
 """Number of recent changes retained for watchers that resume."""
 RESUME_WAIT_S: Final = 3.0
 """How long a member that is behind a resuming watcher waits to catch up."""
-REACHED_LOOK_S: Final = 0.05
+REVISION_POLL_S: Final = 0.05
 """Polling interval during that wait."""
 SUBSCRIBER_EVENTS_MAX: Final = 2_000
 """Maximum backlog of events per subscriber. A slower subscriber gets a new snapshot."""
@@ -133,7 +133,7 @@ ACK_SLICE_S: Final = 0.5
 ACK_WAITS_MAX: Final = 256
 """Maximum number of changes awaiting acknowledgment on a member. Further requests are rejected."""
 
-RETURN_S: Final = 7.0
+RECONNECT_S: Final = 7.0
 """Time for all watching clients to reconnect after their member restarts. Proxies retry at least
 every 5 s and have a 2 s connect timeout."""
 
@@ -148,8 +148,8 @@ CHECKING_TICK_S: Final = 0.2
 """Interval at which a member updates its assignments and sends due heartbeats."""
 CHECKING_RENEWALS: Final = 5_000
 """Maximum number of leases per renewal request."""
-CHECKING_TELLERS: Final = 32
+CHECK_WRITE_CONCURRENCY: Final = 32
 """Maximum number of instances whose results are written concurrently."""
 CHECKING_RETRY_S: Final = 0.5
-CHECKING_SOON_S: Final = 0.5
+FIRST_CHECK_S: Final = 0.5
 """A new instance gets its first check within this time."""

@@ -13,15 +13,15 @@ import heapq
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from kvstore.registry.limits import CONFIRMED_PAUSE_S, REMOVAL_RETRY_S
+from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
 
-__all__ = ("Due", "Liveness", "Tracked")
+__all__ = ("DueLeases", "Liveness", "TrackedLease")
 
 _HEAP_SLACK = 1_024
 """Number of outdated heap records tolerated before a rebuild."""
 
 
-class Tracked(NamedTuple):
+class TrackedLease(NamedTuple):
     """An instance to track."""
 
     lease: int
@@ -31,7 +31,7 @@ class Tracked(NamedTuple):
     """Whether this or an earlier leader has already recorded a missed heartbeat."""
 
 
-class Due(NamedTuple):
+class DueLeases(NamedTuple):
     """Leases whose deadlines have passed."""
 
     silent: list[int]
@@ -41,12 +41,12 @@ class Due(NamedTuple):
     while it is tracked."""
 
 
-class _Pulse:
+class _LeaseState:
     """The tracking state of one lease."""
 
     __slots__ = ("at", "grace_s", "held", "last", "lease", "remove_at", "silent", "ttl_s")
 
-    def __init__(self, tracked: Tracked, now: float) -> None:
+    def __init__(self, tracked: TrackedLease, now: float) -> None:
         self.lease = tracked.lease
         self.ttl_s = tracked.ttl_s
         self.grace_s = tracked.grace_s
@@ -68,16 +68,16 @@ class Liveness:
     def __init__(self, margin_s: float = 0.0) -> None:
         """`margin_s` allows for the time that a punctual heartbeat takes to reach this table."""
         self._margin_s = margin_s
-        self._pulses: dict[int, _Pulse] = {}
+        self._states: dict[int, _LeaseState] = {}
         self._heap: list[tuple[float, int]] = []
 
     def __len__(self) -> int:
-        return len(self._pulses)
+        return len(self._states)
 
     def __contains__(self, lease: int) -> bool:
-        return lease in self._pulses
+        return lease in self._states
 
-    def promote(self, leases: Iterable[Tracked], now: float) -> None:
+    def promote(self, leases: Iterable[TrackedLease], now: float) -> None:
         """Starts tracking as the new leader. Every instance gets its full TTL, and one that has
         missed a heartbeat also gets its full grace period.
 
@@ -85,114 +85,114 @@ class Liveness:
         """
         self.demote()
         for tracked in leases:
-            self._pulses[tracked.lease] = _Pulse(tracked, now)
+            self._states[tracked.lease] = _LeaseState(tracked, now)
         self._rebuild()
 
     def demote(self) -> None:
         """Clears the table when this member loses leadership."""
-        self._pulses.clear()
+        self._states.clear()
         self._heap.clear()
 
-    def track(self, tracked: Tracked, now: float) -> None:
+    def track(self, tracked: TrackedLease, now: float) -> None:
         """Starts tracking an instance, or updates its TTL and grace period."""
-        pulse = self._pulses.get(tracked.lease)
-        if pulse is None:
-            pulse = self._pulses[tracked.lease] = _Pulse(tracked, now)
-        elif (pulse.ttl_s, pulse.grace_s) == (tracked.ttl_s, tracked.grace_s):
+        state = self._states.get(tracked.lease)
+        if state is None:
+            state = self._states[tracked.lease] = _LeaseState(tracked, now)
+        elif (state.ttl_s, state.grace_s) == (tracked.ttl_s, tracked.grace_s):
             return
         else:
-            if pulse.silent:
-                pulse.remove_at += tracked.ttl_s + tracked.grace_s - pulse.ttl_s - pulse.grace_s
-            pulse.ttl_s, pulse.grace_s = tracked.ttl_s, tracked.grace_s
-        self._push(pulse, pulse.deadline(self._margin_s))
+            if state.silent:
+                state.remove_at += tracked.ttl_s + tracked.grace_s - state.ttl_s - state.grace_s
+            state.ttl_s, state.grace_s = tracked.ttl_s, tracked.grace_s
+        self._push(state, state.deadline(self._margin_s))
 
-    def forget(self, lease: int) -> None:
+    def untrack(self, lease: int) -> None:
         """Stops tracking a lease."""
-        self._pulses.pop(lease, None)
+        self._states.pop(lease, None)
 
     def is_silent(self, lease: int) -> bool:
         """Returns whether a tracked lease has missed its heartbeat."""
-        pulse = self._pulses.get(lease)
-        return pulse is not None and pulse.silent
+        state = self._states.get(lease)
+        return state is not None and state.silent
 
     def renewed(self, leases: Sequence[int], now: float) -> list[int]:
         """Records heartbeats and returns the leases that recovered. Ignores unknown leases."""
         recovered: list[int] = []
-        known = self._pulses.get
+        lookup = self._states.get
         for lease in leases:
-            pulse = known(lease)
-            if pulse is None:
+            state = lookup(lease)
+            if state is None:
                 continue
-            pulse.last = now
-            if pulse.silent:
-                pulse.silent = pulse.held = False
+            state.last = now
+            if state.silent:
+                state.silent = state.held = False
                 recovered.append(lease)
-                self._push(pulse, pulse.deadline(self._margin_s))
+                self._push(state, state.deadline(self._margin_s))
         return recovered
 
     def hold(self, leases: Iterable[int]) -> None:
         """Suspends the removal of leases that have missed their heartbeats."""
         for lease in leases:
-            pulse = self._pulses.get(lease)
-            if pulse is not None and pulse.silent:
-                pulse.held = True
+            state = self._states.get(lease)
+            if state is not None and state.silent:
+                state.held = True
 
-    def let_go(self, leases: Iterable[int], now: float, *, gone: bool) -> None:
+    def release(self, leases: Iterable[int], now: float, *, removed: bool) -> None:
         """Releases held leases, giving each at least its grace period from now.
 
-        With `gone`, they become overdue as soon as watchers have had time to see them DOWN.
+        With `removed`, they become overdue as soon as watchers have had time to see them DOWN.
         """
         for lease in leases:
-            pulse = self._pulses.get(lease)
-            if pulse is not None and pulse.held:
-                pulse.held = False
-                if gone:
-                    pulse.remove_at = now + CONFIRMED_PAUSE_S
+            state = self._states.get(lease)
+            if state is not None and state.held:
+                state.held = False
+                if removed:
+                    state.remove_at = now + CONFIRMED_REMOVAL_DELAY_S
                 else:
-                    pulse.remove_at = max(pulse.remove_at, now + pulse.grace_s)
-                self._push(pulse, pulse.remove_at)
+                    state.remove_at = max(state.remove_at, now + state.grace_s)
+                self._push(state, state.remove_at)
 
     def has_due(self, now: float) -> bool:
         """Returns whether any heap record is due."""
         return bool(self._heap) and self._heap[0][0] <= now
 
-    def due(self, now: float, at_most: int) -> Due:
+    def due(self, now: float, at_most: int) -> DueLeases:
         """Returns the leases whose deadlines have passed, examining at most `at_most` heap
         records."""
         silent: list[int] = []
         overdue: list[int] = []
-        heap, pulses = self._heap, self._pulses
+        heap, states = self._heap, self._states
         while heap and heap[0][0] <= now and at_most > 0:
             at_most -= 1
             at, lease = heapq.heappop(heap)
-            pulse = pulses.get(lease)
-            if pulse is None or pulse.at != at:
+            state = states.get(lease)
+            if state is None or state.at != at:
                 continue
-            pulse.at = 0.0
-            if pulse.deadline(self._margin_s) > now:
-                self._push(pulse, pulse.deadline(self._margin_s))
-            elif not pulse.silent:
-                pulse.silent = True
-                pulse.remove_at = pulse.last + pulse.ttl_s + pulse.grace_s
+            state.at = 0.0
+            if state.deadline(self._margin_s) > now:
+                self._push(state, state.deadline(self._margin_s))
+            elif not state.silent:
+                state.silent = True
+                state.remove_at = state.last + state.ttl_s + state.grace_s
                 silent.append(lease)
-                self._push(pulse, pulse.remove_at)
-            elif not pulse.held:
+                self._push(state, state.remove_at)
+            elif not state.held:
                 overdue.append(lease)
-                pulse.remove_at = now + REMOVAL_RETRY_S
-                self._push(pulse, pulse.remove_at)
-            # A held lease gets a new heap record from `let_go` or its next heartbeat.
-        return Due(silent, overdue)
+                state.remove_at = now + REMOVAL_RETRY_S
+                self._push(state, state.remove_at)
+            # A held lease gets a new heap record from `release` or its next heartbeat.
+        return DueLeases(silent, overdue)
 
-    def _push(self, pulse: _Pulse, at: float) -> None:
-        if pulse.at == at:
+    def _push(self, state: _LeaseState, at: float) -> None:
+        if state.at == at:
             return
-        pulse.at = at
-        heapq.heappush(self._heap, (at, pulse.lease))
-        if len(self._heap) > 2 * len(self._pulses) + _HEAP_SLACK:
+        state.at = at
+        heapq.heappush(self._heap, (at, state.lease))
+        if len(self._heap) > 2 * len(self._states) + _HEAP_SLACK:
             self._rebuild()
 
     def _rebuild(self) -> None:
-        for pulse in self._pulses.values():
-            pulse.at = pulse.deadline(self._margin_s)
-        self._heap = [(pulse.at, pulse.lease) for pulse in self._pulses.values()]
+        for state in self._states.values():
+            state.at = state.deadline(self._margin_s)
+        self._heap = [(state.at, state.lease) for state in self._states.values()]
         heapq.heapify(self._heap)

@@ -13,23 +13,23 @@ from typing import NamedTuple
 
 from kvstore.model.names import ServiceName, service_prefix
 from kvstore.model.routability import StandbyRule, routable
-from kvstore.registry.catalog import Catalog, Entry, GuardNote, Service
+from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord, Service
 from kvstore.registry.limits import READING_SLICE_INSTANCES
 from kvstore.registry.selection import Selection
 
-__all__ = ("Answer", "Summary", "chosen_entries", "read_entries", "read_service", "summarise")
+__all__ = ("LookupResult", "Summary", "chosen_entries", "read_entries", "read_service", "summarize")
 
 
-class Answer(NamedTuple):
+class LookupResult(NamedTuple):
     """The result of looking up a service."""
 
     revision: int
     """The store revision that the result reflects."""
     service_revision: int
-    entries: list[Entry]
+    entries: list[CatalogEntry]
     """The selected entries, in order. All are valid instances."""
     fell_back: bool
-    guard: GuardNote | None
+    guard: SelfPreservationRecord | None
     strays: dict[bytes, str]
     standby: StandbyRule
     """Which of the healthy entries receive no traffic."""
@@ -48,10 +48,10 @@ class Summary(NamedTuple):
     by_status: dict[str, int]
     tags: list[str]
     versions: list[str]
-    guard: GuardNote | None
+    guard: SelfPreservationRecord | None
 
 
-async def read_entries(entries: Iterable[Entry]) -> None:
+async def read_entries(entries: Iterable[CatalogEntry]) -> None:
     """Parses entries, yielding to the event loop periodically."""
     for at, entry in enumerate(entries, 1):
         entry.instance  # noqa: B018 - parses and caches the value
@@ -59,22 +59,24 @@ async def read_entries(entries: Iterable[Entry]) -> None:
             await asyncio.sleep(0)
 
 
-def chosen_entries(entries: Iterable[Entry], selection: Selection) -> tuple[list[Entry], bool]:
+def chosen_entries(
+    entries: Iterable[CatalogEntry], selection: Selection
+) -> tuple[list[CatalogEntry], bool]:
     """Returns a service's selected entries, and whether the selection fell back to unhealthy
     ones."""
     by_name = {entry.name: entry for entry in entries if entry.instance is not None}
-    chosen, fell_back = selection.choose(entry.known for entry in by_name.values())
+    chosen, fell_back = selection.choose(entry.valid_instance for entry in by_name.values())
     return [by_name[instance.name] for instance in chosen], fell_back
 
 
-async def read_service(catalog: Catalog, name: ServiceName, selection: Selection) -> Answer:
+async def read_service(catalog: Catalog, name: ServiceName, selection: Selection) -> LookupResult:
     """Returns a service's current instances."""
     await catalog.wait_ready()
     revision, guard = catalog.revision, catalog.guards.get(name)
     service_revision = catalog.service_revision(name)
     entries = catalog.entries(name)
     prefix = service_prefix(name)
-    strays = {key: why for key, why in catalog.strays.items() if key.startswith(prefix)}
+    strays = {key: reason for key, reason in catalog.strays.items() if key.startswith(prefix)}
     await read_entries(entries)
     chosen, fell_back = chosen_entries(entries, selection)
     for entry in entries:
@@ -82,11 +84,13 @@ async def read_service(catalog: Catalog, name: ServiceName, selection: Selection
             strays[prefix + entry.name.id.encode()] = entry.problem
     standby = StandbyRule()
     if not selection.omits_standby:
-        standby = selection.standby_rule(each.known for each in entries if not each.problem)
-    return Answer(revision, service_revision, chosen, fell_back, guard, strays, standby)
+        standby = selection.standby_rule(
+            each.valid_instance for each in entries if not each.problem
+        )
+    return LookupResult(revision, service_revision, chosen, fell_back, guard, strays, standby)
 
 
-async def summarise(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
+async def summarize(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
     """Returns summaries of the matching services, sorted by name."""
     await catalog.wait_ready()
     found = [
@@ -101,7 +105,9 @@ async def summarise(catalog: Catalog, namespace: str, prefix: str) -> list[Summa
     return summaries
 
 
-def _summary(service: Service, entries: list[Entry], guard: GuardNote | None) -> Summary:
+def _summary(
+    service: Service, entries: list[CatalogEntry], guard: SelfPreservationRecord | None
+) -> Summary:
     found = [entry.instance for entry in entries if entry.instance is not None]
     return Summary(
         service.name,

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.model.checks.reach import Network
 from kvstore.registry.catalog import Catalog
-from kvstore.registry.checking import Checking
-from kvstore.registry.expiry import Keeper
+from kvstore.registry.checking import HealthChecker
+from kvstore.registry.expiry import ExpiryManager
 from kvstore.registry.history import History
 from kvstore.registry.service import RegistryService
 
@@ -32,31 +32,31 @@ class Registry:
         self.node = node
         self.catalog = Catalog(node)
         self.history = History(node)
-        self._keeper = Keeper(node, self.catalog)
+        self._expiry = ExpiryManager(node, self.catalog)
         self.service = RegistryService(node, self.catalog, self.history)
         # Hooks that the node calls (see `kvstore.store.node.member_hooks.Overlay`).
         self.changed = self.catalog.changed
         self.members_changed = self.catalog.members_changed
-        self.led = self._keeper.led
-        self.renewed = self._keeper.renewed
-        self.held = self._keeper.held
-        self.checking: Checking | None = None
+        self.leadership_changed = self._expiry.led
+        self.renewed = self._expiry.renewed
+        self.held = self._expiry.held
+        self.health_checker: HealthChecker | None = None
         if check_networks is not None:
-            self.checking = Checking(
+            self.health_checker = HealthChecker(
                 node, self.catalog, self.service, check_networks, check_methods
             )
 
     def start(self) -> None:
         """Attaches to the node, loads the catalog and starts the background tasks."""
-        self.node.support(self)
-        self.node.duties.features.has_instances = lambda: bool(self.catalog.services)
+        self.node.attach_overlay(self)
+        self.node.background_tasks.features.has_instances = lambda: bool(self.catalog.services)
         self.catalog.load()
-        if self.checking is not None:
-            self.checking.start()
+        if self.health_checker is not None:
+            self.health_checker.start()
 
     async def stop(self) -> None:
         """Stops the background tasks before the node stops. The catalog still serves reads."""
-        if self.checking is not None:
-            await self.checking.stop()
+        if self.health_checker is not None:
+            await self.health_checker.stop()
         self.service.close()
-        await self._keeper.stop()
+        await self._expiry.stop()

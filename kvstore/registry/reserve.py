@@ -20,17 +20,24 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, PERMISSION_DENIED, EtcdError, detach
 from kvstore.model.instances import Instance, results_of
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
-from kvstore.model.names import GUARDS_PREFIX, SERVICES_PREFIX, Invalid, split_key
-from kvstore.registry.catalog import Catalog, Entry
+from kvstore.model.names import GUARDS_PREFIX, SERVICES_PREFIX, ValidationError, split_key
+from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import not_written
 from kvstore.registry.ownership import token_of, with_token
-from kvstore.registry.rights import ASKER
-from kvstore.store.machine import ANY_REVISION, MEMBER, Asker, BatchAction, BatchFailure, BatchItem
-from kvstore.store.machine.batch import settled_items
+from kvstore.registry.rights import PRINCIPAL
+from kvstore.store.machine import (
+    ANY_REVISION,
+    MEMBER,
+    BatchAction,
+    BatchFailure,
+    BatchItem,
+    Principal,
+)
+from kvstore.store.machine.batch import with_final_ttls
 from kvstore.store.machine.command import CommandKind, batch_payload
 from kvstore.store.machine.features import HEALTH_RESERVE
 from kvstore.store.machine.quota import batch_cost, reserve_bytes
-from kvstore.store.node.answers import BatchAnswer, batch_answer
+from kvstore.store.node.answers import BatchResult, decode_batch_result
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -55,42 +62,50 @@ _HEALTH_EXTRAS: Final = {"consul": ("maintenance", "of_node"), "eureka": ("lastD
 
 
 async def submit_health(
-    node: Node, items: Sequence[BatchItem], *, if_term: int = 0, asker: Asker | None = MEMBER
-) -> BatchAnswer:
+    node: Node,
+    items: Sequence[BatchItem],
+    *,
+    if_term: int = 0,
+    principal: Principal | None = MEMBER,
+) -> BatchResult:
     """Like `Node.submit_batch`, but uses the reserve if the store is full.
 
     The items must be all puts or all deletes, because a rejected batch is retried as a whole.
     """
     try:
-        response = await node.submit_batch(items, if_term=if_term, asker=asker)
+        response = await node.submit_batch(items, if_term=if_term, principal=principal)
         if not lacked_space(response):
             return response
     except EtcdError as error:
         if error != NO_SPACE:
             raise
         detach(error)
-    return await use_reserve(node, items, if_term=if_term, asker=asker)
+    return await use_reserve(node, items, if_term=if_term, principal=principal)
 
 
-def lacked_space(response: BatchAnswer) -> bool:
+def lacked_space(response: BatchResult) -> bool:
     """Returns whether the NOSPACE alarm rejected the puts of a batch."""
     return any(outcome.failure is BatchFailure.NO_SPACE for outcome in response.outcomes)
 
 
 async def use_reserve(
-    node: Node, items: Sequence[BatchItem], *, if_term: int = 0, asker: Asker | None = MEMBER
-) -> BatchAnswer:
+    node: Node,
+    items: Sequence[BatchItem],
+    *,
+    if_term: int = 0,
+    principal: Principal | None = MEMBER,
+) -> BatchResult:
     """Writes health changes to a full store. Raises NO_SPACE if the reserve is unavailable."""
-    if node.running.space.lacking:
+    if node.running.space.low_on_space:
         raise DISK_SPACE_LOW
     available = reserve_bytes(node.machine.config.quota_bytes)
-    if asker is not MEMBER:
+    if principal is not MEMBER:
         available = available * _CLIENT_PERCENT // 100
     if node.machine.over_quota(batch_cost(items) - available) or not await _enable(node):
         raise NO_SPACE
-    settled = settled_items(items, node.machine.config.min_lease_ttl_s)
-    payload = batch_payload(node.wall_ms(), if_term, settled, settled=True)
-    return batch_answer(await node.submit(CommandKind.RESERVE_BATCH, payload, asker))
+    settled = with_final_ttls(items, node.machine.config.min_lease_ttl_s)
+    payload = batch_payload(node.wall_ms(), if_term, settled, final_ttls=True)
+    return decode_batch_result(await node.submit(CommandKind.RESERVE_BATCH, payload, principal))
 
 
 async def put_in_reserve(
@@ -107,7 +122,7 @@ async def put_in_reserve(
     action = BatchAction.PUT_NEW_LEASE if lease else BatchAction.PUT_KEEP
     item = BatchItem(key, expected_mod, action, value, lease, ttl_s)
     try:
-        response = await use_reserve(node, (item,), asker=ASKER.get())
+        response = await use_reserve(node, (item,), principal=PRINCIPAL.get())
     except EtcdError as error:
         raise not_written(error) from None
     failure = response.outcomes[0].failure
@@ -118,7 +133,7 @@ async def put_in_reserve(
 
 async def _enable(node: Node) -> bool:
     """Enables the feature if every member supports it. Returns whether it is enabled."""
-    features = node.duties.features
+    features = node.background_tasks.features
     try:
         async with asyncio.timeout(_ENABLE_TIMEOUT_S):
             await features.demand(HEALTH_RESERVE)
@@ -142,13 +157,15 @@ def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
         return False
     try:
         entry = catalog.entry(split_key(item.key))
-    except Invalid:
+    except ValidationError:
         return False
     if entry is None or entry.revision != item.expected_mod:
         # The put can only fail its condition, and the caller then retries with the new state.
         return entry is None or entry.revision > item.expected_mod
     before = entry.instance
-    after = Entry(entry.name, item.value, entry.revision, entry.lease, entry.created).instance
+    after = CatalogEntry(
+        entry.name, item.value, entry.revision, entry.lease, entry.created
+    ).instance
     if before is None or after is None:
         return False
     if new_lease:

@@ -1,8 +1,8 @@
 """The principal of the current registry request, and permission checks for it.
 
-`ASKER` is a context variable, and each write carries its value into the log. Front ends set it for
-each request, and the registry's background tasks set it to the member itself. If it is unset, the
-request is anonymous, which permits little when authentication is enabled.
+`PRINCIPAL` is a context variable, and each write carries its value into the log. Front ends set it
+for each request, and the registry's background tasks set it to the member itself. If it is unset,
+the request is anonymous, which permits little when authentication is enabled.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from kvstore.model.names import ServiceName, service_prefix
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
-    from kvstore.store.node.users import Asker, Rights
+    from kvstore.store.node.users import Principal, UserPermissions
 
-__all__ = ("ASKER", "may_read", "permit_key")
+__all__ = ("PRINCIPAL", "may_read", "permit_key")
 
-ASKER: Final[ContextVar[Asker | None]] = ContextVar("ASKER", default=None)
+PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("ASKER", default=None)
 
 
 def permit_key(node: Node, key: bytes) -> None:
     """Raises unless the current user may write the key, according to this member's auth state."""
     if node.users.state.enabled:
-        node.users.permit_writing(ASKER.get(), key)
+        node.users.permit_writing(PRINCIPAL.get(), key)
 
 
-def may_read(rights: Rights | None, service: ServiceName) -> bool:
+def may_read(permissions: UserPermissions | None, service: ServiceName) -> bool:
     """Returns whether the permissions allow reading all instances of a service. None means
     unrestricted."""
-    if rights is None:
+    if permissions is None:
         return True
     prefix = service_prefix(service)
-    return rights.reading.covers(prefix, prefix[:-1] + b"0")  # "0" is the byte after "/"
+    return permissions.readable.covers(prefix, prefix[:-1] + b"0")  # "0" is the byte after "/"

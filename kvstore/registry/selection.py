@@ -15,10 +15,10 @@ from typing import NamedTuple
 from kvstore.model.instances import Instance, is_routable
 from kvstore.model.routability import StandbyRule, routable, standby_rule
 
-__all__ = ("EVERYTHING", "HEALTHY", "Chosen", "Health", "Selection")
+__all__ = ("EVERYTHING", "HEALTHY", "SelectionResult", "HealthFilter", "Selection")
 
 
-class Health(Enum):
+class HealthFilter(Enum):
     """Health filter. The values match the protobuf enum."""
 
     HEALTHY = 0
@@ -32,7 +32,7 @@ class Health(Enum):
 class Selection:
     """Filter and ordering options of a lookup. Hashable, so equal selections can share a feed."""
 
-    health: Health = Health.HEALTHY
+    health: HealthFilter = HealthFilter.HEALTHY
     tags: tuple[str, ...] = ()
     """Tags that an instance must all have."""
     version: str = ""
@@ -46,13 +46,13 @@ class Selection:
     @property
     def omits_standby(self) -> bool:
         """Whether healthy instances on standby are omitted."""
-        return self.health is not Health.ALL and not self.include_standby
+        return self.health is not HealthFilter.ALL and not self.include_standby
 
     @property
     def is_plain(self) -> bool:
         """Whether each instance can be evaluated independently, apart from standby."""
         zone_decides = self.only_preferred and self.prefer_zone
-        return self.health is not Health.HEALTHY_OR_ELSE_ALL and not zone_decides
+        return self.health is not HealthFilter.HEALTHY_OR_ELSE_ALL and not zone_decides
 
     def matches(self, instance: Instance) -> bool:
         """Returns whether an instance has the requested version and tags, regardless of health."""
@@ -66,23 +66,25 @@ class Selection:
 
     def takes(self, instance: Instance) -> bool:
         """Returns whether an `is_plain` selection includes this instance, ignoring standby."""
-        healthy = self.health is Health.ALL or self.is_healthy(instance)
+        healthy = self.health is HealthFilter.ALL or self.is_healthy(instance)
         return healthy and self.matches(instance)
 
-    def choose(self, instances: Iterable[Instance]) -> Chosen:
+    def choose(self, instances: Iterable[Instance]) -> SelectionResult:
         """Returns the selected instances in order."""
-        wanted = [each for each in instances if self.matches(each)]
+        selected = [each for each in instances if self.matches(each)]
         fell_back = False
-        if self.health is not Health.ALL:
-            healthy = [each for each in wanted if self.is_healthy(each)]
-            fell_back = self.health is Health.HEALTHY_OR_ELSE_ALL and not healthy and bool(wanted)
+        if self.health is not HealthFilter.ALL:
+            healthy = [each for each in selected if self.is_healthy(each)]
+            fell_back = (
+                self.health is HealthFilter.HEALTHY_OR_ELSE_ALL and not healthy and bool(selected)
+            )
             if not fell_back:
-                wanted = healthy if self.include_standby else list(routable(healthy))
+                selected = healthy if self.include_standby else list(routable(healthy))
         if self.only_preferred and self.prefer_zone:
-            near = [each for each in wanted if each.zone == self.prefer_zone]
-            wanted = near or wanted
-        wanted.sort(key=self.rank)
-        return Chosen(wanted, fell_back)
+            near = [each for each in selected if each.zone == self.prefer_zone]
+            selected = near or selected
+        selected.sort(key=self.rank)
+        return SelectionResult(selected, fell_back)
 
     def standby_rule(self, instances: Iterable[Instance]) -> StandbyRule:
         """Returns the rule for those of a service's instances that are healthy and match."""
@@ -97,10 +99,10 @@ class Selection:
 
 
 HEALTHY = Selection()
-EVERYTHING = Selection(Health.ALL)
+EVERYTHING = Selection(HealthFilter.ALL)
 
 
-class Chosen(NamedTuple):
+class SelectionResult(NamedTuple):
     """The instances selected from a service."""
 
     instances: list[Instance]

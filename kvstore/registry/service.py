@@ -2,7 +2,7 @@
 
 Invariants:
 
-1. An invalid request raises `Invalid` before anything is stored.
+1. An invalid request raises `ValidationError` before anything is stored.
 2. Reads are served from this member's catalog, even without a leader. Writes go through the log.
 3. Every request is idempotent and safe to retry.
 """
@@ -17,15 +17,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
-from kvstore.model.checks.places import BadPlace, id_at, place
+from kvstore.model.checks.places import BadAddressError, default_instance_id, split_address
 from kvstore.model.checks.spec import Check, sets_tls
 from kvstore.model.instances import Instance, Status, check, encode, ports_in_order
 from kvstore.model.limits import DEFAULT_TTL_S, REASON_CHARS_MAX
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     InstanceName,
-    Invalid,
     ServiceName,
+    ValidationError,
     check_instance_id,
     check_label,
     check_service,
@@ -36,13 +36,13 @@ from kvstore.model.names import (
 )
 from kvstore.model.registration import after_register
 from kvstore.registry import limits
-from kvstore.registry.catalog import Catalog, Entry, GuardNote
-from kvstore.registry.changes import Change, Writer
+from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
+from kvstore.registry.changes import InstanceUpdate, Writer
 from kvstore.registry.errors import CONTENDED, NO_CHECKERS, NO_TLS_CHECKERS, no_namespace
 from kvstore.registry.expiry import CONFIRMED
-from kvstore.registry.explanations import Explanation, Facts, explain
-from kvstore.registry.guard import GuardSettings
-from kvstore.registry.heartbeats import Beaten, Heartbeats
+from kvstore.registry.explanations import ExplainContext, Explanation, explain
+from kvstore.registry.guard import SelfPreservationSettings
+from kvstore.registry.heartbeats import HeartbeatCallback, Heartbeats
 from kvstore.registry.history import History
 from kvstore.registry.lifecycle import (
     after_override,
@@ -50,46 +50,52 @@ from kvstore.registry.lifecycle import (
     after_result,
     deregistered,
 )
-from kvstore.registry.lookups import Answer, Summary, read_service, summarise
+from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, superseded, token_of, with_token
-from kvstore.registry.rights import ASKER, permit_key
+from kvstore.registry.rights import PRINCIPAL, permit_key
 from kvstore.registry.selection import HEALTHY, Selection
-from kvstore.registry.subscribers import Acknowledged, Subscribers
-from kvstore.registry.watching import Watching
+from kvstore.registry.subscribers import AckResult, AckTracker
+from kvstore.registry.watching import WatchManager
 from kvstore.store.machine import ABSENT, BatchAction, BatchItem
 from kvstore.store.node.callbacks import awaited
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Asker
+    from kvstore.store.machine import Principal
     from kvstore.store.node.node import Node
 
-__all__ = ("Deregistered", "Drained", "Registered", "RegistryService", "placed")
+__all__ = (
+    "DeregisterResult",
+    "DrainResult",
+    "RegisterResult",
+    "RegistryService",
+    "address_and_ports",
+)
 
 
-class Registered(NamedTuple):
+class RegisterResult(NamedTuple):
     """The result of a registration."""
 
-    entry: Entry
+    entry: CatalogEntry
     created: bool
     """False if the instance already existed."""
 
 
-class Deregistered(NamedTuple):
+class DeregisterResult(NamedTuple):
     """The result of a deregistration."""
 
-    last: Entry | None
+    last: CatalogEntry | None
     """The removed entry, or None if the instance was not registered."""
-    acknowledged: Acknowledged | None
+    acknowledged: AckResult | None
     """Set if the caller requested to wait for acknowledgments."""
     superseded: bool = False
     """Another owner holds the ID, so nothing was removed."""
 
 
-class Drained(NamedTuple):
+class DrainResult(NamedTuple):
     """The result of a drain request."""
 
-    entries: list[Entry]
-    acknowledged: Acknowledged | None
+    entries: list[CatalogEntry]
+    acknowledged: AckResult | None
 
 
 class RegistryService:
@@ -99,8 +105,8 @@ class RegistryService:
         self.node = node
         self.catalog = catalog
         self.history = history
-        self.watching = Watching(node, catalog)
-        self.subscribers = Subscribers(node, catalog, self.watching)
+        self.watching = WatchManager(node, catalog)
+        self.subscribers = AckTracker(node, catalog, self.watching)
         self._writer = Writer(node, catalog)
         self._heartbeats = Heartbeats(node, catalog)
 
@@ -118,55 +124,55 @@ class RegistryService:
 
     async def register(
         self,
-        wanted: Instance,
+        requested: Instance,
         *,
-        lasting: bool = False,
+        persistent: bool = False,
         portless: bool = False,
         owner: Owner | None = None,
-    ) -> Registered:
+    ) -> RegisterResult:
         """Registers or updates an instance. The default ID is derived from its address and port.
 
-        A `ttl_s` of 0 selects the default. With `lasting`, the instance needs no heartbeats and
+        A `ttl_s` of 0 selects the default. With `persistent`, the instance needs no heartbeats and
         stays until it is deregistered. With `portless`, its port may be 0, meaning none. An `owner`
         that has had a lease does not replace another owner's live registration.
 
-        Raises `Invalid`, or NOT_FOUND for an unknown namespace.
+        Raises `ValidationError`, or NOT_FOUND for an unknown namespace.
         """
-        check_service(wanted.namespace, wanted.service)
+        check_service(requested.namespace, requested.service)
         if not portless:
-            for port, number in wanted.ports.items():
+            for port, number in requested.ports.items():
                 if not number:
-                    raise Invalid(f"invalid port {port}=0: must be between 1 and 65535")
-        if lasting and wanted.checks:
-            raise Invalid(
+                    raise ValidationError(f"invalid port {port}=0: must be between 1 and 65535")
+        if persistent and requested.checks:
+            raise ValidationError(
                 "an instance with cluster-run checks cannot be persistent; remove `lasting` or "
                 "the checks"
             )
-        lease = 0 if lasting else self.node.new_lease_id()
-        address, ports = placed(wanted)
-        wanted = wanted._replace(
-            id=wanted.id or id_at(wanted.service, address, ports),
+        lease = 0 if persistent else self.node.new_lease_id()
+        address, ports = address_and_ports(requested)
+        requested = requested._replace(
+            id=requested.id or default_instance_id(requested.service, address, ports),
             address=address,
             ports=ports,
-            ttl_s=0 if lasting else wanted.ttl_s or DEFAULT_TTL_S,
-            grace_s=0 if lasting else wanted.grace_s,
+            ttl_s=0 if persistent else requested.ttl_s or DEFAULT_TTL_S,
+            grace_s=0 if persistent else requested.grace_s,
             lease=lease,
         )
-        check_instance_id(wanted.id)
-        check(wanted)
-        permit_key(self.node, instance_key(wanted.name))
-        await self._need_namespace(wanted.namespace)
-        if wanted.checks:
-            await self._need_checkers(wanted.checks)
+        check_instance_id(requested.id)
+        check(requested)
+        permit_key(self.node, instance_key(requested.name))
+        await self._need_namespace(requested.namespace)
+        if requested.checks:
+            await self._need_checkers(requested.checks)
         if owner is not None:
-            wanted = with_token(wanted, owner.token)
+            requested = with_token(requested, owner.token)
         for _ in range(limits.CHANGE_ATTEMPTS):
-            await self.catalog.wait_in_step()
-            registered = await self._try_to_register(wanted, owner)
+            await self.catalog.wait_in_sync()
+            registered = await self._try_to_register(requested, owner)
             if registered is not None:
                 return registered
-            if not lasting:
-                wanted = wanted._replace(lease=self.node.new_lease_id())
+            if not persistent:
+                requested = requested._replace(lease=self.node.new_lease_id())
         raise CONTENDED
 
     async def _need_checkers(self, checks: Iterable[Check]) -> None:
@@ -179,24 +185,28 @@ class RegistryService:
         if over_tls and not self.catalog.tls_checkers:
             raise NO_TLS_CHECKERS
 
-    async def _try_to_register(self, wanted: Instance, owner: Owner | None) -> Registered | None:
+    async def _try_to_register(
+        self, requested: Instance, owner: Owner | None
+    ) -> RegisterResult | None:
         """Makes one attempt. Returns None after a conflict or if the lease is just expiring."""
-        entry = self.catalog.entry(wanted.name)
+        entry = self.catalog.entry(requested.name)
         if owner is not None and owner.lease:
-            successor = await self._successor(wanted.name, owner)
-            if successor is not None and not (successor.known.silent or successor.known.stale):
-                raise superseded(successor.known)
-            entry = self.catalog.entry(wanted.name)
+            successor = await self._successor(requested.name, owner)
+            if successor is not None and not (
+                successor.valid_instance.silent or successor.valid_instance.stale
+            ):
+                raise superseded(successor.valid_instance)
+            entry = self.catalog.entry(requested.name)
         before = entry.instance if entry is not None else None
         try:
-            return await self._write_registration(wanted, entry)
+            return await self._write_registration(requested, entry)
         except EtcdError as error:
-            if error != NO_SPACE or before is None or token_of(before) == token_of(wanted):
+            if error != NO_SPACE or before is None or token_of(before) == token_of(requested):
                 raise
         # Without the reserve, a restarted process can still adopt an unchanged registration.
-        return await self._write_registration(with_token(wanted, token_of(before)), entry)
+        return await self._write_registration(with_token(requested, token_of(before)), entry)
 
-    async def _successor(self, name: InstanceName, owner: Owner | None) -> Entry | None:
+    async def _successor(self, name: InstanceName, owner: Owner | None) -> CatalogEntry | None:
         """Returns the registration under this name if it belongs to a process other than `owner`.
 
         Without a result, the catalog's current entry is the owner's, or there is none.
@@ -208,23 +218,25 @@ class RegistryService:
         entry = self.catalog.entry(name)
         return entry if _is_foreign(entry, owner) else None
 
-    async def _write_registration(self, wanted: Instance, entry: Entry | None) -> Registered | None:
+    async def _write_registration(
+        self, requested: Instance, entry: CatalogEntry | None
+    ) -> RegisterResult | None:
         """Replaces `entry`. Returns None if it has changed in the meantime."""
-        name = wanted.name
+        name = requested.name
         before = entry.instance if entry is not None else None
-        action = BatchAction.PUT_NEW_LEASE if wanted.lease else BatchAction.PUT_KEEP
+        action = BatchAction.PUT_NEW_LEASE if requested.lease else BatchAction.PUT_KEEP
         if (
-            wanted.lease
+            requested.lease
             and entry is not None
             and before is not None
-            and await self._goes_on(entry, wanted)
+            and await self._can_reuse_lease(entry, requested)
         ):
             # Reuse the lease, so that its holder's heartbeats continue to work.
             action = BatchAction.PUT_KEEP
-            wanted = with_token(wanted._replace(lease=entry.lease), token_of(before))
-        after = after_register(wanted, before, self.node.wall_ms())
+            requested = with_token(requested._replace(lease=entry.lease), token_of(before))
+        after = after_register(requested, before, self.node.wall_ms())
         if entry is not None and after is before:
-            return Registered(entry, created=False)
+            return RegisterResult(entry, created=False)
         value = encode(after)
         item = BatchItem(
             instance_key(name),
@@ -238,48 +250,48 @@ class RegistryService:
         self.catalog.expect(value, after)
         try:
             if entry is not None and entry.lease and not after.lease:
-                revision = await self._writer.submit_anew(item)
+                revision = await self._writer.submit_recreate(item)
             else:
                 revision = await self._writer.submit_one(item)
         finally:
-            self.catalog.expect_no_more(name)
+            self.catalog.cancel_expected(name)
         if not revision:
             return None
         created = revision if entry is None else entry.created
         stored = self.catalog.entry(name)
         if stored is None or stored.revision != revision:
             # The instance has already been changed again.
-            stored = Entry(name, value, revision, after.lease, created)
-            stored.is_known_as(after)
-        return Registered(stored, entry is None)
+            stored = CatalogEntry(name, value, revision, after.lease, created)
+            stored.set_instance(after)
+        return RegisterResult(stored, entry is None)
 
-    async def _goes_on(self, entry: Entry, wanted: Instance) -> bool:
+    async def _can_reuse_lease(self, entry: CatalogEntry, requested: Instance) -> bool:
         """Returns whether the instance can reuse its lease, and renews the lease if so.
 
         A different address or owner means a different process, which the lease's holder must not
         keep alive.
         """
-        before = entry.known
-        in_time = before.ttl_s + before.grace_s == wanted.ttl_s + wanted.grace_s
-        in_place = before.address == wanted.address and before.ports == wanted.ports
-        same = in_time and in_place and token_of(wanted) in ("", token_of(before))
+        before = entry.valid_instance
+        same_ttl = before.ttl_s + before.grace_s == requested.ttl_s + requested.grace_s
+        same_address = before.address == requested.address and before.ports == requested.ports
+        same = same_ttl and same_address and token_of(requested) in ("", token_of(before))
         return entry.owned and same and (await self._beat(entry.name)) > 0
 
     async def _beat(self, name: InstanceName) -> int:
         permitted = self.node.users.state.enabled
         if permitted:
             # No write may follow, so this can be the only permission check.
-            with self.keeping_alive((), (name,), ASKER.get()):
+            with self.keeping_alive((), (name,), PRINCIPAL.get()):
                 await self._writer.catch_up()
             permit_key(self.node, instance_key(name))
         (ttl,) = await self.heartbeat((), (name,), permitted)
         return ttl
 
     def keeping_alive(
-        self, leases: Sequence[int], names: Sequence[InstanceName], asker: Asker | None
+        self, leases: Sequence[int], names: Sequence[InstanceName], principal: Principal | None
     ) -> AbstractContextManager[None]:
         """Keeps these instances alive while their heartbeat waits for this member to catch up."""
-        return self._heartbeats.pending(leases, names, asker)
+        return self._heartbeats.pending(leases, names, principal)
 
     async def heartbeat(
         self,
@@ -294,7 +306,7 @@ class RegistryService:
         self,
         leases: Sequence[int],
         names: Sequence[InstanceName],
-        done: Beaten,
+        done: HeartbeatCallback,
         permitted: bool = False,
     ) -> None:
         """Processes heartbeats. `done` receives a TTL for each lease, then one for each name.
@@ -312,7 +324,7 @@ class RegistryService:
         wait_s: float = 0.0,
         only_at: int = 0,
         owner: Owner | None = None,
-    ) -> Deregistered:
+    ) -> DeregisterResult:
         """Removes an instance, even an invalid one, and waits up to `wait_s` for acknowledgments.
 
         With `only_at`, does nothing if the instance has changed since that revision. With `owner`,
@@ -322,51 +334,57 @@ class RegistryService:
         for _ in range(limits.CHANGE_ATTEMPTS):
             entry = await self._writer.find(name)
             if entry is None or only_at not in (0, entry.revision):
-                return Deregistered(None, None)
+                return DeregisterResult(None, None)
             if _is_foreign(entry, owner):
                 successor = await self._successor(name, owner)
                 if successor is None:
                     continue
                 # Clients use the owner's address until they have seen the successor.
                 acknowledged = await self._acknowledged((name,), successor.revision, wait_s)
-                return Deregistered(None, acknowledged, superseded=True)
+                return DeregisterResult(None, acknowledged, superseded=True)
             revision = await self._writer.submit_one(
                 BatchItem(instance_key(name), entry.revision, BatchAction.DELETE, reason=reason)
             )
             if revision:
-                return Deregistered(entry, await self._acknowledged((name,), revision, wait_s))
+                return DeregisterResult(entry, await self._acknowledged((name,), revision, wait_s))
         raise CONTENDED
 
     async def _acknowledged(
         self, names: Sequence[InstanceName], revision: int, wait_s: float
-    ) -> Acknowledged | None:
+    ) -> AckResult | None:
         if not wait_s or not names:
             return None
         return await self.subscribers.wait(names, revision, min(wait_s, limits.ACK_WAIT_MAX_S))
 
     async def report(
         self, name: InstanceName, status: Status, text: str = "", *, owner: Owner | None = None
-    ) -> Entry:
+    ) -> CatalogEntry:
         """Sets the status that the instance reports. This also counts as a heartbeat."""
         text = _reason(text)
         return await self.amend(
             name,
             lambda instance, now_ms: after_report(instance, status, text, now_ms),
-            heard=True,
+            is_heartbeat=True,
             owner=owner,
         )
 
     async def amend(
-        self, name: InstanceName, change: Change, *, heard: bool = False, owner: Owner | None = None
-    ) -> Entry:
-        """Applies an arbitrary change for a front end. With `heard`, it also counts as a heartbeat.
+        self,
+        name: InstanceName,
+        change: InstanceUpdate,
+        *,
+        is_heartbeat: bool = False,
+        owner: Owner | None = None,
+    ) -> CatalogEntry:
+        """Applies an arbitrary change for a front end. With `is_heartbeat`, it also counts as a
+        heartbeat.
 
         With `owner`, raises FAILED_PRECONDITION if the instance belongs to another process.
         """
         successor = await self._successor(name, owner)
         if successor is not None:
-            raise superseded(successor.known)
-        if heard and (await self._writer.instance(name)).owned:
+            raise superseded(successor.valid_instance)
+        if is_heartbeat and (await self._writer.instance(name)).owned:
             await self._beat(name)
 
         def change_own(instance: Instance, now_ms: int) -> Instance:
@@ -377,7 +395,9 @@ class RegistryService:
 
         return await self._writer.change_one(name, change_own)
 
-    async def override(self, name: InstanceName, status: Status | None, text: str = "") -> Entry:
+    async def override(
+        self, name: InstanceName, status: Status | None, text: str = ""
+    ) -> CatalogEntry:
         """Sets an operator's status override, or clears it if `status` is None."""
         text = _reason(text)
         return await self._writer.change_one(
@@ -392,7 +412,7 @@ class RegistryService:
         text: str = "",
         *,
         owner: Owner | None = None,
-    ) -> Entry:
+    ) -> CatalogEntry:
         """Stores a check result: {"name", "output", "checked_at"}. The worst result determines the
         status."""
         text = _reason(text)
@@ -410,7 +430,7 @@ class RegistryService:
         *,
         undo: bool = False,
         wait_s: float = 0.0,
-    ) -> Drained:
+    ) -> DrainResult:
         """Stops new traffic to an instance or, without an ID, to all instances of a service."""
         text = _reason(text)
 
@@ -433,7 +453,7 @@ class RegistryService:
             entries = [changed[name] for name in names if name in changed]
         newest = max((entry.revision for entry in entries), default=0)
         names = [entry.name for entry in entries]
-        return Drained(entries, await self._acknowledged(names, newest, wait_s))
+        return DrainResult(entries, await self._acknowledged(names, newest, wait_s))
 
     # ---- reads ---------------------------------------------------------------------------
 
@@ -443,19 +463,19 @@ class RegistryService:
         selection: Selection = HEALTHY,
         *,
         linearizable: bool = False,
-    ) -> Answer:
+    ) -> LookupResult:
         """Returns a service's selected instances. An unknown service has none."""
         check_service(*service)
         if linearizable:
             await self._writer.catch_up()
-        await self.must_know(service.namespace)
+        await self.require_known_namespace(service.namespace)
         return await read_service(self.catalog, service, selection)
 
     async def services(self, namespace: str = "", prefix: str = "") -> list[Summary]:
         """Returns the services in a namespace, or in all if it is empty, sorted by name."""
         if namespace:
-            await self.must_know(namespace)
-        return await summarise(self.catalog, namespace, prefix)
+            await self.require_known_namespace(namespace)
+        return await summarize(self.catalog, namespace, prefix)
 
     def strays(self, namespace: str = "") -> dict[bytes, str]:
         """Returns the invalid keys and their errors, in one namespace or in all."""
@@ -463,23 +483,25 @@ class RegistryService:
             return dict(self.catalog.strays)
         within = namespace.encode()  # /kvstore/<kind>/<namespace>/…
         strays = self.catalog.strays.items()
-        return {key: why for key, why in strays if key.split(b"/", 4)[3:4] == [within]}
+        return {key: reason for key, reason in strays if key.split(b"/", 4)[3:4] == [within]}
 
     async def explain(self, name: InstanceName, selection: Selection = HEALTHY) -> Explanation:
         """Explains why an instance does or does not receive traffic."""
-        await self.must_know(name.namespace)
+        await self.require_known_namespace(name.namespace)
         await self.catalog.wait_ready()
         entry = self.catalog.entry(name)
         recent = await self.history.since(name, limit=limits.EXPLAIN_EVENTS, newest_first=True)
-        note = self.catalog.guards.get(name.of)
+        record = self.catalog.guards.get(name.of)
         left_s = await self._lease_left_s(entry) if entry is not None else None
         standby = (
             await read_service(self.catalog, name.of, replace(selection, include_standby=True))
         ).standby
-        facts = Facts(self.has_leader, left_s, note.told if note is not None else None, standby)
-        return explain(name, entry, recent, facts, selection)
+        context = ExplainContext(
+            self.has_leader, left_s, record.fields if record is not None else None, standby
+        )
+        return explain(name, entry, recent, context, selection)
 
-    async def _lease_left_s(self, entry: Entry) -> int | None:
+    async def _lease_left_s(self, entry: CatalogEntry) -> int | None:
         """Returns the lease's remaining seconds, or None if the leader does not respond in time."""
         if not (entry.owned and self.has_leader):
             return None
@@ -496,18 +518,20 @@ class RegistryService:
         check_service(*service)
         for _ in range(limits.CHANGE_ATTEMPTS):
             await self._writer.catch_up()
-            note = self.catalog.guards.get(service)
-            if note is None:
+            record = self.catalog.guards.get(service)
+            if record is None:
                 return 0
-            if await self._writer.submit_one(_end_of(service, note, confirm=confirm)):
-                held = note.told.get("silent", 0)
+            if await self._writer.submit_one(_end_of(service, record, confirm=confirm)):
+                held = record.fields.get("silent", 0)
                 return held if type(held) is int else 0
         raise CONTENDED
 
-    async def set_settings(self, service: ServiceName, guard: Mapping[str, Any]) -> GuardSettings:
+    async def set_settings(
+        self, service: ServiceName, guard: Mapping[str, Any]
+    ) -> SelfPreservationSettings:
         """Replaces a service's settings. Empty settings restore the defaults."""
         check_service(*service)
-        settings = GuardSettings.of_json({"guard": guard})
+        settings = SelfPreservationSettings.of_json({"guard": guard})
         await self._need_namespace(service.namespace)
         key = settings_key(service)
         if guard:
@@ -530,7 +554,7 @@ class RegistryService:
         """Deletes an empty namespace. Returns False if it does not exist."""
         check_label(namespace, "namespace")
         if namespace == DEFAULT_NAMESPACE:
-            raise Invalid(f"namespace {namespace!r} cannot be deleted")
+            raise ValidationError(f"namespace {namespace!r} cannot be deleted")
         await self._writer.catch_up()
         inside = sorted(name for name in self.catalog.services if name.namespace == namespace)
         if inside:
@@ -544,7 +568,7 @@ class RegistryService:
         await self._writer.submit((BatchItem(namespace_key(namespace), -1, BatchAction.DELETE),))
         return True
 
-    async def must_know(self, namespace: str) -> None:
+    async def require_known_namespace(self, namespace: str) -> None:
         """Raises NOT_FOUND for a namespace that is neither declared nor in use."""
         await self.catalog.wait_ready()
         if self.catalog.knows_namespace(namespace):
@@ -564,36 +588,38 @@ class RegistryService:
             raise no_namespace(namespace)
 
 
-def placed(wanted: Instance) -> tuple[str, dict[str, int]]:
+def address_and_ports(requested: Instance) -> tuple[str, dict[str, int]]:
     """Returns the instance's address and ports, moving a port in the address to the ports."""
     try:
-        address, ports = place(wanted.address, wanted.ports)
-    except BadPlace as error:
-        raise Invalid(str(error)) from None
+        address, ports = split_address(requested.address, requested.ports)
+    except BadAddressError as error:
+        raise ValidationError(str(error)) from None
     return address, ports_in_order(ports)
 
 
-def _is_foreign(entry: Entry | None, owner: Owner | None) -> bool:
+def _is_foreign(entry: CatalogEntry | None, owner: Owner | None) -> bool:
     """Returns whether the entry is the registration of a process other than `owner`."""
     if owner is None or entry is None or entry.instance is None:
         return False
-    return not owner.owns(entry.known)
+    return not owner.owns(entry.valid_instance)
 
 
-def _end_of(service: ServiceName, note: GuardNote, *, confirm: bool) -> BatchItem:
+def _end_of(service: ServiceName, record: SelfPreservationRecord, *, confirm: bool) -> BatchItem:
     """Returns the write with which an operator ends self-preservation (see `expiry`)."""
     key = guard_key(service)
     if not confirm:
-        return BatchItem(key, note.revision, BatchAction.DELETE)
-    value = _json({**note.told, "state": CONFIRMED})
-    return BatchItem(key, note.revision, BatchAction.PUT_KEEP, value)
+        return BatchItem(key, record.revision, BatchAction.DELETE)
+    value = _json({**record.fields, "state": CONFIRMED})
+    return BatchItem(key, record.revision, BatchAction.PUT_KEEP, value)
 
 
-def _json(told: Mapping[str, Any]) -> bytes:
-    return json.dumps(told, sort_keys=True, separators=(",", ":")).encode()
+def _json(data: Mapping[str, Any]) -> bytes:
+    return json.dumps(data, sort_keys=True, separators=(",", ":")).encode()
 
 
 def _reason(text: str) -> str:
     if len(text) > REASON_CHARS_MAX:
-        raise Invalid(f"reason is too long: {len(text)} characters (limit {REASON_CHARS_MAX})")
+        raise ValidationError(
+            f"reason is too long: {len(text)} characters (limit {REASON_CHARS_MAX})"
+        )
     return text

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 from kvstore.model.routability import Capacity, StandbyRule
-from kvstore.registry.catalog import Catalog, Delta, Entry
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.selection import Selection
 
 __all__ = ("RuleChange", "StandbyTracker")
@@ -37,7 +37,7 @@ class StandbyTracker:
         """Discards the totals after the catalog was reloaded."""
         self._capacities.clear()
 
-    def healthy(self, entry: Entry | None) -> Instance | None:
+    def healthy(self, entry: CatalogEntry | None) -> Instance | None:
         """Returns the entry's instance if it is healthy and matches the selection."""
         instance = None if entry is None else entry.instance
         return instance if instance is not None and self._selection.takes(instance) else None
@@ -61,7 +61,7 @@ class StandbyTracker:
             self._add(capacity, delta.before, -direction)
             self._add(capacity, delta.after, direction)
 
-    def _add(self, capacity: Capacity, entry: Entry | None, count: int) -> None:
+    def _add(self, capacity: Capacity, entry: CatalogEntry | None, count: int) -> None:
         instance = self.healthy(entry)
         if instance is not None:
             capacity.add(instance, count)

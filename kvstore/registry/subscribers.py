@@ -22,13 +22,13 @@ from kvstore.errors import Code, EtcdError
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.feeds import Scope
-from kvstore.registry.limits import ACK_SLICE_S, ACK_WAIT_MAX_S, ACK_WAITS_MAX, RETURN_S
-from kvstore.registry.watching import Watching
+from kvstore.registry.limits import ACK_SLICE_S, ACK_WAIT_MAX_S, ACK_WAITS_MAX, RECONNECT_S
+from kvstore.registry.watching import WatchManager
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Acknowledged", "Hearer", "Laggard", "Subscribers")
+__all__ = ("AckResult", "AckingSubscriber", "Laggard", "AckTracker")
 
 _METHOD: Final = "registry_acks"
 _FIRST_REVISION: Final = 1
@@ -37,7 +37,7 @@ _WITHOUT_ID: Final = "watch without id"
 _ETCD_WATCH: Final = "etcd watch"
 
 
-class Hearer(Protocol):
+class AckingSubscriber(Protocol):
     """A subscriber that receives changes and acknowledges them."""
 
     @property
@@ -65,7 +65,7 @@ class Laggard(NamedTuple):
     acked_revision: int
 
 
-class Acknowledged(NamedTuple):
+class AckResult(NamedTuple):
     """The cluster-wide result of waiting for acknowledgments."""
 
     acknowledged: int
@@ -81,7 +81,7 @@ class Acknowledged(NamedTuple):
         return not self.laggards and not self.silent_members
 
 
-class _Local(NamedTuple):
+class _MemberAcks(NamedTuple):
     """One member's result."""
 
     acknowledged: int
@@ -93,12 +93,12 @@ class _Local(NamedTuple):
 class _Waiting:
     """A change and the local subscribers that have not acknowledged it yet."""
 
-    def __init__(self, outstanding: set[Hearer], revision: int) -> None:
+    def __init__(self, outstanding: set[AckingSubscriber], revision: int) -> None:
         self.outstanding = outstanding
         self.revision = revision
         self.over = asyncio.Event()
 
-    def look_at(self, subscriber: Hearer) -> None:
+    def update(self, subscriber: AckingSubscriber) -> None:
         """Re-evaluates a subscriber that acknowledged a revision or disconnected."""
         if subscriber not in self.outstanding:
             return
@@ -108,24 +108,24 @@ class _Waiting:
                 self.over.set()
 
 
-class Subscribers:
+class AckTracker:
     """One member's acknowledgment tracker."""
 
-    def __init__(self, node: Node, catalog: Catalog, watching: Watching) -> None:
+    def __init__(self, node: Node, catalog: Catalog, watching: WatchManager) -> None:
         self._node = node
         self._catalog = catalog
         self._watching = watching
         self._waiting: dict[_Waiting, None] = {}
-        self.deaf: dict[str, Callable[[ServiceName], int]] = {}
+        self.non_acking: dict[str, Callable[[ServiceName], int]] = {}
         """Front ends without acknowledgments, each with a function that counts its clients of a
         service."""
-        self.proxies: Callable[[ServiceName], Iterable[Hearer]] = lambda _service: ()
+        self.proxies: Callable[[ServiceName], Iterable[AckingSubscriber]] = lambda _service: ()
         """Returns the proxies that receive a service's endpoints."""
         now = asyncio.get_running_loop().time()
-        self._knows_all_at = now + RETURN_S if node.began_at > _FIRST_REVISION else now
+        self._reconnected_at = now + RECONNECT_S if node.start_revision > _FIRST_REVISION else now
         """Until this time, subscribers from before the restart may not have reconnected."""
-        watching.on_left = self.look_at
-        node.answer(_METHOD, self._answer)
+        watching.on_left = self.update
+        node.register_rpc(_METHOD, self._wait_locally)
 
     def ack(self, id_: str, scope: Scope, revision: int) -> bool:
         """Records that a subscriber has applied everything up to `revision`. Returns False if the
@@ -139,7 +139,7 @@ class Subscribers:
         found = self._watching.subscribers_in(scope, id_) if id_ else []
         for subscriber in found:
             subscriber.ack(revision)
-            self.look_at(subscriber)
+            self.update(subscriber)
         return bool(found)
 
     @property
@@ -147,62 +147,64 @@ class Subscribers:
         """Whether any change is waiting for acknowledgments."""
         return bool(self._waiting)
 
-    def look_at(self, subscriber: Hearer) -> None:
+    def update(self, subscriber: AckingSubscriber) -> None:
         """Re-evaluates a subscriber that acknowledged a revision or disconnected."""
         for waiting in list(self._waiting):
-            waiting.look_at(subscriber)
+            waiting.update(subscriber)
 
-    def look_again(self) -> None:
+    def update_all(self) -> None:
         """Re-evaluates all outstanding subscribers after one has disconnected."""
         for waiting in list(self._waiting):
             for subscriber in list(waiting.outstanding):
-                waiting.look_at(subscriber)
+                waiting.update(subscriber)
 
-    async def wait(
-        self, names: Sequence[InstanceName], revision: int, wait_s: float
-    ) -> Acknowledged:
+    async def wait(self, names: Sequence[InstanceName], revision: int, wait_s: float) -> AckResult:
         """Waits until all subscribers in the cluster have acknowledged a change to one service."""
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started = loop.time()
         name = names[0]
-        question = [*name.of, instance_key(name), revision, int(wait_s * 1000)]
+        request = [*name.of, instance_key(name), revision, int(wait_s * 1000)]
         members = [self._node.member_id, *self._node.remote_members]
-        answers = await asyncio.gather(
-            *(self._ask(member, question, wait_s + ACK_SLICE_S) for member in members)
+        results = await asyncio.gather(
+            *(self._query_member(member, request, wait_s + ACK_SLICE_S) for member in members)
         )
-        told = {
-            each: answer
-            for each, answer in zip(members, answers, strict=True)
-            if answer is not None
+        by_member = {
+            each: result
+            for each, result in zip(members, results, strict=True)
+            if result is not None
         }
-        deaf: Counter[str] = Counter()
-        for answer in told.values():
-            deaf.update(answer.cannot_acknowledge)
-        called = {id_: each.name for id_, each in self._node.machine.members.items()}
-        return Acknowledged(
-            sum(answer.acknowledged for answer in told.values()),
+        non_acking: Counter[str] = Counter()
+        for result in by_member.values():
+            non_acking.update(result.cannot_acknowledge)
+        member_names = {id_: each.name for id_, each in self._node.machine.members.items()}
+        return AckResult(
+            sum(result.acknowledged for result in by_member.values()),
             sorted(
-                Laggard(id_, member, called.get(member, ""), acked)
-                for member, answer in told.items()
-                for id_, acked in answer.laggards
+                Laggard(id_, member, member_names.get(member, ""), acked)
+                for member, result in by_member.items()
+                for id_, acked in result.laggards
             ),
-            [each for each in members if each not in told],
-            dict(deaf),
-            int((loop.time() - began) * 1000),
+            [each for each in members if each not in by_member],
+            dict(non_acking),
+            int((loop.time() - started) * 1000),
         )
 
-    async def _ask(self, member: int, question: list[Any], timeout_s: float) -> _Local | None:
+    async def _query_member(
+        self, member: int, request: list[Any], timeout_s: float
+    ) -> _MemberAcks | None:
         """Returns a member's result, or None if the request fails."""
         try:
             if member == self._node.member_id:
-                return _local_of(await self._answer(question))
-            return _local_of(await self._node.calls.ask(member, _METHOD, question, timeout_s))
+                return _parse_member_acks(await self._wait_locally(request))
+            return _parse_member_acks(
+                await self._node.calls.call(member, _METHOD, request, timeout_s)
+            )
         except EtcdError:
             return None
 
-    async def _answer(self, question: Any) -> Any:
+    async def _wait_locally(self, request: Any) -> Any:
         """Waits for this member's subscribers."""
-        match question:
+        match request:
             case [str(namespace), str(service), bytes(key), int(revision), int(timeout_ms)]:
                 pass
             case _:
@@ -219,13 +221,13 @@ class Subscribers:
             async with asyncio.timeout_at(deadline):
                 await self._catalog.wait_ready()
                 await self._watching.reached(revision)
-                await asyncio.sleep(self._knows_all_at - loop.time())
+                await asyncio.sleep(self._reconnected_at - loop.time())
         except TimeoutError:
             text = (
                 "registry: this member is behind, or its subscribers may not have reconnected yet"
             )
             raise EtcdError(Code.DEADLINE_EXCEEDED, text) from None
-        subscribers: list[Hearer] = [
+        subscribers: list[AckingSubscriber] = [
             subscriber for feed in self._watching.feeds_of(name) for subscriber in feed.subscribers
         ]
         subscribers += self.proxies(name)
@@ -242,24 +244,26 @@ class Subscribers:
                 del self._waiting[waiting]
         acked = sum(1 for each in counted if not each.closed and each not in waiting.outstanding)
         laggards = sorted([each.id, each.acked] for each in waiting.outstanding)
-        return [acked, laggards, self._deaf(name, key, len(subscribers) - len(counted))]
+        return [acked, laggards, self._count_non_acking(name, key, len(subscribers) - len(counted))]
 
-    def _deaf(self, service: ServiceName, key: bytes, without_id: int) -> dict[str, int]:
+    def _count_non_acking(
+        self, service: ServiceName, key: bytes, without_id: int
+    ) -> dict[str, int]:
         """Counts the clients that receive a change but cannot acknowledge it, by kind."""
         counts = {
             _WITHOUT_ID: without_id,
             _ETCD_WATCH: self._node.watches.watchers_of(key),
-            **{kind: count(service) for kind, count in self.deaf.items()},
+            **{kind: count(service) for kind, count in self.non_acking.items()},
         }
         return {kind: count for kind, count in counts.items() if count}
 
 
-def _local_of(answer: Any) -> _Local:
+def _parse_member_acks(result: Any) -> _MemberAcks:
     """Parses a member's response."""
-    match answer:
-        case [int(acknowledged), [*laggards], dict(deaf)] if all(
+    match result:
+        case [int(acknowledged), [*laggards], dict(non_acking)] if all(
             isinstance(each, list) and [type(part) for part in each] == [str, int]
             for each in laggards
         ):
-            return _Local(acknowledged, laggards, deaf)
+            return _MemberAcks(acknowledged, laggards, non_acking)
     raise EtcdError(Code.INTERNAL, "malformed response from a member")

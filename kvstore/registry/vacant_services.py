@@ -14,12 +14,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from kvstore.errors import STOPPED, EtcdError
-from kvstore.model.names import Invalid, ServiceName, split_key
+from kvstore.model.names import ServiceName, ValidationError, split_key
 from kvstore.registry.limits import HISTORY_SLICE_RECORDS, REBUILD_RETRY_S
-from kvstore.store.machine import DELETE, Job, View
+from kvstore.store.machine import DELETE, Job, StateView
 
 if TYPE_CHECKING:
-    from kvstore.registry.catalog_entries import Delta, Service, Subscription, Told
+    from kvstore.registry.catalog_entries import Delta, DeltaCallback, Service, Subscription
     from kvstore.store.node.node import Node
 
 __all__ = ("VacantServices",)
@@ -36,7 +36,7 @@ class _LiveCatalog(Protocol):
 
     async def wait_ready(self) -> None: ...
 
-    def subscribe(self, callback: Told, /) -> Subscription: ...
+    def subscribe(self, callback: DeltaCallback, /) -> Subscription: ...
 
 
 class _Page(NamedTuple):
@@ -124,7 +124,7 @@ class VacantServices:
             listener(names)
 
 
-def _read_page(stop: int | None, view: View) -> Job[_Page]:
+def _read_page(stop: int | None, view: StateView) -> Job[_Page]:
     """Reads whole revisions before `stop`, the newest first."""
     deletions: dict[ServiceName, int] = {}
     previous = 0
@@ -133,7 +133,7 @@ def _read_page(stop: int | None, view: View) -> Job[_Page]:
             return _Page(deletions, previous)
         previous = record.revision
         if record.op == DELETE:
-            with suppress(Invalid):  # clients can put any key under the prefix
+            with suppress(ValidationError):  # clients can put any key under the prefix
                 deletions.setdefault(split_key(record.key).of, record.revision)
         if count % HISTORY_SLICE_RECORDS == 0:
             yield

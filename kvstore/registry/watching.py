@@ -25,10 +25,10 @@ from kvstore.registry.selection import Selection
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Watching",)
+__all__ = ("WatchManager",)
 
 
-class Watching:
+class WatchManager:
     """All service watches on one member."""
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
@@ -43,9 +43,9 @@ class Watching:
         self._timer: asyncio.TimerHandle | None = None
         self.on_left: Callable[[Subscriber], None] = lambda _subscriber: None
         """Called with each subscriber that leaves."""
-        catalog.subscribe(self._told)
+        catalog.subscribe(self._on_catalog_change)
 
-    def _told(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
         if deltas is None:
             self._recent.clear()
             self._recent_after = self.catalog.revision
@@ -60,7 +60,7 @@ class Watching:
         """Waits until the catalog has reached `revision`."""
         while self.catalog.revision < revision:
             with suppress(TimeoutError):  # changes to other keys do not set the event
-                async with asyncio.timeout(limits.REACHED_LOOK_S):
+                async with asyncio.timeout(limits.REVISION_POLL_S):
                     await self._newer.wait()
 
     async def subscribe(
@@ -75,7 +75,7 @@ class Watching:
                 async with asyncio.timeout(limits.RESUME_WAIT_S):
                     await self.reached(after_revision)
             except TimeoutError:
-                after_revision = await self._of_another_past(after_revision)
+                after_revision = await self._resume_revision(after_revision)
         if after_revision and selection.omits_standby and isinstance(scope, ServiceName):
             # A resumed watch has no snapshot that would parse the instances in slices.
             await read_entries(self.catalog.entries(scope))
@@ -83,10 +83,10 @@ class Watching:
         if feed is None:
             feed = self._feeds[scope][selection] = Feed(self.catalog, scope, selection, self._left)
         subscriber = Subscriber(feed, id_)
-        subscriber.told_at = asyncio.get_running_loop().time()
+        subscriber.sent_at = asyncio.get_running_loop().time()
         feed.flush()
         feed.subscribers[subscriber] = None
-        subscriber.place = feed.end
+        subscriber.position = feed.end
         if after_revision:
             self._resume(subscriber, after_revision)
         if self._timer is None:
@@ -94,7 +94,7 @@ class Watching:
             self._timer = asyncio.get_running_loop().call_later(limits.WATCH_TICK_S, self._tick)
         return subscriber
 
-    async def _of_another_past(self, after: int) -> int:
+    async def _resume_revision(self, after: int) -> int:
         """Returns the revision to resume from when the subscriber is still ahead of this member.
 
         If the cluster itself has not reached that revision, it was restored from a backup, and the
@@ -120,13 +120,13 @@ class Watching:
         if feed.had_standby(list(missed)):
             # An older member may have sent these instances, so only a snapshot removes them.
             return
-        subscriber.anew = False
+        subscriber.needs_snapshot = False
         subscriber.acked = after
         events = feed.replay(list(missed))
         if events:
             newest = missed[-1].revision
             subscriber.resumed = Batch(events[0].revision, newest, feed.guard(), events)
-            subscriber.owe(subscriber.resumed)
+            subscriber.expect_ack(subscriber.resumed)
         else:
             subscriber.progress_due = True
 
@@ -148,13 +148,13 @@ class Watching:
         if not self._feeds:
             return
         has_leader = bool(self._node.leader_id)
-        turned = has_leader is not self._had_leader
+        leader_changed = has_leader is not self._had_leader
         self._had_leader = has_leader
         quiet_since = asyncio.get_running_loop().time() - limits.WATCH_PROGRESS_S
         for feed in self.feeds():
-            feed.tidy()
+            feed.trim()
             for subscriber in feed.subscribers:
-                if turned or subscriber.told_at < quiet_since:
+                if leader_changed or subscriber.sent_at < quiet_since:
                     subscriber.progress_due = True
                     subscriber.wake()
         self._timer = asyncio.get_running_loop().call_later(limits.WATCH_TICK_S, self._tick)

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from kvstore.security.certificates import (
     MESH,
-    Made,
+    KeyPair,
     PrivateKey,
     extension,
     make_authority,
@@ -42,7 +42,7 @@ __all__ = (
     "Authorities",
     "Authority",
     "BadAuthorityError",
-    "keep_apart",
+    "check_dedicated",
     "new_authority",
     "pem",
     "read_authority",
@@ -59,8 +59,8 @@ class BadAuthorityError(ValueError):
 class Authority(NamedTuple):
     """A CA that signs service certificates."""
 
-    made: Made
-    above: tuple[x509.Certificate, ...] = ()
+    key_pair: KeyPair
+    issuers: tuple[x509.Certificate, ...] = ()
     """The issuer chain up to the root that services trust. Empty if this CA is the root."""
     signs_from_s: float = 0.0
     trusted_until_s: float = math.inf
@@ -69,15 +69,15 @@ class Authority(NamedTuple):
     @property
     def id(self) -> str:
         """A unique ID derived from the certificate's fingerprint."""
-        return self.made.certificate.fingerprint(hashes.SHA256()).hex()[:_ID_CHARS]
+        return self.key_pair.certificate.fingerprint(hashes.SHA256()).hex()[:_ID_CHARS]
 
     @property
     def chain(self) -> tuple[x509.Certificate, ...]:
         """The CA's certificate followed by its issuers."""
-        return self.made.certificate, *self.above
+        return self.key_pair.certificate, *self.issuers
 
     @property
-    def ends(self) -> datetime:
+    def expires_at(self) -> datetime:
         """The earliest expiry time in the chain."""
         return min(each.not_valid_after_utc for each in self.chain)
 
@@ -88,25 +88,23 @@ class Authorities:
 
     domain: str
     """The trust domain. Identities start with `spiffe://DOMAIN/`."""
-    known: tuple[Authority, ...]
+    cas: tuple[Authority, ...]
 
     def signer(self, now_s: float) -> Authority:
         """Returns the CA that signs at `now_s`."""
         return next(
-            (each for each in reversed(self.known) if each.signs_from_s <= now_s), self.known[0]
+            (each for each in reversed(self.cas) if each.signs_from_s <= now_s), self.cas[0]
         )
 
     def trusted(self, now_s: float) -> tuple[Authority, ...]:
         """Returns the CAs that services must trust at `now_s`."""
-        return tuple(each for each in self.known if each.trusted_until_s > now_s)
+        return tuple(each for each in self.cas if each.trusted_until_s > now_s)
 
     def anchors(self, now_s: float) -> str:
         """Returns the root certificates of the trusted CAs as PEM."""
         return pem(dict.fromkeys(each.chain[-1] for each in self.trusted(now_s)))
 
-    def followed_by(
-        self, new: Authority, domain: str, now_s: float, overlap_s: float
-    ) -> Authorities:
+    def rotate_to(self, new: Authority, domain: str, now_s: float, overlap_s: float) -> Authorities:
         """Returns a copy with a rotation to `new` scheduled.
 
         The new CA starts signing after the overlap, or earlier if the current CA expires. It
@@ -117,39 +115,41 @@ class Authorities:
         if any(each.id == new.id for each in self.trusted(now_s)):
             raise BadAuthorityError("this CA is already in the mesh trust bundle")
         signer = self.signer(now_s)
-        signs_from_s = max(now_s, min(now_s + overlap_s, signer.ends.timestamp()))
-        leaving = [
+        signs_from_s = max(now_s, min(now_s + overlap_s, signer.expires_at.timestamp()))
+        retiring = [
             each._replace(trusted_until_s=signs_from_s + overlap_s) if each is signer else each
             for each in self.trusted(now_s)
             if each.signs_from_s <= now_s
         ]
-        return Authorities(domain, (*leaving, new._replace(signs_from_s=signs_from_s)))
+        return Authorities(domain, (*retiring, new._replace(signs_from_s=signs_from_s)))
 
     def pack(self) -> bytes:
         """Serializes the CAs for storage. The result contains private keys and must be
         encrypted."""
-        known = [
+        records = [
             {
                 "certificates": pem(each.chain),
-                "key": private_pem(each.made.key).decode("ascii"),
+                "key": private_pem(each.key_pair.key).decode("ascii"),
                 "signs_from_s": each.signs_from_s,
                 "trusted_until_s": each.trusted_until_s if each.trusted_until_s < math.inf else 0,
             }
-            for each in self.known
+            for each in self.cas
         ]
-        return json.dumps({"domain": self.domain, "authorities": known}).encode()
+        return json.dumps({"domain": self.domain, "authorities": records}).encode()
 
 
 def unpack(record: bytes) -> Authorities:
     """Parses the output of `Authorities.pack`."""
-    found = json.loads(record)
-    known = []
-    for each in found["authorities"]:
-        own, *above = x509.load_pem_x509_certificates(each["certificates"].encode())
+    fields = json.loads(record)
+    cas = []
+    for each in fields["authorities"]:
+        certificate, *issuers = x509.load_pem_x509_certificates(each["certificates"].encode())
         key: Any = load_pem_private_key(each["key"].encode(), None)
         end_s = each["trusted_until_s"] or math.inf
-        known.append(Authority(Made(own, key), tuple(above), each["signs_from_s"], end_s))
-    return Authorities(found["domain"], tuple(known))
+        cas.append(
+            Authority(KeyPair(certificate, key), tuple(issuers), each["signs_from_s"], end_s)
+        )
+    return Authorities(fields["domain"], tuple(cas))
 
 
 def new_authority() -> Authority:
@@ -178,22 +178,22 @@ def read_authority(certificates: str, key: bytes, now_s: float) -> Authority:
             "the key does not match the first certificate, which must be the CA's own"
         )
     _check_chain(chain, now_s)
-    return Authority(Made(chain[0], private), chain[1:])
+    return Authority(KeyPair(chain[0], private), chain[1:])
 
 
-def keep_apart(authority: Authority, files: Iterable[str]) -> None:
+def check_dedicated(authority: Authority, files: Iterable[str]) -> None:
     """Raises BadAuthorityError if any CA in the chain appears in one of the trusted CA `files`.
 
     Sharing a CA between members' listeners and the mesh would let users impersonate services.
     """
-    ours = [each.public_key() for each in authority.chain]
+    chain_keys = [each.public_key() for each in authority.chain]
     for path in files:
         try:
             _, trusted = read_authorities(path, "trusted-ca-file")
         except BadFileError:
             continue  # the listener has already reported this file
         for each in trusted:
-            if each.public_key() in ours:
+            if each.public_key() in chain_keys:
                 raise BadAuthorityError(
                     f"CA {each.subject.rfc4514_string()} already signs user or member "
                     f"certificates (see {path}); use a dedicated CA for services"
@@ -202,18 +202,18 @@ def keep_apart(authority: Authority, files: Iterable[str]) -> None:
 
 def _check_chain(chain: Sequence[x509.Certificate], now_s: float) -> None:
     """Raises BadAuthorityError unless TLS clients will accept certificates issued by `chain[0]`."""
-    for above, each in enumerate(chain):
+    for depth, each in enumerate(chain):
         name = each.subject.rfc4514_string()
-        if not _may_sign(each, above):
+        if not _may_sign(each, depth):
             raise BadAuthorityError(
                 f"the certificate of {name} does not allow it to sign "
-                f"{'other CAs' if above else 'certificates'}"
+                f"{'other CAs' if depth else 'certificates'}"
             )
         if each.not_valid_after_utc.timestamp() <= now_s:
             raise BadAuthorityError(
                 f"CA certificate {name} expired on {each.not_valid_after_utc:%Y-%m-%d}"
             )
-        if not signed_by(each, chain[min(above + 1, len(chain) - 1)]):
+        if not signed_by(each, chain[min(depth + 1, len(chain) - 1)]):
             raise BadAuthorityError(
                 f"{name} is not signed by the next certificate in the file; append its issuers in "
                 "order, up to the self-signed root"

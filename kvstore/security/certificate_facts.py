@@ -27,9 +27,9 @@ from kvstore.security.folder import hosts_of, signed_by
 __all__ = ("explain", "key_type")
 
 _BYTES_MAX: Final = 16 * 1024**2
-_NEIGHBOURS_MAX: Final = 200
-_NEIGHBOUR_BYTES_MAX: Final = 256 * 1024
-_ENDINGS: Final = frozenset({".pem", ".crt", ".cer", ".cert", ".key", ".der", ".crl"})
+_SIBLINGS_MAX: Final = 200
+_SIBLING_BYTES_MAX: Final = 256 * 1024
+_SUFFIXES: Final = frozenset({".pem", ".crt", ".cer", ".cert", ".key", ".der", ".crl"})
 _BLOCK: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 _USES: Final = {
     ExtendedKeyUsageOID.SERVER_AUTH: "servers",
@@ -37,7 +37,7 @@ _USES: Final = {
     ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE: "anything",
 }
 
-Facts: TypeAlias = dict[str, Any]
+FileInfo: TypeAlias = dict[str, Any]
 
 
 @dataclass(slots=True)
@@ -47,26 +47,26 @@ class _Contents:
     path: Path
     certificates: list[x509.Certificate] = field(default_factory=list)
     keys: list[Any] = field(default_factory=list)
-    locked: int = 0
+    encrypted_keys: int = 0
     """The number of password-protected keys."""
-    revoked: list[x509.CertificateRevocationList] = field(default_factory=list)
+    crls: list[x509.CertificateRevocationList] = field(default_factory=list)
 
     @property
     def empty(self) -> bool:
-        return not (self.certificates or self.keys or self.locked or self.revoked)
+        return not (self.certificates or self.keys or self.encrypted_keys or self.crls)
 
 
-def explain(paths: Sequence[Path]) -> list[Facts]:
+def explain(paths: Sequence[Path]) -> list[FileInfo]:
     """Describes every object in the files, in order. Raises BadFileError or OSError."""
-    asked = [_open(path) for path in paths]
-    around = [*asked, *_neighbours(paths)]
-    found: list[Facts] = []
-    for each in asked:
-        found += [_certificate(one, each.path, around) for one in each.certificates]
-        found += [_key(one, each.path, around) for one in each.keys]
-        found += [_locked(each.path)] * each.locked
-        found += [_revoked(one, each.path, around) for one in each.revoked]
-    return found
+    requested = [_open(path) for path in paths]
+    candidates = [*requested, *_siblings(paths)]
+    descriptions: list[FileInfo] = []
+    for each in requested:
+        descriptions += [_certificate(one, each.path, candidates) for one in each.certificates]
+        descriptions += [_key(one, each.path, candidates) for one in each.keys]
+        descriptions += [_encrypted_key(each.path)] * each.encrypted_keys
+        descriptions += [_crl(one, each.path, candidates) for one in each.crls]
+    return descriptions
 
 
 # Parsing
@@ -85,13 +85,13 @@ def _open(path: Path) -> _Contents:
     return contents
 
 
-def _neighbours(paths: Iterable[Path]) -> Iterator[_Contents]:
-    asked = {path.resolve() for path in paths}
+def _siblings(paths: Iterable[Path]) -> Iterator[_Contents]:
+    requested = {path.resolve() for path in paths}
     for directory in {path.parent for path in paths}:
-        files = sorted(each for each in directory.iterdir() if each.suffix in _ENDINGS)
-        for path in files[:_NEIGHBOURS_MAX]:
+        files = sorted(each for each in directory.iterdir() if each.suffix in _SUFFIXES)
+        for path in files[:_SIBLINGS_MAX]:
             try:
-                if path.resolve() not in asked and path.stat().st_size <= _NEIGHBOUR_BYTES_MAX:
+                if path.resolve() not in requested and path.stat().st_size <= _SIBLING_BYTES_MAX:
                     yield _read(path, path.read_bytes())
             except OSError:
                 continue  # the user may have access to the certificates but not to a key
@@ -104,12 +104,12 @@ def _read(path: Path, data: bytes) -> _Contents:
         if title.endswith(b"CERTIFICATE"):
             _add(contents.certificates, x509.load_pem_x509_certificate, block)
         elif title.endswith(b"CRL"):
-            _add(contents.revoked, x509.load_pem_x509_crl, block)
+            _add(contents.crls, x509.load_pem_x509_crl, block)
         elif title.endswith(b"PRIVATE KEY"):
             _add_key(contents, block)
     if not blocks and data[:1] == b"\x30":  # these DER objects all start with a SEQUENCE tag
         _add(contents.certificates, x509.load_der_x509_certificate, data)
-        _add(contents.revoked, x509.load_der_x509_crl, data)
+        _add(contents.crls, x509.load_der_x509_crl, data)
         _add(contents.keys, lambda each: serialization.load_der_private_key(each, None), data)
     return contents
 
@@ -125,7 +125,7 @@ def _add_key(contents: _Contents, block: bytes) -> None:
     try:
         contents.keys.append(serialization.load_pem_private_key(block, None))
     except TypeError:
-        contents.locked += 1
+        contents.encrypted_keys += 1
     except (ValueError, UnsupportedAlgorithm):
         pass
 
@@ -133,24 +133,26 @@ def _add_key(contents: _Contents, block: bytes) -> None:
 # Descriptions
 
 
-def _certificate(certificate: x509.Certificate, path: Path, around: Sequence[_Contents]) -> Facts:
+def _certificate(
+    certificate: x509.Certificate, path: Path, candidates: Sequence[_Contents]
+) -> FileInfo:
     public = certificate.public_key()
     return {
         "file": str(path),
         "kind": "authority" if _is_authority(certificate) else "certificate",
-        "name": _title(certificate.subject),
+        "name": _display_name(certificate.subject),
         "uses": _uses(certificate),
         "hosts": list(hosts_of(certificate)),
         "notBefore": _time(certificate.not_valid_before_utc),
         "notAfter": _time(certificate.not_valid_after_utc),
         "daysLeft": _days_until(certificate.not_valid_after_utc),
-        "signedBy": _title(certificate.issuer),
+        "signedBy": _display_name(certificate.issuer),
         "signerFile": _first(
-            around, lambda each: any(signed_by(certificate, one) for one in each.certificates)
+            candidates, lambda each: any(signed_by(certificate, one) for one in each.certificates)
         ),
         "selfSigned": signed_by(certificate, certificate),
         "keyFile": _first(
-            around, lambda each: any(one.public_key() == public for one in each.keys)
+            candidates, lambda each: any(one.public_key() == public for one in each.keys)
         ),
         "keyType": key_type(public),
         "serial": f"{certificate.serial_number:x}",
@@ -158,7 +160,7 @@ def _certificate(certificate: x509.Certificate, path: Path, around: Sequence[_Co
     }
 
 
-def _key(key: Any, path: Path, around: Sequence[_Contents]) -> Facts:
+def _key(key: Any, path: Path, candidates: Sequence[_Contents]) -> FileInfo:
     public = key.public_key()
     return {
         "file": str(path),
@@ -167,12 +169,12 @@ def _key(key: Any, path: Path, around: Sequence[_Contents]) -> Facts:
         "locked": False,
         "readableByOthers": _readable_by_others(path),
         "certificateFile": _first(
-            around, lambda each: any(one.public_key() == public for one in each.certificates)
+            candidates, lambda each: any(one.public_key() == public for one in each.certificates)
         ),
     }
 
 
-def _locked(path: Path) -> Facts:
+def _encrypted_key(path: Path) -> FileInfo:
     return {
         "file": str(path),
         "kind": "key",
@@ -183,18 +185,18 @@ def _locked(path: Path) -> Facts:
     }
 
 
-def _revoked(
-    revoked: x509.CertificateRevocationList, path: Path, around: Sequence[_Contents]
-) -> Facts:
+def _crl(
+    revoked: x509.CertificateRevocationList, path: Path, candidates: Sequence[_Contents]
+) -> FileInfo:
     def signed(each: _Contents) -> bool:
-        return any(_signed_list(revoked, one) for one in each.certificates)
+        return any(_signed_crl(revoked, one) for one in each.certificates)
 
     due = revoked.next_update_utc
     return {
         "file": str(path),
         "kind": "revoked",
-        "signedBy": _title(revoked.issuer),
-        "signerFile": _first(around, signed),
+        "signedBy": _display_name(revoked.issuer),
+        "signerFile": _first(candidates, signed),
         "notBefore": _time(revoked.last_update_utc),
         "notAfter": _time(due) if due else "",
         "daysLeft": _days_until(due) if due else None,
@@ -202,7 +204,7 @@ def _revoked(
     }
 
 
-def _signed_list(revoked: x509.CertificateRevocationList, authority: x509.Certificate) -> bool:
+def _signed_crl(revoked: x509.CertificateRevocationList, authority: x509.Certificate) -> bool:
     try:
         return authority.subject == revoked.issuer and revoked.is_signature_valid(
             authority.public_key()  # type: ignore[arg-type]
@@ -211,8 +213,8 @@ def _signed_list(revoked: x509.CertificateRevocationList, authority: x509.Certif
         return False
 
 
-def _first(around: Sequence[_Contents], fits: Callable[[_Contents], bool]) -> str:
-    return next((str(each.path) for each in around if fits(each)), "")
+def _first(candidates: Sequence[_Contents], matches: Callable[[_Contents], bool]) -> str:
+    return next((str(each.path) for each in candidates if matches(each)), "")
 
 
 def _is_authority(certificate: x509.Certificate) -> bool:
@@ -226,7 +228,7 @@ def _uses(certificate: x509.Certificate) -> list[str]:
     return [_USES.get(each, each.dotted_string) for each in uses]
 
 
-def _title(name: x509.Name) -> str:
+def _display_name(name: x509.Name) -> str:
     common = name.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(common[-1].value) if common else name.rfc4514_string()
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.security.certificates import MESH
 
-__all__ = ("address_problem", "common_name", "hosts", "is_of_a_service", "is_valid_for")
+__all__ = ("address_mismatch", "common_name", "hosts", "is_service_certificate", "is_valid_for")
 
 Certificate = Mapping[str, Any]
 """A certificate as `ssl.SSLObject.getpeercert` returns it."""
@@ -24,7 +24,7 @@ def common_name(certificate: Certificate) -> str:
     return found[-1] if found else ""
 
 
-def is_of_a_service(certificate: Certificate) -> bool:
+def is_service_certificate(certificate: Certificate) -> bool:
     """Returns whether this is a mesh service certificate, which never identifies a user."""
     return any(("organizationName", MESH) in part for part in certificate.get("subject", ()))
 
@@ -41,10 +41,10 @@ def is_valid_for(certificate: Certificate, host: str) -> bool:
     names, addresses = hosts(certificate)
     if _is_address(host):
         return _address(host) in addresses
-    return any(_covers(name, host) for name in names)
+    return any(_matches(name, host) for name in names)
 
 
-def _covers(name: str, host: str) -> bool:
+def _matches(name: str, host: str) -> bool:
     """Returns whether `name` matches `host`. `*.a.b` matches `x.a.b` but not `a.b` or `x.y.a.b`."""
     name, host = name.lower().rstrip("."), host.lower().rstrip(".")
     if name.startswith("*."):
@@ -71,7 +71,7 @@ def _is_address(text: str) -> bool:
     return True
 
 
-async def address_problem(
+async def address_mismatch(
     certificate: Certificate,
     address: str,
     *,
@@ -89,11 +89,11 @@ async def address_problem(
         return ""
     if not names:
         return f"remote certificate is valid for {', '.join(addresses)}, not {address}"
-    endings = [name.lower().removeprefix("*") for name in names]
-    for known in await asyncio.to_thread(names_of or _names_of, address):
-        name = known.lower().rstrip(".")
+    suffixes = [name.lower().removeprefix("*") for name in names]
+    for resolved_name in await asyncio.to_thread(names_of or _names_of, address):
+        name = resolved_name.lower().rstrip(".")
         if any(
-            name == ending or (ending[:1] == "." and name.endswith(ending)) for ending in endings
+            name == suffix or (suffix[:1] == "." and name.endswith(suffix)) for suffix in suffixes
         ):
             return ""
     for name in names:
@@ -106,10 +106,10 @@ async def address_problem(
 
 def _names_of(address: str) -> Sequence[str]:
     try:
-        name, others, _ = socket.gethostbyaddr(address)
+        name, aliases, _ = socket.gethostbyaddr(address)
     except OSError:
         return ()
-    return (name, *others)
+    return (name, *aliases)
 
 
 def _addresses_of(name: str) -> Sequence[str]:

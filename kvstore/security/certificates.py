@@ -26,11 +26,11 @@ __all__ = (
     "CERTIFICATE_DAYS",
     "COMMON_NAME_MAX",
     "MESH",
-    "Made",
+    "KeyPair",
     "PrivateKey",
     "PublicKey",
-    "Use",
-    "as_host",
+    "KeyPurpose",
+    "normalize_host",
     "extension",
     "general_name",
     "make_authority",
@@ -42,8 +42,8 @@ __all__ = (
     "pem",
     "private_pem",
     "revoke",
-    "write_together",
-    "write_whole",
+    "write_atomic_many",
+    "write_atomic",
 )
 
 AUTHORITY_DAYS = 3650
@@ -61,11 +61,11 @@ PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 T = TypeVar("T", bound=x509.ExtensionType)
 
-_CLOCKS_DIFFER = timedelta(minutes=5)
+_CLOCK_SKEW = timedelta(minutes=5)
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
 
 
-class Use(Enum):
+class KeyPurpose(Enum):
     """The extended key usage of a certificate."""
 
     SERVER = (ExtendedKeyUsageOID.SERVER_AUTH,)
@@ -74,7 +74,7 @@ class Use(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class KeyPair:
     """A certificate and its private key."""
 
     certificate: x509.Certificate
@@ -101,7 +101,7 @@ def make_request(key: PrivateKey) -> bytes:
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
-def make_authority(title: str, organization: str = "") -> Made:
+def make_authority(title: str, organization: str = "") -> KeyPair:
     """Creates a self-signed CA. Its name has a unique suffix to distinguish it from other CAs."""
     key = new_key()
     identity = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
@@ -113,50 +113,50 @@ def make_authority(title: str, organization: str = "") -> Made:
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(identity, critical=False)
     )
-    return Made(builder.sign(key, hashes.SHA256()), key)
+    return KeyPair(builder.sign(key, hashes.SHA256()), key)
 
 
 def make_certificate(
-    authority: Made,
+    authority: KeyPair,
     common_name: str,
-    use: Use,
+    use: KeyPurpose,
     hosts: Sequence[str] = (),
     key: PrivateKey | None = None,
-) -> Made:
-    """Issues a certificate for `hosts` (see `as_host`). Generates a key if `key` is None."""
+) -> KeyPair:
+    """Issues a certificate for `hosts` (see `normalize_host`). Generates a key if `key` is None."""
     key = key or new_key()
     now = datetime.now(UTC)
     names = [general_name(each) for each in hosts]
-    life = timedelta(days=CERTIFICATE_DAYS)
-    made = _sign(authority, _name(common_name), key.public_key(), use, names, now, life)
-    return Made(made, key)
+    lifetime = timedelta(days=CERTIFICATE_DAYS)
+    certificate = _sign(authority, _name(common_name), key.public_key(), use, names, now, lifetime)
+    return KeyPair(certificate, key)
 
 
 def make_identity(
-    authority: Made, identity: str, key: PublicKey, now: datetime, life: timedelta
+    authority: KeyPair, identity: str, key: PublicKey, now: datetime, lifetime: timedelta
 ) -> x509.Certificate:
     """Issues a service certificate for both server and client authentication.
 
     Its only name is the URI `identity`.
     """
     names = [x509.UniformResourceIdentifier(identity)]
-    return _sign(authority, _name("", MESH), key, Use.BOTH, names, now, life)
+    return _sign(authority, _name("", MESH), key, KeyPurpose.BOTH, names, now, lifetime)
 
 
 def _sign(
-    authority: Made,
+    authority: KeyPair,
     subject: x509.Name,
     key: PublicKey,
-    use: Use,
+    use: KeyPurpose,
     names: Sequence[x509.GeneralName],
     now: datetime,
-    life: timedelta,
+    lifetime: timedelta,
 ) -> x509.Certificate:
     """Signs a leaf certificate that expires no later than its CA."""
-    above = authority.certificate
-    end = min(now + life, above.not_valid_after_utc)
+    issuer = authority.certificate
+    end = min(now + lifetime, issuer.not_valid_after_utc)
     builder = (
-        _builder(subject, above.subject, key, now, end)
+        _builder(subject, issuer.subject, key, now, end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(use.value), critical=False)
@@ -169,25 +169,25 @@ def _sign(
 
 
 def revoke(
-    authority: Made,
+    authority: KeyPair,
     serials: Iterable[int],
-    before: x509.CertificateRevocationList | None,
+    previous: x509.CertificateRevocationList | None,
 ) -> x509.CertificateRevocationList:
-    """Returns a new CRL with the entries of `before` plus `serials`.
+    """Returns a new CRL with the entries of `previous` plus `serials`.
 
     The CRL is reissued on every revocation, so its next update is set to the CA's expiry time.
     """
     now = datetime.now(UTC)
-    entries = list(before or ())
-    known = {each.serial_number for each in entries}
+    entries = list(previous or ())
+    revoked_serials = {each.serial_number for each in entries}
     for serial in serials:
-        if serial not in known:
+        if serial not in revoked_serials:
             entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now)
             entries.append(entry.build())
     builder = (
         x509.CertificateRevocationListBuilder()
         .issuer_name(authority.certificate.subject)
-        .last_update(now - _CLOCKS_DIFFER)
+        .last_update(now - _CLOCK_SKEW)
         .next_update(authority.certificate.not_valid_after_utc)
     )
     for each in entries:
@@ -195,18 +195,18 @@ def revoke(
     return builder.sign(authority.key, hashes.SHA256())
 
 
-def make_self_signed(hosts: Sequence[str], life: timedelta) -> Made:
+def make_self_signed(hosts: Sequence[str], lifetime: timedelta) -> KeyPair:
     """Creates a self-signed certificate, which provides encryption but no authentication."""
     key = new_key()
     name = _name("", "kvstore")
     now = datetime.now(UTC)
     builder = (
-        _builder(name, name, key.public_key(), now, now + life)
+        _builder(name, name, key.public_key(), now, now + lifetime)
         .add_extension(x509.SubjectAlternativeName([general_name(each) for each in hosts]), False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), True)
-        .add_extension(x509.ExtendedKeyUsage(Use.BOTH.value), False)
+        .add_extension(x509.ExtendedKeyUsage(KeyPurpose.BOTH.value), False)
     )
-    return Made(builder.sign(key, hashes.SHA256()), key)
+    return KeyPair(builder.sign(key, hashes.SHA256()), key)
 
 
 def pem(certificates: Iterable[x509.Certificate]) -> str:
@@ -224,7 +224,7 @@ def extension(signed: x509.Certificate | x509.CertificateSigningRequest, kind: t
         return None
 
 
-def as_host(text: str) -> str:
+def normalize_host(text: str) -> str:
     """Normalizes a host name or IP address for use in a certificate. Raises ValueError."""
     host = text.strip()
     try:
@@ -251,27 +251,27 @@ def general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def write_whole(path: Path, data: bytes, mode: int) -> None:
+def write_atomic(path: Path, data: bytes, mode: int) -> None:
     """Writes a file atomically. Its permissions are never wider than `mode`."""
-    write_together(((path, data, mode),))
+    write_atomic_many(((path, data, mode),))
 
 
-def write_together(files: Iterable[tuple[Path, bytes, int]]) -> None:
+def write_atomic_many(files: Iterable[tuple[Path, bytes, int]]) -> None:
     """Writes several (path, content, mode) files, each atomically.
 
     All files are synced before the first is renamed, so they change in quick succession.
     """
-    drafts = []
+    pending = []
     for path, data, mode in files:
-        draft = path.with_name(path.name + ".new")
-        draft.unlink(missing_ok=True)
-        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        temp_path = path.with_name(path.name + ".new")
+        temp_path.unlink(missing_ok=True)
+        with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        drafts.append((draft, path))
-    for draft, path in drafts:
-        draft.replace(path)
+        pending.append((temp_path, path))
+    for temp_path, path in pending:
+        temp_path.replace(path)
 
 
 def _builder(
@@ -287,17 +287,17 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _CLOCKS_DIFFER)
+        .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(end)
     )
 
 
-def _key_id(authority: Made) -> x509.AuthorityKeyIdentifier:
+def _key_id(authority: KeyPair) -> x509.AuthorityKeyIdentifier:
     """Returns the key identifier from the CA's own certificate, which verifiers use to find it."""
-    own = extension(authority.certificate, x509.SubjectKeyIdentifier)
-    if own is None:
+    key_id = extension(authority.certificate, x509.SubjectKeyIdentifier)
+    if key_id is None:
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
-    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(key_id)
 
 
 def _name(common_name: str, organization: str = "") -> x509.Name:

@@ -8,7 +8,7 @@ import ssl
 from kvstore.base.tls_contexts import new_context
 from kvstore.security.settings import TlsSettings
 
-__all__ = ("calling_context", "serving_context")
+__all__ = ("client_context", "server_context")
 
 _VERSIONS = {
     "": ssl.TLSVersion.MAXIMUM_SUPPORTED,
@@ -17,14 +17,14 @@ _VERSIONS = {
 }
 
 
-def serving_context(
+def server_context(
     settings: TlsSettings, pair: bytes, authorities: str, protocols: tuple[str, ...]
 ) -> ssl.SSLContext:
     """Creates the context for a listener that offers `protocols` through ALPN."""
     context = new_context(ssl.PROTOCOL_TLS_SERVER)
-    _limit(context, settings)
+    _restrict_protocol(context, settings)
     context.options |= ssl.OP_NO_RENEGOTIATION
-    _show(context, pair)
+    _load_key_pair(context, pair)
     if protocols:
         context.set_alpn_protocols(list(protocols))
     if settings.demands_certificates:
@@ -33,13 +33,13 @@ def serving_context(
     return context
 
 
-def calling_context(settings: TlsSettings, pair: bytes | None, authorities: str) -> ssl.SSLContext:
+def client_context(settings: TlsSettings, pair: bytes | None, authorities: str) -> ssl.SSLContext:
     """Creates the context for outgoing connections."""
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
-    _limit(context, settings)
+    _restrict_protocol(context, settings)
     if pair is not None:
-        _show(context, pair)
-    if settings.self_made is not None:
+        _load_key_pair(context, pair)
+    if settings.self_signed is not None:
         # Every member has its own self-signed certificate. This prevents eavesdropping but not
         # impersonation.
         context.check_hostname = False
@@ -49,7 +49,7 @@ def calling_context(settings: TlsSettings, pair: bytes | None, authorities: str)
     return context
 
 
-def _limit(context: ssl.SSLContext, settings: TlsSettings) -> None:
+def _restrict_protocol(context: ssl.SSLContext, settings: TlsSettings) -> None:
     context.minimum_version = _VERSIONS[settings.oldest_version]
     context.maximum_version = _VERSIONS[settings.newest_version]
     if settings.ciphers:
@@ -65,7 +65,7 @@ def _trust(context: ssl.SSLContext, authorities: str, purpose: ssl.Purpose) -> N
         context.load_default_certs(purpose)
 
 
-def _show(context: ssl.SSLContext, pair: bytes) -> None:
+def _load_key_pair(context: ssl.SSLContext, pair: bytes) -> None:
     """Loads a certificate and key into the context.
 
     OpenSSL only reads files. An in-memory file ensures that it loads exactly the validated bytes.

@@ -22,13 +22,13 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from kvstore.security import files
-from kvstore.security.certificates import make_self_signed, pem, private_pem, write_whole
-from kvstore.security.contexts import calling_context, serving_context
-from kvstore.security.files import BadFileError, Pair, Revoked, read_pair
+from kvstore.security.certificates import make_self_signed, pem, private_pem, write_atomic
+from kvstore.security.contexts import client_context, server_context
+from kvstore.security.files import BadFileError, LoadedKeyPair, RevokedSerials, read_pair
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
-from kvstore.security.settings import SelfMade, TlsSettings
+from kvstore.security.settings import SelfSignedSettings, TlsSettings
 
-__all__ = ("Credentials", "PROTOCOLS", "Terms", "self_made_pair")
+__all__ = ("Credentials", "PROTOCOLS", "TlsSnapshot", "self_signed_pair")
 
 _LOG = logging.getLogger(__name__)
 
@@ -39,85 +39,85 @@ If a client offers only HTTP/1.1 on the gRPC port, no protocol is negotiated. Th
 served, as in etcd.
 """
 
-_Marks = tuple[tuple[int, ...], ...]
+_FileStamps = tuple[tuple[int, ...], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class TlsSnapshot:
     """The TLS configuration for new connections, valid until a file changes."""
 
-    serving: Mapping[str, ssl.SSLContext]
+    server_contexts: Mapping[str, ssl.SSLContext]
     """The server context for each kind of listener."""
-    calling: ssl.SSLContext
-    revoked: Revoked
-    pair: Pair
-    caller: Pair
-    ends: datetime
+    client_context: ssl.SSLContext
+    revoked: RevokedSerials
+    pair: LoadedKeyPair
+    client_pair: LoadedKeyPair
+    expires_at: datetime
     """The earliest expiry time of this member's certificates."""
 
 
 class Credentials:
     """The TLS credentials of the client or peer side.
 
-    Call `open` once at startup and `newest` for every connection.
+    Call `open` once at startup and `current` for every connection.
     """
 
     def __init__(self, settings: TlsSettings) -> None:
         self.settings = settings
-        self.terms: Terms | None = None
+        self.snapshot: TlsSnapshot | None = None
         """The most recent usable configuration."""
-        self.trouble = ""
+        self.load_error = ""
         """Why the current files are unusable; empty if they are usable."""
-        self._refusal = ""
+        self._fatal_error = ""
         """Why all new connections are being rejected; empty if they are accepted."""
-        self._marks: _Marks = ()
+        self._stamps: _FileStamps = ()
         self._tried_at = 0.0
-        self._renewing: asyncio.Task[None] | None = None
+        self._reload_task: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Loads all files. Raises BadFileError if any is invalid."""
-        self._marks = self._look()
-        self.terms, _ = await asyncio.to_thread(self._read, True)
-        self.remind()
+        self._stamps = self._stat_files()
+        self.snapshot, _ = await asyncio.to_thread(self._read, True)
+        self.log_expiry()
 
-    async def newest(self) -> Terms:
+    async def current(self) -> TlsSnapshot:
         """Returns the current configuration, reloading the files if they have changed.
 
         Raises BadFileError while the CA bundle or CRL is unusable.
         """
-        if self._renewing is None:
-            marks = self._look()
-            wanting = self.trouble or self._outlived()
-            retrying = wanting and time.monotonic() - self._tried_at > RETRY_S
-            if marks != self._marks or retrying:
-                self._renewing = asyncio.get_running_loop().create_task(self._renew(marks))
-        if self._renewing is not None:
-            await asyncio.shield(self._renewing)
-        if self._refusal:
-            raise BadFileError(self._refusal)
-        assert self.terms is not None, "not opened"
-        return self.terms
+        if self._reload_task is None:
+            stamps = self._stat_files()
+            needs_reload = self.load_error or self._self_signed_expired()
+            retrying = needs_reload and time.monotonic() - self._tried_at > RETRY_S
+            if stamps != self._stamps or retrying:
+                self._reload_task = asyncio.get_running_loop().create_task(self._reload(stamps))
+        if self._reload_task is not None:
+            await asyncio.shield(self._reload_task)
+        if self._fatal_error:
+            raise BadFileError(self._fatal_error)
+        assert self.snapshot is not None, "not opened"
+        return self.snapshot
 
-    def _outlived(self) -> bool:
+    def _self_signed_expired(self) -> bool:
         """Returns whether an automatically generated certificate has expired and must be
         replaced."""
-        terms = self.terms
-        own = self.settings.self_made is not None
-        return own and terms is not None and terms.ends <= datetime.now(UTC)
+        snapshot = self.snapshot
+        self_signed = self.settings.self_signed is not None
+        return self_signed and snapshot is not None and snapshot.expires_at <= datetime.now(UTC)
 
-    def remind(self) -> None:
+    def log_expiry(self) -> None:
         """Logs a warning if a certificate expires soon, or an error if it has expired."""
-        terms = self.terms
-        if terms is None:
+        snapshot = self.snapshot
+        if snapshot is None:
             return
-        days = (terms.ends - datetime.now(UTC)).total_seconds() / 86_400
+        days = (snapshot.expires_at - datetime.now(UTC)).total_seconds() / 86_400
         if days < EXPIRY_WARNING_DAYS:
             _LOG.log(
                 logging.ERROR if days <= 0 else logging.WARNING,
                 "certificate %s or one of its issuers %s on %s: %s",
-                terms.pair.path,
+                snapshot.pair.path,
                 "expired" if days <= 0 else "ends",
-                f"{terms.ends:%Y-%m-%d %H:%M} UTC",
+                f"{snapshot.expires_at:%Y-%m-%d %H:%M} UTC",
                 (
                     "clients and peers will reject it; replace the file, and new connections use "
                     "it immediately"
@@ -125,73 +125,75 @@ class Credentials:
                 if days <= 0
                 else "replace the file before then; no restart is needed",
             )
-        for note in terms.revoked.notes:
+        for note in snapshot.revoked.warnings:
             _LOG.warning("%s", note)
 
-    def _look(self) -> _Marks:
-        return tuple(map(files.mark_of, self.settings.files))
+    def _stat_files(self) -> _FileStamps:
+        return tuple(map(files.file_stamp, self.settings.files))
 
-    async def _renew(self, marks: _Marks) -> None:
-        before = self.trouble
-        self._marks = marks
+    async def _reload(self, stamps: _FileStamps) -> None:
+        previous = self.load_error
+        self._stamps = stamps
         self._tried_at = time.monotonic()
         try:
-            self.terms, self.trouble = await asyncio.to_thread(self._read, False)
-            self._refusal = ""
+            self.snapshot, self.load_error = await asyncio.to_thread(self._read, False)
+            self._fatal_error = ""
         except BadFileError as error:
-            self.trouble = self._refusal = str(error)
+            self.load_error = self._fatal_error = str(error)
         finally:
-            self._renewing = None
-        if self._refusal and self._refusal != before:
-            _LOG.error("%s. Rejecting new connections until this is fixed", self._refusal)
-        elif self.trouble and self.trouble != before:
-            _LOG.error("%s. Continuing to use the previous certificate", self.trouble)
-        elif not self.trouble:
+            self._reload_task = None
+        if self._fatal_error and self._fatal_error != previous:
+            _LOG.error("%s. Rejecting new connections until this is fixed", self._fatal_error)
+        elif self.load_error and self.load_error != previous:
+            _LOG.error("%s. Continuing to use the previous certificate", self.load_error)
+        elif not self.load_error:
             _LOG.info("reloaded TLS certificates for new connections")
-            self.remind()
+            self.log_expiry()
 
     # The following methods run in a worker thread.
 
-    def _read(self, first: bool) -> tuple[Terms, str]:
+    def _read(self, first: bool) -> tuple[TlsSnapshot, str]:
         """Loads the files. Returns the configuration and, if it retains the old certificate, why.
 
         Raises BadFileError for any invalid file at startup, and later only for the CA bundle and
         CRL.
         """
         settings = self.settings
-        text = ""
+        ca_pem = ""
         authorities: tuple[x509.Certificate, ...] = ()
         if settings.authorities:
             flag = f"{settings.prefix}trusted-ca-file"
-            text, authorities, note = files.read_door_authorities(settings.authorities, flag)
+            ca_pem, authorities, note = files.read_listener_authorities(settings.authorities, flag)
             if note:
                 _LOG.warning("%s", note)
-        revoked = Revoked({})
+        revoked = RevokedSerials({})
         if settings.revoked:
             flag = f"{settings.prefix or 'client-'}crl-file"
             revoked = files.read_revoked(settings.revoked, flag, authorities)
-        before = self.terms
+        previous = self.snapshot
         try:
-            pair, caller = self._read_pairs(first)
-            return self._terms(pair, caller, text, authorities, revoked), ""
+            pair, client_pair = self._read_pairs(first)
+            return self._build_snapshot(pair, client_pair, ca_pem, authorities, revoked), ""
         except BadFileError as error:
-            if before is None:
+            if previous is None:
                 raise
-            trouble = str(error)
-        return self._terms(before.pair, before.caller, text, authorities, revoked), trouble
+            load_error = str(error)
+        return self._build_snapshot(
+            previous.pair, previous.client_pair, ca_pem, authorities, revoked
+        ), load_error
 
-    def _read_pairs(self, first: bool) -> tuple[Pair, Pair]:
+    def _read_pairs(self, first: bool) -> tuple[LoadedKeyPair, LoadedKeyPair]:
         settings = self.settings
         prefix = settings.prefix
-        if settings.self_made is not None:
-            pair = self_made_pair(settings.self_made)
+        if settings.self_signed is not None:
+            pair = self_signed_pair(settings.self_signed)
             return pair, pair
         pair = files.read_pair(
             settings.certificate, settings.key, f"{prefix}cert-file", f"{prefix}key-file"
         )
-        caller = pair
+        client_pair = pair
         if settings.calling_certificate:
-            caller = files.read_pair(
+            client_pair = files.read_pair(
                 settings.calling_certificate,
                 settings.calling_key,
                 f"{prefix}client-cert-file",
@@ -205,35 +207,35 @@ class Credentials:
                 warning = files.key_warning(key, f"{prefix}{flag}") if key else ""
                 if warning:
                     _LOG.warning("%s", warning)
-            if prefix and settings.demands_certificates and not caller.calls:
+            if prefix and settings.demands_certificates and not client_pair.allows_client_auth:
                 _LOG.error(
                     "certificate %s does not allow client authentication, so peers will reject "
                     "connections from this member; reissue it with client usage or set "
                     "--peer-client-cert-file",
-                    caller.path,
+                    client_pair.path,
                 )
-        return pair, caller
+        return pair, client_pair
 
-    def _terms(
+    def _build_snapshot(
         self,
-        pair: Pair,
-        caller: Pair,
-        text: str,
+        pair: LoadedKeyPair,
+        client_pair: LoadedKeyPair,
+        ca_pem: str,
         authorities: tuple[x509.Certificate, ...],
-        revoked: Revoked,
-    ) -> Terms:
+        revoked: RevokedSerials,
+    ) -> TlsSnapshot:
         settings = self.settings
         try:
-            return Terms(
-                serving={
-                    kind: serving_context(settings, pair.pem, text, protocols)
+            return TlsSnapshot(
+                server_contexts={
+                    kind: server_context(settings, pair.pem, ca_pem, protocols)
                     for kind, protocols in PROTOCOLS.items()
                 },
-                calling=calling_context(settings, caller.pem, text),
+                client_context=client_context(settings, client_pair.pem, ca_pem),
                 revoked=revoked,
                 pair=pair,
-                caller=caller,
-                ends=min(each.ends(authorities) for each in (pair, caller)),
+                client_pair=client_pair,
+                expires_at=min(each.expires_at(authorities) for each in (pair, client_pair)),
             )
         except (ssl.SSLError, ValueError) as error:
             raise BadFileError(
@@ -241,26 +243,26 @@ class Credentials:
             ) from None
 
 
-def self_made_pair(wanted: SelfMade) -> Pair:
+def self_signed_pair(settings: SelfSignedSettings) -> LoadedKeyPair:
     """Returns the self-signed certificate, generating it if it is missing or expired.
 
     An existing certificate is reused while it is valid, because clients may have pinned it. Raises
     BadFileError.
     """
-    directory, certificate, key = wanted.directory, wanted.certificate, wanted.key
+    directory, certificate, key = settings.directory, settings.certificate, settings.key
     if certificate.exists() and key.exists():
         try:
-            found = read_pair(str(certificate), str(key), "auto-tls", "auto-tls")
+            existing = read_pair(str(certificate), str(key), "auto-tls", "auto-tls")
         except BadFileError:
             pass  # partially written before a crash
         else:
-            if found.ends(()) > datetime.now(UTC):
-                return found
+            if existing.expires_at(()) > datetime.now(UTC):
+                return existing
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        made = make_self_signed(wanted.hosts, timedelta(days=365 * wanted.validity_years))
-        write_whole(key, private_pem(made.key), 0o600)
-        write_whole(certificate, pem((made.certificate,)).encode(), 0o644)
+        key_pair = make_self_signed(settings.hosts, timedelta(days=365 * settings.validity_years))
+        write_atomic(key, private_pem(key_pair.key), 0o600)
+        write_atomic(certificate, pem((key_pair.certificate,)).encode(), 0o644)
     except OSError as error:
         raise BadFileError(
             f"cannot write a self-signed certificate to {directory}: {error.strerror}; make the "

@@ -23,12 +23,12 @@ from kvstore.security.limits import FILE_BYTES_MAX
 
 __all__ = (
     "BadFileError",
-    "Pair",
-    "Revoked",
+    "LoadedKeyPair",
+    "RevokedSerials",
     "key_warning",
-    "mark_of",
+    "file_stamp",
     "read_authorities",
-    "read_door_authorities",
+    "read_listener_authorities",
     "read_file",
     "read_pair",
     "read_revoked",
@@ -42,7 +42,7 @@ class BadFileError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class LoadedKeyPair:
     """A certificate and its matching private key."""
 
     pem: bytes
@@ -52,27 +52,27 @@ class Pair:
     """The leaf certificate followed by any intermediates."""
 
     @property
-    def calls(self) -> bool:
+    def allows_client_auth(self) -> bool:
         """Whether the certificate allows client authentication."""
         uses = extension(self.certificates[0], x509.ExtendedKeyUsage)
         allowed = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE)
         return uses is None or any(use in allowed for use in uses)
 
-    def ends(self, authorities: Sequence[x509.Certificate]) -> datetime:
+    def expires_at(self, authorities: Sequence[x509.Certificate]) -> datetime:
         """Returns the earliest expiry time of the chain, including its CA."""
         last = self.certificates[-1].issuer
-        above = [each.not_valid_after_utc for each in authorities if each.subject == last]
-        ends = [each.not_valid_after_utc for each in self.certificates]
+        ca_expiries = [each.not_valid_after_utc for each in authorities if each.subject == last]
+        expiries = [each.not_valid_after_utc for each in self.certificates]
         # A renewed CA appears twice, and only the later expiry matters.
-        return min([*ends, max(above)] if above else ends)
+        return min([*expiries, max(ca_expiries)] if ca_expiries else expiries)
 
 
 @dataclass(frozen=True, slots=True)
-class Revoked:
+class RevokedSerials:
     """The serial numbers of revoked certificates, by issuer."""
 
     serials: dict[x509.Name, frozenset[int]]
-    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     """Warnings about the CRLs."""
 
     def find(self, chain: Sequence[bytes]) -> str:
@@ -84,7 +84,7 @@ class Revoked:
         return ""
 
 
-def mark_of(path: str) -> tuple[int, ...]:
+def file_stamp(path: str) -> tuple[int, ...]:
     """Returns a value that changes whenever the file does; empty if the file is missing.
 
     Follows symbolic links, because Kubernetes updates mounted secrets by replacing them.
@@ -129,7 +129,7 @@ def _certificates(path: str, flag: str) -> tuple[bytes, tuple[x509.Certificate, 
         ) from None
 
 
-def read_pair(certificate: str, key: str, certificate_flag: str, key_flag: str) -> Pair:
+def read_pair(certificate: str, key: str, certificate_flag: str, key_flag: str) -> LoadedKeyPair:
     """Loads a certificate and its private key. Raises BadFileError."""
     data, certificates = _certificates(certificate, certificate_flag)
     secret = read_file(key, key_flag)
@@ -147,7 +147,7 @@ def read_pair(certificate: str, key: str, certificate_flag: str, key_flag: str) 
             f"key {key} does not match certificate {certificate}; pass a matching pair to "
             f"--{key_flag} and --{certificate_flag}"
         )
-    return Pair(data + b"\n" + secret, certificate, certificates)
+    return LoadedKeyPair(data + b"\n" + secret, certificate, certificates)
 
 
 def key_warning(key: str, flag: str) -> str:
@@ -171,33 +171,35 @@ def read_authorities(path: str, flag: str) -> tuple[str, tuple[x509.Certificate,
     return pem(certificates), certificates
 
 
-def read_door_authorities(path: str, flag: str) -> tuple[str, tuple[x509.Certificate, ...], str]:
+def read_listener_authorities(
+    path: str, flag: str
+) -> tuple[str, tuple[x509.Certificate, ...], str]:
     """Loads the CA bundle for a listener. Returns the PEM, the certificates and a warning.
 
     The mesh CA is dropped from the bundle, because services are not users.
     """
     text, found = read_authorities(path, flag)
-    kept = tuple(each for each in found if not _is_of_mesh(each))
-    if len(kept) == len(found):
+    accepted = tuple(each for each in found if not _is_mesh_ca(each))
+    if len(accepted) == len(found):
         return text, found, ""
-    if not kept:
+    if not accepted:
         raise BadFileError(
             f"--{flag}: {path} contains only the mesh CA (kvstore mesh), whose certificates "
             "members do not accept; specify a CA that signs user or member certificates"
         )
     return (
-        pem(kept),
-        kept,
+        pem(accepted),
+        accepted,
         (f"--{flag}: ignoring the mesh CA (kvstore mesh) in {path}; remove it from the file"),
     )
 
 
-def _is_of_mesh(certificate: x509.Certificate) -> bool:
+def _is_mesh_ca(certificate: x509.Certificate) -> bool:
     named = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     return any(each.value == MESH for each in named)
 
 
-def read_revoked(path: str, flag: str, authorities: Sequence[x509.Certificate]) -> Revoked:
+def read_revoked(path: str, flag: str, authorities: Sequence[x509.Certificate]) -> RevokedSerials:
     """Loads one or more CRLs from a PEM or DER file. Raises BadFileError.
 
     A CRL that names a trusted CA as its issuer must be signed by that CA. An overdue CRL still
@@ -210,25 +212,25 @@ def read_revoked(path: str, flag: str, authorities: Sequence[x509.Certificate]) 
         if not blocks:
             lists.append(x509.load_der_x509_crl(data))
         serials: dict[x509.Name, frozenset[int]] = {}
-        notes = []
+        warnings = []
         for each in lists:
-            known = serials.get(each.issuer, frozenset())
-            serials[each.issuer] = known | {entry.serial_number for entry in each}
-            notes += _judge(each, path, flag, authorities)
+            previous = serials.get(each.issuer, frozenset())
+            serials[each.issuer] = previous | {entry.serial_number for entry in each}
+            warnings += _check_crl(each, path, flag, authorities)
     except ValueError:
         raise BadFileError(
             f"--{flag}: {path} contains no certificate revocation list (CRL) in PEM or DER format"
         ) from None
-    return Revoked(serials, tuple(notes))
+    return RevokedSerials(serials, tuple(warnings))
 
 
-def _judge(
+def _check_crl(
     revoked: x509.CertificateRevocationList,
     path: str,
     flag: str,
     authorities: Sequence[x509.Certificate],
 ) -> list[str]:
-    notes = []
+    warnings = []
     issuer = revoked.issuer.rfc4514_string()
     signers = [each for each in authorities if each.subject == revoked.issuer]
     if signers and not any(_signed(revoked, each) for each in signers):
@@ -237,17 +239,17 @@ def _judge(
             "from that CA again"
         )
     if authorities and not signers:
-        notes.append(
+        warnings.append(
             f"{path} contains a CRL from {issuer}, which is not a trusted CA; it applies only to "
             "certificates with that issuer"
         )
     due = revoked.next_update_utc
     if due is not None and due < datetime.now(UTC):
-        notes.append(
+        warnings.append(
             f"{path}: the CRL from {issuer} was due for an update on {due:%Y-%m-%d}; it still "
             "applies, but certificates revoked since then are accepted"
         )
-    return notes
+    return warnings
 
 
 def _signed(revoked: x509.CertificateRevocationList, authority: x509.Certificate) -> bool:

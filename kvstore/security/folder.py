@@ -24,15 +24,15 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from kvstore.security.certificates import (
     COMMON_NAME_MAX,
-    Made,
+    KeyPair,
+    KeyPurpose,
     PrivateKey,
-    Use,
     extension,
     make_authority,
     make_certificate,
     private_pem,
     revoke,
-    write_whole,
+    write_atomic,
 )
 from kvstore.security.files import BadFileError
 from kvstore.security.limits import EXPIRY_WARNING_DAYS
@@ -43,8 +43,8 @@ __all__ = (
     "MEMBER",
     "MEMBERS_AUTHORITY",
     "SERVER",
-    "Folder",
-    "Step",
+    "PkiDirectory",
+    "CertificateAction",
     "hosts_of",
     "signed_by",
 )
@@ -64,7 +64,7 @@ _PRIVATE: Final = 0o600
 _PUBLIC: Final = 0o644
 
 
-class Step(NamedTuple):
+class CertificateAction(NamedTuple):
     """The action taken for one certificate."""
 
     path: Path
@@ -74,17 +74,17 @@ class Step(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Wish:
+class _CertificateSpec:
     """The specification of a required certificate."""
 
     stem: str
     authority: str
     common_name: str
-    use: Use
+    use: KeyPurpose
     hosts: tuple[str, ...] = ()
 
 
-class Folder:
+class PkiDirectory:
     """A PKI directory. Methods raise BadFileError for invalid contents and OSError for I/O
     errors."""
 
@@ -105,23 +105,29 @@ class Folder:
             return ()
         return hosts_of(self._read_certificate(SERVER))
 
-    def prepare(self, hosts: Iterable[str], *, anew: bool = False) -> list[Step]:
+    def prepare(self, hosts: Iterable[str], *, renew: bool = False) -> list[CertificateAction]:
         """Creates the CAs, server and member certificates for `hosts`, and a client certificate.
 
-        With `anew`, valid certificates are replaced too, including their keys and names. CAs are
+        With `renew`, valid certificates are replaced too, including their keys and names. CAs are
         never replaced.
         """
         names = tuple(hosts)
         self._open()
         return [
             self._authority(CLIENTS_AUTHORITY),
-            self._issue(_Wish(SERVER, CLIENTS_AUTHORITY, SERVER, Use.SERVER, names), anew),
-            self._issue(_Wish(CLIENT, CLIENTS_AUTHORITY, CLIENT, Use.CLIENT), anew),
+            self._issue(
+                _CertificateSpec(SERVER, CLIENTS_AUTHORITY, SERVER, KeyPurpose.SERVER, names), renew
+            ),
+            self._issue(
+                _CertificateSpec(CLIENT, CLIENTS_AUTHORITY, CLIENT, KeyPurpose.CLIENT), renew
+            ),
             self._authority(MEMBERS_AUTHORITY),
-            self._issue(_Wish(MEMBER, MEMBERS_AUTHORITY, MEMBER, Use.BOTH, names), anew),
+            self._issue(
+                _CertificateSpec(MEMBER, MEMBERS_AUTHORITY, MEMBER, KeyPurpose.BOTH, names), renew
+            ),
         ]
 
-    def user(self, name: str, *, anew: bool = False) -> Step:
+    def user(self, name: str, *, renew: bool = False) -> CertificateAction:
         """Issues a client certificate for a user."""
         if not name or len(name) > COMMON_NAME_MAX or not name.isprintable():
             raise BadFileError(
@@ -134,7 +140,9 @@ class Folder:
                 f"{self.directory}`"
             )
         self._open()
-        return self._issue(_Wish(_stem_of(name), CLIENTS_AUTHORITY, name, Use.CLIENT), anew)
+        return self._issue(
+            _CertificateSpec(_stem_of(name), CLIENTS_AUTHORITY, name, KeyPurpose.CLIENT), renew
+        )
 
     def revoke(self, certificate: Path) -> tuple[Path, str]:
         """Adds a certificate to its CA's CRL. Returns the path of the CRL and the name of the CA.
@@ -142,23 +150,23 @@ class Folder:
         The CRL is written as DER, the only format that etcd accepts.
         """
         try:
-            doomed = x509.load_pem_x509_certificate(certificate.read_bytes())
+            target = x509.load_pem_x509_certificate(certificate.read_bytes())
         except ValueError:
             raise BadFileError(f"{certificate} is not a PEM certificate") from None
-        for stem, path in self.lists().items():
+        for stem, path in self.crl_paths().items():
             if not self.certificate(stem).exists() or not signed_by(
-                doomed, self._read_certificate(stem)
+                target, self._read_certificate(stem)
             ):
                 continue
-            made = revoke(self._signer(stem), [doomed.serial_number], _read_list(path))
-            write_whole(path, made.public_bytes(Encoding.DER), _PUBLIC)
+            crl = revoke(self._signer(stem), [target.serial_number], _read_crl(path))
+            write_atomic(path, crl.public_bytes(Encoding.DER), _PUBLIC)
             return path, stem
         raise BadFileError(
             f"{certificate} was not issued by a CA in {self.directory}; only its issuer can "
             "revoke it"
         )
 
-    def lists(self) -> dict[str, Path]:
+    def crl_paths(self) -> dict[str, Path]:
         """Returns the path of each CA's CRL, which may not exist."""
         return {
             CLIENTS_AUTHORITY: self.directory / "revoked.crl",
@@ -168,84 +176,84 @@ class Folder:
     def _open(self) -> None:
         self.directory.mkdir(_PRIVATE_DIRECTORY, parents=True, exist_ok=True)
 
-    def _authority(self, stem: str) -> Step:
+    def _authority(self, stem: str) -> CertificateAction:
         path = self.certificate(stem)
         if path.exists():
-            return Step(path, "kept", self._read_certificate(stem))
+            return CertificateAction(path, "kept", self._read_certificate(stem))
         if self.key(stem).exists():
             raise BadFileError(
                 f"found CA key {self.key(stem)} without its certificate {path}; restore the "
                 "certificate or use another directory"
             )
-        made = make_authority(_TITLES[stem])
-        self._write(stem, made)
-        return Step(path, "made", made.certificate)
+        key_pair = make_authority(_TITLES[stem])
+        self._write(stem, key_pair)
+        return CertificateAction(path, "made", key_pair.certificate)
 
-    def _issue(self, wish: _Wish, anew: bool) -> Step:
-        path, key = self.certificate(wish.stem), self.key(wish.stem)
-        if anew or not (path.exists() or key.exists()):
+    def _issue(self, spec: _CertificateSpec, renew: bool) -> CertificateAction:
+        path, key = self.certificate(spec.stem), self.key(spec.stem)
+        if renew or not (path.exists() or key.exists()):
             existed = path.exists()
-            made = make_certificate(
-                self._signer(wish.authority), wish.common_name, wish.use, wish.hosts
+            key_pair = make_certificate(
+                self._signer(spec.authority), spec.common_name, spec.use, spec.hosts
             )
-            self._write(wish.stem, made)
-            return Step(path, "renewed" if existed else "made", made.certificate)
-        before = self._read_pair(wish.stem, "; use --renew to replace both")
-        self._check_origin(before.certificate, wish)
-        known = hosts_of(before.certificate)
-        missing = [each for each in wish.hosts if each not in known]
-        revoked = self._is_revoked(before.certificate, wish.authority)
-        if not (missing or revoked or _ends_soon(before.certificate)):
-            return Step(path, "kept", before.certificate)
-        signer = self._signer(wish.authority)
-        if not (missing or revoked) and _ends_soon(signer.certificate):
+            self._write(spec.stem, key_pair)
+            return CertificateAction(path, "renewed" if existed else "made", key_pair.certificate)
+        existing = self._read_pair(spec.stem, "; use --renew to replace both")
+        self._check_issuer(existing.certificate, spec)
+        existing_hosts = hosts_of(existing.certificate)
+        missing = [each for each in spec.hosts if each not in existing_hosts]
+        revoked = self._is_revoked(existing.certificate, spec.authority)
+        if not (missing or revoked or _expires_soon(existing.certificate)):
+            return CertificateAction(path, "kept", existing.certificate)
+        signer = self._signer(spec.authority)
+        if not (missing or revoked) and _expires_soon(signer.certificate):
             # a new certificate would expire with the CA too
-            return Step(path, "kept", before.certificate)
-        hosts = (*known, *missing)
+            return CertificateAction(path, "kept", existing.certificate)
+        hosts = (*existing_hosts, *missing)
         if revoked:
             # The old key may be compromised, so do not reuse it.
-            made = make_certificate(signer, wish.common_name, wish.use, hosts)
-            self._write(wish.stem, made)
+            key_pair = make_certificate(signer, spec.common_name, spec.use, hosts)
+            self._write(spec.stem, key_pair)
         else:
-            made = make_certificate(signer, wish.common_name, wish.use, hosts, key=before.key)
-            write_whole(path, _pem(made.certificate), _PUBLIC)
-        return Step(path, "renewed", made.certificate)
+            key_pair = make_certificate(signer, spec.common_name, spec.use, hosts, key=existing.key)
+            write_atomic(path, _pem(key_pair.certificate), _PUBLIC)
+        return CertificateAction(path, "renewed", key_pair.certificate)
 
     def _is_revoked(self, certificate: x509.Certificate, authority: str) -> bool:
-        revoked = _read_list(self.lists()[authority])
+        revoked = _read_crl(self.crl_paths()[authority])
         if revoked is None:
             return False
         serial = certificate.serial_number
         return revoked.get_revoked_certificate_by_serial_number(serial) is not None
 
-    def _check_origin(self, certificate: x509.Certificate, wish: _Wish) -> None:
-        authority = self._read_certificate(wish.authority)
+    def _check_issuer(self, certificate: x509.Certificate, spec: _CertificateSpec) -> None:
+        authority = self._read_certificate(spec.authority)
         if not signed_by(certificate, authority):
             raise BadFileError(
-                f"{self.certificate(wish.stem)} was not signed by "
-                f"{self.certificate(wish.authority)}; use another directory, or replace it with "
+                f"{self.certificate(spec.stem)} was not signed by "
+                f"{self.certificate(spec.authority)}; use another directory, or replace it with "
                 "--renew"
             )
 
-    def _signer(self, stem: str) -> Made:
+    def _signer(self, stem: str) -> KeyPair:
         path, key = self.certificate(stem), self.key(stem)
         if not key.exists():
             raise BadFileError(
                 f"CA key {key} is missing; restore it temporarily to issue certificates"
             )
-        made = self._read_pair(stem, "")
-        if made.certificate.not_valid_after_utc <= datetime.now(UTC):
+        key_pair = self._read_pair(stem, "")
+        if key_pair.certificate.not_valid_after_utc <= datetime.now(UTC):
             raise BadFileError(
                 f"CA {path} has expired; create a new CA in another directory, and have servers "
                 "and clients trust both until all certificates are replaced"
             )
-        return made
+        return key_pair
 
     # File access
 
-    def _write(self, stem: str, made: Made) -> None:
-        write_whole(self.key(stem), private_pem(made.key), _PRIVATE)
-        write_whole(self.certificate(stem), _pem(made.certificate), _PUBLIC)
+    def _write(self, stem: str, key_pair: KeyPair) -> None:
+        write_atomic(self.key(stem), private_pem(key_pair.key), _PRIVATE)
+        write_atomic(self.certificate(stem), _pem(key_pair.certificate), _PUBLIC)
 
     def _read_certificate(self, stem: str) -> x509.Certificate:
         path = self.certificate(stem)
@@ -254,7 +262,7 @@ class Folder:
         except ValueError:
             raise BadFileError(f"{path} is not a PEM certificate; remove it") from None
 
-    def _read_pair(self, stem: str, remedy: str) -> Made:
+    def _read_pair(self, stem: str, remedy: str) -> KeyPair:
         path, key = self.certificate(stem), self.key(stem)
         for each, other in ((path, key), (key, path)):
             if not each.exists():
@@ -268,10 +276,10 @@ class Folder:
             raise BadFileError(f"key {key} does not match certificate {path}{remedy}")
         if not isinstance(private, PrivateKey):
             raise BadFileError(f"{key} is not an ECDSA or RSA key{remedy}")
-        return Made(certificate, private)
+        return KeyPair(certificate, private)
 
 
-def _read_list(path: Path) -> x509.CertificateRevocationList | None:
+def _read_crl(path: Path) -> x509.CertificateRevocationList | None:
     if not path.exists():
         return None
     try:
@@ -302,7 +310,7 @@ def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> boo
     return True
 
 
-def _ends_soon(certificate: x509.Certificate) -> bool:
+def _expires_soon(certificate: x509.Certificate) -> bool:
     """Returns whether the certificate expires within the warning period."""
     return certificate.not_valid_after_utc < datetime.now(UTC) + timedelta(days=EXPIRY_WARNING_DAYS)
 

@@ -11,17 +11,17 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
-from kvstore.security.limits import HANDSHAKE_BYTES_MAX, HANDSHAKE_THREADS, LAST_WORDS_S
+from kvstore.security.limits import HANDSHAKE_BYTES_MAX, HANDSHAKE_THREADS, LINGER_S
 from kvstore.security.stream import TlsStream
 
-__all__ = ("Greeting", "TurnedAwayError", "Workers")
+__all__ = ("HandshakeProtocol", "ConnectionRejectedError", "HandshakePool")
 
 
-class TurnedAwayError(ConnectionError):
+class ConnectionRejectedError(ConnectionError):
     """The connection was rejected. The message gives the reason."""
 
 
-class Workers:
+class HandshakePool:
     """The thread pool for a server's handshakes. Threads start on first use."""
 
     def __init__(self) -> None:
@@ -31,23 +31,23 @@ class Workers:
         self.pool.shutdown(wait=False, cancel_futures=True)
 
 
-class Greeting(asyncio.Protocol):
+class HandshakeProtocol(asyncio.Protocol):
     """A new connection. Buffers received data until the handshake completes or fails."""
 
-    def __init__(self, workers: Workers) -> None:
+    def __init__(self, workers: HandshakePool) -> None:
         self._workers = workers
         self._raw: asyncio.Transport | None = None
         self.peername: Any = None
         """The remote address, saved because a closed transport may no longer report it."""
         self._data = b""
-        self.heard = False
+        self.has_received = False
         """Whether any data has been received."""
-        self._news = asyncio.Event()
-        self._ended = False
+        self._changed = asyncio.Event()
+        self._eof = False
         self._lost = False
-        self._deaf = False
+        self._discarding = False
         self._error: Exception | None = None
-        self._last_words: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
 
     # Transport callbacks.
 
@@ -57,25 +57,25 @@ class Greeting(asyncio.Protocol):
         self.peername = transport.get_extra_info("peername")
 
     def data_received(self, data: bytes) -> None:
-        if self._deaf:
+        if self._discarding:
             return
-        self.heard = True
+        self.has_received = True
         self._data += data
         if len(self._data) > HANDSHAKE_BYTES_MAX:
             self.abort()
-        self._news.set()
+        self._changed.set()
 
     def eof_received(self) -> bool:
-        self._ended = True
-        self._news.set()
+        self._eof = True
+        self._changed.set()
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._ended = self._lost = True
+        self._eof = self._lost = True
         self._error = error
-        self._news.set()
-        if self._last_words is not None:
-            self._last_words.cancel()
+        self._changed.set()
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
 
     # Methods for the code that drives the handshake.
 
@@ -90,7 +90,7 @@ class Greeting(asyncio.Protocol):
         Raises ConnectionError if the connection closes first.
         """
         while not self._data:
-            await self._more()
+            await self._wait_for_data()
         return self._data
 
     def take(self) -> bytes:
@@ -98,13 +98,13 @@ class Greeting(asyncio.Protocol):
         data, self._data = self._data, b""
         return data
 
-    async def _more(self) -> None:
-        if self._ended:
+    async def _wait_for_data(self) -> None:
+        if self._eof:
             raise ConnectionResetError("remote side closed the connection during the handshake")
-        self._news.clear()
-        await self._news.wait()
+        self._changed.clear()
+        await self._changed.wait()
 
-    async def shake_hands(self, context: ssl.SSLContext, *, host: str | None = None) -> TlsStream:
+    async def handshake(self, context: ssl.SSLContext, *, host: str | None = None) -> TlsStream:
         """Performs the handshake. Raises ConnectionError, or ssl.SSLError after sending an alert.
 
         `host` is the expected server name. If it is None, this side is the server.
@@ -120,9 +120,9 @@ class Greeting(asyncio.Protocol):
             except ssl.SSLWantReadError:
                 self._send(outgoing)
                 if not self._data:
-                    await self._more()
+                    await self._wait_for_data()
             except ssl.SSLError:
-                self.refuse(outgoing.read())
+                self.reject(outgoing.read())
                 raise
             else:
                 break
@@ -151,19 +151,19 @@ class Greeting(asyncio.Protocol):
         if outgoing.pending and not self.raw.is_closing():
             self.raw.write(outgoing.read())
 
-    def refuse(self, last_words: bytes = b"") -> None:
-        """Sends `last_words` and closes the connection after the remote side has had time to read
+    def reject(self, final_bytes: bytes = b"") -> None:
+        """Sends `final_bytes` and closes the connection after the remote side has had time to read
         it.
 
         Closing with unread input could reset the connection and discard the message.
         """
-        self._deaf = True
+        self._discarding = True
         raw = self.raw
-        if not last_words or raw.is_closing():
+        if not final_bytes or raw.is_closing():
             raw.close()
             return
-        raw.write(last_words)
-        self._last_words = asyncio.get_running_loop().call_later(LAST_WORDS_S, raw.abort)
+        raw.write(final_bytes)
+        self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, raw.abort)
         try:
             raw.write_eof()
         except OSError:

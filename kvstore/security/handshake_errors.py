@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 
-__all__ = ("NO_TLS", "cause")
+__all__ = ("NO_TLS", "describe_error")
 
 NO_TLS = "remote side is not using TLS (an http:// URL where https:// is needed?)"
 _ALERTS = {
@@ -32,7 +32,7 @@ _NO_ISSUER = (18, 19, 20, 21)
 """OpenSSL verification codes for a chain that does not lead to a trusted CA."""
 
 
-def cause(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Returns a human-readable explanation of a handshake error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         hint = ""
@@ -41,6 +41,6 @@ def cause(error: BaseException) -> str:
         return f"cannot verify the remote certificate: {error.verify_message}{hint}"
     if isinstance(error, ssl.SSLError) and error.reason:
         alert = error.reason.partition("ALERT_")[2]
-        known = _ALERTS.get(alert) or _REASONS.get(error.reason)
-        return known or f"TLS handshake failed: {error.reason.replace('_', ' ').lower()}"
+        message = _ALERTS.get(alert) or _REASONS.get(error.reason)
+        return message or f"TLS handshake failed: {error.reason.replace('_', ' ').lower()}"
     return str(error) or type(error).__name__

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvstore.security.certificates import as_host
+from kvstore.security.certificates import normalize_host
 
-__all__ = ("LOOPBACK", "own_hosts")
+__all__ = ("LOOPBACK", "local_hosts")
 
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 _GET_ADDRESS: Final = 0x8915  # SIOCGIFADDR
@@ -21,11 +21,11 @@ _REQUEST: Final = struct.Struct("16s24x")
 _IPV6: Final = Path("/proc/net/if_inet6")
 
 
-def own_hosts() -> tuple[str, ...]:
+def local_hosts() -> tuple[str, ...]:
     """Returns the local host's names and addresses, loopback first, without network requests."""
     found = dict.fromkeys(LOOPBACK)
     with contextlib.suppress(ValueError):
-        found[as_host(socket.gethostname())] = None
+        found[normalize_host(socket.gethostname())] = None
     for address in (*_ipv4(), *_ipv6()):
         if not ipaddress.ip_address(address).is_link_local:
             found[address] = None
@@ -34,11 +34,11 @@ def own_hosts() -> tuple[str, ...]:
 
 def _ipv4() -> Iterator[str]:
     """Yields the first IPv4 address of each network interface."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, name in socket.if_nameindex():
             with contextlib.suppress(OSError):  # the interface has no address
-                answer = fcntl.ioctl(asking, _GET_ADDRESS, _REQUEST.pack(name.encode()[:15]))
-                yield socket.inet_ntoa(answer[20:24])
+                result = fcntl.ioctl(sock, _GET_ADDRESS, _REQUEST.pack(name.encode()[:15]))
+                yield socket.inet_ntoa(result[20:24])
 
 
 def _ipv6() -> Iterator[str]:

@@ -17,11 +17,11 @@ from kvstore.security.certificate_facts import key_type
 from kvstore.security.certificates import PublicKey, extension, make_identity, pem
 from kvstore.security.limits import REQUEST_BYTES_MAX, RSA_BITS_MAX, RSA_BITS_MIN
 
-__all__ = ("BadRequestError", "Issued", "issue", "read_request")
+__all__ = ("BadRequestError", "IssuedCertificate", "issue", "read_request")
 
 _CURVES: Final = (ec.SECP256R1.name, ec.SECP384R1.name)
 """The curves that every TLS library supports."""
-_UNREADABLE: Final = (
+_PARSE_ERRORS: Final = (
     ValueError,
     TypeError,
     UnsupportedAlgorithm,
@@ -29,7 +29,7 @@ _UNREADABLE: Final = (
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
 )
-_SHOWN_MAX: Final = 3
+_LISTED_NAMES_MAX: Final = 3
 
 
 class BadRequestError(ValueError):
@@ -48,10 +48,10 @@ def read_request(data: bytes, identity: str) -> PublicKey:
     load = x509.load_pem_x509_csr if b"-----BEGIN" in data else x509.load_der_x509_csr
     try:
         request = load(data)
-        key = _checked(request.public_key())
+        key = _validate_key(request.public_key())
         is_signed = request.is_signature_valid
         names = list(extension(request, x509.SubjectAlternativeName) or ())
-    except _UNREADABLE as error:
+    except _PARSE_ERRORS as error:
         if isinstance(error, BadRequestError):
             raise
         raise BadRequestError(
@@ -61,16 +61,18 @@ def read_request(data: bytes, identity: str) -> PublicKey:
     if not is_signed:
         raise BadRequestError("certificate request is not signed by the key it contains")
     if names and names != [x509.UniformResourceIdentifier(identity)]:
-        shown = ", ".join(f"{_text(each)!r:.200}" for each in names[:_SHOWN_MAX])
-        more = f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else ""
+        listed = ", ".join(f"{_text(each)!r:.200}" for each in names[:_LISTED_NAMES_MAX])
+        more = (
+            f" and {len(names) - _LISTED_NAMES_MAX} more" if len(names) > _LISTED_NAMES_MAX else ""
+        )
         raise BadRequestError(
-            f"certificate request names {shown}{more}, but a service's only name is {identity}; "
+            f"certificate request names {listed}{more}, but a service's only name is {identity}; "
             "omit the names or request only that one"
         )
     return key
 
 
-def _checked(key: Any) -> PublicKey:
+def _validate_key(key: Any) -> PublicKey:
     if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _CURVES:
         return key
     if isinstance(key, rsa.RSAPublicKey) and RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX:
@@ -85,30 +87,34 @@ def _text(name: x509.GeneralName) -> str:
     return str(cast("Any", name).value)
 
 
-class Issued(NamedTuple):
+class IssuedCertificate(NamedTuple):
     """An issued certificate and the CA that signed it."""
 
     signer: Authority
     certificates: str
     """The PEM chain: the leaf followed by any intermediates, without the root."""
     serial: str
-    ends: datetime
+    expires_at: datetime
 
 
 def issue(
-    known: Authorities, identity: str, request: bytes, now: datetime, life: timedelta
-) -> Issued:
+    authorities: Authorities, identity: str, request: bytes, now: datetime, lifetime: timedelta
+) -> IssuedCertificate:
     """Issues a certificate whose only name is `identity`.
 
     Raises BadRequestError, or BadAuthorityError if the CA has expired.
     """
     key = read_request(request, identity)
-    signer = known.signer(now.timestamp())
-    if signer.ends <= now:
+    signer = authorities.signer(now.timestamp())
+    if signer.expires_at <= now:
         raise BadAuthorityError(
-            f"the mesh CA expired on {signer.ends:%Y-%m-%d}; an administrator must replace it "
-            "with: kvstore mesh ca rotate"
+            f"the mesh CA expired on {signer.expires_at:%Y-%m-%d}; an administrator must replace "
+            "it with: kvstore mesh ca rotate"
         )
-    made = make_identity(signer.made, identity, key, now, min(life, signer.ends - now))
-    chain = made, *signer.chain[:-1]
-    return Issued(signer, pem(chain), f"{made.serial_number:x}", made.not_valid_after_utc)
+    certificate = make_identity(
+        signer.key_pair, identity, key, now, min(lifetime, signer.expires_at - now)
+    )
+    chain = certificate, *signer.chain[:-1]
+    return IssuedCertificate(
+        signer, pem(chain), f"{certificate.serial_number:x}", certificate.not_valid_after_utc
+    )

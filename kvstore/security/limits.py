@@ -11,10 +11,10 @@ __all__ = (
     "FILE_BYTES_MAX",
     "HANDSHAKES_MAX",
     "HANDSHAKE_BYTES_MAX",
-    "HANDSHAKE_S",
+    "HANDSHAKE_TIMEOUT_S",
     "HANDSHAKE_THREADS",
-    "LAST_WORDS_S",
-    "QUIET_S",
+    "LINGER_S",
+    "LOG_INTERVAL_S",
     "RECORD_BYTES",
     "REQUEST_BYTES_MAX",
     "RETRY_S",
@@ -22,7 +22,7 @@ __all__ = (
     "RSA_BITS_MIN",
 )
 
-HANDSHAKE_S: Final = 10.0
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 """The handshake timeout, measured from when the connection is accepted."""
 
 HANDSHAKES_MAX: Final = 1024
@@ -35,10 +35,10 @@ HANDSHAKE_THREADS: Final = 2
 """The number of handshake threads. A signature takes up to a few milliseconds, which is too long
 for the event loop."""
 
-LAST_WORDS_S: Final = 1.0
+LINGER_S: Final = 1.0
 """How long a rejected client has to read the alert before the connection is aborted."""
 
-QUIET_S: Final = 1.0
+LOG_INTERVAL_S: Final = 1.0
 """The minimum interval between log lines about rejected connections. Suppressed ones are
 counted."""
 

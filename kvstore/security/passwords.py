@@ -11,20 +11,20 @@ import base64
 from collections import OrderedDict
 from typing import Any, Final
 
-from kvstore.base.fair_threads import Turns
+from kvstore.base.fair_threads import FairExecutor
 from kvstore.base.loading import load
 from kvstore.errors import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS
 
 __all__ = ("Passwords",)
 
-_WAITING_MAX: Final = 50
+_PENDING_MAX: Final = 50
 """The maximum number of pending attempts per source and user."""
-_SLOWED_MAX: Final = 10
+_PENDING_IN_BACKOFF_MAX: Final = 10
 """The maximum number of pending attempts once backoff applies."""
 _FREE_FAILURES: Final = 5
 _FIRST_WAIT_S: Final = 0.25
 _LONGEST_WAIT_S: Final = 8.0
-_FAILURES_KEPT: Final = 10_000
+_TRACKED_MAX: Final = 10_000
 _PASSWORD_MAX_BYTES: Final = 72
 """bcrypt ignores input beyond this length."""
 
@@ -32,16 +32,16 @@ _PASSWORD_MAX_BYTES: Final = 72
 class _Attempts:
     """The login attempts of one source for one user."""
 
-    __slots__ = ("at_once", "failures", "one_by_one", "waiting")
+    __slots__ = ("backoff_lock", "concurrency", "failures", "pending")
 
     def __init__(self) -> None:
         self.failures = 0
         """The number of failures since the last success."""
-        self.waiting = 0
+        self.pending = 0
         """The number of pending attempts."""
-        self.at_once = asyncio.Semaphore(_FREE_FAILURES)
+        self.concurrency = asyncio.Semaphore(_FREE_FAILURES)
         """Limits how many attempts are verified concurrently, before their results are known."""
-        self.one_by_one = asyncio.Lock()
+        self.backoff_lock = asyncio.Lock()
         """Serializes the backoff delays."""
 
 
@@ -50,11 +50,11 @@ class Passwords:
 
     def __init__(self, cost: int) -> None:
         self._cost = cost
-        self._turns = Turns()
+        self._executor = FairExecutor()
         self._attempts: OrderedDict[tuple[str, int], _Attempts] = OrderedDict()
         """Attempts by source and hash of the user name (which can be as long as a request). Entries
         with failures are retained, most recent last."""
-        self._nobodys = b""
+        self._dummy_hash = b""
         """A dummy hash that is compared for unknown users, so that the check takes equally long."""
 
     async def hash(self, password: str, source: str) -> str:
@@ -62,35 +62,35 @@ class Passwords:
         encoded = password.encode()
         if len(encoded) > _PASSWORD_MAX_BYTES:
             raise PASSWORD_TOO_LONG
-        bcrypt = await _library()
+        bcrypt = await _load_bcrypt()
         salt = bcrypt.gensalt(self._cost, prefix=b"2a")
-        hashed = await self._turns.run(lambda: bcrypt.hashpw(encoded, salt), source)
+        hashed = await self._executor.run(lambda: bcrypt.hashpw(encoded, salt), source)
         return base64.b64encode(hashed).decode()
 
     async def matches(self, user: str, password: str, hashed: bytes | None, source: str) -> bool:
         """Returns whether the password matches `hashed`, which is None for an unknown user."""
         key = source, hash(user)
         attempts = self._attempts.setdefault(key, _Attempts())
-        if attempts.waiting >= (
-            _SLOWED_MAX if attempts.failures >= _FREE_FAILURES else _WAITING_MAX
+        if attempts.pending >= (
+            _PENDING_IN_BACKOFF_MAX if attempts.failures >= _FREE_FAILURES else _PENDING_MAX
         ):
             raise TOO_MANY_REQUESTS
-        attempts.waiting += 1
+        attempts.pending += 1
         try:
-            async with attempts.at_once:
-                await _wait_for_mistakes(attempts)
-                right = await self._compare(password, hashed, source)
-            attempts.failures = 0 if right else attempts.failures + 1
-            return right
+            async with attempts.concurrency:
+                await _back_off(attempts)
+                correct = await self._compare(password, hashed, source)
+            attempts.failures = 0 if correct else attempts.failures + 1
+            return correct
         finally:
-            attempts.waiting -= 1
+            attempts.pending -= 1
             self._remember(key, attempts)
 
     async def _compare(self, password: str, hashed: bytes | None, source: str) -> bool:
-        bcrypt = await _library()
-        if hashed is None and not self._nobodys:
-            self._nobodys = bcrypt.gensalt(self._cost, prefix=b"2a") + b"." * 31
-        compared = self._nobodys if hashed is None else hashed
+        bcrypt = await _load_bcrypt()
+        if hashed is None and not self._dummy_hash:
+            self._dummy_hash = bcrypt.gensalt(self._cost, prefix=b"2a") + b"." * 31
+        compared = self._dummy_hash if hashed is None else hashed
 
         def compare() -> bool:
             try:
@@ -98,7 +98,7 @@ class Passwords:
             except ValueError:  # not a bcrypt hash, so no password matches it
                 return False
 
-        return await self._turns.run(compare, source) and hashed is not None
+        return await self._executor.run(compare, source) and hashed is not None
 
     def _remember(self, key: tuple[str, int], attempts: _Attempts) -> None:
         """Retains entries with failures, evicting the oldest, and discards idle ones without."""
@@ -106,22 +106,22 @@ class Passwords:
             return
         if attempts.failures:
             self._attempts.move_to_end(key)
-            if len(self._attempts) > _FAILURES_KEPT:
+            if len(self._attempts) > _TRACKED_MAX:
                 self._attempts.popitem(last=False)
-        elif not attempts.waiting:
+        elif not attempts.pending:
             del self._attempts[key]
 
 
-async def _wait_for_mistakes(attempts: _Attempts) -> None:
+async def _back_off(attempts: _Attempts) -> None:
     """Applies the backoff delay serially, so that concurrent guesses gain nothing."""
     if attempts.failures < _FREE_FAILURES:
         return
-    async with attempts.one_by_one:
+    async with attempts.backoff_lock:
         doublings = min(attempts.failures - _FREE_FAILURES, 10)
         await asyncio.sleep(min(_FIRST_WAIT_S * 2**doublings, _LONGEST_WAIT_S))
 
 
-async def _library() -> Any:
+async def _load_bcrypt() -> Any:
     """Imports bcrypt on first use."""
     await load("bcrypt")
     import bcrypt

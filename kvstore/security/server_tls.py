@@ -11,23 +11,23 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from kvstore.security.credentials import Credentials
-from kvstore.security.door import Door, Hall, check_names, shown
+from kvstore.security.door import TlsAcceptor, TlsAcceptorShared, check_names, peer_chain
 from kvstore.security.files import BadFileError
-from kvstore.security.handshake import Greeting, TurnedAwayError, Workers
-from kvstore.security.handshake_errors import cause
+from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
+from kvstore.security.handshake_errors import describe_error
 from kvstore.security.limits import EXPIRY_CHECK_S
 from kvstore.security.settings import TlsSettings
 
-__all__ = ("Caller", "Security")
+__all__ = ("TlsDialer", "Security")
 
-_HERE = "localhost"
+_UNIX_SERVER_NAME = "localhost"
 """The name that a server's certificate must match on a Unix socket."""
 
 
-class Caller:
+class TlsDialer:
     """Dials peers over TLS with the current certificate and CA bundle."""
 
-    def __init__(self, workers: Workers, credentials: Credentials) -> None:
+    def __init__(self, workers: HandshakePool, credentials: Credentials) -> None:
         self._workers = workers
         self._credentials = credentials
 
@@ -39,33 +39,37 @@ class Caller:
         Raises OSError with a description of the failure.
         """
         try:
-            terms = await self._credentials.newest()
+            snapshot = await self._credentials.current()
         except BadFileError as error:
             raise ConnectionError(str(error)) from None
         loop = asyncio.get_running_loop()
-        greeting = Greeting(self._workers)
+        handshake = HandshakeProtocol(self._workers)
         if path:
-            await loop.create_unix_connection(lambda: greeting, path)
+            await loop.create_unix_connection(lambda: handshake, path)
         else:
-            await loop.create_connection(lambda: greeting, host, port)
+            await loop.create_connection(lambda: handshake, host, port)
         try:
-            stream = await greeting.shake_hands(terms.calling, host=host or _HERE)
-            revoked = terms.revoked.find(shown(stream.get_extra_info("ssl_object")))
+            stream = await handshake.handshake(
+                snapshot.client_context, host=host or _UNIX_SERVER_NAME
+            )
+            revoked = snapshot.revoked.find(peer_chain(stream.get_extra_info("ssl_object")))
             if revoked:
-                raise TurnedAwayError(f"remote certificate was revoked (serial number {revoked})")
+                raise ConnectionRejectedError(
+                    f"remote certificate was revoked (serial number {revoked})"
+                )
             settings = self._credentials.settings
             if not settings.calling_certificate:
                 # Members use one certificate as both client and server, so the same names are
                 # allowed.
                 check_names(stream.get_extra_info("peercert"), settings)
         except ssl.SSLError as error:
-            raise ConnectionError(cause(error)) from None
+            raise ConnectionError(describe_error(error)) from None
         except ConnectionResetError as error:
             raise ConnectionError(f"{error}; is TLS enabled on that port?") from None
         except BaseException:
-            greeting.abort()
+            handshake.abort()
             raise
-        greeting.hand_over(stream, protocol)
+        handshake.hand_over(stream, protocol)
 
 
 class Security(Collector):
@@ -80,45 +84,45 @@ class Security(Collector):
             for name, settings in (("client", clients), ("peer", members))
             if settings is not None
         }
-        self._hall = Hall()
-        self._checking: asyncio.Task[None] | None = None
+        self._shared = TlsAcceptorShared()
+        self._expiry_task: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Loads all files. Raises BadFileError if one is unusable."""
         for credentials in self._sides.values():
             await credentials.open()
-        self._checking = asyncio.get_running_loop().create_task(self._check_daily())
+        self._expiry_task = asyncio.get_running_loop().create_task(self._check_daily())
 
     async def close(self) -> None:
         """Cancels handshakes in progress. Established connections stay open."""
-        if self._checking is not None:
-            self._checking.cancel()
-            await asyncio.wait((self._checking,))
-        self._hall.close()
+        if self._expiry_task is not None:
+            self._expiry_task.cancel()
+            await asyncio.wait((self._expiry_task,))
+        self._shared.close()
 
-    def clients(self, kind: str) -> Door:
+    def clients(self, kind: str) -> TlsAcceptor:
         """Creates the TLS acceptor for a client listener. `kind` is `grpc` or `http`."""
-        return Door(self._hall, self._sides["client"], kind)
+        return TlsAcceptor(self._shared, self._sides["client"], kind)
 
-    def members(self, plain_answer: bytes) -> Door:
+    def members(self, plaintext_response: bytes) -> TlsAcceptor:
         """Creates the TLS acceptor for the peer listener."""
-        return Door(self._hall, self._sides["peer"], "peers", plain_answer)
+        return TlsAcceptor(self._shared, self._sides["peer"], "peers", plaintext_response)
 
-    def caller(self) -> Caller:
+    def dialer(self) -> TlsDialer:
         """Creates the dialer for connections to peers."""
-        return Caller(self._hall.workers, self._sides["peer"])
+        return TlsDialer(self._shared.workers, self._sides["peer"])
 
     async def _check_daily(self) -> None:
         while True:
             await asyncio.sleep(EXPIRY_CHECK_S)
             for credentials in self._sides.values():
                 with contextlib.suppress(BadFileError):  # already logged
-                    await credentials.newest()
-                credentials.remind()
+                    await credentials.current()
+                credentials.log_expiry()
 
     def collect(self) -> Iterator[Metric]:
         """Yields the TLS metrics."""
-        ends = GaugeMetricFamily(
+        expiry = GaugeMetricFamily(
             "kvstore_certificate_expiry_timestamp_seconds",
             "Earliest expiry time of this member's client-side or peer-side certificates.",
             labels=["side"],
@@ -129,16 +133,16 @@ class Security(Collector):
             labels=["side"],
         )
         for name, credentials in self._sides.items():
-            if credentials.terms is not None:
-                ends.add_metric([name], credentials.terms.ends.timestamp())
-            broken.add_metric([name], float(bool(credentials.trouble)))
-        refused = CounterMetricFamily(
+            if credentials.snapshot is not None:
+                expiry.add_metric([name], credentials.snapshot.expires_at.timestamp())
+            broken.add_metric([name], float(bool(credentials.load_error)))
+        rejected = CounterMetricFamily(
             "kvstore_tls_refused_connections",
             "Connections rejected during TLS setup, before any request.",
             labels=["port"],
         )
-        for kind, count in self._hall.refused.items():
-            refused.add_metric([kind], count)
-        yield ends
+        for kind, count in self._shared.rejected.items():
+            rejected.add_metric([kind], count)
+        yield expiry
         yield broken
-        yield refused
+        yield rejected

@@ -12,27 +12,27 @@ from pathlib import Path
 from typing import Protocol
 
 __all__ = (
-    "Doorkeeper",
+    "TlsWrapper",
     "IdentityConfig",
     "LoginConfig",
-    "SecureCaller",
-    "SelfMade",
+    "SecureDialer",
+    "SelfSignedSettings",
     "TlsSettings",
     "certificate_user",
 )
 
-_MakeProtocol = Callable[[], asyncio.Protocol]
+_ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
-class Doorkeeper(Protocol):
-    """The interface of `security.door.Door`, for modules that should not import it."""
+class TlsWrapper(Protocol):
+    """The interface of `security.door.TlsAcceptor`, for modules that should not import it."""
 
-    def before(self, make: _MakeProtocol, also_plain: bool = False) -> _MakeProtocol:
+    def wrap(self, factory: _ProtocolFactory, also_plain: bool = False) -> _ProtocolFactory:
         """Wraps a listener's protocol factory with TLS."""
 
 
-class SecureCaller(Protocol):
-    """The interface of `security.server_tls.Caller`, for modules that should not import it."""
+class SecureDialer(Protocol):
+    """The interface of `security.server_tls.TlsDialer`, for modules that should not import it."""
 
     async def connect(
         self, protocol: asyncio.Protocol, host: str, port: int, path: str = ""
@@ -51,7 +51,7 @@ def certificate_user(transport: asyncio.BaseTransport) -> str | None:
 
 
 @dataclass(frozen=True, slots=True)
-class SelfMade:
+class SelfSignedSettings:
     """Settings for the self-signed certificate that the server generates if none is configured."""
 
     directory: Path
@@ -93,7 +93,7 @@ class TlsSettings:
     """If set, the certificate must be valid for one of these host names."""
     checks_addresses: bool = False
     """Whether the certificate must be valid for the connection's source address."""
-    self_made: SelfMade | None = None
+    self_signed: SelfSignedSettings | None = None
     oldest_version: str = "TLS1.2"
     newest_version: str = ""
     ciphers: str = ""
@@ -102,17 +102,17 @@ class TlsSettings:
     @property
     def files(self) -> tuple[str, ...]:
         """The paths of all configured files."""
-        made = self.self_made
-        named = (
+        generated = self.self_signed
+        paths = (
             self.certificate,
             self.key,
             self.calling_certificate,
             self.calling_key,
             self.authorities,
             self.revoked,
-            *(() if made is None else (str(made.certificate), str(made.key))),
+            *(() if generated is None else (str(generated.certificate), str(generated.key))),
         )
-        return tuple(name for name in named if name)
+        return tuple(name for name in paths if name)
 
 
 @dataclass(frozen=True, slots=True)

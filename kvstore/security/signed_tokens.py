@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.errors import INVALID_AUTH_TOKEN, VERIFY_ONLY_KEY
 from kvstore.security.settings import LoginConfig
 
-__all__ = ("METHODS", "BadKey", "Claims", "SignedTokens", "signed_tokens")
+__all__ = ("METHODS", "BadKeyError", "Claims", "SignedTokens", "signed_tokens")
 
 METHODS: Final = (
     *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
@@ -18,7 +18,7 @@ METHODS: Final = (
 )
 
 
-class BadKey(ValueError):  # noqa: N818
+class BadKeyError(ValueError):
     """A key cannot be used. The message names the file."""
 
 
@@ -36,41 +36,43 @@ class SignedTokens:
     """Signs and verifies JWTs. `priv_key` and `pub_key` are file paths."""
 
     def __init__(self, method: str, ttl_s: float, *, priv_key: str = "", pub_key: str = "") -> None:
-        """Loads the keys. Raises BadKey."""
+        """Loads the keys. Raises BadKeyError."""
         import jwt
 
         self._jwt = jwt
         self._method = method
         self._ttl_s = ttl_s
-        self._signing: Any = None
+        self._signing_key: Any = None
         if not (jwt.algorithms.has_crypto or method.startswith("HS")):
-            raise BadKey(f"{method} requires the `cryptography` package; install it")
+            raise BadKeyError(f"{method} requires the `cryptography` package; install it")
         algorithm = jwt.get_algorithm_by_name(method)
         if method.startswith("HS"):
-            self._signing = self._verifying = _prepared(algorithm, priv_key)
+            self._signing_key = self._verifying_key = _load_key(algorithm, priv_key)
             return
         if priv_key:
-            self._signing = _prepared(algorithm, priv_key, "PRIVATE KEY")
+            self._signing_key = _load_key(algorithm, priv_key, "PRIVATE KEY")
         if pub_key:
-            self._verifying = _prepared(algorithm, pub_key, "PUBLIC KEY", "CERTIFICATE")
+            self._verifying_key = _load_key(algorithm, pub_key, "PUBLIC KEY", "CERTIFICATE")
         else:
-            self._verifying = self._signing.public_key()
-        if self._signing is not None and self._verifying != self._signing.public_key():
-            raise BadKey(f"auth: public and private keys don't match: {pub_key} and {priv_key}")
+            self._verifying_key = self._signing_key.public_key()
+        if self._signing_key is not None and self._verifying_key != self._signing_key.public_key():
+            raise BadKeyError(
+                f"auth: public and private keys don't match: {pub_key} and {priv_key}"
+            )
 
     def sign(self, user: str, revision: int) -> str:
         """Issues a token. Raises VERIFY_ONLY_KEY if only the public key is configured."""
-        if self._signing is None:
+        if self._signing_key is None:
             raise VERIFY_ONLY_KEY
         claims = {"username": user, "revision": revision, "exp": int(time.time() + self._ttl_s)}
-        return str(self._jwt.encode(claims, self._signing, algorithm=self._method))
+        return str(self._jwt.encode(claims, self._signing_key, algorithm=self._method))
 
     def read(self, token: str) -> Claims:
         """Verifies a token and returns its claims. Raises INVALID_AUTH_TOKEN."""
         try:
             claims: Mapping[str, Any] = self._jwt.decode(
                 token,
-                self._verifying,
+                self._verifying_key,
                 algorithms=[self._method],
                 options={"verify_iat": False, "verify_aud": False, "verify_iss": False},
             )
@@ -85,7 +87,7 @@ class SignedTokens:
 
 
 def signed_tokens(config: LoginConfig) -> SignedTokens | None:
-    """Returns the JWT signer, or None if JWTs are not configured. Raises BadKey."""
+    """Returns the JWT signer, or None if JWTs are not configured. Raises BadKeyError."""
     if config.tokens != "jwt":
         return None
     options = config.jwt
@@ -97,12 +99,12 @@ def signed_tokens(config: LoginConfig) -> SignedTokens | None:
     )
 
 
-def _prepared(algorithm: Any, path: str, *kinds: str) -> Any:
+def _load_key(algorithm: Any, path: str, *kinds: str) -> Any:
     """Loads a key. `kinds` are the accepted PEM labels; without any, the file is an HMAC secret."""
     try:
         content = Path(path).read_bytes()
     except OSError as error:
-        raise BadKey(f"cannot read key file {path}: {error.strerror}") from None
+        raise BadKeyError(f"cannot read key file {path}: {error.strerror}") from None
     try:
         found = [kind for kind in kinds if f"{kind}-----".encode() in content]
         if kinds and not found:
@@ -111,7 +113,7 @@ def _prepared(algorithm: Any, path: str, *kinds: str) -> Any:
             content = _key_of_certificate(content)
         return algorithm.prepare_key(content)
     except Exception as error:
-        raise BadKey(f"invalid key file {path}: {error}") from None
+        raise BadKeyError(f"invalid key file {path}: {error}") from None
 
 
 def _key_of_certificate(content: bytes) -> bytes:

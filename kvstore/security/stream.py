@@ -12,7 +12,7 @@ import asyncio
 import ssl
 from typing import Any, cast
 
-from kvstore.security.handshake_errors import cause
+from kvstore.security.handshake_errors import describe_error
 from kvstore.security.limits import BYTES_PER_WRITE, RECORD_BYTES
 
 __all__ = ("TlsStream",)
@@ -30,14 +30,14 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         extra: dict[str, Any],
     ) -> None:
         super().__init__()
-        self._facts = extra
+        self._extra_info = extra
         self._raw = raw
         self._tls = tls
         self._incoming = incoming
         self._outgoing = outgoing
         self._protocol: asyncio.Protocol | None = None
-        self._fault: Exception | None = None
-        self._said_goodbye = False
+        self._error: Exception | None = None
+        self._shutdown_sent = False
 
     def begin(self, protocol: asyncio.Protocol, data: bytes) -> None:
         """Attaches `protocol` and delivers `data`, which was received after the handshake."""
@@ -46,9 +46,9 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         protocol.connection_made(self)
         self.data_received(data)
 
-    def tell(self, name: str, value: object) -> None:
+    def set_extra_info(self, name: str, value: object) -> None:
         """Sets a value that `get_extra_info` returns."""
-        self._facts[name] = value
+        self._extra_info[name] = value
 
     # Protocol interface, called by the socket transport.
 
@@ -57,12 +57,12 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if data:
             incoming.write(data)
         received = []
-        ended = False
+        eof = False
         try:
             while incoming.pending or tls.pending():
                 part = tls.read(RECORD_BYTES)
                 if not part:
-                    ended = True
+                    eof = True
                     break
                 received.append(part)
         except ssl.SSLWantReadError:
@@ -73,15 +73,15 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._raw.write(self._outgoing.read())
         if received and self._protocol is not None:
             self._protocol.data_received(received[0] if len(received) == 1 else b"".join(received))
-        if ended and not self._raw.is_closing() and not self.eof_received():
+        if eof and not self._raw.is_closing() and not self.eof_received():
             self.close()
 
     def _fail(self, error: ssl.SSLError) -> None:
         """Closes the connection after a read error, first sending any alert that OpenSSL queued."""
-        self._fault = ConnectionError(cause(error))
+        self._error = ConnectionError(describe_error(error))
         if self._outgoing.pending and not self._raw.is_closing():
             self._raw.write(self._outgoing.read())
-        self._said_goodbye = True
+        self._shutdown_sent = True
         self._raw.close()
 
     def eof_received(self) -> bool | None:
@@ -98,13 +98,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
-            protocol.connection_lost(self._fault or error)
+            protocol.connection_lost(self._error or error)
 
     # Transport interface, called by the application protocol.
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         raw = self._raw
-        if raw.is_closing() or self._said_goodbye or not data:
+        if raw.is_closing() or self._shutdown_sent or not data:
             return
         tls, outgoing = self._tls, self._outgoing
         written = tls.write(data)
@@ -116,10 +116,10 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 rest = rest[tls.write(rest) :]
         raw.write(outgoing.read())
 
-    def _say_goodbye(self) -> None:
-        if self._said_goodbye or self._raw.is_closing():
+    def _send_close_notify(self) -> None:
+        if self._shutdown_sent or self._raw.is_closing():
             return
-        self._said_goodbye = True
+        self._shutdown_sent = True
         try:
             self._tls.unwrap()
         except ssl.SSLError:
@@ -131,12 +131,12 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return True
 
     def write_eof(self) -> None:
-        self._say_goodbye()
+        self._send_close_notify()
         if not self._raw.is_closing():
             self._raw.write_eof()
 
     def close(self) -> None:
-        self._say_goodbye()
+        self._send_close_notify()
         self._raw.close()
 
     def abort(self) -> None:
@@ -152,8 +152,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return cast("asyncio.Protocol", self._protocol)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        if name in self._facts:
-            return self._facts[name]
+        if name in self._extra_info:
+            return self._extra_info[name]
         return self._raw.get_extra_info(name, default)
 
     def pause_reading(self) -> None:

@@ -13,12 +13,12 @@ from hashlib import sha256
 from hmac import compare_digest
 from typing import Final, Generic, TypeVar
 
-__all__ = ("Kept", "Tokens", "digest_of", "index_of", "new_letters", "new_secret")
+__all__ = ("TokenRecord", "Tokens", "digest_of", "index_of", "new_letters", "new_secret")
 
 T = TypeVar("T")
 
 _LETTERS: Final = 16
-_OF_ONE_MAX: Final = 1_000
+_PER_USER_MAX: Final = 1_000
 """The maximum number of tokens per user. Beyond it, the least recently used one is evicted."""
 
 
@@ -45,7 +45,7 @@ def index_of(token: str) -> int | None:
     return None
 
 
-class Kept(Generic[T]):
+class TokenRecord(Generic[T]):
     """A member's record of one token."""
 
     __slots__ = ("digest", "holder", "index", "used_s")
@@ -63,8 +63,8 @@ class Tokens(Generic[T]):
     def __init__(self, ttl_s: float, clock: Callable[[], float]) -> None:
         self._ttl_s = ttl_s
         self._clock = clock
-        self._by_digest: dict[bytes, Kept[T]] = {}
-        self._of_user: dict[str, dict[bytes, Kept[T]]] = {}
+        self._by_digest: dict[bytes, TokenRecord[T]] = {}
+        self._by_user: dict[str, dict[bytes, TokenRecord[T]]] = {}
         self._swept_s = clock()
 
     def __len__(self) -> int:
@@ -75,39 +75,41 @@ class Tokens(Generic[T]):
         now_s = self._clock()
         if now_s - self._swept_s > self._ttl_s:
             self._sweep(now_s)
-        theirs = self._of_user.setdefault(user, {})
-        if len(theirs) >= _OF_ONE_MAX:
-            idle = min(theirs.values(), key=lambda kept: kept.used_s)
-            del theirs[idle.digest], self._by_digest[idle.digest]
-        self._by_digest[digest] = theirs[digest] = Kept(digest, index, holder, now_s)
+        user_tokens = self._by_user.setdefault(user, {})
+        if len(user_tokens) >= _PER_USER_MAX:
+            idle = min(user_tokens.values(), key=lambda record: record.used_s)
+            del user_tokens[idle.digest], self._by_digest[idle.digest]
+        self._by_digest[digest] = user_tokens[digest] = TokenRecord(digest, index, holder, now_s)
 
     def clear(self) -> None:
         """Discards all tokens."""
         self._by_digest.clear()
-        self._of_user.clear()
+        self._by_user.clear()
 
-    def find(self, token: str) -> Kept[T] | None:
+    def find(self, token: str) -> TokenRecord[T] | None:
         """Looks up a token and refreshes its TTL. Returns None if it is unknown or expired."""
         letters, _, index = token.partition(".")
         digest = digest_of(letters)
-        kept = self._by_digest.get(digest)
-        if kept is None or not compare_digest(str(kept.index), index):
+        record = self._by_digest.get(digest)
+        if record is None or not compare_digest(str(record.index), index):
             return None
-        return kept if self.use(kept) else None
+        return record if self.refresh(record) else None
 
-    def use(self, kept: Kept[T]) -> bool:
+    def refresh(self, record: TokenRecord[T]) -> bool:
         """Refreshes the token's TTL and returns True, or returns False if it has expired."""
         now_s = self._clock()
-        if now_s - kept.used_s > self._ttl_s:
+        if now_s - record.used_s > self._ttl_s:
             return False
-        kept.used_s = now_s
+        record.used_s = now_s
         return True
 
     def _sweep(self, now_s: float) -> None:
         """Discards expired tokens."""
         self._swept_s = now_s
-        for user, theirs in list(self._of_user.items()):
-            for kept in [kept for kept in theirs.values() if now_s - kept.used_s > self._ttl_s]:
-                del theirs[kept.digest], self._by_digest[kept.digest]
-            if not theirs:
-                del self._of_user[user]
+        for user, user_tokens in list(self._by_user.items()):
+            for record in [
+                record for record in user_tokens.values() if now_s - record.used_s > self._ttl_s
+            ]:
+                del user_tokens[record.digest], self._by_digest[record.digest]
+            if not user_tokens:
+                del self._by_user[user]

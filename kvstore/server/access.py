@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from kvstore.base.values import format_duration, parse_duration
 from kvstore.security.settings import IdentityConfig, LoginConfig, TlsSettings
 from kvstore.security.signed_tokens import METHODS
-from kvstore.server.settings import Settings, UsageError, read_as, refuse_if
+from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
 
 __all__ = (
     "allowed_hosts",
@@ -33,7 +33,7 @@ def build_login_config(settings: Settings, notes: list[str]) -> LoginConfig:
     """Validates the authentication flags. Raises UsageError."""
     origin = settings.origin("auth-token")
     kind, *parts = settings.text("auth-token").split(",")
-    refuse_if(kind not in ("", "simple", "jwt"), f"{origin} is {kind!r}, but must be simple or jwt")
+    reject_if(kind not in ("", "simple", "jwt"), f"{origin} is {kind!r}, but must be simple or jwt")
     options: dict[str, str] = {}
     for part in parts:
         name, equals, value = part.partition("=")
@@ -42,7 +42,7 @@ def build_login_config(settings: Settings, notes: list[str]) -> LoginConfig:
             raise UsageError(f"{origin}: the option {name!r} is {problem}")
         options[name] = value
     ttl_s = float(settings.int("auth-token-ttl") or _TOKEN_TTL_S)
-    refuse_if(ttl_s < 0, f"{settings.origin('auth-token-ttl')} must not be negative")
+    reject_if(ttl_s < 0, f"{settings.origin('auth-token-ttl')} must not be negative")
     if kind == "jwt":
         ttl_s = _check_jwt(origin, options)
     unknown = [name for name in options if kind != "jwt" or name not in _JWT_OPTIONS]
@@ -61,16 +61,16 @@ def build_login_config(settings: Settings, notes: list[str]) -> LoginConfig:
 def _check_jwt(origin: str, options: dict[str, str]) -> float:
     """Validates the JWT options and returns the token lifetime in seconds."""
     method = options.get("sign-method", "")
-    refuse_if(
+    reject_if(
         method not in METHODS,
         f"{origin}: sign-method is {method!r}, but must be {' or '.join(METHODS)}",
     )
-    refuse_if(
+    reject_if(
         "priv-key" not in options and ("pub-key" not in options or method.startswith("HS")),
         f"{origin}: a key file is required; add priv-key=FILE",
     )
-    ttl_s = read_as(f"{origin}: ttl", parse_duration, options.get("ttl", "5m"))
-    refuse_if(ttl_s <= 0, f"{origin}: ttl must be greater than 0")
+    ttl_s = parse_setting(f"{origin}: ttl", parse_duration, options.get("ttl", "5m"))
+    reject_if(ttl_s <= 0, f"{origin}: ttl must be greater than 0")
     return ttl_s
 
 
@@ -81,12 +81,12 @@ def build_identity_config(settings: Settings, *tls: TlsSettings | None) -> Ident
     certificates.
     """
     domain = settings.text("mesh-domain")
-    refuse_if(
+    reject_if(
         not _MESH_DOMAIN.fullmatch(domain),
         f"{settings.origin('mesh-domain')} is {domain!r:.300}, but must be a lowercase domain name",
     )
     ttl_s = settings.seconds("mesh-certificate-ttl")
-    refuse_if(
+    reject_if(
         not _TTL_MIN_S <= ttl_s <= _TTL_MAX_S,
         f"{settings.origin('mesh-certificate-ttl')} must be from {format_duration(_TTL_MIN_S)} "
         f"to {format_duration(_TTL_MAX_S)}",
@@ -97,7 +97,7 @@ def build_identity_config(settings: Settings, *tls: TlsSettings | None) -> Ident
 
 def allowed_origins(settings: Settings, notes: list[str]) -> tuple[str, ...]:
     """Returns the `--cors` origins as browsers send them, without default ports."""
-    found = []
+    origins = []
     for text in settings.list("cors"):
         parts = urlsplit(text)
         if text != "*" and (not parts.netloc or parts.path or parts.query):
@@ -105,8 +105,8 @@ def allowed_origins(settings: Settings, notes: list[str]) -> tuple[str, ...]:
                 f"{settings.origin('cors')} contains {text!r}, which matches no origin; use "
                 "scheme, host and port, as in http://app.example:8080"
             )
-        found.append(text.lower().removesuffix(_DEFAULT_PORTS.get(parts.scheme, " ")))
-    return tuple(found)
+        origins.append(text.lower().removesuffix(_DEFAULT_PORTS.get(parts.scheme, " ")))
+    return tuple(origins)
 
 
 def allowed_hosts(settings: Settings, notes: list[str]) -> tuple[str, ...]:

@@ -19,19 +19,19 @@ def bind_all(urls: Sequence[ListenUrl], flag: str) -> list[socket.socket]:
 
     Raises ServerStopError with a message that refers to `flag`.
     """
-    with ExitStack() as opened:
+    with ExitStack() as stack:
         sockets = []
         for url in urls:
             port = url.port
-            with _explaining(url, flag):
+            with _translate_errors(url, flag):
                 for host, _ in url.addresses():
-                    sockets.append(opened.enter_context(bind_tcp(host, port)))
+                    sockets.append(stack.enter_context(bind_tcp(host, port)))
                     # With port 0, reuse the port that the kernel chose for both addresses of
                     # `localhost`.
                     port = sockets[-1].getsockname()[1]
                 if url.is_unix:
-                    sockets.append(opened.enter_context(bind_unix(url.path)))
-        opened.pop_all()
+                    sockets.append(stack.enter_context(bind_unix(url.path)))
+        stack.pop_all()
         return sockets
 
 
@@ -39,18 +39,18 @@ def bind_datagrams(
     listeners: Sequence[socket.socket], url: ListenUrl, flag: str
 ) -> list[socket.socket]:
     """Binds a UDP socket to the address of each TCP socket, or none if any fails."""
-    with ExitStack() as opened, _explaining(url, flag):
+    with ExitStack() as stack, _translate_errors(url, flag):
         sockets = []
         for each in listeners:
             host, port = each.getsockname()[:2]
             # Do not set SO_REUSEADDR: with UDP it would let several sockets share the port.
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            bound = opened.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+            bound = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
             if family == socket.AF_INET6:
                 bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
             bound.bind((host, port))
             sockets.append(bound)
-        opened.pop_all()
+        stack.pop_all()
         return sockets
 
 
@@ -64,7 +64,7 @@ def socket_address(bound: socket.socket) -> str:
 
 
 @contextmanager
-def _explaining(url: ListenUrl, flag: str) -> Iterator[None]:
+def _translate_errors(url: ListenUrl, flag: str) -> Iterator[None]:
     """Converts an OSError into a ServerStopError that suggests a remedy."""
     try:
         yield
@@ -77,5 +77,5 @@ def _explaining(url: ListenUrl, flag: str) -> Iterator[None]:
             errno.EACCES: f"permission denied; set a port of 1024 or higher in --{flag}",
             errno.EADDRNOTAVAIL: f"this host has no such address; check --{flag}",
         }.get(error.errno or 0, error.strerror or str(error))
-        sentence = f"cannot listen on {url.text}: {reason}"
-        raise ServerStopError(ExitCode.FAILED, sentence) from error
+        message = f"cannot listen on {url.text}: {reason}"
+        raise ServerStopError(ExitCode.FAILED, message) from error

@@ -24,12 +24,16 @@ from kvstore.server.access import (
 from kvstore.server.dns import DnsConfig, build_dns_config
 from kvstore.server.feature_gates import GATE_FLAGS, GATES, parse_gates
 from kvstore.server.flags import FLAGS_BY_NAME
-from kvstore.server.http_ports import beside
+from kvstore.server.http_ports import default_http_urls
 from kvstore.server.logging import LEVELS, LogConfig, Rotation
-from kvstore.server.other_registries import DoorsConfig, build_doors_config, without_effect
-from kvstore.server.settings import Settings, UsageError, read_as, refuse_if
+from kvstore.server.other_registries import (
+    RegistryApisConfig,
+    build_registry_apis_config,
+    unused_flag_warnings,
+)
+from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
 from kvstore.server.tls import limits_without_tls, tls_for_clients, tls_for_members
-from kvstore.server.urls import ListenUrl, check_advertised, joined, parse_listen
+from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
 from kvstore.store.node.config import NodeConfig
 
 __all__ = ("GrpcConfig", "ServerConfig", "build_config")
@@ -70,7 +74,7 @@ class ServerConfig:
     """Whether gRPC latency histograms are exported."""
     grpc: GrpcConfig
     dns: DnsConfig
-    doors: DoorsConfig
+    registry_apis: RegistryApisConfig
     check_networks: tuple[Network, ...] | None
     """The networks that agentless checks may connect to, or None if they are disabled."""
     check_methods: tuple[str, ...]
@@ -84,7 +88,7 @@ class ServerConfig:
     """The allowed values of the HTTP Host header. Empty or `*` allows all."""
     cors: tuple[str, ...]
     """The origins that may read responses."""
-    writing_origins: tuple[str, ...]
+    write_origins: tuple[str, ...]
     """The origins that may also write. Only explicitly configured origins qualify."""
     http_writes: bool
     """Whether kvstore's own HTTP API accepts writes while authentication is disabled."""
@@ -105,33 +109,37 @@ def build_config(settings: Settings) -> ServerConfig:
         notes.append(f"{settings.origin('logger')} has no effect; use log-format instead")
     else:
         _one_of(settings, "logger", ("zap",))
-    if "transport" in settings.given:
+    if "transport" in settings.explicit:
         _one_of(settings, "transport", ("auto", "grpcio", "http2", "native"))
     # Client listeners: gRPC, HTTP, DNS, and the Consul and Eureka APIs.
     client_urls = _listen_urls(settings, "listen-client-urls")
-    refuse_if(not client_urls, "--listen-client-urls must contain at least one URL")
+    reject_if(not client_urls, "--listen-client-urls must contain at least one URL")
     node = _node_config(settings, notes)
     peer_urls = _listen_urls(settings, "listen-peer-urls")
-    asked_http_urls = _listen_urls(settings, "listen-client-http-urls")
+    explicit_http_urls = _listen_urls(settings, "listen-client-http-urls")
     metrics_urls = _listen_urls(settings, "listen-metrics-urls")
-    doors = build_doors_config(settings)
-    dns = build_dns_config(settings, doors.others.urls if doors.others is not None else ())
-    notes += without_effect(doors.others, consul=bool(doors.consul), dns=bool(dns.addresses))
-    asked = {
+    registry_apis = build_registry_apis_config(settings)
+    dns = build_dns_config(
+        settings, registry_apis.remotes.urls if registry_apis.remotes is not None else ()
+    )
+    notes += unused_flag_warnings(
+        registry_apis.remotes, consul=bool(registry_apis.consul), dns=bool(dns.addresses)
+    )
+    urls_by_flag = {
         "listen-peer-urls": peer_urls,
         "listen-client-urls": client_urls,
         "listen-dns": dns.addresses,
-        "listen-client-http-urls": asked_http_urls,
+        "listen-client-http-urls": explicit_http_urls,
         "listen-metrics-urls": metrics_urls,
-        "listen-consul": doors.consul,
-        "listen-eureka": doors.eureka,
+        "listen-consul": registry_apis.consul,
+        "listen-eureka": registry_apis.eureka,
     }
-    _check_distinct(asked)
-    http_urls = asked_http_urls or beside(client_urls, asked, node, notes)
+    _check_distinct(urls_by_flag)
+    http_urls = explicit_http_urls or default_http_urls(client_urls, urls_by_flag, node, notes)
     # Client and peer TLS, for the URLs that require it.
     client_tls = tls_for_clients(
         settings,
-        (*client_urls, *http_urls, *metrics_urls, *doors.consul, *doors.eureka),
+        (*client_urls, *http_urls, *metrics_urls, *registry_apis.consul, *registry_apis.eureka),
         node.advertise_client_urls,
         node.data_dir,
         notes,
@@ -150,13 +158,13 @@ def build_config(settings: Settings) -> ServerConfig:
         node=node,
         client_urls=client_urls,
         http_urls=http_urls,
-        http_on_client_urls=not asked_http_urls,
+        http_on_client_urls=not explicit_http_urls,
         json_api=settings.flag("enable-grpc-gateway"),
         metrics_urls=metrics_urls,
         extensive_metrics=metrics == "extensive",
         grpc=_grpc_config(settings),
         dns=dns,
-        doors=doors,
+        registry_apis=registry_apis,
         check_networks=_check_networks(settings),
         check_methods=_check_methods(settings, notes),
         logins=build_login_config(settings, notes),
@@ -165,7 +173,7 @@ def build_config(settings: Settings) -> ServerConfig:
         log=_log_config(settings),
         host_whitelist=allowed_hosts(settings, notes),
         cors=origins,
-        writing_origins=origins if "cors" in settings.given else (),
+        write_origins=origins if "cors" in settings.explicit else (),
         http_writes=settings.flag("http-writes"),
         client_tls=client_tls,
         peer_tls=peer_tls,
@@ -178,29 +186,32 @@ def build_config(settings: Settings) -> ServerConfig:
 def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
     # The member's name and its directories.
     name = settings.text("name")
-    refuse_if(not name, "--name must not be empty")
-    refuse_if(
+    reject_if(not name, "--name must not be empty")
+    reject_if(
         "=" in name or "," in name,
         f"--name is {name!r}, but must not contain '=' or ',', which are separators in "
         "--initial-cluster",
     )
     data_dir = Path(settings.text("data-dir").replace("${name}", name))
-    refuse_if(not settings.text("data-dir"), "--data-dir must not be empty")
+    reject_if(not settings.text("data-dir"), "--data-dir must not be empty")
     wal_dir = settings.text("wal-dir")
     # Listen and advertise URLs.
     heartbeat_ms, election_ms = _timing(settings)
     listen_peer_urls = settings.list("listen-peer-urls")
     _listen_urls(settings, "listen-peer-urls")
-    refuse_if(not listen_peer_urls, "--listen-peer-urls must contain at least one URL")
+    reject_if(not listen_peer_urls, "--listen-peer-urls must contain at least one URL")
     advertise_peer = _advertised(settings, "initial-advertise-peer-urls", notes)
     advertise_client = _advertised(settings, "advertise-client-urls", notes)
-    if "listen-client-urls" in settings.given and "advertise-client-urls" not in settings.given:
+    if (
+        "listen-client-urls" in settings.explicit
+        and "advertise-client-urls" not in settings.explicit
+    ):
         missing = (
             f"{settings.origin('listen-client-urls')} is set without --advertise-client-urls; "
             "specify the URLs that clients use to reach this member"
         )
         # etcd requires both on the command line, but not in a file.
-        refuse_if("listen-client-urls" not in settings.from_file, missing)
+        reject_if("listen-client-urls" not in settings.from_file, missing)
         notes.append(f"{missing}; advertising the default, {advertise_client[0]}")
     # Settings that depend on other settings.
     gates = _gates(settings, notes)
@@ -268,11 +279,11 @@ def _log_config(settings: Settings) -> LogConfig:
         "stderr" if output in ("default", "systemd/journal") else output
         for output in settings.list("log-outputs")
     )
-    refuse_if(not outputs, "--log-outputs must contain at least one output")
+    reject_if(not outputs, "--log-outputs must contain at least one output")
     rotation = None
     if settings.flag("enable-log-rotation"):
         files = [output for output in outputs if output not in ("stderr", "stdout")]
-        refuse_if(
+        reject_if(
             len(files) != 1,
             "--enable-log-rotation requires exactly one file in --log-outputs, but there are "
             f"{len(files)}",
@@ -288,10 +299,12 @@ def _log_config(settings: Settings) -> LogConfig:
 
 def _check_networks(settings: Settings) -> tuple[Network, ...] | None:
     origin = settings.origin("check-allow-cidr")
-    networks = tuple(read_as(origin, network, text) for text in settings.list("check-allow-cidr"))
+    networks = tuple(
+        parse_setting(origin, network, text) for text in settings.list("check-allow-cidr")
+    )
     if not settings.flag("enable-agentless-checks"):
         return None
-    refuse_if(
+    reject_if(
         not networks,
         "--enable-agentless-checks requires at least one network in --check-allow-cidr",
     )
@@ -300,7 +313,7 @@ def _check_networks(settings: Settings) -> tuple[Network, ...] | None:
 
 def _check_methods(settings: Settings, notes: list[str]) -> tuple[str, ...]:
     methods = tuple(method.upper() for method in settings.list("check-allow-methods"))
-    refuse_if(
+    reject_if(
         not all(map(str.isalpha, methods)) or not methods,
         f"{settings.origin('check-allow-methods')} must be a list of HTTP methods, such as "
         "GET,HEAD",
@@ -319,21 +332,21 @@ def _rotation(text: str) -> Rotation:
     from kvstore.base.documents import parse_json  # imports YAML, which few servers need
 
     try:
-        given = parse_json(text)
+        options = parse_json(text)
     except ValueError as error:
         raise UsageError(f"--log-rotation-config-json is not valid JSON: {error}") from None
     allowed = {"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": False, "compress": False}
-    if not isinstance(given, dict) or not given.keys() <= allowed.keys():
+    if not isinstance(options, dict) or not options.keys() <= allowed.keys():
         raise UsageError(
             "--log-rotation-config-json must be an object with the keys " + ", ".join(allowed)
         )
-    merged = allowed | given
+    merged = allowed | options
     for key in ("maxsize", "maxage", "maxbackups"):
-        refuse_if(
+        reject_if(
             type(merged[key]) is not int or not 0 <= merged[key] < 2**31,
             f"--log-rotation-config-json: {key} must be a number from 0 to 2^31-1",
         )
-    refuse_if(
+    reject_if(
         merged["compress"], "--log-rotation-config-json: compress is not supported; set it to false"
     )
     return Rotation(
@@ -347,13 +360,13 @@ def _rotation(text: str) -> Rotation:
 def _timing(settings: Settings) -> tuple[int, int]:
     heartbeat_ms = _number(settings, "heartbeat-interval", 1)
     election_ms = _number(settings, "election-timeout", 1)
-    refuse_if(
+    reject_if(
         election_ms < MIN_ELECTION_HEARTBEATS * heartbeat_ms,
         f"{settings.origin('election-timeout')} is {election_ms} ms, which is less than "
         f"{MIN_ELECTION_HEARTBEATS} heartbeats of {heartbeat_ms} ms, so a short delay would "
         f"trigger an election; use at least {MIN_ELECTION_HEARTBEATS * heartbeat_ms}",
     )
-    refuse_if(
+    reject_if(
         election_ms > MAX_ELECTION_MS,
         f"{settings.origin('election-timeout')} is {election_ms} ms; the maximum is "
         f"{MAX_ELECTION_MS}, because the cluster is unavailable for that long after losing its "
@@ -364,10 +377,10 @@ def _timing(settings: Settings) -> tuple[int, int]:
 
 def _progress_interval_s(settings: Settings) -> float:
     """Returns the interval, which is at least 0.1 s. As in etcd, 0 or less selects the default."""
-    wanted_s = settings.seconds("watch-progress-notify-interval")
-    if wanted_s <= 0:
+    interval_s = settings.seconds("watch-progress-notify-interval")
+    if interval_s <= 0:
         return parse_duration(FLAGS_BY_NAME["watch-progress-notify-interval"].default)
-    return max(wanted_s, 0.1)
+    return max(interval_s, 0.1)
 
 
 def _quota(settings: Settings, notes: list[str]) -> int:
@@ -382,7 +395,7 @@ def _quota(settings: Settings, notes: list[str]) -> int:
 
 def _max_request(settings: Settings, notes: list[str]) -> int:
     size = _number(settings, "max-request-bytes", 1)
-    refuse_if(
+    reject_if(
         size > MAX_REQUEST_BYTES,
         f"{settings.origin('max-request-bytes')} is {size}; the maximum is {MAX_REQUEST_BYTES}, "
         "because larger requests cannot be replicated",
@@ -408,31 +421,31 @@ def _auto_compaction(settings: Settings) -> tuple[str, float]:
     elif number is not None:
         number *= 3600  # etcd reads a bare number as hours
     else:
-        number = read_as(origin, parse_duration, text)
-    refuse_if(number < 0, f"{origin} must not be negative; use 0 to disable automatic compaction")
+        number = parse_setting(origin, parse_duration, text)
+    reject_if(number < 0, f"{origin} must not be negative; use 0 to disable automatic compaction")
     return mode, float(number)
 
 
 def _gates(settings: Settings, notes: list[str]) -> dict[str, bool]:
     states = {gate.name: gate.default for gate in GATES.values()}
     for flag, gate in GATE_FLAGS.items():
-        if flag in settings.given:
+        if flag in settings.explicit:
             states[gate.name] = settings.flag(flag)
     try:
-        given = parse_gates(settings.list("feature-gates"))
+        overrides = parse_gates(settings.list("feature-gates"))
     except BadValueError as problem:
         raise UsageError(f"{settings.origin('feature-gates')}: {problem}") from None
-    for name, state in given.items():
+    for name, state in overrides.items():
         gate = GATES[name]
         if gate.kind.value == "harmless" and state != gate.default:
             notes.append(f"the feature gate {name} has no effect: {gate.reason}")
-    return states | given
+    return states | overrides
 
 
 def _initial_cluster(
     settings: Settings, name: str, advertised: Sequence[str], data_dir: Path
 ) -> Mapping[str, tuple[str, ...]]:
-    if "initial-cluster" not in settings.given:
+    if "initial-cluster" not in settings.explicit:
         return {}
     # An existing data directory takes precedence over the list, so only its syntax is checked.
     origin = settings.origin("initial-cluster")
@@ -450,12 +463,12 @@ def _initial_cluster(
     # Generated lists often have a trailing comma, which etcd accepts.
     for part in parse_list(settings.text("initial-cluster")) or ("",):
         member, equals, url = part.partition("=")
-        refuse_if(
+        reject_if(
             not equals or not member or not url,
             f"{origin}: {part!r} is not name=url; list the members as "
             "infra0=http://10.0.0.1:2380,infra1=http://10.0.0.2:2380",
         )
-        read_as(origin, check_advertised, url)
+        parse_setting(origin, check_advertised, url)
         if url in owner:
             raise UsageError(
                 f"{origin} contains {url} twice (for {owner[url]} and {member}); each member "
@@ -466,12 +479,12 @@ def _initial_cluster(
     if has_data:
         return {member: tuple(urls) for member, urls in members.items()}
     # A new member must be in its own list, with the URLs that it advertises.
-    refuse_if(
+    reject_if(
         name not in members,
         f"{origin} has no member named {name!r} (it lists {', '.join(members)}); --name must "
         "match a name in the list",
     )
-    refuse_if(
+    reject_if(
         sorted(members[name]) != sorted(advertised),
         f"{origin} lists {name} with the URLs {', '.join(sorted(members[name]))}, but "
         f"{settings.origin('initial-advertise-peer-urls')} is {', '.join(sorted(advertised))}",
@@ -481,30 +494,30 @@ def _initial_cluster(
 
 def _advertised(settings: Settings, flag: str, notes: list[str]) -> tuple[str, ...]:
     urls = settings.list(flag)
-    refuse_if(not urls, f"--{flag} must contain at least one URL")
+    reject_if(not urls, f"--{flag} must contain at least one URL")
     for url in urls:
-        warning = read_as(settings.origin(flag), check_advertised, url)
+        warning = parse_setting(settings.origin(flag), check_advertised, url)
         if warning:
             notes.append(f"{settings.origin(flag)}: {warning}")
-    _check_no_repeat(settings, flag, urls)
+    _check_no_duplicates(settings, flag, urls)
     return urls
 
 
 def _listen_urls(settings: Settings, flag: str) -> tuple[ListenUrl, ...]:
-    texts = settings.list(flag)
-    _check_no_repeat(settings, flag, texts)
-    return joined(read_as(settings.origin(flag), parse_listen, text) for text in texts)
+    values = settings.list(flag)
+    _check_no_duplicates(settings, flag, values)
+    return merge_urls(parse_setting(settings.origin(flag), parse_listen, text) for text in values)
 
 
-def _check_no_repeat(settings: Settings, flag: str, urls: Sequence[str]) -> None:
+def _check_no_duplicates(settings: Settings, flag: str, urls: Sequence[str]) -> None:
     for url in urls:
-        refuse_if(urls.count(url) > 1, f"{settings.origin(flag)} contains {url} twice")
+        reject_if(urls.count(url) > 1, f"{settings.origin(flag)} contains {url} twice")
 
 
-def _check_distinct(asked: Mapping[str, Sequence[ListenUrl]]) -> None:
+def _check_distinct(urls_by_flag: Mapping[str, Sequence[ListenUrl]]) -> None:
     """Rejects two listeners on the same address."""
     seen: dict[tuple[str, int], str] = {}
-    for flag, urls in asked.items():
+    for flag, urls in urls_by_flag.items():
         for url in urls:
             key = (url.host or url.path, url.port)
             if key in seen and (url.port or url.is_unix):
@@ -516,16 +529,18 @@ def _check_distinct(asked: Mapping[str, Sequence[ListenUrl]]) -> None:
 
 def _one_of(settings: Settings, flag: str, choices: Sequence[str]) -> str:
     value = settings.text(flag)
-    refuse_if(
+    reject_if(
         value not in choices,
         f"{settings.origin(flag)} is {value!r}, but must be {' or '.join(choices)}",
     )
     return value
 
 
-def _number(settings: Settings, flag: str, least: int) -> int:
+def _number(settings: Settings, flag: str, minimum: int) -> int:
     value = settings.int(flag)
-    refuse_if(value < least, f"{settings.origin(flag)} is {value}, but must be at least {least}")
+    reject_if(
+        value < minimum, f"{settings.origin(flag)} is {value}, but must be at least {minimum}"
+    )
     return value
 
 
@@ -534,11 +549,11 @@ def _count(settings: Settings, flag: str) -> int:
     return _number(settings, flag, 0) or int(FLAGS_BY_NAME[flag].default)
 
 
-def _seconds(settings: Settings, flag: str, least_s: float) -> float:
+def _seconds(settings: Settings, flag: str, minimum_s: float) -> float:
     value = settings.seconds(flag)
-    refuse_if(
-        value < least_s,
+    reject_if(
+        value < minimum_s,
         f"{settings.origin(flag)} is {format_duration(value)}, but must be at least "
-        f"{format_duration(least_s)}",
+        f"{format_duration(minimum_s)}",
     )
     return value

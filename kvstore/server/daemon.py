@@ -23,42 +23,48 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from kvstore import __version__
-from kvstore.base.entrances import FILES_LEAST, FILES_WANTED, raise_file_limit
+from kvstore.base.entrances import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
 from kvstore.base.loading import load
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.gateway_calls import Calls
-from kvstore.doors.grpc.services.registration import Api, build_api
-from kvstore.doors.quotas.service import LimitsService
+from kvstore.doors.grpc.gateway_calls import InProcessCalls
+from kvstore.doors.grpc.services.registration import GrpcApi, build_api
+from kvstore.doors.quotas.service import QuotaService
 from kvstore.doors.xds.service import DiscoveryService
 from kvstore.registry.registry import Registry
-from kvstore.security.settings import Doorkeeper
-from kvstore.security.signed_tokens import BadKey, signed_tokens
+from kvstore.security.settings import TlsWrapper
+from kvstore.security.signed_tokens import BadKeyError, signed_tokens
 from kvstore.server import readiness
 from kvstore.server.binding import bind_all, socket_address
 from kvstore.server.config import ServerConfig
 from kvstore.server.dns import DnsSockets, bind_dns, consul_checks
 from kvstore.server.exits import ExitCode, ServerStopError
-from kvstore.server.grpc import Front, open_front
-from kvstore.server.http import DoorServers, HttpDoors, Listener, answering_probes
+from kvstore.server.grpc import GrpcServer, start_grpc_server
+from kvstore.server.http import HttpServers, Listener, RegistryApiServers, serving_probes
 from kvstore.server.logging import LogWriter
 from kvstore.server.other_registries import open_datacenters
-from kvstore.server.stopping import judge, listen_for_eof, listen_for_signals, startup_code, until
+from kvstore.server.stopping import (
+    listen_for_eof,
+    listen_for_signals,
+    report_stop,
+    startup_code,
+    until,
+)
 from kvstore.server.systemd import Supervisor
-from kvstore.server.urls import ListenUrl, joined, parse_listen
+from kvstore.server.urls import ListenUrl, merge_urls, parse_listen
 from kvstore.server.versions import PROTOCOL_VERSION, build
 from kvstore.server.watchdog import Watchdog
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import StartupError
 from kvstore.store.node.node import Node
-from kvstore.store.peers.network import PLAIN_ANSWER, TcpNetwork
+from kvstore.store.peers.network import TLS_REQUIRED_FRAME, TcpNetwork
 from kvstore.store.storage.errors import StorageError
 
 if TYPE_CHECKING:
     from kvstore.doors.datacenters.datacenters import Datacenters
     from kvstore.doors.dns.server import DnsServer
-    from kvstore.doors.http.surroundings import Surroundings
+    from kvstore.doors.http.surroundings import ServerContext
     from kvstore.security.server_tls import Security
-    from kvstore.security.vault import Vault
+    from kvstore.security.vault import SecretCipher
 
 __all__ = ("READY_LINE", "MakeNode", "over_tcp", "run")
 
@@ -95,33 +101,33 @@ async def run(
     A custom `make_node` must set up peer TLS itself. A `watchdog` makes sure that the process exits
     afterwards, even if a thread hangs.
     """
-    asked = asyncio.Event()
-    listen_for_signals(asked, log)
+    stop_requested = asyncio.Event()
+    listen_for_signals(stop_requested, log)
     if watchdog is not None:
-        watchdog.follow(asked)
+        watchdog.start(stop_requested)
     if config.stop_on_stdin_eof:
-        listen_for_eof(asked)
+        listen_for_eof(stop_requested)
     server = _Server(config, make_node)
     supervisor = Supervisor(os.environ)
     supervisor.starting()
     # Start, and serve until shutdown is requested or the member stops by itself.
     try:
-        if await until(server.start(), asked.wait()):
+        if await until(server.start(), stop_requested.wait()):
             supervisor.ready(f"serving clients as {config.node.name}")
             gc.set_threshold(*GC_THRESHOLDS)
-            reason = await until(server.node.wait_stopped(), asked.wait())
-            code = judge(reason)
+            reason = await until(server.node.wait_stopped(), stop_requested.wait())
+            code = report_stop(reason)
         else:
             code = ExitCode.STOPPED
     except ServerStopError as stop:
-        _LOG.error("%s", stop.sentence, extra={"exit_code": int(stop.code)})
+        _LOG.error("%s", stop.message, extra={"exit_code": int(stop.code)})
         code = stop.code
     except Exception:
         _LOG.exception("stopping because of an unexpected error; please report it")
         code = ExitCode.FAILED
     supervisor.stopping(f"stopping with exit code {int(code)}")
     if watchdog is not None:
-        watchdog.ending()
+        watchdog.begin_shutdown()
     # Shut down, with a timeout.
     try:
         async with asyncio.timeout(STOP_LIMIT_S):
@@ -149,18 +155,18 @@ class _Server:
         self.node: Node
         """Created by `start` after the certificates have been loaded."""
         self._security: Security | None = None
-        self._vault: Vault | None = None
-        self._api: Api | None = None
+        self._vault: SecretCipher | None = None
+        self._api: GrpcApi | None = None
         self._registry: Registry | None = None
         self._discovery: DiscoveryService | None = None
-        self._limits: LimitsService | None = None
-        self._http: HttpDoors | None = None
+        self._limits: QuotaService | None = None
+        self._http: HttpServers | None = None
         self._datacenters: Datacenters | None = None
         self._dns: DnsServer | None = None
-        self._doors: DoorServers | None = None
-        self._front: Front | None = None
+        self._registry_apis: RegistryApiServers | None = None
+        self._grpc: GrpcServer | None = None
         self._node_started = False
-        self._opened = contextlib.ExitStack()
+        self._exit_stack = contextlib.ExitStack()
 
     async def start(self) -> bool:
         """Starts all components. Raises ServerStopError.
@@ -169,36 +175,40 @@ class _Server:
         """
         config = self._config
         # Detect configuration errors before the data directory is touched.
-        self._announce()
+        self._log_startup()
         _check_files()
         # Imports leave no garbage, and scanning their objects would take 20 ms.
         gc.freeze()
         self._check_ports()
-        with _usage(BadKey, "--auth-token: "):
+        with _usage(BadKeyError, "--auth-token: "):
             signed_tokens(config.logins)
         http_sockets = self._bind_http()
         metrics_sockets = self._bind(config.metrics_urls, "listen-metrics-urls")
         dns_sockets = self._bind_dns()
-        doors = {flag: self._bind(urls, flag) for flag, urls in config.doors.by_flag.items()}
+        registry_sockets = {
+            flag: self._bind(urls, flag) for flag, urls in config.registry_apis.by_flag.items()
+        }
         _prepare_directory(config.node.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         await self._read_certificates()
         await self._open_vault()
-        self._datacenters = await open_datacenters(config.doors.others, self._metrics.registry)
-        self.node = self._member()
-        async with answering_probes(
+        self._datacenters = await open_datacenters(
+            config.registry_apis.remotes, self._metrics.registry
+        )
+        self.node = self._create_node()
+        async with serving_probes(
             [*http_sockets, *metrics_sockets],
-            self._door("http"),
+            self._tls_acceptor("http"),
             config.host_whitelist,
             lambda: self.node.waits_for,
         ):
             await self._start_node()
         self._node_started = True
         # A failed member no longer responds, so abort the rest of the startup if it fails.
-        opening = self._open(http_sockets, metrics_sockets, dns_sockets, doors)
+        opening = self._open(http_sockets, metrics_sockets, dns_sockets, registry_sockets)
         if not await until(opening, self.node.wait_stopped()):
             reason = await self.node.wait_stopped()
-            raise ServerStopError(judge(reason), reason.message)
+            raise ServerStopError(report_stop(reason), reason.message)
         return True
 
     async def _open(
@@ -206,7 +216,7 @@ class _Server:
         http_sockets: list[Listener],
         metrics_sockets: list[Listener],
         dns_sockets: DnsSockets,
-        doors: Mapping[str, Sequence[Listener]],
+        registry_sockets: Mapping[str, Sequence[Listener]],
     ) -> bool:
         """Builds the registry and the API on top of the member, and opens the client ports."""
         config = self._config
@@ -217,29 +227,29 @@ class _Server:
         )
         self._discovery = DiscoveryService(self._registry.service, self._api)
         self._discovery.register()
-        self._limits = LimitsService(self._registry.service, self._api)
+        self._limits = QuotaService(self._registry.service, self._api)
         self._limits.register()
         self._metrics.registry.register(self._limits.collector)
         if config.extensive_metrics:
-            self._api.table.measure()
+            self._api.table.enable_histograms()
         if not readiness.has_data(self.node):
             await self._catch_up([*http_sockets, *metrics_sockets])
         await readiness.wait_for_leader(self.node, config.ready_timeout_s)
         await readiness.wait_until_published(self.node, config.ready_timeout_s)
         if self.node.leader_id:
-            await self._api.identities.begin()
+            await self._api.authenticator.start()
         if config.node.initial_corrupt_check:
-            await self._compare()
+            await self._check_corruption()
         # Open the client ports: gRPC first, then DNS and HTTP.
-        self._http = HttpDoors(
-            config, self.node, self._metrics, self._api, partial(self._surroundings, self._api)
+        self._http = HttpServers(
+            config, self.node, self._metrics, self._api, partial(self._context, self._api)
         )
-        self._front = await open_front(
+        self._grpc = await start_grpc_server(
             config.grpc,
             config.client_urls,
             self._api.table,
             self._http.connect if config.http_on_client_urls else None,
-            self._door("grpc"),
+            self._tls_acceptor("grpc"),
         )
         if config.dns.addresses:
             # Loaded lazily, because most servers do not need the DNS library.
@@ -250,30 +260,30 @@ class _Server:
             catalog = self._registry.catalog
             queries = PreparedQueries(self.node, catalog, consul_checks, self._host)
             self._dns = DnsServer(config.dns.settings, catalog, self._datacenters, queries)
-            self._dns.follow(self._api.identities)
+            self._dns.watch_users(self._api.authenticator)
             self._metrics.registry.register(self._dns.collector())
             await self._dns.start(dns_sockets.udp, dns_sockets.tcp)
             # DNS clients cannot acknowledge a change.
-            told = self._dns.responder.told
-            if self.node.began_at > 1:
-                told.assume_all(config.dns.settings.ttl_s)
-            self._registry.service.subscribers.deaf["dns"] = told.clients
-        self._http.open(http_sockets, metrics_sockets, self._door("http"))
-        await self._open_doors(doors)
+            ttl_tracker = self._dns.responder.ttl_tracker
+            if self.node.start_revision > 1:
+                ttl_tracker.assume_all(config.dns.settings.ttl_s)
+            self._registry.service.subscribers.non_acking["dns"] = ttl_tracker.clients
+        self._http.open(http_sockets, metrics_sockets, self._tls_acceptor("http"))
+        await self._open_registry_apis(registry_sockets)
         await readiness.wait_for_learner(self.node)
-        await self._http.opened()
+        await self._http.wait_ready()
         # Exclude the long-lived objects created during startup from garbage collection.
         gc.collect()
         gc.freeze()
         _LOG.info(
             READY_LINE,
             extra={
-                "addresses": self._front.addresses,
+                "addresses": self._grpc.addresses,
                 "http": [socket_address(each) for each, _ in http_sockets],
                 "dns": [socket_address(each) for each in dns_sockets.udp],
                 **{
                     flag.removeprefix("listen-"): [socket_address(each) for each, _ in bound]
-                    for flag, bound in doors.items()
+                    for flag, bound in registry_sockets.items()
                     if bound
                 },
                 "has_leader": bool(self.node.leader_id),
@@ -295,14 +305,14 @@ class _Server:
             await security.open()
         self._metrics.registry.register(security)
 
-    def _member(self) -> Node:
+    def _create_node(self) -> Node:
         config, metrics, security = self._config, self._metrics, self._security
         if self._make_node is not over_tcp:
             return self._make_node(config.node, metrics)
         if security is None or config.peer_tls is None:
             return over_tcp(config.node, metrics)
         network = TcpNetwork(
-            server_tls=security.members(PLAIN_ANSWER), client_tls=security.caller()
+            server_tls=security.members(TLS_REQUIRED_FRAME), client_tls=security.dialer()
         )
         return over_tcp(config.node, metrics, network)
 
@@ -313,52 +323,54 @@ class _Server:
             return
         await load("kvstore.security.vault")
         from kvstore.security.files import BadFileError
-        from kvstore.security.vault import Vault
+        from kvstore.security.vault import SecretCipher
 
-        self._vault = Vault(path)
+        self._vault = SecretCipher(path)
         with _usage(BadFileError):
             await self._vault.open()
 
-    async def _open_doors(self, doors: Mapping[str, Sequence[Listener]]) -> None:
+    async def _open_registry_apis(self, registry_sockets: Mapping[str, Sequence[Listener]]) -> None:
         """Starts the Consul and Eureka APIs, if they are configured."""
-        if not any(doors.values()):
+        if not any(registry_sockets.values()):
             return
         await load("kvstore.doors.http.surroundings")
         assert self._api is not None
-        self._doors = DoorServers(self._surroundings(self._api), self._door("http"))
-        for flag, bound in doors.items():
+        self._registry_apis = RegistryApiServers(
+            self._context(self._api), self._tls_acceptor("http")
+        )
+        for flag, bound in registry_sockets.items():
             if bound:
-                await self._doors.open(flag, bound)
+                await self._registry_apis.open(flag, bound)
 
     @property
     def _host(self) -> str:
         """The host name that this member advertises to clients."""
         return urlsplit(self._config.node.advertise_client_urls[0]).hostname or ""
 
-    def _surroundings(self, api: Api) -> Surroundings:
+    def _context(self, api: GrpcApi) -> ServerContext:
         """Returns the dependencies of the HTTP handlers. aiohttp must already be loaded."""
-        from kvstore.doors.http.callers import Callers
-        from kvstore.doors.http.surroundings import Surroundings
+        from kvstore.doors.http.callers import HttpAuthenticator
+        from kvstore.doors.http.surroundings import ServerContext
 
         assert self._registry is not None
         config = self._config
-        return Surroundings(
+        return ServerContext(
             self.node,
             self._registry.service,
-            Calls(api.table),
-            Callers(api.identities),
-            datacenter=config.doors.datacenter,
+            InProcessCalls(api.table),
+            HttpAuthenticator(api.authenticator),
+            datacenter=config.registry_apis.datacenter,
             host=self._host,
             hosts=config.host_whitelist,
             max_request_bytes=config.grpc.max_request_bytes,
-            consul_kv_prefix=config.doors.consul_kv_prefix,
+            consul_kv_prefix=config.registry_apis.consul_kv_prefix,
             datacenters=self._datacenters,
             mesh=api.mesh,
-            writing_origins=config.writing_origins,
+            writing_origins=config.write_origins,
             http_writes=config.http_writes,
         )
 
-    def _door(self, kind: str) -> Doorkeeper | None:
+    def _tls_acceptor(self, kind: str) -> TlsWrapper | None:
         """Returns the TLS acceptor for client ports of this kind, or None without client TLS."""
         if self._security is None or self._config.client_tls is None:
             return None
@@ -368,7 +380,7 @@ class _Server:
         bound: list[Listener] = []
         for url in urls:
             for each in bind_all([url], flag):
-                self._opened.callback(each.close)
+                self._exit_stack.callback(each.close)
                 bound.append((each, url))
         return bound
 
@@ -379,16 +391,16 @@ class _Server:
         for url in config.http_urls:
             try:
                 bound += self._bind([url], "listen-client-http-urls")
-            except ServerStopError as taken:
+            except ServerStopError as error:
                 if not config.http_on_client_urls:
                     raise
-                _LOG.warning("%s. HTTP is served on the client URLs only", taken.sentence)
+                _LOG.warning("%s. HTTP is served on the client URLs only", error.message)
         return bound
 
     def _bind_dns(self) -> DnsSockets:
         bound = bind_dns(self._config.dns.addresses)
         for each in (*bound.udp, *bound.tcp):
-            self._opened.callback(each.close)
+            self._exit_stack.callback(each.close)
         return bound
 
     async def stop(self, *, grace_s: float) -> None:
@@ -402,17 +414,19 @@ class _Server:
             self._registry.service.close()
         if self._discovery is not None:
             self._discovery.close()
-        if self._front is not None:
+        if self._grpc is not None:
             # Reject the writes that still have no leader while their clients are still connected.
-            turning = asyncio.get_running_loop().call_later(grace_s / 2, self.node.turn_away)
-            await self._front.stop(grace_s)
-            turning.cancel()
+            reject_timer = asyncio.get_running_loop().call_later(
+                grace_s / 2, self.node.reject_leaderless_writes
+            )
+            await self._grpc.stop(grace_s)
+            reject_timer.cancel()
         if self._datacenters is not None:
             await self._datacenters.close()
-        if self._doors is not None:
-            await self._doors.stop()
+        if self._registry_apis is not None:
+            await self._registry_apis.stop()
         if self._http is not None:
-            self._http.end_calls()
+            self._http.cancel_requests()
         if self._limits is not None:
             await self._limits.close()
         if self._registry is not None:
@@ -423,9 +437,9 @@ class _Server:
             await self._http.stop()
         if self._security is not None:
             await self._security.close()
-        self._opened.close()
+        self._exit_stack.close()
 
-    def _announce(self) -> None:
+    def _log_startup(self) -> None:
         config = self._config
         _LOG.info(
             "starting",
@@ -447,7 +461,7 @@ class _Server:
 
     def _check_ports(self) -> None:
         """Checks that the gRPC and peer ports can be bound, to fail before joining the cluster."""
-        peer_urls = joined(map(parse_listen, self._config.node.listen_peer_urls))
+        peer_urls = merge_urls(map(parse_listen, self._config.node.listen_peer_urls))
         for urls, flag in (
             (self._config.client_urls, "listen-client-urls"),
             (peer_urls, "listen-peer-urls"),
@@ -468,9 +482,9 @@ class _Server:
                 "(--listen-peer-urls)",
             ) from error
 
-    async def _compare(self) -> None:
+    async def _check_corruption(self) -> None:
         """Aborts the startup if this member's data differs from that of its peers."""
-        differing = await self.node.duties.comparison.differing()
+        differing = await self.node.background_tasks.corruption_checker.differing()
         if differing:
             raise ServerStopError(
                 ExitCode.CORRUPT,
@@ -491,9 +505,9 @@ class _Server:
                 for url in (config.client_urls if config.http_on_client_urls else ())
                 for each in bind_all([url], "listen-client-urls")
             ]
-            async with answering_probes(
+            async with serving_probes(
                 [*listeners, *client_listeners],
-                self._door("http"),
+                self._tls_acceptor("http"),
                 config.host_whitelist,
                 lambda: readiness.CATCHING_UP,
                 self.node,
@@ -502,27 +516,27 @@ class _Server:
 
 
 @contextlib.contextmanager
-def _usage(kind: type[Exception], before: str = "") -> Iterator[None]:
+def _usage(kind: type[Exception], prefix: str = "") -> Iterator[None]:
     """Converts an error in a file or key that a flag refers to into a usage error."""
     try:
         yield
     except kind as problem:
-        raise ServerStopError(ExitCode.USAGE, f"{before}{problem}") from None
+        raise ServerStopError(ExitCode.USAGE, f"{prefix}{problem}") from None
 
 
 def _check_files() -> None:
     """Raises the open file limit as far as possible, and checks that it is sufficient."""
     limit = raise_file_limit()
-    advice = "raise the hard limit (LimitNOFILE= in systemd, ulimit -n, or --ulimit for containers)"
-    if limit < FILES_LEAST:
+    remedy = "raise the hard limit (LimitNOFILE= in systemd, ulimit -n, or --ulimit for containers)"
+    if limit < FILES_MIN:
         raise ServerStopError(
             ExitCode.USAGE,
-            f"the open file limit is {limit}, but a member needs at least {FILES_LEAST}, plus one "
-            f"per connection; {advice}",
+            f"the open file limit is {limit}, but a member needs at least {FILES_MIN}, plus one "
+            f"per connection; {remedy}",
         )
-    if limit < FILES_WANTED:
+    if limit < FILES_RECOMMENDED:
         _LOG.warning(
-            "the open file limit is only %d, which allows few client connections; %s", limit, advice
+            "the open file limit is only %d, which allows few client connections; %s", limit, remedy
         )
 
 
@@ -530,8 +544,8 @@ def _prepare_directory(path: Path) -> None:
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except FileExistsError:
-        sentence = f"the data directory {path} is a file; set --data-dir to a directory"
-        raise ServerStopError(ExitCode.DATA_DIR, sentence) from None
+        message = f"the data directory {path} is a file; set --data-dir to a directory"
+        raise ServerStopError(ExitCode.DATA_DIR, message) from None
     except OSError as error:
         raise ServerStopError(
             ExitCode.DATA_DIR,

@@ -13,14 +13,14 @@ from kvstore.doors.dns.settings import BadZoneError, DnsSettings, make_settings
 from kvstore.model.instances import Instance
 from kvstore.server.binding import bind_all, bind_datagrams
 from kvstore.server.exits import ServerStopError
-from kvstore.server.settings import Settings, UsageError, refuse_if
+from kvstore.server.settings import Settings, UsageError, reject_if
 from kvstore.server.urls import BadUrlError, ListenUrl, parse_listen
 
 __all__ = ("DnsConfig", "DnsSockets", "bind_dns", "build_dns_config", "consul_checks")
 
 _FLAG = "listen-dns"
 _ANYWHERE = ("0.0.0.0", "::")
-_TRIES = 20
+_ATTEMPTS = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,37 +39,38 @@ class DnsSockets:
     tcp: list[socket.socket]
 
 
-def build_dns_config(settings: Settings, others: Iterable[str] = ()) -> DnsConfig:
-    """Validates the DNS flags. `others` lists the remote datacenters. Raises UsageError."""
+def build_dns_config(settings: Settings, remote_datacenters: Iterable[str] = ()) -> DnsConfig:
+    """Validates the DNS flags. `remote_datacenters` lists the remote datacenters. Raises
+    UsageError."""
     addresses = tuple(_address(text, settings.origin(_FLAG)) for text in settings.list(_FLAG))
     for each in addresses:
-        refuse_if(addresses.count(each) > 1, f"{settings.origin(_FLAG)} contains {each.text} twice")
+        reject_if(addresses.count(each) > 1, f"{settings.origin(_FLAG)} contains {each.text} twice")
     own = (packed_address(host) for each in addresses for host, _ in each.addresses())
     ttl_s = settings.seconds("dns-ttl")
-    refuse_if(
+    reject_if(
         ttl_s != int(ttl_s),
         f"{settings.origin('dns-ttl')} must be a whole number of seconds",
     )
     try:
-        made = make_settings(
+        dns_settings = make_settings(
             settings.text("dns-zone"),
             ttl_s=int(ttl_s),
             consul_domain=settings.text("dns-consul-domain"),
             datacenter=settings.text("dns-consul-datacenter") or settings.text("datacenter"),
-            others=others,
+            others=remote_datacenters,
             own_zone=settings.text("dns-prefer-zone"),
             own_addresses=tuple(each for each in own if each is not None and any(each)),
             user=settings.text("dns-user"),
-            marks_cut=settings.flag("dns-mark-truncated"),
+            sets_tc=settings.flag("dns-mark-truncated"),
         )
     except BadZoneError as problem:
         raise UsageError(f"--dns-…: {problem}") from None
-    return DnsConfig(addresses, made)
+    return DnsConfig(addresses, dns_settings)
 
 
 def _address(text: str, origin: str) -> ListenUrl:
     """Parses an address such as `127.0.0.1:8600`, `[::1]:8600` or `localhost:8600`."""
-    refuse_if(
+    reject_if(
         "/" in text, f"{origin}: {text!r} must be an address and a port, such as 127.0.0.1:8600"
     )
     try:
@@ -85,19 +86,19 @@ def bind_dns(addresses: Sequence[ListenUrl]) -> DnsSockets:
     With port 0, the kernel chooses the TCP port, and UDP uses the same port if it is free.
     """
     bound = DnsSockets([], [])
-    with ExitStack() as opened:
+    with ExitStack() as stack:
         for address in addresses:
             udp, tcp = _bind_both(address)
             for each in (*udp, *tcp):
-                opened.enter_context(each)
+                stack.enter_context(each)
             bound.udp += udp
             bound.tcp += tcp
-        opened.pop_all()
+        stack.pop_all()
     return bound
 
 
 def _bind_both(address: ListenUrl) -> tuple[list[socket.socket], list[socket.socket]]:
-    tries = 1 if address.port else _TRIES
+    attempts = 1 if address.port else _ATTEMPTS
     while True:
         tcp = bind_all([address], _FLAG)
         try:
@@ -106,8 +107,8 @@ def _bind_both(address: ListenUrl) -> tuple[list[socket.socket], list[socket.soc
             for each in tcp:
                 with contextlib.suppress(OSError):
                     each.close()
-            tries -= 1
-            if not tries:
+            attempts -= 1
+            if not attempts:
                 raise
 
 
@@ -118,7 +119,7 @@ def consul_checks(instance: Instance, node: bytes) -> list[tuple[str, str]]:
     """
     # Imported lazily, because only prepared queries that ignore checks need this.
     from kvstore.doors.consul.check_states import checks_of
-    from kvstore.doors.consul.nodes import Node
+    from kvstore.doors.consul.nodes import ConsulNode
 
-    standings = (*Node.decode("", node, 0, 0).standings(), *checks_of(instance))
-    return [(each.definition.id, each.status) for each in standings]
+    checks = (*ConsulNode.decode("", node, 0, 0).check_states(), *checks_of(instance))
+    return [(each.definition.id, each.status) for each in checks]

@@ -39,7 +39,7 @@ EXIT_MEANINGS: dict[ExitCode, str] = {
 class ServerStopError(Exception):
     """The server cannot start or keep running. The message is addressed to the operator."""
 
-    def __init__(self, code: ExitCode, sentence: str) -> None:
-        super().__init__(sentence)
+    def __init__(self, code: ExitCode, message: str) -> None:
+        super().__init__(message)
         self.code = code
-        self.sentence = sentence
+        self.message = message

@@ -7,95 +7,95 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 
 from kvstore.base.values import BadValueError, parse_bool
-from kvstore.server.flag import Flag, FlagType, Kind
+from kvstore.server.flag import Flag, FlagSupport, FlagType
 
-__all__ = ("GATES", "GATE_FLAGS", "Gate", "gate_flag_table", "parse_gates")
+__all__ = ("GATES", "GATE_FLAGS", "FeatureGate", "gate_flag_table", "parse_gates")
 
 
 @dataclass(frozen=True, slots=True)
-class Gate:
+class FeatureGate:
     """A feature that `--feature-gates` enables or disables."""
 
     name: str
     default: bool
-    kind: Kind
+    kind: FlagSupport
     reason: str
     flag: str = ""
     """The equivalent flag of etcd 3.5, without the leading dashes."""
 
 
-GATES: Mapping[str, Gate] = {
+GATES: Mapping[str, FeatureGate] = {
     gate.name: gate
     for gate in (
-        Gate(
+        FeatureGate(
             "InitialCorruptCheck",
             False,
-            Kind.IMPLEMENTED,
+            FlagSupport.IMPLEMENTED,
             "compares this member's data hashes with its peers' before serving clients; on a "
             "mismatch the member exits with code 5, unless a majority agrees with it",
             "experimental-initial-corrupt-check",
         ),
-        Gate(
+        FeatureGate(
             "CompactHashCheck",
             True,
-            Kind.IMPLEMENTED,
+            FlagSupport.IMPLEMENTED,
             "the leader compares the members' data hashes every --compact-hash-check-time "
             "(disabled by default in etcd)",
             "experimental-compact-hash-check-enabled",
         ),
-        Gate(
+        FeatureGate(
             "StopGRPCServiceOnDefrag",
             False,
-            Kind.REFUSED,
+            FlagSupport.UNSUPPORTED,
             "the health service does not report defragmentation",
             "experimental-stop-grpc-service-on-defrag",
         ),
-        Gate(
+        FeatureGate(
             "TxnModeWriteWithSharedBuffer",
             True,
-            Kind.HARMLESS,
+            FlagSupport.IGNORED,
             "there is no shared write buffer; a transaction always reads its own writes",
             "experimental-txn-mode-write-with-shared-buffer",
         ),
-        Gate(
+        FeatureGate(
             "LeaseCheckpoint",
             False,
-            Kind.REFUSED,
+            FlagSupport.UNSUPPORTED,
             "remaining lease TTLs are not replicated; a new leader resets each lease to its full "
             "TTL",
             "experimental-enable-lease-checkpoint",
         ),
-        Gate(
+        FeatureGate(
             "LeaseCheckpointPersist",
             False,
-            Kind.REFUSED,
+            FlagSupport.UNSUPPORTED,
             "remaining lease TTLs are not replicated; a new leader resets each lease to its full "
             "TTL",
             "experimental-enable-lease-checkpoint-persist",
         ),
-        Gate(
+        FeatureGate(
             "SetMemberLocalAddr",
             False,
-            Kind.REFUSED,
+            FlagSupport.UNSUPPORTED,
             "the operating system chooses the local address of peer connections",
             "experimental-set-member-localaddr",
         ),
-        Gate(
+        FeatureGate(
             "FastLeaseKeepAlive",
             True,
-            Kind.HARMLESS,
+            FlagSupport.IGNORED,
             "keep-alives never wait for the apply queue",
         ),
-        Gate(
+        FeatureGate(
             "PriorityRequest",
             False,
-            Kind.HARMLESS,
+            FlagSupport.IGNORED,
             "heartbeats and votes always bypass client requests",
         ),
     )
 }
 
-GATE_FLAGS: Mapping[str, Gate] = {gate.flag: gate for gate in GATES.values() if gate.flag}
+GATE_FLAGS: Mapping[str, FeatureGate] = {gate.flag: gate for gate in GATES.values() if gate.flag}
 """The gates that were flags in etcd 3.5, by flag name."""
 
 
@@ -116,20 +116,22 @@ def gate_flag_table() -> tuple[Flag, ...]:
 
 def parse_gates(parts: Sequence[str]) -> dict[str, bool]:
     """Parses items such as `Name=true` into the state of each gate. Raises BadValueError."""
-    given: dict[str, bool] = {}
+    states: dict[str, bool] = {}
     for part in parts:
         name, equals, state = part.partition("=")
         gate = GATES.get(name.strip())
         if gate is None:
-            close = get_close_matches(name.strip(), GATES, n=1)
+            suggestions = get_close_matches(name.strip(), GATES, n=1)
             hint = (
-                f"; did you mean {close[0]}?" if close else f"; valid gates are {', '.join(GATES)}"
+                f"; did you mean {suggestions[0]}?"
+                if suggestions
+                else f"; valid gates are {', '.join(GATES)}"
             )
             raise BadValueError(f"unknown feature gate {name.strip()!r}{hint}")
         if not equals:
             raise BadValueError(f"the feature gate {gate.name} requires =true or =false")
         value = parse_bool(state.strip())
-        if gate.kind is Kind.REFUSED and value != gate.default:
+        if gate.kind is FlagSupport.UNSUPPORTED and value != gate.default:
             raise BadValueError(f"the feature gate {gate.name} is not supported: {gate.reason}")
-        given[gate.name] = value
-    return given
+        states[gate.name] = value
+    return states

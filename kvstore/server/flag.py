@@ -7,7 +7,7 @@ from enum import Enum
 
 from kvstore.base.values import BadValueError, parse_bool, parse_duration, parse_int, parse_list
 
-__all__ = ("Flag", "FlagType", "Kind", "Value", "harmless", "implemented", "refused")
+__all__ = ("Flag", "FlagType", "FlagSupport", "Value", "ignored", "implemented", "unsupported")
 
 Value = str | bool | int | float | tuple[str, ...]
 """The value of a flag: a string, boolean, integer, duration in seconds, or list."""
@@ -23,13 +23,13 @@ class FlagType(Enum):
     LIST = "list"
 
 
-class Kind(Enum):
+class FlagSupport(Enum):
     """The level of support for a flag."""
 
     IMPLEMENTED = "implemented"
-    HARMLESS = "harmless"
+    IGNORED = "harmless"
     """Accepted but ignored, because kvstore has no such mechanism. See `reason`."""
-    REFUSED = "refused"
+    UNSUPPORTED = "refused"
     """Not supported: any non-default value fails with exit code 2. See `reason`."""
 
 
@@ -41,11 +41,11 @@ class Flag:
     type: FlagType
     default: str
     help: str
-    kind: Kind
+    kind: FlagSupport
     reason: str = ""
     aliases: tuple[str, ...] = ()
     """Alternative names (etcd's `experimental-…` forms), without the leading dashes."""
-    ours: bool = False
+    is_extension: bool = False
     """Whether the flag is a kvstore extension that etcd does not have."""
     choices: tuple[str, ...] = ()
     """The values that etcd accepts, or empty if it accepts any."""
@@ -78,12 +78,12 @@ def implemented(
     help: str,
     *,
     aliases: tuple[str, ...] = (),
-    ours: bool = False,
+    is_extension: bool = False,
 ) -> Flag:
-    return Flag(name, type, default, help, Kind.IMPLEMENTED, "", aliases, ours)
+    return Flag(name, type, default, help, FlagSupport.IMPLEMENTED, "", aliases, is_extension)
 
 
-def harmless(
+def ignored(
     name: str,
     type: FlagType,
     default: str,
@@ -91,13 +91,15 @@ def harmless(
     reason: str,
     *,
     aliases: tuple[str, ...] = (),
-    ours: bool = False,
+    is_extension: bool = False,
     choices: tuple[str, ...] = (),
 ) -> Flag:
-    return Flag(name, type, default, help, Kind.HARMLESS, reason, aliases, ours, choices)
+    return Flag(
+        name, type, default, help, FlagSupport.IGNORED, reason, aliases, is_extension, choices
+    )
 
 
-def refused(
+def unsupported(
     name: str,
     type: FlagType,
     default: str,
@@ -106,4 +108,4 @@ def refused(
     *,
     aliases: tuple[str, ...] = (),
 ) -> Flag:
-    return Flag(name, type, default, help, Kind.REFUSED, reason, aliases)
+    return Flag(name, type, default, help, FlagSupport.UNSUPPORTED, reason, aliases)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kvstore.server.exits import EXIT_MEANINGS
 from kvstore.server.feature_gates import GATES
-from kvstore.server.flag import Flag, Kind
+from kvstore.server.flag import Flag, FlagSupport
 from kvstore.server.flags import GROUPS
 
 __all__ = ("help_text", "main", "markdown")
@@ -65,11 +65,13 @@ def _default(flag: Flag) -> str:
 
 def _effect(flag: Flag) -> str:
     match flag.kind:
-        case Kind.IMPLEMENTED:
-            return "implemented" + ("; kvstore extension" if flag.ours else "")
-        case Kind.HARMLESS:
-            return f"no effect: {flag.reason}" + ("; kvstore extension" if flag.ours else "")
-        case Kind.REFUSED:
+        case FlagSupport.IMPLEMENTED:
+            return "implemented" + ("; kvstore extension" if flag.is_extension else "")
+        case FlagSupport.IGNORED:
+            return f"no effect: {flag.reason}" + (
+                "; kvstore extension" if flag.is_extension else ""
+            )
+        case FlagSupport.UNSUPPORTED:
             return f"not supported: {flag.reason}"
 
 
@@ -90,9 +92,9 @@ def markdown() -> str:
     lines += ["## Feature gates", "", _row("gate", "default", "support"), _row(*["---"] * 3)]
     for gate in GATES.values():
         effect = {
-            Kind.IMPLEMENTED: "implemented: ",
-            Kind.HARMLESS: "no effect: ",
-            Kind.REFUSED: "not supported: ",
+            FlagSupport.IMPLEMENTED: "implemented: ",
+            FlagSupport.IGNORED: "no effect: ",
+            FlagSupport.UNSUPPORTED: "not supported: ",
         }[gate.kind]
         lines.append(_row(f"`{gate.name}`", str(gate.default).lower(), effect + gate.reason))
     lines += ["", "## Exit codes", "", _row("code", "meaning"), _row("---", "---")]
@@ -115,11 +117,13 @@ def help_text(width: int = 100) -> str:
         "",
     ]
     for title, flags in GROUPS.items():
-        shown = [flag for flag in flags if flag.kind is Kind.IMPLEMENTED or flag.ours]
-        if not shown:
+        visible_flags = [
+            flag for flag in flags if flag.kind is FlagSupport.IMPLEMENTED or flag.is_extension
+        ]
+        if not visible_flags:
             continue
         lines.append(f"{title}:")
-        for flag in shown:
+        for flag in visible_flags:
             default = f" '{flag.default}'" if flag.default else ""
             lines.append(f"  --{flag.name}{default}")
             text = f"{flag.help} No effect: {flag.reason}." if flag.reason else flag.help

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
 from kvstore.server.feature_gates import gate_flag_table
-from kvstore.server.flag import Flag, FlagType, Kind, harmless, implemented, refused
-from kvstore.server.registry_flags import CHECK_FLAGS, DNS_FLAGS, MESH_FLAGS, OTHER_REGISTRIES_FLAGS
+from kvstore.server.flag import Flag, FlagSupport, FlagType, ignored, implemented, unsupported
+from kvstore.server.registry_flags import CHECK_FLAGS, DNS_FLAGS, MESH_FLAGS, REGISTRY_API_FLAGS
 from kvstore.server.security_flags import LOGIN_FLAGS, TLS_FLAGS, WEB_FLAGS
 
 __all__ = ("ETCD_PREFIX", "FLAGS", "FLAGS_BY_NAME", "GROUPS", "OWN_PREFIX", "env_name")
@@ -49,14 +49,14 @@ _MEMBER = (
         "entries are read from disk.",
         aliases=("experimental-snapshot-catchup-entries",),
     ),
-    harmless(
+    ignored(
         "max-snapshots",
         INT,
         "5",
         "Maximum number of snapshot files to retain.",
         "the two newest snapshots are always retained for recovery",
     ),
-    harmless(
+    ignored(
         "max-wals",
         INT,
         "5",
@@ -109,7 +109,7 @@ _MEMBER = (
         "Database size in bytes above which writes are rejected. 0 means 2 GiB; a negative value "
         "disables the quota.",
     ),
-    harmless(
+    ignored(
         "backend-bbolt-freelist-type",
         TEXT,
         "map",
@@ -117,14 +117,14 @@ _MEMBER = (
         "the backend is LMDB, which has no such option",
         aliases=("experimental-backend-bbolt-freelist-type",),
     ),
-    harmless(
+    ignored(
         "backend-batch-interval",
         DURATION,
         "0",
         "Maximum time before a backend commit.",
         "concurrent writes are batched automatically",
     ),
-    harmless(
+    ignored(
         "backend-batch-limit",
         INT,
         "0",
@@ -158,35 +158,35 @@ _MEMBER = (
         "Time to wait for a ping response before closing the connection.",
     ),
     implemented("enable-grpc-gateway", BOOL, "true", "Serve etcd's JSON API (`/v3/…`) over HTTP."),
-    harmless(
+    ignored(
         "socket-reuse-port",
         BOOL,
         "false",
         "Allow several processes to listen on the same port.",
         "ports are never shared with another process, and a restart can bind them immediately",
     ),
-    harmless(
+    ignored(
         "socket-reuse-address",
         BOOL,
         "false",
         "Allow binding to an address in the TIME_WAIT state.",
         "address reuse is always enabled",
     ),
-    harmless(
+    ignored(
         "raft-read-timeout",
         DURATION,
         "5s",
         "Read timeout for peer connections.",
         "heartbeats detect broken peer connections",
     ),
-    harmless(
+    ignored(
         "raft-write-timeout",
         DURATION,
         "5s",
         "Write timeout for peer connections.",
         "heartbeats detect broken peer connections",
     ),
-    harmless(
+    ignored(
         "memory-mlock",
         BOOL,
         "false",
@@ -194,7 +194,7 @@ _MEMBER = (
         "it would only affect performance, and would lock the whole file, including free pages",
         aliases=("experimental-memory-mlock",),
     ),
-    harmless(
+    ignored(
         "bootstrap-defrag-threshold-megabytes",
         INT,
         "0",
@@ -214,7 +214,7 @@ _MEMBER = (
         BOOL,
         "false",
         "Serve all client requests while this member is a learner.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "learner-max-staleness",
@@ -222,7 +222,7 @@ _MEMBER = (
         "1m",
         "With authentication enabled, a learner rejects requests once it has not synchronized "
         "with the leader for this long. At least 1s; 0 disables the limit.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "wait-cluster-ready-timeout",
@@ -271,48 +271,48 @@ _CLUSTERING = (
         "true",
         "Reject membership changes that would cause a loss of quorum.",
     ),
-    refused("discovery-token", TEXT, "", "Token for cluster discovery.", _NO_DISCOVERY),
-    refused(
+    unsupported("discovery-token", TEXT, "", "Token for cluster discovery.", _NO_DISCOVERY),
+    unsupported(
         "discovery-endpoints",
         LIST,
         "",
         "Endpoints of the cluster discovery service.",
         _NO_DISCOVERY,
     ),
-    refused("discovery-srv", TEXT, "", "DNS domain for cluster discovery.", _NO_DISCOVERY),
-    refused(
+    unsupported("discovery-srv", TEXT, "", "DNS domain for cluster discovery.", _NO_DISCOVERY),
+    unsupported(
         "discovery-srv-name", TEXT, "", "DNS name suffix for cluster discovery.", _NO_DISCOVERY
     ),
-    refused("discovery", TEXT, "", "Discovery URL (etcd 3.5 and earlier).", _NO_DISCOVERY),
-    harmless(
+    unsupported("discovery", TEXT, "", "Discovery URL (etcd 3.5 and earlier).", _NO_DISCOVERY),
+    ignored(
         "discovery-dial-timeout",
         DURATION,
         "2s",
         "Dial timeout for cluster discovery.",
         _DISCOVERY_UNUSED,
     ),
-    harmless(
+    ignored(
         "discovery-request-timeout",
         DURATION,
         "5s",
         "Request timeout for cluster discovery.",
         _DISCOVERY_UNUSED,
     ),
-    harmless(
+    ignored(
         "discovery-keepalive-time",
         DURATION,
         "2s",
         "Keepalive interval for cluster discovery.",
         _DISCOVERY_UNUSED,
     ),
-    harmless(
+    ignored(
         "discovery-keepalive-timeout",
         DURATION,
         "6s",
         "Keepalive timeout for cluster discovery.",
         _DISCOVERY_UNUSED,
     ),
-    harmless(
+    ignored(
         "discovery-fallback",
         TEXT,
         "proxy",
@@ -320,9 +320,7 @@ _CLUSTERING = (
         _DISCOVERY_UNUSED,
         choices=("exit", "proxy"),
     ),
-    harmless(
-        "discovery-proxy", TEXT, "", "HTTP proxy for discovery (etcd 3.5).", _DISCOVERY_UNUSED
-    ),
+    ignored("discovery-proxy", TEXT, "", "HTTP proxy for discovery (etcd 3.5).", _DISCOVERY_UNUSED),
     implemented(
         "auto-compaction-mode", TEXT, "periodic", "Automatic compaction mode: periodic or revision."
     ),
@@ -354,7 +352,7 @@ _CLUSTERING = (
         "Interval between progress notifications on an idle watch.",
         aliases=("experimental-watch-progress-notify-interval",),
     ),
-    harmless(
+    ignored(
         "downgrade-check-time",
         DURATION,
         "5s",
@@ -362,7 +360,7 @@ _CLUSTERING = (
         "the storage format has only one version, so downgrades need no checks",
         aliases=("experimental-downgrade-check-time",),
     ),
-    harmless(
+    ignored(
         "v2-deprecation",
         TEXT,
         "write-only",
@@ -370,23 +368,23 @@ _CLUSTERING = (
         _NO_V2,
         choices=("not-yet", "write-only", "write-only-drop-data", "gone"),
     ),
-    refused("enable-v2", BOOL, "false", "Serve the v2 API.", _NO_V2),
-    refused("proxy", TEXT, "off", "Run as a v2 proxy.", _NO_V2),
-    harmless("proxy-failure-wait", INT, "5000", "v2 proxy.", _NO_V2),
-    harmless("proxy-refresh-interval", INT, "30000", "v2 proxy.", _NO_V2),
-    harmless("proxy-dial-timeout", INT, "1000", "v2 proxy.", _NO_V2),
-    harmless("proxy-write-timeout", INT, "5000", "v2 proxy.", _NO_V2),
-    harmless("proxy-read-timeout", INT, "0", "v2 proxy.", _NO_V2),
+    unsupported("enable-v2", BOOL, "false", "Serve the v2 API.", _NO_V2),
+    unsupported("proxy", TEXT, "off", "Run as a v2 proxy.", _NO_V2),
+    ignored("proxy-failure-wait", INT, "5000", "v2 proxy.", _NO_V2),
+    ignored("proxy-refresh-interval", INT, "30000", "v2 proxy.", _NO_V2),
+    ignored("proxy-dial-timeout", INT, "1000", "v2 proxy.", _NO_V2),
+    ignored("proxy-write-timeout", INT, "5000", "v2 proxy.", _NO_V2),
+    ignored("proxy-read-timeout", INT, "0", "v2 proxy.", _NO_V2),
 )
 
-_OBSERVING = (
+_OBSERVABILITY = (
     implemented(
         "metrics",
         TEXT,
         "basic",
         "Level of detail of metrics: `basic`, or `extensive` to add gRPC latency histograms.",
     ),
-    harmless(
+    ignored(
         "enable-pprof",
         BOOL,
         "false",
@@ -419,7 +417,7 @@ _OBSERVING = (
         "Log rotation settings. maxsize: file size in MB; maxage: days to retain a file; "
         "maxbackups: number of files to retain (0: all).",
     ),
-    harmless(
+    ignored(
         "warning-apply-duration",
         DURATION,
         "100ms",
@@ -427,7 +425,7 @@ _OBSERVING = (
         "the threshold is fixed; etcd_server_slow_apply_total counts applies over 100 ms",
         aliases=("experimental-warning-apply-duration",),
     ),
-    harmless(
+    ignored(
         "warning-unary-request-duration",
         DURATION,
         "300ms",
@@ -435,7 +433,7 @@ _OBSERVING = (
         "individual requests are not timed",
         aliases=("experimental-warning-unary-request-duration",),
     ),
-    refused(
+    unsupported(
         "enable-distributed-tracing",
         BOOL,
         "false",
@@ -443,7 +441,7 @@ _OBSERVING = (
         _NO_TRACING,
         aliases=("experimental-enable-distributed-tracing",),
     ),
-    harmless(
+    ignored(
         "distributed-tracing-address",
         TEXT,
         "localhost:4317",
@@ -451,7 +449,7 @@ _OBSERVING = (
         _NO_TRACING,
         aliases=("experimental-distributed-tracing-address",),
     ),
-    harmless(
+    ignored(
         "distributed-tracing-service-name",
         TEXT,
         "etcd",
@@ -459,7 +457,7 @@ _OBSERVING = (
         _NO_TRACING,
         aliases=("experimental-distributed-tracing-service-name",),
     ),
-    harmless(
+    ignored(
         "distributed-tracing-instance-id",
         TEXT,
         "",
@@ -467,7 +465,7 @@ _OBSERVING = (
         _NO_TRACING,
         aliases=("experimental-distributed-tracing-instance-id",),
     ),
-    harmless(
+    ignored(
         "distributed-tracing-sampling-rate",
         INT,
         "0",
@@ -511,13 +509,13 @@ _SAFETY = (
         "Path to a YAML configuration file, which overrides flags and environment variables.",
     ),
     implemented("version", BOOL, "false", "Print the version and exit."),
-    harmless(
+    ignored(
         "transport",
         TEXT,
         "",
         "gRPC server implementation: auto, grpcio, http2 or native.",
         "there is only one implementation",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "stop-on-stdin-eof",
@@ -525,7 +523,7 @@ _SAFETY = (
         "false",
         "Stop when standard input is closed, which ties the server's lifetime to its parent "
         "process.",
-        ours=True,
+        is_extension=True,
     ),
 )
 
@@ -534,9 +532,9 @@ GROUPS: Mapping[str, tuple[Flag, ...]] = MappingProxyType(
         "Member": _MEMBER,
         "Clustering and compaction": _CLUSTERING,
         "Security": (*TLS_FLAGS, *WEB_FLAGS, *LOGIN_FLAGS),
-        "Logging and monitoring": _OBSERVING,
+        "Logging and monitoring": _OBSERVABILITY,
         "DNS": DNS_FLAGS,
-        "Consul and Eureka APIs": OTHER_REGISTRIES_FLAGS,
+        "Consul and Eureka APIs": REGISTRY_API_FLAGS,
         "Workload identity": MESH_FLAGS,
         "Agentless health checks": CHECK_FLAGS,
         "Data integrity and process control": _SAFETY,
@@ -569,4 +567,4 @@ def env_name(name: str, prefix: str = OWN_PREFIX) -> str:
 
 
 assert len(FLAGS_BY_NAME) == sum(1 + len(flag.aliases) for flag in FLAGS), "duplicate flag name"
-assert all(flag.reason for flag in FLAGS if flag.kind is not Kind.IMPLEMENTED)
+assert all(flag.reason for flag in FLAGS if flag.kind is not FlagSupport.IMPLEMENTED)

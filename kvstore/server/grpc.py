@@ -7,20 +7,20 @@ from functools import partial
 
 from kvstore.doors.grpc.address import ListenError
 from kvstore.doors.grpc.call import MethodTable
-from kvstore.doors.grpc.http2.peer import MakeProtocol
+from kvstore.doors.grpc.http2.peer import ProtocolFactory
 from kvstore.doors.grpc.http2.transport import Http2Transport
-from kvstore.security.settings import Doorkeeper
+from kvstore.security.settings import TlsWrapper
 from kvstore.server.config import GrpcConfig
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.urls import ListenUrl
 
-__all__ = ("Front", "door_before", "open_front")
+__all__ = ("GrpcServer", "tls_wrapper", "start_grpc_server")
 
 _NEVER_MS = 2**31 - 1
 """The value that replaces a keepalive time of 0, which means never."""
 
 
-class Front:
+class GrpcServer:
     """The running gRPC server."""
 
     def __init__(self, transport: Http2Transport, addresses: list[str]) -> None:
@@ -29,13 +29,13 @@ class Front:
         """The bound addresses, as host:port or unix:path."""
 
 
-async def open_front(
+async def start_grpc_server(
     config: GrpcConfig,
     urls: Sequence[ListenUrl],
     table: MethodTable,
-    http1: MakeProtocol | None = None,
-    tls: Doorkeeper | None = None,
-) -> Front:
+    http1: ProtocolFactory | None = None,
+    tls: TlsWrapper | None = None,
+) -> GrpcServer:
     """Starts serving on all URLs. Raises ServerStopError.
 
     `http1` serves HTTP/1 clients on the same ports. `tls` terminates TLS for https URLs.
@@ -52,21 +52,21 @@ async def open_front(
     addresses: list[str] = []
     try:
         for url in urls:
-            addresses += await transport.listen(_target(url), door_before(url, tls))
+            addresses += await transport.listen(_target(url), tls_wrapper(url, tls))
         await transport.start()
     except ListenError as error:
         raise ServerStopError(ExitCode.FAILED, f"{error} (--listen-client-urls)") from error
-    return Front(transport, addresses)
+    return GrpcServer(transport, addresses)
 
 
-def door_before(
-    url: ListenUrl, tls: Doorkeeper | None
-) -> Callable[[MakeProtocol], MakeProtocol] | None:
+def tls_wrapper(
+    url: ListenUrl, tls: TlsWrapper | None
+) -> Callable[[ProtocolFactory], ProtocolFactory] | None:
     """Returns a wrapper that adds TLS to a listener's protocol, or None for a plaintext URL."""
     if not url.tls:
         return None
     assert tls is not None, "https URL without a certificate"
-    return partial(tls.before, also_plain=url.also_plain)
+    return partial(tls.wrap, also_plain=url.allows_plaintext)
 
 
 def _target(url: ListenUrl) -> str:

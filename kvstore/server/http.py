@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final, cast
 from kvstore.base.entrances import BACKLOG
 from kvstore.base.loading import load
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.services.registration import Api
-from kvstore.security.settings import Doorkeeper
+from kvstore.doors.grpc.services.registration import GrpcApi
+from kvstore.security.settings import TlsWrapper
 from kvstore.server.config import ServerConfig
-from kvstore.server.grpc import door_before
+from kvstore.server.grpc import tls_wrapper
 from kvstore.server.urls import ListenUrl
 from kvstore.store.node.node import Node
 
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from aiohttp.web import Request
 
     from kvstore.doors.http.server import HttpServer
-    from kvstore.doors.http.surroundings import Surroundings
-    from kvstore.doors.json.door import JsonDoor
-    from kvstore.doors.web.door import PageDoor
+    from kvstore.doors.http.surroundings import ServerContext
+    from kvstore.doors.json.door import EtcdJsonApi
+    from kvstore.doors.web.door import WebUiMount
 
 __all__ = (
-    "DoorServers",
-    "HttpDoors",
-    "answering_probes",
+    "RegistryApiServers",
+    "HttpServers",
+    "serving_probes",
 )
 
 Listener = tuple[socket.socket, ListenUrl]
@@ -54,7 +54,7 @@ _QUICK_START_S: Final = 1.0
 """The startup probe server runs only if the startup takes longer than this."""
 
 
-class HttpDoors:
+class HttpServers:
     """The main HTTP server and the metrics-only server."""
 
     def __init__(
@@ -62,40 +62,42 @@ class HttpDoors:
         config: ServerConfig,
         node: Node,
         metrics: Metrics,
-        api: Api,
-        surroundings: Callable[[], Surroundings],
+        api: GrpcApi,
+        context: Callable[[], ServerContext],
     ) -> None:
-        """`surroundings` is called after aiohttp has been loaded."""
+        """`context` is called after aiohttp has been loaded."""
         self._config = config
-        self._surroundings = surroundings
+        self._context = context
         self._node = node
         self._metrics = metrics
         self._api = api
         self._servers: list[HttpServer] = []
-        self._json: JsonDoor | None = None
-        self._page: PageDoor | None = None
+        self._json: EtcdJsonApi | None = None
+        self._ui: WebUiMount | None = None
         self._connect: Callable[[], asyncio.Protocol] | None = None
-        self._waiting: list[_Waiting] = []
+        self._waiting: list[_EarlyConnection] = []
         self._opening: asyncio.Task[None] | None = None
-        self._tls: Doorkeeper | None = None
+        self._tls: TlsWrapper | None = None
 
     def open(
         self,
-        plain: Sequence[Listener],
-        measurements: Sequence[Listener],
-        tls: Doorkeeper | None = None,
+        listeners: Sequence[Listener],
+        metrics_listeners: Sequence[Listener],
+        tls: TlsWrapper | None = None,
     ) -> None:
         """Starts listening on the bound sockets, and loads the handlers in the background.
 
         `tls` applies to the sockets of https URLs.
         """
         self._tls = tls
-        for listener, _ in (*plain, *measurements):
+        for listener, _ in (*listeners, *metrics_listeners):
             listener.listen(BACKLOG)
-        self._opening = asyncio.get_running_loop().create_task(self._open(plain, measurements))
-        self._opening.add_done_callback(_complain)
+        self._opening = asyncio.get_running_loop().create_task(
+            self._open(listeners, metrics_listeners)
+        )
+        self._opening.add_done_callback(_log_failure)
 
-    async def opened(self) -> None:
+    async def wait_ready(self) -> None:
         """Waits until all endpoints respond, or until the failure to start them has been logged."""
         if self._opening is not None:
             await asyncio.wait((self._opening,))
@@ -104,49 +106,51 @@ class HttpDoors:
         """Returns the protocol for an HTTP/1 connection accepted on a client port."""
         if self._connect is not None:
             return self._connect()
-        self._waiting.append(waiting := _Waiting())
+        self._waiting.append(waiting := _EarlyConnection())
         return waiting
 
-    async def _open(self, plain: Sequence[Listener], measurements: Sequence[Listener]) -> None:
+    async def _open(
+        self, listeners: Sequence[Listener], metrics_listeners: Sequence[Listener]
+    ) -> None:
         await load("kvstore.doors.http.server")
         await load("kvstore.doors.http.app")
-        surroundings = self._surroundings()
+        context = self._context()
         if self._config.json_api:
             await load("kvstore.doors.json.door")
-            self._json = self._make_json(surroundings)
+            self._json = self._make_json(context)
         await load("kvstore.doors.web.door")
-        everything, some = self._make(surroundings)
-        self._servers = [everything, some]
-        self._connect = await everything.prepare()
+        main_server, metrics_server = self._make(context)
+        self._servers = [main_server, metrics_server]
+        self._connect = await main_server.prepare()
         for waiting in self._waiting:
-            waiting.go_on(self._connect)
+            waiting.hand_over(self._connect)
         self._waiting.clear()
-        await _serve(everything, plain, self._tls)
-        await some.prepare()
-        await _serve(some, measurements, self._tls)
+        await _serve(main_server, listeners, self._tls)
+        await metrics_server.prepare()
+        await _serve(metrics_server, metrics_listeners, self._tls)
 
-    def _make_json(self, surroundings: Surroundings) -> JsonDoor:
-        from kvstore.doors.http.foreign_pages import ForeignPages
-        from kvstore.doors.json.door import JsonDoor
+    def _make_json(self, context: ServerContext) -> EtcdJsonApi:
+        from kvstore.doors.http.foreign_pages import OriginPolicy
+        from kvstore.doors.json.door import EtcdJsonApi
 
-        config, identities = self._config, self._api.identities
-        pages = ForeignPages(surroundings)
+        config, identities = self._config, self._api.authenticator
+        origin_policy = OriginPolicy(context)
 
-        def refuse(request: Request) -> str:
+        def check_origin(request: Request) -> str:
             """Rejects cross-origin requests while authentication is disabled. With authentication,
             requests need a token, which browsers never add automatically."""
-            refusal = None if identities.auth.enabled else pages.refusal(request)
-            return "" if refusal is None else f"{refusal[0]}; see --cors"
+            rejection = None if identities.auth.enabled else origin_policy.denial(request)
+            return "" if rejection is None else f"{rejection[0]}; see --cors"
 
-        return JsonDoor(
+        return EtcdJsonApi(
             self._api.table,
             config.grpc.max_request_bytes,
             config.cors,
             lambda: identities.auth.enabled,
-            refuse,
+            check_origin,
         )
 
-    def _make(self, surroundings: Surroundings) -> tuple[HttpServer, HttpServer]:
+    def _make(self, context: ServerContext) -> tuple[HttpServer, HttpServer]:
         """Creates the main server and the metrics-only server."""
         from kvstore.doors.http.app import make_app
         from kvstore.doors.http.collectors import (
@@ -157,7 +161,7 @@ class HttpDoors:
         )
         from kvstore.doors.http.health import HealthChecks
         from kvstore.doors.http.server import HttpServer
-        from kvstore.doors.web.door import PageDoor
+        from kvstore.doors.web.door import WebUiMount
 
         config, metrics = self._config, self._metrics
         for collector in (
@@ -170,9 +174,9 @@ class HttpDoors:
             metrics.registry.register(collector)
         request_s = 5.0 + 2 * config.node.election_ms / 1000
         checks = HealthChecks(self._node, metrics, request_s)
-        self._page = PageDoor(surroundings)
-        more = (*(() if self._json is None else self._json.handlers), *self._page.handlers)
-        everything, some = (
+        self._ui = WebUiMount(context)
+        extra_handlers = (*(() if self._json is None else self._json.handlers), *self._ui.handlers)
+        main_server, metrics_server = (
             HttpServer(
                 make_app(
                     self._node,
@@ -180,21 +184,21 @@ class HttpDoors:
                     checks,
                     hosts=config.host_whitelist,
                     origins=config.cors,
-                    with_version=is_all,
-                    more=more if is_all else (),
+                    with_version=is_main,
+                    extra_routes=extra_handlers if is_main else (),
                 ),
                 port,
             )
-            for port, is_all in (("http", True), ("metrics", False))
+            for port, is_main in (("http", True), ("metrics", False))
         )
-        return everything, some
+        return main_server, metrics_server
 
-    def end_calls(self) -> None:
+    def cancel_requests(self) -> None:
         """Cancels in-flight API requests and rejects new ones. Other endpoints keep responding."""
         if self._json is not None:
             self._json.stop()
-        if self._page is not None:
-            self._page.stop()
+        if self._ui is not None:
+            self._ui.stop()
 
     async def stop(self) -> None:
         """Closes all servers and connections."""
@@ -207,17 +211,17 @@ class HttpDoors:
             await server.stop()
 
 
-async def _serve(server: HttpServer, listeners: Sequence[Listener], tls: Doorkeeper | None) -> None:
+async def _serve(server: HttpServer, listeners: Sequence[Listener], tls: TlsWrapper | None) -> None:
     for listener, url in listeners:
-        await server.start([listener], door_before(url, tls))
+        await server.start([listener], tls_wrapper(url, tls))
 
 
-def _complain(opening: asyncio.Task[None]) -> None:
+def _log_failure(opening: asyncio.Task[None]) -> None:
     if not opening.cancelled() and (error := opening.exception()) is not None:
         _LOG.error("failed to start the HTTP server; please report this error", exc_info=error)
 
 
-class _Waiting(asyncio.Protocol):
+class _EarlyConnection(asyncio.Protocol):
     """A connection that was accepted before its server was ready."""
 
     def __init__(self) -> None:
@@ -239,7 +243,7 @@ class _Waiting(asyncio.Protocol):
     def connection_lost(self, _error: Exception | None) -> None:
         self._transport = None
 
-    def go_on(self, connect: Callable[[], asyncio.Protocol]) -> None:
+    def hand_over(self, connect: Callable[[], asyncio.Protocol]) -> None:
         """Hands the connection over to its server."""
         transport, self._transport = self._transport, None
         if transport is None or transport.is_closing():
@@ -256,11 +260,11 @@ class _Waiting(asyncio.Protocol):
             self._transport.abort()
 
 
-class DoorServers:
+class RegistryApiServers:
     """The HTTP servers of the Consul and Eureka APIs. Only configured APIs are imported."""
 
-    def __init__(self, surroundings: Surroundings, tls: Doorkeeper | None) -> None:
-        self._surroundings = surroundings
+    def __init__(self, context: ServerContext, tls: TlsWrapper | None) -> None:
+        self._context = context
         self._tls = tls
         self._servers: list[HttpServer] = []
 
@@ -270,7 +274,7 @@ class DoorServers:
         await load(_REGISTRY_APPS[flag])
         from kvstore.doors.http.server import HttpServer
 
-        app = importlib.import_module(_REGISTRY_APPS[flag]).make_app(self._surroundings)
+        app = importlib.import_module(_REGISTRY_APPS[flag]).make_app(self._context)
         server = HttpServer(app, flag.removeprefix("listen-"))
         self._servers.append(server)
         await server.prepare()
@@ -283,9 +287,9 @@ class DoorServers:
 
 
 @contextlib.asynccontextmanager
-async def answering_probes(
+async def serving_probes(
     listeners: Sequence[Listener],
-    tls: Doorkeeper | None,
+    tls: TlsWrapper | None,
     hosts: Sequence[str],
     waits_for: Callable[[], str],
     node: Node | None = None,
@@ -308,7 +312,7 @@ async def answering_probes(
 
 async def _serve_probes(
     listeners: Sequence[Listener],
-    tls: Doorkeeper | None,
+    tls: TlsWrapper | None,
     hosts: Sequence[str],
     waits_for: Callable[[], str],
     node: Node | None,

@@ -13,52 +13,54 @@ from urllib.parse import urlsplit
 from kvstore.server.urls import ListenUrl
 from kvstore.store.node.config import NodeConfig
 
-__all__ = ("beside",)
+__all__ = ("default_http_urls",)
 
 _OFFSET = 2
 _PORT_MAX = 65_535
 
 
-def beside(
+def default_http_urls(
     client_urls: Sequence[ListenUrl],
-    asked: Mapping[str, Sequence[ListenUrl]],
+    urls_by_flag: Mapping[str, Sequence[ListenUrl]],
     node: NodeConfig,
     notes: list[str],
 ) -> tuple[ListenUrl, ...]:
     """Returns the default HTTP URLs for the client URLs.
 
-    `asked` holds the configured listen URLs by flag. A warning is appended to `notes` for each
-    skipped port.
+    `urls_by_flag` holds the configured listen URLs by flag. A warning is appended to `notes` for
+    each skipped port.
     """
-    found: list[ListenUrl] = []
+    urls: list[ListenUrl] = []
     for client in client_urls:
         if client.is_unix:
             continue
         port = client.port and client.port + _OFFSET
-        why = f"port {port} is out of range"
+        reason = f"port {port} is out of range"
         if port <= _PORT_MAX:
             url = client.with_port(port)
-            why = _wanted_by(url, asked) or _of_neighbours(node, client.port).get(port, "")
-            if not why:
-                found.append(url)
+            reason = _conflicting_flag(url, urls_by_flag) or _neighbor_ports(node, client.port).get(
+                port, ""
+            )
+            if not reason:
+                urls.append(url)
                 continue
         notes.append(
-            f"HTTP is served on {client.text} without an additional port: {why} (use "
+            f"HTTP is served on {client.text} without an additional port: {reason} (use "
             "--listen-client-http-urls to choose one)"
         )
-    return tuple(found)
+    return tuple(urls)
 
 
-def _wanted_by(url: ListenUrl, asked: Mapping[str, Sequence[ListenUrl]]) -> str:
+def _conflicting_flag(url: ListenUrl, urls_by_flag: Mapping[str, Sequence[ListenUrl]]) -> str:
     """Returns a message that names the flag using the port of `url`, or "" if it is unused."""
-    for flag, urls in asked.items():
+    for flag, urls in urls_by_flag.items():
         for other in urls:
-            if url.meets(other):
+            if url.conflicts_with(other):
                 return f"port {url.port} is used by --{flag}"
     return ""
 
 
-def _of_neighbours(node: NodeConfig, client_port: int) -> dict[int, str]:
+def _neighbor_ports(node: NodeConfig, client_port: int) -> dict[int, str]:
     """Returns the ports of other members on this host, each with an explanation.
 
     Only their peer ports are known. Their client ports are assumed to have the same offset from the
@@ -66,16 +68,16 @@ def _of_neighbours(node: NodeConfig, client_port: int) -> dict[int, str]:
     """
     listening = {urlsplit(url).port for url in node.listen_peer_urls if _host(url)}
     own = [urlsplit(url) for url in node.advertise_peer_urls if _host(url)]
-    found: dict[int, str] = {}
+    ports: dict[int, str] = {}
     for name, urls in node.initial_cluster.items():
         for url in map(urlsplit, urls):
-            for mine in own:
+            for own_url in own:
                 # With port translation, the advertised ports reveal nothing about this host.
-                here = url.hostname == mine.hostname and mine.port in listening
-                if name != node.name and here and url.port and mine.port:
-                    for port in (url.port, url.port - mine.port + client_port):
-                        found[port] = f"port {port} is assumed to belong to member {name}"
-    return found
+                same_host = url.hostname == own_url.hostname and own_url.port in listening
+                if name != node.name and same_host and url.port and own_url.port:
+                    for port in (url.port, url.port - own_url.port + client_port):
+                        ports[port] = f"port {port} is assumed to belong to member {name}"
+    return ports
 
 
 def _host(url: str) -> str | None:

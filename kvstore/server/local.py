@@ -22,16 +22,16 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvstore.base.visible import visible
+from kvstore.base.visible import escape_unprintable
 from kvstore.server.flags import ETCD_PREFIX, OWN_PREFIX
-from kvstore.server.local_ports import Layout, MemberPorts, door_ports
+from kvstore.server.local_ports import Layout, MemberPorts, registry_api_ports
 
 if TYPE_CHECKING:
-    from kvstore.security.folder import Folder
+    from kvstore.security.folder import PkiDirectory
 
 __all__ = (
     "LocalCluster",
-    "NODE_COLOURS",
+    "NODE_COLORS",
     "Palette",
     "certificates",
     "make_secrets_keys",
@@ -45,9 +45,9 @@ STOP_WAIT_S = 25.0
 """The timeout after which stopping members are killed. Slightly longer than their own timeout."""
 MAX_LINE_BYTES = 256 * 1024
 """The maximum length of a log line."""
-NODE_COLOURS = ("36", "33", "35", "32", "34", "31", "37")
+NODE_COLORS = ("36", "33", "35", "32", "34", "31", "37")
 """The ANSI colors of the members' log prefixes."""
-_LEVEL_COLOURS: Mapping[str, str] = {"warn": "33", "error": "31", "fatal": "31", "panic": "31"}
+_LEVEL_COLORS: Mapping[str, str] = {"warn": "33", "error": "31", "fatal": "31", "panic": "31"}
 _MAX_FIELD = 80
 _KEY_BYTES = 32
 _HIDDEN = frozenset(
@@ -61,7 +61,12 @@ _HIDDEN = frozenset(
 
 
 def serve_command(
-    member: MemberPorts, layout: Layout, directory: Path, *, dns: bool = False, doors: bool = False
+    member: MemberPorts,
+    layout: Layout,
+    directory: Path,
+    *,
+    dns: bool = False,
+    registry_apis: bool = False,
 ) -> list[str]:
     """Returns the command line of one member."""
     here = f"{layout.scheme}://127.0.0.1"
@@ -83,14 +88,14 @@ def serve_command(
         f"--secrets-key-file={layout.secrets_key_file or _secrets_keys(directory)}",
         "--stop-on-stdin-eof",
         *([f"--listen-dns=127.0.0.1:{member.dns}"] if dns else []),
-        *(_door_flags(member, layout) if doors else []),
+        *(_registry_api_flags(member, layout) if registry_apis else []),
         *(_certificate_flags(directory) if layout.tls else []),
     ]
 
 
-def _door_flags(member: MemberPorts, layout: Layout) -> Iterator[str]:
-    place = layout.members.index(member)
-    for name, port in door_ports(place).items():
+def _registry_api_flags(member: MemberPorts, layout: Layout) -> Iterator[str]:
+    index = layout.members.index(member)
+    for name, port in registry_api_ports(index).items():
         yield f"--listen-{name}={layout.scheme}://127.0.0.1:{port}"
 
 
@@ -104,29 +109,29 @@ def make_secrets_keys(directory: Path) -> None:
     path = _secrets_keys(directory)
     if path.exists():
         return
-    from kvstore.security.certificates import write_whole
+    from kvstore.security.certificates import write_atomic
 
-    write_whole(path, base64.b64encode(os.urandom(_KEY_BYTES)) + b"\n", 0o600)
+    write_atomic(path, base64.b64encode(os.urandom(_KEY_BYTES)) + b"\n", 0o600)
 
 
-def certificates(directory: Path) -> Folder:
+def certificates(directory: Path) -> PkiDirectory:
     """Returns the certificate directory of a local cluster with TLS."""
-    from kvstore.security.folder import Folder
+    from kvstore.security.folder import PkiDirectory
 
-    return Folder(directory / "certs")
+    return PkiDirectory(directory / "certs")
 
 
 def _certificate_flags(directory: Path) -> Iterator[str]:
     from kvstore.security.folder import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
 
     folder = certificates(directory)
-    for prefix, own, authority in (
+    for prefix, own, ca in (
         ("", SERVER, CLIENTS_AUTHORITY),
         ("peer-", MEMBER, MEMBERS_AUTHORITY),
     ):
         yield f"--{prefix}cert-file={folder.certificate(own)}"
         yield f"--{prefix}key-file={folder.key(own)}"
-        yield f"--{prefix}trusted-ca-file={folder.certificate(authority)}"
+        yield f"--{prefix}trusted-ca-file={folder.certificate(ca)}"
 
 
 def _client_flags(directory: Path) -> str:
@@ -146,8 +151,8 @@ def own_command() -> str:
     """Returns the command with which the user can run this `kvstore` binary from their shell."""
     started = Path(sys.argv[0])
     script = started if started.name == "kvstore" else Path(sys.executable).with_name("kvstore")
-    found = shutil.which("kvstore")
-    if not script.exists() or (found and os.path.samefile(found, script)):
+    on_path = shutil.which("kvstore")
+    if not script.exists() or (on_path and os.path.samefile(on_path, script)):
         return "kvstore"
     path, here = os.path.abspath(script), os.getcwd()
     return shlex.quote(os.path.relpath(path) if path.startswith(here + os.sep) else path)
@@ -171,22 +176,26 @@ class LocalCluster:
         directory: Path,
         *,
         write: Callable[[str], None],
-        colour: bool,
+        color: bool,
         once: bool = False,
         dns: bool = False,
-        doors: bool = False,
+        registry_apis: bool = False,
         command: Callable[[MemberPorts, Layout, Path], Sequence[str]] | None = None,
     ) -> None:
         self._layout = layout
         self._directory = directory
         self._write = write
-        self._palette = Palette(colour)
+        self._palette = Palette(color)
         self._once = once
         self._dns = dns
-        self._doors = doors
-        self._command = partial(serve_command, dns=dns, doors=doors) if command is None else command
+        self._registry_apis = registry_apis
+        self._command = (
+            partial(serve_command, dns=dns, registry_apis=registry_apis)
+            if command is None
+            else command
+        )
         self._members: list[_Member] = []
-        self._asked = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._stopping = False
         self._width = max(len(ports.name) for ports in layout.members)
 
@@ -202,15 +211,15 @@ class LocalCluster:
             for number, ports in enumerate(self._layout.members):
                 member = _Member(ports, await self._spawn(ports))
                 self._members.append(member)
-                tasks.append(asyncio.create_task(self._follow(member, number)))
-            asking = asyncio.create_task(self._asked.wait())
-            ending = asyncio.create_task(asyncio.wait(tasks))
-            await asyncio.wait((asking, ending), return_when=asyncio.FIRST_COMPLETED)
-            asking.cancel()
-            asked = self._asked.is_set()
-            if not asked:
-                self._say("all members have exited")
-            return 0 if asked else 1
+                tasks.append(asyncio.create_task(self._stream_log(member, number)))
+            stop_waiter = asyncio.create_task(self._stop_requested.wait())
+            exit_waiter = asyncio.create_task(asyncio.wait(tasks))
+            await asyncio.wait((stop_waiter, exit_waiter), return_when=asyncio.FIRST_COMPLETED)
+            stop_waiter.cancel()
+            stop_requested = self._stop_requested.is_set()
+            if not stop_requested:
+                self._report("all members have exited")
+            return 0 if stop_requested else 1
         finally:
             await self._stop()
             if tasks:
@@ -245,11 +254,11 @@ class LocalCluster:
         environment["PYTHONPATH"] = f"{own}{os.pathsep}{path}" if path else own
         return environment
 
-    async def _follow(self, member: _Member, number: int) -> None:
+    async def _stream_log(self, member: _Member, number: int) -> None:
         """Prints a member's log, and reports its exit status."""
         assert member.process.stdout is not None
         prefix = member.ports.name.ljust(self._width)
-        colour = NODE_COLOURS[number % len(NODE_COLOURS)]
+        color = NODE_COLORS[number % len(NODE_COLORS)]
         while True:
             try:
                 line = await member.process.stdout.readline()
@@ -258,22 +267,24 @@ class LocalCluster:
                 continue
             if not line:
                 break
-            self._write(render_line(line, prefix, colour, self._palette))
+            self._write(render_line(line, prefix, color, self._palette))
             if READY_TEXT in line and not member.ready:
                 member.ready = True
-                self._greet_when_ready()
+                self._print_summary_when_ready()
         code = await member.process.wait()
         if not self._stopping:
-            self._say(f"{member.ports.name} has exited ({_ending(code)}); {self._outlook()}")
+            self._report(
+                f"{member.ports.name} has exited ({_describe_exit(code)}); {self._quorum_status()}"
+            )
 
-    def _outlook(self) -> str:
+    def _quorum_status(self) -> str:
         alive = sum(each.process.returncode is None for each in self._members)
         total = len(self._members)
         if alive > total // 2:
             return f"{alive} of {total} members are running, which is a quorum"
         return f"{alive} of {total} members are running, which is too few for writes"
 
-    def _greet_when_ready(self) -> None:
+    def _print_summary_when_ready(self) -> None:
         if len(self._members) < len(self._layout.members) or not all(
             each.ready for each in self._members
         ):
@@ -284,16 +295,19 @@ class LocalCluster:
         first = self._layout.members[0]
         kvstore = f"{own_command()} --endpoints={endpoints}{secure}"
         dns = (f"  dns        127.0.0.1:{first.dns}  (zone kv.local)",) if self._dns else ()
-        doors = door_ports(0) if self._doors else {}
+        registry_apis = registry_api_ports(0) if self._registry_apis else {}
         count = len(self._members)
         ready = f"{count} members are ready" if count > 1 else "1 member is ready"
         for line in (
             "",
-            f"{ready}; data in {_typed(self._directory)}",
+            f"{ready}; data in {_display_path(self._directory)}",
             f"  endpoints  {endpoints}",
             f"  web UI     {self._layout.scheme}://127.0.0.1:{first.http}/",
             *dns,
-            *(f"  {name:<9}  {self._layout.scheme}://127.0.0.1:{doors[name]}" for name in doors),
+            *(
+                f"  {name:<9}  {self._layout.scheme}://127.0.0.1:{registry_apis[name]}"
+                for name in registry_apis
+            ),
             "Try these commands (etcdctl works too):",
             f"  {kvstore} put greeting hello",
             f"  {kvstore} get greeting",
@@ -305,14 +319,14 @@ class LocalCluster:
         ):
             self._write(line)
         if self._once:
-            self._asked.set()
+            self._stop_requested.set()
 
     def _listen_for_signals(self) -> None:
         def received() -> None:
-            if self._asked.is_set():
+            if self._stop_requested.is_set():
                 self._kill()
             else:
-                self._asked.set()
+                self._stop_requested.set()
 
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -324,7 +338,7 @@ class LocalCluster:
         alive = [each for each in self._members if each.process.returncode is None]
         if not alive:
             return
-        self._say("stopping all members (press Ctrl-C again to kill them)")
+        self._report("stopping all members (press Ctrl-C again to kill them)")
         for member in alive:
             with contextlib.suppress(ProcessLookupError):
                 member.process.send_signal(signal.SIGTERM)
@@ -332,12 +346,12 @@ class LocalCluster:
             async with asyncio.timeout(STOP_WAIT_S):
                 await asyncio.gather(*(each.process.wait() for each in alive))
         except TimeoutError:
-            self._say(f"killing the members that did not stop within {STOP_WAIT_S:g} s")
+            self._report(f"killing the members that did not stop within {STOP_WAIT_S:g} s")
             self._kill()
         failed = [each for each in alive if await each.process.wait() != 0]
         for member in failed:
-            self._say(f"{member.ports.name} {_ending(member.process.returncode or 0)}")
-        self._say("all stopped")
+            self._report(f"{member.ports.name} {_describe_exit(member.process.returncode or 0)}")
+        self._report("all stopped")
 
     def _kill(self) -> None:
         for member in self._members:
@@ -345,17 +359,17 @@ class LocalCluster:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(member.process.pid, signal.SIGKILL)
 
-    def _say(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         self._write(f"{self._palette.paint('local'.ljust(self._width), '1')}  {text}")
 
 
-def _ending(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code < 0:
         return f"killed by {signal.Signals(-code).name}"
     return f"exit code {code}"
 
 
-def _typed(directory: Path) -> str:
+def _display_path(directory: Path) -> str:
     """Formats a path so that it is recognizable as a directory: `./data` instead of `data`."""
     named = directory.parts[:1] not in ((), ("..",))
     return os.path.join(".", directory) if named else str(directory)
@@ -367,26 +381,26 @@ class Palette:
     def __init__(self, enabled: bool) -> None:
         self._enabled = enabled
 
-    def paint(self, text: str, colour: str) -> str:
-        return f"\x1b[{colour}m{text}\x1b[0m" if self._enabled and colour else text
+    def paint(self, text: str, color: str) -> str:
+        return f"\x1b[{color}m{text}\x1b[0m" if self._enabled and color else text
 
 
-def render_line(raw: bytes, prefix: str, colour: str, palette: Palette) -> str:
+def render_line(raw: bytes, prefix: str, color: str, palette: Palette) -> str:
     """Formats a JSON log line as `node1 12:00:01.234 message field=value`.
 
     Other lines are only prefixed.
     """
     text = raw.decode("utf-8", "replace").rstrip("\r\n")
-    head = palette.paint(prefix, colour)
+    head = palette.paint(prefix, color)
     try:
         line = json.loads(text)
     except ValueError:
         line = None
     if not isinstance(line, dict) or "msg" not in line:
-        return head + "  " + visible(text, keep="\t")
+        return head + "  " + escape_unprintable(text, keep="\t")
     level = str(line.get("level", "info"))
     clock = str(line.get("ts", ""))[11:23]
-    message = palette.paint(visible(str(line["msg"])), _LEVEL_COLOURS.get(level, ""))
+    message = palette.paint(escape_unprintable(str(line["msg"])), _LEVEL_COLORS.get(level, ""))
     fields = [
         f"{name}={_short(value)}"
         for name, value in line.items()
@@ -394,13 +408,13 @@ def render_line(raw: bytes, prefix: str, colour: str, palette: Palette) -> str:
     ]
     mark = "" if level in ("info", "debug") else f"{level}: "
     tail = f"  ({', '.join(fields)})" if fields else ""
-    shown = f"{head}  {clock}  {mark}{message}{tail}"
+    rendered = f"{head}  {clock}  {mark}{message}{tail}"
     trace = str(line.get("error", "")).splitlines()
-    return "".join((shown, *(f"\n{head}    {visible(row)}" for row in trace)))
+    return "".join((rendered, *(f"\n{head}    {escape_unprintable(row)}" for row in trace)))
 
 
 def _short(value: object) -> str:
     if isinstance(value, list):
         value = " ".join(str(item) for item in value)
-    text = visible(str(value))
+    text = escape_unprintable(str(value))
     return text if len(text) <= _MAX_FIELD else text[: _MAX_FIELD - 1] + "…"

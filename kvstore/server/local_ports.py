@@ -18,7 +18,7 @@ __all__ = (
     "LayoutError",
     "MemberPorts",
     "choose_layout",
-    "door_ports",
+    "registry_api_ports",
     "port_free",
 )
 
@@ -28,9 +28,9 @@ MAX_NODES = 7
 
 _FIRST_STEP = 20_000
 _NARROW_STEP = 10
-_OUTGOING_PORTS = 32_768
+_EPHEMERAL_PORT_MIN = 32_768
 """The start of Linux's ephemeral port range, where a stopped member could lose its port."""
-_TRIES = 50
+_ATTEMPTS = 50
 _FILE = "local.json"
 
 
@@ -75,17 +75,17 @@ class Layout:
     def save(self, directory: Path) -> None:
         """Saves the layout in the cluster's directory."""
         rows = [[each.name, each.client, each.peer, each.http] for each in self.members]
-        told = {"members": rows, "tls": self.tls, "secrets_key_file": self.secrets_key_file}
-        (directory / _FILE).write_text(json.dumps(told, indent=1) + "\n")
+        fields = {"members": rows, "tls": self.tls, "secrets_key_file": self.secrets_key_file}
+        (directory / _FILE).write_text(json.dumps(fields, indent=1) + "\n")
 
 
-_DOORS: Final = {"consul": 8500, "eureka": 8761}
+_REGISTRY_API_PORTS: Final = {"consul": 8500, "eureka": 8761}
 """The default ports of Consul and Eureka."""
 
 
-def door_ports(place: int) -> dict[str, int]:
+def registry_api_ports(index: int) -> dict[str, int]:
     """Returns a member's Consul and Eureka ports. The member at index 0 gets the default ports."""
-    return {name: port + _NARROW_STEP * place for name, port in _DOORS.items()}
+    return {name: port + _NARROW_STEP * index for name, port in _REGISTRY_API_PORTS.items()}
 
 
 def port_free(port: int) -> bool:
@@ -122,20 +122,20 @@ def choose_layout(
         return _check_stored(stored, directory, nodes, base_port, free)
     if not 1 <= nodes <= MAX_NODES:
         raise LayoutError(f"--nodes is {nodes}, but must be from 1 to {MAX_NODES}")
-    wanted = _members(nodes, base_port or DEFAULT_BASE_PORT)
-    taken = _taken(wanted, free)
-    if not taken:
-        return Layout(wanted, tls=tls)
+    preferred = _members(nodes, base_port or DEFAULT_BASE_PORT)
+    busy = _busy_ports(preferred, free)
+    if not busy:
+        return Layout(preferred, tls=tls)
     if base_port is not None:
         raise LayoutError(
-            f"port {taken[0]} is in use; stop the process that uses it, or set another --base-port"
+            f"port {busy[0]} is in use; stop the process that uses it, or set another --base-port"
         )
-    for attempt in range(1, _TRIES + 1):
+    for attempt in range(1, _ATTEMPTS + 1):
         other = _members(nodes, DEFAULT_BASE_PORT + 100 * attempt)
-        if not _taken(other, free):
+        if not _busy_ports(other, free):
             return Layout(
                 other,
-                f"port {taken[0]} is in use, so the client ports are "
+                f"port {busy[0]} is in use, so the client ports are "
                 f"{', '.join(str(each.client) for each in other)} instead",
                 tls,
             )
@@ -148,7 +148,7 @@ def _members(nodes: int, base: int) -> tuple[MemberPorts, ...]:
     If these would reach the ephemeral range, the members' ports are ten apart instead.
     """
     offsets = [0] + [_FIRST_STEP + 10_000 * i for i in range(nodes - 1)]
-    if base + offsets[-1] + 3 >= _OUTGOING_PORTS:
+    if base + offsets[-1] + 3 >= _EPHEMERAL_PORT_MIN:
         offsets = [_NARROW_STEP * i for i in range(nodes)]
     if not base >= 1 or base + offsets[-1] + 2 > 65_535:
         raise LayoutError(f"--base-port is {base}, but all ports must be between 1 and 65535")
@@ -158,7 +158,7 @@ def _members(nodes: int, base: int) -> tuple[MemberPorts, ...]:
     )
 
 
-def _taken(members: Sequence[MemberPorts], free: Callable[[int], bool]) -> list[int]:
+def _busy_ports(members: Sequence[MemberPorts], free: Callable[[int], bool]) -> list[int]:
     return [port for member in members for port in member.all if not free(port)]
 
 
@@ -202,10 +202,10 @@ def _check_stored(
             f"the cluster in {directory} was created with base port {stored.members[0].client}, "
             "which cannot be changed; omit --base-port, or choose another --data directory"
         )
-    taken = _taken(stored.members, free)
-    if taken:
+    busy = _busy_ports(stored.members, free)
+    if busy:
         raise LayoutError(
-            f"port {taken[0]} is in use, but the cluster in {directory} needs it; stop the "
+            f"port {busy[0]} is in use, but the cluster in {directory} needs it; stop the "
             "process that uses it (possibly another `kvstore local`), or choose another --data "
             "directory"
         )

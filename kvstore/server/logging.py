@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
 
-from kvstore.base.visible import visible
+from kvstore.base.visible import escape_unprintable
 
 __all__ = (
     "LEVELS",
@@ -50,7 +50,7 @@ _STAMP_PATTERN = r"\d{4}(-\d\d){2}T\d\d(-\d\d){2}\.\d{6}"
 STOP_WAIT_S = 2.0
 """The timeout for flushing the queues when the process exits."""
 
-_PLAIN_ATTRIBUTES = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {
+_STANDARD_ATTRIBUTES = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {
     "message",
     "asctime",
     "taskName",
@@ -85,7 +85,7 @@ class LogConfig:
 
 
 def _fields(record: logging.LogRecord) -> dict[str, object]:
-    return {name: value for name, value in vars(record).items() if name not in _PLAIN_ATTRIBUTES}
+    return {name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES}
 
 
 def _level(record: logging.LogRecord) -> str:
@@ -122,14 +122,16 @@ class ConsoleFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         when = time.strftime("%H:%M:%S", time.localtime(record.created))
-        message = visible(record.getMessage())
+        message = escape_unprintable(record.getMessage())
         parts = [f"{when}.{int(record.msecs):03d} {_level(record):5} {message}"]
-        parts += [f"{name}={visible(str(value))}" for name, value in _fields(record).items()]
+        parts += [
+            f"{name}={escape_unprintable(str(value))}" for name, value in _fields(record).items()
+        ]
         if record.exc_info and not record.exc_text:
             record.exc_text = self.formatException(record.exc_info)
         text = "  ".join(parts)
         trace = (record.exc_text or "").splitlines()
-        return "".join((text, *(f"\n    {visible(row)}" for row in trace)))
+        return "".join((text, *(f"\n    {escape_unprintable(row)}" for row in trace)))
 
 
 class _File:
@@ -141,7 +143,7 @@ class _File:
         # Pipes and devices must not be rotated.
         self._rotation = rotation if path.is_file() else None
         self._size_bytes = path.stat().st_size
-        self.trouble = ""
+        self.rotation_error = ""
         """The error of the last failed rotation. Cleared once it has been logged."""
 
     def write(self, text: str) -> None:
@@ -157,9 +159,9 @@ class _File:
 
     def reopen(self) -> None:
         """Reopens the path, in case the file was moved. On failure the old file stays in use."""
-        anew = self._path.open("a", encoding="utf-8")
+        reopened = self._path.open("a", encoding="utf-8")
         self._file.close()
-        self._file = anew
+        self._file = reopened
         self._size_bytes = self._path.stat().st_size
 
     def _rotate(self, rotation: Rotation) -> None:
@@ -169,14 +171,16 @@ class _File:
         """
         self._size_bytes = 0
         now = datetime.now(None if rotation.local_time else UTC)
-        aside = f"{self._path.stem}-{now.strftime(_STAMP)}{self._path.suffix}"
+        rotated_name = f"{self._path.stem}-{now.strftime(_STAMP)}{self._path.suffix}"
         try:
             with contextlib.suppress(FileNotFoundError):  # the file has been deleted
-                self._path.rename(self._path.with_name(aside))
+                self._path.rename(self._path.with_name(rotated_name))
             self.reopen()
             self._remove_old(rotation)
         except OSError as error:
-            self.trouble = f"cannot rotate the log file, continuing with the current one: {error}"
+            self.rotation_error = (
+                f"cannot rotate the log file, continuing with the current one: {error}"
+            )
 
     def _remove_old(self, rotation: Rotation) -> None:
         """Removes expired and surplus rotated files, ignoring other files with a similar name."""
@@ -195,7 +199,7 @@ def _own_record(text: str) -> logging.LogRecord:
     return logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, None, None)
 
 
-class _Outlet:
+class _OutputWriter:
     """One output with its writer thread, so that a blocked output does not affect the others."""
 
     def __init__(self, output: IO[str] | _File, formatter: logging.Formatter) -> None:
@@ -257,8 +261,8 @@ class _Outlet:
         except (OSError, ValueError):
             # There is nowhere to report this. The other outputs still receive the record.
             return
-        if isinstance(output, _File) and output.trouble:
-            text, output.trouble = output.trouble, ""
+        if isinstance(output, _File) and output.rotation_error:
+            text, output.rotation_error = output.rotation_error, ""
             self._write(_own_record(text))
 
 
@@ -267,25 +271,25 @@ class LogWriter(logging.Handler):
 
     def __init__(self, outputs: Sequence[IO[str] | _File], formatter: logging.Formatter) -> None:
         super().__init__()
-        self._outlets = [_Outlet(output, formatter) for output in outputs]
+        self._writers = [_OutputWriter(output, formatter) for output in outputs]
 
     def emit(self, record: logging.LogRecord) -> None:
         # Format the message now, because its arguments may change before it is written.
         record.msg = record.getMessage()
         record.args = None
-        for outlet in self._outlets:
-            outlet.put(record)
+        for writer in self._writers:
+            writer.put(record)
 
     def reopen(self) -> None:
         """Reopens the log files before the next record, for external log rotation."""
-        for outlet in self._outlets:
-            outlet.reopen()
+        for writer in self._writers:
+            writer.reopen()
 
     def stop(self, wait_s: float = STOP_WAIT_S) -> None:
         """Flushes the queues, waiting at most `wait_s` seconds."""
         deadline = time.monotonic() + wait_s
-        for outlet in self._outlets:
-            outlet.stop(deadline)
+        for writer in self._writers:
+            writer.stop(deadline)
 
 
 def start_logging(config: LogConfig) -> LogWriter:

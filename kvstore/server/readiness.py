@@ -75,7 +75,7 @@ async def wait_until_published(node: Node, timeout_s: float) -> None:
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
-    while node.leader_id and not node.duties.published:
+    while node.leader_id and not node.background_tasks.published:
         if loop.time() >= deadline:
             _LOG.warning("client URLs not published after %g s: serving anyway", timeout_s)
             return
@@ -86,7 +86,7 @@ async def wait_for_learner(node: Node) -> None:
     """Waits until a learner has caught up, so that it can be promoted once it reports readiness."""
     while node.is_learner:
         try:
-            await node.duties.staleness.confirm()
+            await node.background_tasks.staleness.confirm()
         except EtcdError as error:
             detach(error)
             await asyncio.sleep(POLL_S)

@@ -8,7 +8,7 @@ __all__ = (
     "CHECK_FLAGS",
     "DNS_FLAGS",
     "MESH_FLAGS",
-    "OTHER_REGISTRIES_FLAGS",
+    "REGISTRY_API_FLAGS",
 )
 
 TEXT, BOOL = FlagType.TEXT, FlagType.BOOL
@@ -20,42 +20,42 @@ DNS_FLAGS: tuple[Flag, ...] = (
         LIST,
         "",
         "Addresses on which to serve DNS over UDP and TCP, such as 127.0.0.1:8600.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "dns-zone",
         TEXT,
         "kv.local",
         "DNS zone for services: <service>.<namespace>.svc.<zone>.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "dns-ttl",
         DURATION,
         "5s",
         "Maximum TTL of DNS records, in whole seconds.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "dns-consul-domain",
         TEXT,
         "consul",
         "Domain for Consul-style names: <service>.service.<domain>. Empty disables them.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "dns-consul-datacenter",
         TEXT,
         "",
         "Datacenter in Consul-style names (default: --datacenter).",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "dns-prefer-zone",
         TEXT,
         "",
         "Availability zone of this member and its DNS clients. Instances in it are listed first.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "dns-user",
@@ -63,7 +63,7 @@ DNS_FLAGS: tuple[Flag, ...] = (
         "",
         "With authentication enabled, DNS returns only the services that this user may read. If "
         "empty, it returns all services.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "dns-mark-truncated",
@@ -71,18 +71,18 @@ DNS_FLAGS: tuple[Flag, ...] = (
         "true",
         "Set the truncation bit on incomplete UDP responses, so that clients retry over TCP. "
         "Disable this for clients that never retry, such as HAProxy.",
-        ours=True,
+        is_extension=True,
     ),
 )
 
-OTHER_REGISTRIES_FLAGS: tuple[Flag, ...] = (
+REGISTRY_API_FLAGS: tuple[Flag, ...] = (
     implemented(
         "listen-consul",
         LIST,
         "",
         "Addresses on which to serve the Consul HTTP API, such as 127.0.0.1:8500 or "
         "https://127.0.0.1:8501.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "listen-eureka",
@@ -90,7 +90,7 @@ OTHER_REGISTRIES_FLAGS: tuple[Flag, ...] = (
         "",
         "Addresses on which to serve the Eureka REST API, such as 127.0.0.1:8761 or "
         "https://127.0.0.1:8762.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "consul-kv-prefix",
@@ -98,14 +98,14 @@ OTHER_REGISTRIES_FLAGS: tuple[Flag, ...] = (
         "/consul/kv/",
         "Prefix under which Consul keys are stored in the etcd keyspace. By default, the key "
         "`a/b` is stored as `/consul/kv/a/b`.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "datacenter",
         TEXT,
         "dc1",
         "Datacenter name of this cluster.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "remote-datacenter",
@@ -113,14 +113,14 @@ OTHER_REGISTRIES_FLAGS: tuple[Flag, ...] = (
         "",
         "Consul API URLs of remote datacenters, such as dc2=https://consul.dc2.example:8501. "
         "Multiple URLs for one datacenter are tried in order.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "remote-datacenter-ca-file",
         TEXT,
         "",
         "CA bundle for verifying remote datacenters (default: the system's CAs).",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "remote-datacenter-token-file",
@@ -128,7 +128,7 @@ OTHER_REGISTRIES_FLAGS: tuple[Flag, ...] = (
         "",
         "Token files that DNS uses to query remote datacenters, such as "
         "dc2=/etc/kvstore/dc2.token.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "failover-datacenters",
@@ -136,7 +136,7 @@ OTHER_REGISTRIES_FLAGS: tuple[Flag, ...] = (
         "",
         "Datacenters to try, in order, when a service queried over DNS has no healthy local "
         "instance. `nearest` tries all of them by distance.",
-        ours=True,
+        is_extension=True,
     ),
 )
 
@@ -148,14 +148,14 @@ MESH_FLAGS: tuple[Flag, ...] = (
         "cluster.local",
         "Trust domain of the mesh. Identities are spiffe://<domain>/ns/<namespace>/sa/<service>, "
         "and host names are <service>.<namespace>.svc.<domain>.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "mesh-certificate-ttl",
         DURATION,
         "24h",
         "Lifetime of workload certificates. They are renewed after half of it.",
-        ours=True,
+        is_extension=True,
     ),
 )
 
@@ -166,20 +166,20 @@ CHECK_FLAGS = (
         FlagType.BOOL,
         "false",
         "Run the HTTP, TCP and gRPC health checks of registered instances on this member.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "check-allow-cidr",
         FlagType.LIST,
         "127.0.0.0/8,::1/128",
         "Networks that agentless checks may connect to.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "check-allow-methods",
         FlagType.LIST,
         "GET,HEAD",
         "HTTP methods that agentless checks may use.",
-        ours=True,
+        is_extension=True,
     ),
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.server.flag import Flag, FlagType, harmless, implemented
+from kvstore.server.flag import Flag, FlagType, ignored, implemented
 
 __all__ = (
     "LOGIN_FLAGS",
@@ -30,14 +30,14 @@ TLS_FLAGS: tuple[Flag, ...] = (
         "false",
         "Require client certificates, and use their common name (CN) as the user name.",
     ),
-    harmless(
+    ignored(
         "client-cert-file",
         TEXT,
         "",
         "Path to the certificate for connections to the server's own client port.",
         _NO_OWN_CALLS,
     ),
-    harmless(
+    ignored(
         "client-key-file",
         TEXT,
         "",
@@ -62,7 +62,7 @@ TLS_FLAGS: tuple[Flag, ...] = (
         "",
         "Allowed common names (CN) of client certificates. etcd supports this only in its "
         "configuration file.",
-        ours=True,
+        is_extension=True,
     ),
     implemented(
         "auto-tls",
@@ -127,7 +127,7 @@ TLS_FLAGS: tuple[Flag, ...] = (
         aliases=("experimental-peer-skip-client-san-verification",),
     ),
     implemented("cipher-suites", LIST, "", "Allowed TLS 1.2 cipher suites, by their Go names."),
-    harmless(
+    ignored(
         "listen-curve-preferences",
         LIST,
         "",
@@ -155,7 +155,7 @@ WEB_FLAGS = (
         "false",
         "While authentication is disabled, accept writes through the web UI and `/api/v1/` from "
         "any host instead of only from this one.",
-        ours=True,
+        is_extension=True,
     ),
 )
 
@@ -172,6 +172,6 @@ LOGIN_FLAGS: tuple[Flag, ...] = (
         "",
         "Path to the encryption keys for stored secrets, one per line. The first key encrypts new "
         "secrets.",
-        ours=True,
+        is_extension=True,
     ),
 )

@@ -16,13 +16,13 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from kvstore.server.flag import Flag, FlagType, Kind, Value
+from kvstore.server.flag import Flag, FlagSupport, FlagType, Value
 from kvstore.server.flags import ETCD_PREFIX, FLAGS, FLAGS_BY_NAME, OWN_PREFIX, env_name
 
 if TYPE_CHECKING:
-    from kvstore.base.documents import Place
+    from kvstore.base.documents import SourceNode
 
-__all__ = ("Settings", "UsageError", "read_as", "read_settings", "refuse_if")
+__all__ = ("Settings", "UsageError", "parse_setting", "read_settings", "reject_if")
 
 T = TypeVar("T")
 
@@ -106,13 +106,13 @@ class UsageError(Exception):
     """A setting is invalid or unsupported. Results in exit code 2."""
 
 
-def refuse_if(wrong: object, sentence: str) -> None:
+def reject_if(condition: object, message: str) -> None:
     """Raises UsageError with the given message if the condition is true."""
-    if wrong:
-        raise UsageError(sentence)
+    if condition:
+        raise UsageError(message)
 
 
-def read_as(origin: str, read: Callable[[str], T], text: str) -> T:
+def parse_setting(origin: str, read: Callable[[str], T], text: str) -> T:
     """Returns `read(text)`, converting a ValueError into a UsageError that names `origin`."""
     try:
         return read(text)
@@ -125,7 +125,7 @@ class Settings:
     """The value of every flag, and the origin of those that were set explicitly."""
 
     values: Mapping[str, Value]
-    given: Mapping[str, str]
+    explicit: Mapping[str, str]
     """The origin of each explicit setting: `--name`, `KVSTORE_NAME` or `node.yaml:3: name`."""
     notes: tuple[str, ...] = ()
     """Warnings about settings that have no effect or that the file overrides."""
@@ -155,45 +155,45 @@ class Settings:
     def origin(self, name: str) -> str:
         """Returns the name of a setting for messages: its origin if it was set, otherwise its
         flag."""
-        return self.given.get(name, f"--{name}")
+        return self.explicit.get(name, f"--{name}")
 
 
 def read_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
     """Reads and merges the settings from all sources. Raises UsageError."""
     values: dict[str, Value] = {flag.name: flag.default_value for flag in FLAGS}
-    given: dict[str, str] = {}
+    explicit: dict[str, str] = {}
     notes: list[str] = []
     for source in (_from_environment(environ, notes), _from_arguments(argv)):
         for name, (value, origin) in source.items():
             values[name] = value
-            given[name] = origin
+            explicit[name] = origin
     path = values["config-file"]
     from_file = _from_file(Path(path), notes) if isinstance(path, str) and path else {}
     for name, (value, origin) in from_file.items():
-        if name in given and values[name] != value:
-            notes.append(f"{origin} overrides {given[name]}")
+        if name in explicit and values[name] != value:
+            notes.append(f"{origin} overrides {explicit[name]}")
         values[name] = value
-        given[name] = origin
-    for name, origin in given.items():
-        note = _judge(FLAGS_BY_NAME[name], values[name], origin)
+        explicit[name] = origin
+    for name, origin in explicit.items():
+        note = _check_support(FLAGS_BY_NAME[name], values[name], origin)
         if note:
             notes.append(note)
-    return Settings(values, given, tuple(notes), frozenset(from_file))
+    return Settings(values, explicit, tuple(notes), frozenset(from_file))
 
 
-_Given = dict[str, tuple[Value, str]]
+_ExplicitSettings = dict[str, tuple[Value, str]]
 
 
-def _judge(flag: Flag, value: Value, origin: str) -> str:
+def _check_support(flag: Flag, value: Value, origin: str) -> str:
     """Returns a warning if a setting has no effect. Raises UsageError if it is unsupported."""
-    if flag.kind is Kind.IMPLEMENTED or value == flag.default_value:
+    if flag.kind is FlagSupport.IMPLEMENTED or value == flag.default_value:
         return ""
-    refuse_if(flag.kind is Kind.REFUSED, f"{origin} is not supported: {flag.reason}")
+    reject_if(flag.kind is FlagSupport.UNSUPPORTED, f"{origin} is not supported: {flag.reason}")
     return f"{origin} has no effect: {flag.reason}"
 
 
-def _from_arguments(argv: Sequence[str]) -> _Given:
-    given: _Given = {}
+def _from_arguments(argv: Sequence[str]) -> _ExplicitSettings:
+    explicit: _ExplicitSettings = {}
     rest = list(argv)
     while rest:
         word = rest.pop(0)
@@ -210,113 +210,118 @@ def _from_arguments(argv: Sequence[str]) -> _Given:
         if flag.type is FlagType.BOOL:
             text = text if equals else "true"
         elif not equals:
-            refuse_if(not rest, f"{origin} requires a value ({flag.type.value})")
+            reject_if(not rest, f"{origin} requires a value ({flag.type.value})")
             text = rest.pop(0)
-        given[flag.name] = (read_as(origin, flag.parse, text), origin)
-    return given
+        explicit[flag.name] = (parse_setting(origin, flag.parse, text), origin)
+    return explicit
 
 
 def _suggestion(name: str) -> str:
-    close = get_close_matches(name, FLAGS_BY_NAME, n=1)
-    return f"; did you mean --{close[0]}?" if close else "; see `kvstore serve --help`"
+    suggestions = get_close_matches(name, FLAGS_BY_NAME, n=1)
+    return f"; did you mean --{suggestions[0]}?" if suggestions else "; see `kvstore serve --help`"
 
 
-def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _Given:
+def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _ExplicitSettings:
     """Reads the `ETCD_` and `KVSTORE_` variables. The latter take precedence."""
-    given: _Given = {}
+    explicit: _ExplicitSettings = {}
     for prefix in (ETCD_PREFIX, OWN_PREFIX):
-        known = {env_name(name, prefix): flag for name, flag in FLAGS_BY_NAME.items()}
+        flags_by_variable = {env_name(name, prefix): flag for name, flag in FLAGS_BY_NAME.items()}
         # etcd container images set this variable to the release number.
-        known.pop("ETCD_VERSION", None)
+        flags_by_variable.pop("ETCD_VERSION", None)
         for variable in sorted(environ):
             if not variable.startswith(prefix) or not environ[variable]:
                 continue
-            flag = known.get(variable)
+            flag = flags_by_variable.get(variable)
             if flag is not None:
-                given[flag.name] = (read_as(variable, flag.parse, environ[variable]), variable)
+                explicit[flag.name] = (
+                    parse_setting(variable, flag.parse, environ[variable]),
+                    variable,
+                )
                 continue
             # Other kvstore commands and container platforms (ETCD_PORT) set variables too, so warn
             # only about names that look like typos.
-            close = get_close_matches(variable, known, n=1, cutoff=0.85)
-            if close:
-                notes.append(f"{variable} is not a server setting; did you mean {close[0]}?")
-    return given
+            suggestions = get_close_matches(variable, flags_by_variable, n=1, cutoff=0.85)
+            if suggestions:
+                notes.append(f"{variable} is not a server setting; did you mean {suggestions[0]}?")
+    return explicit
 
 
-def _from_file(path: Path, notes: list[str]) -> _Given:
+def _from_file(path: Path, notes: list[str]) -> _ExplicitSettings:
     # Imported lazily, because most servers have no configuration file and YAML is slow to load.
-    from kvstore.base.documents import BadDocument, read_yaml
+    from kvstore.base.documents import DocumentError, read_yaml
 
     try:
         document = read_yaml(path, _MAX_CONFIG_BYTES)
-        given: _Given = {}
-        for key, place in document.pairs().items() if document is not None else ():
+        explicit: _ExplicitSettings = {}
+        for key, node in document.pairs().items() if document is not None else ():
             section = _SECURITY_SECTIONS.get(key)
             if section is None:
-                if not _has_no_effect(key, place, notes):
-                    _take(given, FLAGS_BY_NAME.get(_FILE_ALIASES.get(key, key)), place)
-            elif not place.is_empty:
-                for inner, inner_place in place.pairs().items():
-                    if not _has_no_effect(f"{key}.{inner}", inner_place, notes):
-                        _take(given, FLAGS_BY_NAME.get(section.get(inner, "")), inner_place)
+                if not _has_no_effect(key, node, notes):
+                    _add_setting(explicit, FLAGS_BY_NAME.get(_FILE_ALIASES.get(key, key)), node)
+            elif not node.is_empty:
+                for inner, inner_node in node.pairs().items():
+                    if not _has_no_effect(f"{key}.{inner}", inner_node, notes):
+                        _add_setting(
+                            explicit, FLAGS_BY_NAME.get(section.get(inner, "")), inner_node
+                        )
     except OSError as error:
         raise UsageError(f"cannot read the file {path}: {error.strerror}") from None
-    except BadDocument as error:
+    except DocumentError as error:
         raise UsageError(str(error)) from None
-    return given
+    return explicit
 
 
-def _has_no_effect(key: str, place: Place, notes: list[str]) -> bool:
+def _has_no_effect(key: str, node: SourceNode, notes: list[str]) -> bool:
     """Returns whether the key is ignored, and adds a warning unless its value is empty or false."""
     reason = _FILE_KEYS_WITHOUT_EFFECT.get(key)
     if reason is None:
         return False
-    if not place.is_empty and not (place.is_flag and not place.flag()):
-        notes.append(f"{place} has no effect: {reason}")
+    if not node.is_empty and not (node.is_flag and not node.flag()):
+        notes.append(f"{node} has no effect: {reason}")
     return True
 
 
-def _take(given: _Given, flag: Flag | None, place: Place) -> None:
+def _add_setting(explicit: _ExplicitSettings, flag: Flag | None, node: SourceNode) -> None:
     """Adds one setting from the file. As in etcd's sample file, an empty value means the
     default."""
     if flag is None:
-        raise place.wrong(f"unknown setting{_file_suggestion(place.field)}")
+        raise node.error(f"unknown setting{_file_suggestion(node.field)}")
     if flag.name in ("config-file", "version"):
-        raise place.wrong("this setting is only valid on the command line")
-    if place.is_empty:
+        raise node.error("this setting is only valid on the command line")
+    if node.is_empty:
         return
-    origin = str(place)
-    if flag.name == "feature-gates" and place.is_mapping:
-        states = place.pairs().items()
+    origin = str(node)
+    if flag.name == "feature-gates" and node.is_mapping:
+        states = node.pairs().items()
         value: Value = tuple(f"{name}={_text(state, flag)}" for name, state in states)
-    elif flag.type is FlagType.LIST and place.is_list:
-        value = tuple(_text(item, flag) for item in place.items())
+    elif flag.type is FlagType.LIST and node.is_list:
+        value = tuple(_text(item, flag) for item in node.items())
     else:
-        value = read_as(origin, flag.parse, _text(place, flag))
+        value = parse_setting(origin, flag.parse, _text(node, flag))
     if (flag.name, value) in _FILE_DEFAULTS:
         return
-    before = given.setdefault(flag.name, (value, origin))
+    before = explicit.setdefault(flag.name, (value, origin))
     # The flag was also set under an alias, or both inside and outside a section.
     if before[0] != value:
-        raise place.wrong(
+        raise node.error(
             f"conflicts with {before[1]}, which also sets --{flag.name}; remove one of them"
         )
 
 
-def _text(place: Place, flag: Flag) -> str:
+def _text(node: SourceNode, flag: Flag) -> str:
     """Returns a scalar in command-line syntax."""
-    if place.is_mapping or place.is_list:
-        raise place.wrong(f"expected a single value ({flag.type.value})")
-    if flag.type is FlagType.INT and place.is_number:
-        return str(place.number())
-    if flag.type is FlagType.DURATION and place.is_number:
+    if node.is_mapping or node.is_list:
+        raise node.error(f"expected a single value ({flag.type.value})")
+    if flag.type is FlagType.INT and node.is_number:
+        return str(node.number())
+    if flag.type is FlagType.DURATION and node.is_number:
         # In etcd's file, as in Go's JSON encoding, a duration without a unit is in nanoseconds.
-        return f"{place.number()}ns"
-    if (flag.type is FlagType.BOOL or flag.name == "feature-gates") and place.is_flag:
-        return str(place.flag()).lower()
-    return place.text()
+        return f"{node.number()}ns"
+    if (flag.type is FlagType.BOOL or flag.name == "feature-gates") and node.is_flag:
+        return str(node.flag()).lower()
+    return node.text()
 
 
 def _file_suggestion(key: str) -> str:
-    close = get_close_matches(key, [*FLAGS_BY_NAME, *_SECURITY_SECTIONS], n=1)
-    return f"; did you mean {close[0]}?" if close else ""
+    suggestions = get_close_matches(key, [*FLAGS_BY_NAME, *_SECURITY_SECTIONS], n=1)
+    return f"; did you mean {suggestions[0]}?" if suggestions else ""

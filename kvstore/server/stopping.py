@@ -16,26 +16,26 @@ from typing import Any, Final, TypeVar
 from kvstore.server.exits import ExitCode
 from kvstore.server.logging import LogWriter
 from kvstore.store.node.errors import (
-    BadConfiguration,
-    DataDirUnusable,
-    ForeignDataDir,
+    ConfigurationError,
+    DataDirUnusableError,
+    ForeignDataDirError,
     StopKind,
     StopReason,
 )
 from kvstore.store.storage.errors import (
-    DirectoryLocked,
-    DiskFailed,
-    SnapshotCorrupt,
-    StoreCorrupt,
-    StoreFailed,
-    StoreFull,
-    StoreOfOtherProgram,
-    WalCorrupt,
-    WalMissing,
+    DirectoryLockedError,
+    DiskError,
+    IncompatibleStoreError,
+    SnapshotCorruptError,
+    StoreCorruptError,
+    StoreFailedError,
+    StoreFullError,
+    WalCorruptError,
+    WalMissingError,
 )
 
 __all__ = (
-    "judge",
+    "report_stop",
     "listen_for_eof",
     "listen_for_signals",
     "startup_code",
@@ -46,23 +46,29 @@ T = TypeVar("T")
 
 _LOG = logging.getLogger("kvstore.server.daemon")
 _STARTUP_CODES: Final[tuple[tuple[tuple[type[BaseException], ...], ExitCode], ...]] = (
-    ((DirectoryLocked, StoreOfOtherProgram), ExitCode.DATA_DIR),
+    ((DirectoryLockedError, IncompatibleStoreError), ExitCode.DATA_DIR),
     (
-        (WalCorrupt, WalMissing, SnapshotCorrupt, StoreCorrupt, DataDirUnusable),
+        (
+            WalCorruptError,
+            WalMissingError,
+            SnapshotCorruptError,
+            StoreCorruptError,
+            DataDirUnusableError,
+        ),
         ExitCode.CORRUPT,
     ),
-    ((DiskFailed, StoreFailed, StoreFull), ExitCode.DISK_FAILED),
-    ((ForeignDataDir,), ExitCode.OTHER_CLUSTER),
+    ((DiskError, StoreFailedError, StoreFullError), ExitCode.DISK_FAILED),
+    ((ForeignDataDirError,), ExitCode.OTHER_CLUSTER),
     ((OSError,), ExitCode.FAILED),
-    ((BadConfiguration,), ExitCode.USAGE),
+    ((ConfigurationError,), ExitCode.USAGE),
 )
 """The exit code for each cause of a failed startup, most specific cause first."""
-_NOT_OURS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR)
+_PERMISSION_ERRNOS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR)
 """Errors that indicate a permission or ownership problem in the data directory, not a disk failure.
 Restarting does not help."""
 
 
-def listen_for_signals(asked: asyncio.Event, log: LogWriter) -> None:
+def listen_for_signals(stop_requested: asyncio.Event, log: LogWriter) -> None:
     """Installs the signal handlers.
 
     SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGHUP reopens
@@ -70,26 +76,26 @@ def listen_for_signals(asked: asyncio.Event, log: LogWriter) -> None:
     """
 
     def received(number: signal.Signals) -> None:
-        if asked.is_set():
+        if stop_requested.is_set():
             _LOG.error("received a second %s; exiting immediately", number.name)
             log.stop(wait_s=0.5)
             os._exit(128 + number)
         _LOG.info("received %s; shutting down (send it again to exit immediately)", number.name)
-        asked.set()
+        stop_requested.set()
 
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, received, number)
 
-    def hung_up() -> None:
+    def on_sighup() -> None:
         log.reopen()
         _LOG.info("received SIGHUP; reopening log files")
 
-    loop.add_signal_handler(signal.SIGHUP, hung_up)
+    loop.add_signal_handler(signal.SIGHUP, on_sighup)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP,))
 
 
-def listen_for_eof(asked: asyncio.Event) -> None:
+def listen_for_eof(stop_requested: asyncio.Event) -> None:
     """Requests a shutdown when standard input closes, which includes the death of its writer."""
     loop = asyncio.get_running_loop()
 
@@ -98,7 +104,7 @@ def listen_for_eof(asked: asyncio.Event) -> None:
             while os.read(sys.stdin.fileno(), 4096):
                 pass
         with contextlib.suppress(RuntimeError):  # the loop may already be closed
-            loop.call_soon_threadsafe(asked.set)
+            loop.call_soon_threadsafe(stop_requested.set)
 
     threading.Thread(target=wait, name="stdin-watch", daemon=True).start()
 
@@ -110,7 +116,7 @@ def startup_code(error: BaseException) -> ExitCode:
     while cause is not None:
         causes.append(cause)
         cause = cause.__cause__
-    if any(isinstance(each, DiskFailed) and each.errno in _NOT_OURS for each in causes):
+    if any(isinstance(each, DiskError) and each.errno in _PERMISSION_ERRNOS for each in causes):
         return ExitCode.DATA_DIR
     for kinds, code in _STARTUP_CODES:
         if any(isinstance(each, kinds) for each in causes):
@@ -118,12 +124,12 @@ def startup_code(error: BaseException) -> ExitCode:
     return ExitCode.FAILED
 
 
-def judge(reason: StopReason | None) -> ExitCode:
+def report_stop(reason: StopReason | None) -> ExitCode:
     """Logs why the member stopped and returns the exit code. None means a requested shutdown."""
     if reason is None:
         return ExitCode.STOPPED
     code = {
-        StopKind.ASKED: ExitCode.STOPPED,
+        StopKind.REQUESTED: ExitCode.STOPPED,
         StopKind.REMOVED: ExitCode.STOPPED,
         StopKind.DISK: ExitCode.DISK_FAILED,
         StopKind.DIVERGED: ExitCode.OTHER_CLUSTER,

@@ -37,31 +37,31 @@ class Supervisor:
     def ready(self, status: str) -> None:
         """Reports readiness, and starts pinging the service manager's watchdog."""
         self._ready = True
-        self._say(f"READY=1\nSTATUS={status}")
-        self._rest()
+        self._notify(f"READY=1\nSTATUS={status}")
+        self._cancel_timer()
         if self._watchdog_s:
             self._beat()
 
     def stopping(self, status: str) -> None:
         """Reports that a graceful shutdown has started."""
-        self._say(f"STOPPING=1\nSTATUS={status}")
+        self._notify(f"STOPPING=1\nSTATUS={status}")
 
     def _beat(self) -> None:
         if self._ready:
-            self._say("WATCHDOG=1")
+            self._notify("WATCHDOG=1")
             self._next_beat(self._watchdog_s / 2)
         else:
-            self._say(f"EXTEND_TIMEOUT_USEC={int(3e6 * _START_BEAT_S)}")
+            self._notify(f"EXTEND_TIMEOUT_USEC={int(3e6 * _START_BEAT_S)}")
             self._next_beat(_START_BEAT_S)
 
-    def _next_beat(self, pause_s: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(pause_s, self._beat)
+    def _next_beat(self, delay_s: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._beat)
 
-    def _rest(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _say(self, text: str) -> None:
+    def _notify(self, text: str) -> None:
         if not self._address:
             return
         # A leading @ denotes Linux's abstract namespace, whose addresses start with a zero byte.
@@ -71,7 +71,7 @@ class Supervisor:
                 sender.setblocking(False)
                 sender.sendto(text.encode(), address)
         except BlockingIOError:  # The socket's queue is full, for example at boot.
-            asyncio.get_running_loop().call_later(_RETRY_S, self._say, text)
+            asyncio.get_running_loop().call_later(_RETRY_S, self._notify, text)
         except (OSError, ValueError) as error:
             _LOG.warning("cannot notify the service manager at %s: %s", self._address, error)
 

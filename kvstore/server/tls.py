@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from kvstore.security.settings import SelfMade, TlsSettings
-from kvstore.server.settings import Settings, UsageError, refuse_if
+from kvstore.security.settings import SelfSignedSettings, TlsSettings
+from kvstore.server.settings import Settings, UsageError, reject_if
 from kvstore.server.urls import ListenUrl
 
 __all__ = (
@@ -21,7 +21,7 @@ __all__ = (
 )
 
 _SHARED = ("cipher-suites", "tls-min-version", "tls-max-version")
-_JUDGING = ("crl-file", "cert-allowed-cn", "cert-allowed-hostname")
+_CERTIFICATE_FILTERS = ("crl-file", "cert-allowed-cn", "cert-allowed-hostname")
 """The flags that restrict accepted certificates, without their `client-` or `peer-` prefix."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 _TLS13 = (
@@ -61,15 +61,15 @@ def tls_for_clients(
     notes: list[str],
 ) -> TlsSettings | None:
     """Returns the client TLS settings, or None if no URL uses TLS. Raises UsageError."""
-    given = _given(settings, "")
+    tls_flag = _first_tls_flag(settings, "")
     if not any(url.tls for url in urls):
-        if given:
+        if tls_flag:
             notes.append(
-                f"{given} is set, but no client URL starts with https://; client traffic is not "
+                f"{tls_flag} is set, but no client URL starts with https://; client traffic is not "
                 "encrypted, and no client certificate is required"
             )
         return None
-    notes += _plain_addresses(settings, "advertise-client-urls", urls, advertised)
+    notes += _plaintext_url_warnings(settings, "advertise-client-urls", urls, advertised)
     if settings.flag("client-cert-auth") and not settings.text("trusted-ca-file"):
         notes.append(
             f"{settings.origin('client-cert-auth')} is set without --trusted-ca-file; a "
@@ -77,7 +77,9 @@ def tls_for_clients(
             "in its common name"
         )
     hosts = _hosts(urls, advertised)
-    return _side(settings, "", _first(urls), SelfMade(data_dir / "fixtures/client", hosts, 0))
+    return _side(
+        settings, "", _first(urls), SelfSignedSettings(data_dir / "fixtures/client", hosts, 0)
+    )
 
 
 def tls_for_members(
@@ -91,34 +93,34 @@ def tls_for_members(
 
     A member with a certificate can dial https peers even if it listens without TLS.
     """
-    given = _given(settings, "peer-")
+    tls_flag = _first_tls_flag(settings, "peer-")
     if not any(url.tls for url in urls):
-        if not given:
+        if not tls_flag:
             return None
         notes.append(
-            f"{given} is set, but no URL in --listen-peer-urls starts with https://; incoming "
+            f"{tls_flag} is set, but no URL in --listen-peer-urls starts with https://; incoming "
             "peer traffic is not encrypted, and no peer certificate is required"
         )
         if not _has_certificate(settings, "peer-"):
             return None
-    notes += _plain_addresses(settings, "initial-advertise-peer-urls", urls, advertised)
+    notes += _plaintext_url_warnings(settings, "initial-advertise-peer-urls", urls, advertised)
     hosts = _hosts(urls, advertised)
-    made = SelfMade(data_dir / "fixtures/peer", hosts, 0)
-    return _side(settings, "peer-", _first(urls), made)
+    self_signed_defaults = SelfSignedSettings(data_dir / "fixtures/peer", hosts, 0)
+    return _side(settings, "peer-", _first(urls), self_signed_defaults)
 
 
 def limits_without_tls(settings: Settings) -> Iterable[str]:
     """Yields a warning for each TLS restriction that is set on a server without TLS."""
     for flag in _SHARED:
-        if flag in settings.given and settings.values[flag]:
+        if flag in settings.explicit and settings.values[flag]:
             yield (f"{settings.origin(flag)} has no effect: no URL uses TLS")
 
 
-def _plain_addresses(
+def _plaintext_url_warnings(
     settings: Settings, flag: str, urls: Iterable[ListenUrl], advertised: Iterable[str]
 ) -> Iterable[str]:
     """Yields a warning for each advertised plaintext URL if all listeners require TLS."""
-    if all(url.tls and not url.also_plain for url in urls):
+    if all(url.tls and not url.allows_plaintext for url in urls):
         for url in advertised:
             if url.startswith("http://"):
                 yield (
@@ -127,13 +129,13 @@ def _plain_addresses(
                 )
 
 
-def _given(settings: Settings, prefix: str) -> str:
+def _first_tls_flag(settings: Settings, prefix: str) -> str:
     """Returns the origin of the first TLS flag with this prefix that is set, or ""."""
     flags = [
         f"{prefix}{flag}"
         for flag in ("cert-file", "key-file", "auto-tls", "trusted-ca-file", "client-cert-auth")
     ]
-    flags += [f"{prefix or 'client-'}{flag}" for flag in _JUDGING]
+    flags += [f"{prefix or 'client-'}{flag}" for flag in _CERTIFICATE_FILTERS]
     return next((settings.origin(flag) for flag in flags if settings.values[flag]), "")
 
 
@@ -145,74 +147,78 @@ def _first(urls: Sequence[ListenUrl]) -> str:
     return next((url.text for url in urls if url.tls), "")
 
 
-def _side(settings: Settings, prefix: str, url: str, made: SelfMade) -> TlsSettings:
+def _side(
+    settings: Settings, prefix: str, url: str, self_signed_defaults: SelfSignedSettings
+) -> TlsSettings:
     # A certificate is required, either from a file or self-signed.
     certificate, key = _pair(settings, f"{prefix}cert-file", f"{prefix}key-file")
     self_made = None
     if not certificate:
-        refuse_if(
+        reject_if(
             not settings.flag(f"{prefix}auto-tls"),
             f"{url} requires a certificate; set --{prefix}cert-file and --{prefix}key-file, or "
             f"generate one with --{prefix}auto-tls",
         )
         years = settings.int("self-signed-cert-validity")
-        refuse_if(
+        reject_if(
             not 1 <= years <= 100,
             f"{settings.origin('self-signed-cert-validity')} is {years}, but must be 1 to 100",
         )
-        self_made = SelfMade(made.directory, made.hosts, years)
+        self_made = SelfSignedSettings(
+            self_signed_defaults.directory, self_signed_defaults.hosts, years
+        )
     # Peer authentication requires certificates from an explicitly configured CA.
-    authorities = settings.text(f"{prefix}trusted-ca-file")
-    demanding = settings.flag(f"{prefix}client-cert-auth")
-    refuse_if(
-        prefix and self_made is not None and (authorities or demanding),
+    ca_file = settings.text(f"{prefix}trusted-ca-file")
+    requires_certificates = settings.flag(f"{prefix}client-cert-auth")
+    reject_if(
+        prefix and self_made is not None and (ca_file or requires_certificates),
         "--peer-auto-tls generates self-signed certificates, which cannot be verified; remove "
         "--peer-client-cert-auth and --peer-trusted-ca-file, or provide certificates with "
         "--peer-cert-file",
     )
-    refuse_if(
-        prefix and demanding and not authorities,
+    reject_if(
+        prefix and requires_certificates and not ca_file,
         f"{settings.origin('peer-client-cert-auth')} is set without --peer-trusted-ca-file, so a "
         "certificate from any CA that this host trusts, including public CAs, would be accepted "
         "as a member's; specify the CA of your members",
     )
-    calling = ("", "")
+    client_pair = ("", "")
     if prefix:
-        calling = _pair(settings, f"{prefix}client-cert-file", f"{prefix}client-key-file")
+        client_pair = _pair(settings, f"{prefix}client-cert-file", f"{prefix}client-key-file")
     # Further restrictions on certificates that have a valid signature.
     side = prefix or "client-"
     revoked = settings.text(f"{side}crl-file")
     names = settings.list(f"{side}cert-allowed-cn")
     hosts = settings.list(f"{side}cert-allowed-hostname")
-    refuse_if(
+    reject_if(
         names and hosts,
         f"{settings.origin(f'{side}cert-allowed-cn')} and "
         f"{settings.origin(f'{side}cert-allowed-hostname')} are mutually exclusive; remove one of "
         "them",
     )
-    for flag in _JUDGING:
-        refuse_if(
-            settings.values[f"{side}{flag}"] and not (authorities or demanding),
+    for flag in _CERTIFICATE_FILTERS:
+        reject_if(
+            settings.values[f"{side}{flag}"] and not (ca_file or requires_certificates),
             f"{settings.origin(f'{side}{flag}')} restricts certificates, but none are required; "
             f"specify their CA with --{prefix}trusted-ca-file",
         )
-    oldest, newest, ciphers = _limits(settings)
+    min_version, max_version, ciphers = _limits(settings)
     return TlsSettings(
         prefix=prefix,
         certificate=certificate,
         key=key,
-        calling_certificate=calling[0],
-        calling_key=calling[1],
-        authorities=authorities,
+        calling_certificate=client_pair[0],
+        calling_key=client_pair[1],
+        authorities=ca_file,
         revoked=revoked,
-        demands_certificates=bool(authorities) or demanding,
-        names_users=demanding and not prefix,
+        demands_certificates=bool(ca_file) or requires_certificates,
+        names_users=requires_certificates and not prefix,
         allowed_names=names,
         allowed_hosts=hosts,
         checks_addresses=bool(prefix) and not settings.flag("peer-skip-client-san-verification"),
-        self_made=self_made,
-        oldest_version=oldest,
-        newest_version=newest,
+        self_signed=self_made,
+        oldest_version=min_version,
+        newest_version=max_version,
         ciphers=ciphers,
     )
 
@@ -221,7 +227,7 @@ def _pair(settings: Settings, certificate: str, key: str) -> tuple[str, str]:
     """Returns the certificate and key paths, which must be both set or both empty."""
     files = settings.text(certificate), settings.text(key)
     for file, flag, other in ((files[0], certificate, key), (files[1], key, certificate)):
-        refuse_if(
+        reject_if(
             file and not settings.text(other),
             f"{settings.origin(flag)} is {file}, but --{other} is missing; a certificate and its "
             "key must be set together",
@@ -231,22 +237,22 @@ def _pair(settings: Settings, certificate: str, key: str) -> tuple[str, str]:
 
 def _limits(settings: Settings) -> tuple[str, str, str]:
     """Returns the minimum version, the maximum version and the OpenSSL cipher list."""
-    oldest = settings.text("tls-min-version") or VERSIONS[0]
-    newest = settings.text("tls-max-version")
-    for flag, version in (("tls-min-version", oldest), ("tls-max-version", newest)):
-        refuse_if(
+    min_version = settings.text("tls-min-version") or VERSIONS[0]
+    max_version = settings.text("tls-max-version")
+    for flag, version in (("tls-min-version", min_version), ("tls-max-version", max_version)):
+        reject_if(
             version and version not in VERSIONS,
             f"{settings.origin(flag)}: unexpected TLS version {version!r} (must be one of: "
             f"{', '.join(VERSIONS)})",
         )
-    refuse_if(
-        newest and newest < oldest,
-        f"{settings.origin('tls-min-version')}: min version ({oldest}) is greater than max "
-        f"version ({newest})",
+    reject_if(
+        max_version and max_version < min_version,
+        f"{settings.origin('tls-min-version')}: min version ({min_version}) is greater than max "
+        f"version ({max_version})",
     )
     suites = settings.list("cipher-suites")
-    refuse_if(
-        suites and oldest == VERSIONS[-1],
+    reject_if(
+        suites and min_version == VERSIONS[-1],
         f"{settings.origin('cipher-suites')}: cipher suites cannot be configured when only "
         "TLS1.3 is enabled",
     )
@@ -255,25 +261,25 @@ def _limits(settings: Settings) -> tuple[str, str, str]:
     except BadTlsSettingError as problem:
         raise UsageError(str(problem)) from None
     if suites and not ciphers:
-        refuse_if(
-            newest == VERSIONS[0],
+        reject_if(
+            max_version == VERSIONS[0],
             f"{settings.origin('cipher-suites')} contains only TLS 1.3 suites, which "
             "--tls-max-version excludes",
         )
-        oldest = VERSIONS[-1]
-    return oldest, newest, ciphers
+        min_version = VERSIONS[-1]
+    return min_version, max_version, ciphers
 
 
 def _hosts(urls: Iterable[ListenUrl], advertised: Iterable[str]) -> tuple[str, ...]:
     """Returns all known names of this host, for use in a self-signed certificate."""
-    found = {"localhost": None, "127.0.0.1": None, "::1": None}
+    hosts = {"localhost": None, "127.0.0.1": None, "::1": None}
     for host in (*(url.host for url in urls), *(urlsplit(url).hostname for url in advertised)):
-        if host and not _is_everywhere(host):
-            found[host] = None
-    return tuple(found)
+        if host and not _is_wildcard(host):
+            hosts[host] = None
+    return tuple(hosts)
 
 
-def _is_everywhere(host: str) -> bool:
+def _is_wildcard(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -286,7 +292,7 @@ class BadTlsSettingError(ValueError):
 
 def openssl_ciphers(names: Sequence[str]) -> str:
     """Returns the OpenSSL cipher list for these suites, omitting those of TLS 1.3."""
-    found = []
+    ciphers = []
     for name in names:
         if name in _TLS13:
             continue
@@ -294,5 +300,5 @@ def openssl_ciphers(names: Sequence[str]) -> str:
             broken = any(word in name for word in _BROKEN)
             reason = "OpenSSL has removed it as insecure" if broken else "unknown suite"
             raise BadTlsSettingError(f"unexpected TLS cipher suite {name!r}: {reason}")
-        found.append(_OPENSSL_NAMES[name])
-    return ":".join(found)
+        ciphers.append(_OPENSSL_NAMES[name])
+    return ":".join(ciphers)

@@ -9,12 +9,12 @@ from urllib.parse import SplitResult, urlsplit
 
 from kvstore.base.sockets import loopback_hosts
 
-__all__ = ("ListenUrl", "BadUrlError", "check_advertised", "joined", "parse_listen")
+__all__ = ("ListenUrl", "BadUrlError", "check_advertised", "merge_urls", "parse_listen")
 
 _TCP_SCHEMES = ("http", "https")
 _UNIX_SCHEMES = ("unix", "unixs")
 _TLS_SCHEMES = ("https", "unixs")
-_EVERYWHERE = {"0.0.0.0", "::"}
+_WILDCARD_HOSTS = {"0.0.0.0", "::"}
 
 
 class BadUrlError(ValueError):
@@ -30,7 +30,7 @@ class ListenUrl:
     port: int
     path: str = ""
     tls: bool = False
-    also_plain: bool = False
+    allows_plaintext: bool = False
     """Whether this TLS port also accepts plaintext connections."""
 
     @property
@@ -49,12 +49,12 @@ class ListenUrl:
             return ((self.host, self.port),)
         return tuple((host, self.port) for host in loopback_hosts())
 
-    def meets(self, other: ListenUrl) -> bool:
+    def conflicts_with(self, other: ListenUrl) -> bool:
         """Returns whether both URLs would bind the same port on the same address."""
         if not self.port or self.port != other.port:
             return False
         mine, others = ({host for host, _ in url.addresses()} for url in (self, other))
-        return bool(mine & others or (mine | others) & _EVERYWHERE)
+        return bool(mine & others or (mine | others) & _WILDCARD_HOSTS)
 
     def with_port(self, port: int) -> ListenUrl:
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -80,20 +80,20 @@ def parse_listen(text: str) -> ListenUrl:
     return ListenUrl(text, host, port, tls=tls)
 
 
-def joined(urls: Iterable[ListenUrl]) -> tuple[ListenUrl, ...]:
+def merge_urls(urls: Iterable[ListenUrl]) -> tuple[ListenUrl, ...]:
     """Merges URLs that differ only in TLS into one that serves both TLS and plaintext."""
-    found: list[ListenUrl] = []
+    merged: list[ListenUrl] = []
     for url in urls:
-        for number, other in enumerate(found):
+        for number, other in enumerate(merged):
             same = (url.host, url.port, url.path) == (other.host, other.port, other.path)
             # URLs with port 0 are never merged, because each gets a different port.
             if same and url.tls != other.tls and (url.port or url.path):
                 text = f"{other.text},{url.text}"
-                found[number] = replace(other, text=text, tls=True, also_plain=True)
+                merged[number] = replace(other, text=text, tls=True, allows_plaintext=True)
                 break
         else:
-            found.append(url)
-    return tuple(found)
+            merged.append(url)
+    return tuple(merged)
 
 
 def check_advertised(text: str) -> str:
@@ -106,7 +106,7 @@ def check_advertised(text: str) -> str:
         return (
             f"the advertised URL {text} has port 0, which is unreachable; advertise the actual port"
         )
-    if host in _EVERYWHERE:
+    if host in _WILDCARD_HOSTS:
         return (
             f"the advertised URL {text} has a wildcard address, which clients resolve to their "
             "own host; advertise an address that other hosts can reach"

@@ -9,7 +9,7 @@ from pathlib import Path
 import kvstore
 from kvstore import __version__
 
-__all__ = ("PROTOCOL_VERSION", "build", "version_text", "why_plain")
+__all__ = ("PROTOCOL_VERSION", "build", "version_text", "uncompiled_reason")
 
 PROTOCOL_VERSION = "3.6.0"
 """Reported by Status and /version. Clients use it to detect supported features."""
@@ -21,7 +21,7 @@ def build() -> str:
     return "source" if core and str(core.origin).endswith(".py") else "compiled"
 
 
-def why_plain() -> str:
+def uncompiled_reason() -> str:
     """Returns why this installation was not compiled, or "" if it was or is a source checkout."""
     note = Path(kvstore.__file__).with_name("why_plain.txt")
     return note.read_text().strip() if note.is_file() else ""
@@ -29,7 +29,7 @@ def why_plain() -> str:
 
 def version_text() -> str:
     """Returns the output of `--version`, in etcd's format."""
-    reason = why_plain()
+    reason = uncompiled_reason()
     return "\n".join(
         (
             f"kvstore Version: {__version__}",

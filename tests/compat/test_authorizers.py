@@ -21,11 +21,11 @@ from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
-from kvstore.mesh.shapes import USUAL_PORTS
+from kvstore.mesh.shapes import APP_PORTS_KEY
 from kvstore.model.instances import Instance
-from tests.support.certificates import Authority
-from tests.support.envoys import Discovery, Envoy, identity
-from tests.support.gateways import told
+from tests.support.certificates import CertificateAuthority
+from tests.support.envoys import Envoy, XdsServer, identity
+from tests.support.gateways import gateway_metadata
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
 
@@ -68,16 +68,16 @@ spec:
 """
 
 
-def asks(provider: str, path: str = "/secret*") -> str:
+def custom_policy(provider: str, path: str = "/secret*") -> str:
     found = f"provider: {{name: {provider}}}"
     return POLICY.format(action="CUSTOM", name=provider, provider=found, path=path)
 
 
-def denies(path: str) -> str:
+def deny_policy(path: str) -> str:
     return POLICY.format(action="DENY", name="some", provider="", path=path)
 
 
-class Judge:
+class AuthorizationServer:
     """An HTTP and gRPC authorization server that allows `alice` and records each check request."""
 
     def __init__(self) -> None:
@@ -85,12 +85,12 @@ class Judge:
 
         self.paths: list[str] = []
         self.headers: list[dict[str, str]] = []
-        self.takes_connections = True
-        judge = self
+        self.allows_connections = True
+        authorizer = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                user = judge.hear(self.path, {k.lower(): v for k, v in self.headers.items()})
+                user = authorizer.record(self.path, {k.lower(): v for k, v in self.headers.items()})
                 self.send_response(200 if user == "alice" else 418)
                 self.send_header("x-role", "customer")
                 self.send_header("x-why", f"unknown user {user}")
@@ -108,7 +108,7 @@ class Judge:
         self.grpc_port = self._grpc.add_insecure_port("127.0.0.1:0")
         self._grpc.start()
 
-    def hear(self, path: str, headers: dict[str, str]) -> str:
+    def record(self, path: str, headers: dict[str, str]) -> str:
         self.paths.append(path)
         self.headers.append(headers)
         return headers.get("x-user", "")
@@ -116,15 +116,15 @@ class Judge:
     def Check(self, request: Any, _context: Any) -> Any:
         from envoy.service.auth.v3.external_auth_pb2 import CheckResponse
 
-        asked = request.attributes.request.http
-        user = self.hear(asked.path, dict(asked.headers))
-        answer = CheckResponse()
-        if user == "alice" or (not asked.method and self.takes_connections):
-            answer.ok_response.headers.add(header={"key": "x-role", "value": "customer"})
+        http_request = request.attributes.request.http
+        user = self.record(http_request.path, dict(http_request.headers))
+        response = CheckResponse()
+        if user == "alice" or (not http_request.method and self.allows_connections):
+            response.ok_response.headers.add(header={"key": "x-role", "value": "customer"})
         else:
-            answer.status.code = 7
-            answer.denied_response.status.code = 402
-        return answer
+            response.status.code = 7
+            response.denied_response.status.code = 402
+        return response
 
     def stop(self) -> None:
         self._http.shutdown()
@@ -132,7 +132,7 @@ class Judge:
         self._grpc.stop(None).wait()
 
 
-class Program:
+class Backend:
     """An HTTP backend that returns the request's `x-role` header as the response body."""
 
     def __init__(self) -> None:
@@ -159,46 +159,51 @@ class Program:
         self._server.server_close()
 
 
-class Place:
+class ProxyUnderTest:
     """An Envoy in front of a backend, with one persistent client connection."""
 
-    def __init__(self, folder: Path, judge: Judge, program: Program, *, is_gateway: bool) -> None:
-        ports = {"http": judge.port, "grpc": judge.grpc_port}
-        usual = {USUAL_PORTS: "http=8000 grpc=9000"}
+    def __init__(
+        self, folder: Path, authorizer: AuthorizationServer, backend: Backend, *, is_gateway: bool
+    ) -> None:
+        ports = {"http": authorizer.port, "grpc": authorizer.grpc_port}
+        port_metadata = {APP_PORTS_KEY: "http=8000 grpc=9000"}
         self._services = services(
-            Instance("shop", "judge", "1", "127.0.0.1", ports, metadata=usual),
-            Instance("shop", "payment", "1", "127.0.0.1", {"http": program.port}),
+            Instance("shop", "judge", "1", "127.0.0.1", ports, metadata=port_metadata),
+            Instance("shop", "payment", "1", "127.0.0.1", {"http": backend.port}),
         )
-        self._discovery = Discovery(self._translation(""))
+        self._discovery = XdsServer(self._translation(""))
         (port,) = free_ports(1)
         listen = f"127.0.0.1:{port}"
-        inbound = {"listen": listen, "to": f"127.0.0.1:{program.port}", "name": "http"}
+        inbound = {"listen": listen, "to": f"127.0.0.1:{backend.port}", "name": "http"}
         name, node = "payment", {"inbound": {"8080": inbound}}
         if is_gateway:
-            name, node = "gateway", told(listen, open=True) | {"metadata": {"app": "payment"}}
+            name, node = (
+                "gateway",
+                gateway_metadata(listen, open=True) | {"metadata": {"app": "payment"}},
+            )
         self._envoy = Envoy(folder, self._discovery, node, f"shop/{name}/1")
         self._host = "payment.lb.kvstore.local"
         self._connection = HTTPConnection("127.0.0.1", port, timeout=20)
-        self.ask("/")
+        self.request("/")
         self._socket = self._connection.sock
 
     def _translation(self, documents: str) -> Translation:
         reading = read(SETTINGS + documents, "documents.yaml", Scope("shop"))
-        assert not reading.mistakes, "\n".join(map(str, reading.mistakes))
+        assert not reading.errors, "\n".join(map(str, reading.errors))
         return Translation(Policies(reading.documents), self._services)
 
     def apply(self, *documents: str) -> None:
         self._discovery.publish(self._translation("".join(documents)))
-        assert self._discovery.refused == []
+        assert self._discovery.nacks == []
 
-    def ask(self, path: str, user: str = "") -> tuple[int, str, HTTPMessage]:
+    def request(self, path: str, user: str = "") -> tuple[int, str, HTTPMessage]:
         headers = {"host": self._host} | ({"x-user": user} if user else {})
         self._connection.request("GET", path, headers=headers)
-        answer = self._connection.getresponse()
-        return answer.status, answer.read().decode(), answer.headers
+        response = self._connection.getresponse()
+        return response.status, response.read().decode(), response.headers
 
     def status(self, path: str, user: str = "") -> int:
-        found = self.ask(path, user)[0]
+        found = self.request(path, user)[0]
         assert self._connection.sock is self._socket, "the connection was closed"
         return found
 
@@ -209,94 +214,101 @@ class Place:
 
 
 @pytest.fixture(scope="module")
-def judge() -> Iterator[Judge]:
-    found = Judge()
+def authorizer() -> Iterator[AuthorizationServer]:
+    found = AuthorizationServer()
     yield found
     found.stop()
 
 
 @pytest.fixture(scope="module")
-def program() -> Iterator[Program]:
-    found = Program()
+def backend() -> Iterator[Backend]:
+    found = Backend()
     yield found
     found.stop()
 
 
 @pytest.fixture(scope="module", params=["sidecar", "gateway"])
-def place(
-    request: Any, judge: Judge, program: Program, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Place]:
+def proxy(
+    request: Any,
+    authorizer: AuthorizationServer,
+    backend: Backend,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[ProxyUnderTest]:
     folder = tmp_path_factory.mktemp(request.param)
-    found = Place(folder, judge, program, is_gateway=request.param == "gateway")
+    found = ProxyUnderTest(folder, authorizer, backend, is_gateway=request.param == "gateway")
     yield found
     found.stop()
 
 
-def test_http_authorizer(place: Place, judge: Judge) -> None:
-    place.apply(asks("by-http"))
-    judge.paths.clear()
-    assert place.status("/") == 200
-    assert judge.paths == []
-    status, _, headers = place.ask("/secret", "bob")
+def test_http_authorizer(proxy: ProxyUnderTest, authorizer: AuthorizationServer) -> None:
+    proxy.apply(custom_policy("by-http"))
+    authorizer.paths.clear()
+    assert proxy.status("/") == 200
+    assert authorizer.paths == []
+    status, _, headers = proxy.request("/secret", "bob")
     assert (status, headers["x-why"], headers["x-role"]) == (418, "unknown user bob", None)
-    assert place.ask("/secret", "alice")[:2] == (200, "customer")
-    assert judge.paths == ["/check/secret"] * 2
-    assert judge.headers[-1]["x-from"] == "mesh"
+    assert proxy.request("/secret", "alice")[:2] == (200, "customer")
+    assert authorizer.paths == ["/check/secret"] * 2
+    assert authorizer.headers[-1]["x-from"] == "mesh"
 
 
-def test_grpc_authorizer(place: Place) -> None:
-    place.apply(asks("by-grpc"))
-    assert place.status("/secret") == 402
-    assert place.ask("/secret", "alice")[:2] == (200, "customer")
+def test_grpc_authorizer(proxy: ProxyUnderTest) -> None:
+    proxy.apply(custom_policy("by-grpc"))
+    assert proxy.status("/secret") == 402
+    assert proxy.request("/secret", "alice")[:2] == (200, "customer")
 
 
-def test_policy_change_applies_to_next_request(place: Place) -> None:
-    place.apply()
-    assert place.status("/secret") == 200
-    place.apply(asks("by-http"))
-    assert place.status("/secret") == 418
-    place.apply(asks("by-http", "/other"))
-    assert place.status("/secret") == 200
-    assert place.status("/other") == 418
+def test_policy_change_applies_to_next_request(proxy: ProxyUnderTest) -> None:
+    proxy.apply()
+    assert proxy.status("/secret") == 200
+    proxy.apply(custom_policy("by-http"))
+    assert proxy.status("/secret") == 418
+    proxy.apply(custom_policy("by-http", "/other"))
+    assert proxy.status("/secret") == 200
+    assert proxy.status("/other") == 418
 
 
-def test_authorizer_runs_first_and_cannot_override_deny_policy(place: Place, judge: Judge) -> None:
-    place.apply(asks("by-http"), denies("/secret/door"))
-    judge.paths.clear()
-    assert place.status("/secret/door", "alice") == 403
-    assert judge.paths == ["/check/secret/door"]
-    assert place.status("/secret/door", "bob") == 418
+def test_authorizer_runs_first_and_cannot_override_deny_policy(
+    proxy: ProxyUnderTest, authorizer: AuthorizationServer
+) -> None:
+    proxy.apply(custom_policy("by-http"), deny_policy("/secret/door"))
+    authorizer.paths.clear()
+    assert proxy.status("/secret/door", "alice") == 403
+    assert authorizer.paths == ["/check/secret/door"]
+    assert proxy.status("/secret/door", "bob") == 418
 
 
-def test_all_matching_authorizers_must_allow(place: Place) -> None:
-    place.apply(asks("by-http", "/*"), asks("by-grpc", "/secret*"))
-    assert place.status("/", "bob") == 418
-    assert place.status("/secret", "alice") == 200
-    place.apply(asks("by-http", "/open"), asks("by-grpc", "/*"))
-    assert place.status("/secret", "bob") == 402
+def test_all_matching_authorizers_must_allow(proxy: ProxyUnderTest) -> None:
+    proxy.apply(custom_policy("by-http", "/*"), custom_policy("by-grpc", "/secret*"))
+    assert proxy.status("/", "bob") == 418
+    assert proxy.status("/secret", "alice") == 200
+    proxy.apply(custom_policy("by-http", "/open"), custom_policy("by-grpc", "/*"))
+    assert proxy.status("/secret", "bob") == 402
 
 
-def test_the_second_authorizer_is_called_after_the_first_allows(place: Place, judge: Judge) -> None:
-    place.apply(asks("by-http"), asks("by-grpc"))
-    judge.paths.clear()
-    assert place.status("/secret", "alice") == 200
-    assert judge.paths == ["/secret", "/check/secret"]
-    place.apply(asks("absent-and-open"), asks("by-http"))
-    assert place.status("/secret", "bob") == 418
+def test_the_second_authorizer_is_called_after_the_first_allows(
+    proxy: ProxyUnderTest, authorizer: AuthorizationServer
+) -> None:
+    proxy.apply(custom_policy("by-http"), custom_policy("by-grpc"))
+    authorizer.paths.clear()
+    assert proxy.status("/secret", "alice") == 200
+    assert authorizer.paths == ["/secret", "/check/secret"]
+    proxy.apply(custom_policy("absent-and-open"), custom_policy("by-http"))
+    assert proxy.status("/secret", "bob") == 418
 
 
-def test_unreachable_or_undefined_authorizer(place: Place) -> None:
-    place.apply(asks("absent"))
-    assert place.ask("/secret", "alice")[:2] == (503, "")
-    assert place.status("/") == 200
-    place.apply(asks("absent-and-open"))
-    assert place.status("/secret") == 200
-    place.apply(asks("unknown"))
-    assert place.status("/secret", "alice") == 403
-    assert place.status("/") == 200
+def test_unreachable_or_undefined_authorizer(proxy: ProxyUnderTest) -> None:
+    proxy.apply(custom_policy("absent"))
+    assert proxy.request("/secret", "alice")[:2] == (503, "")
+    assert proxy.status("/") == 200
+    proxy.apply(custom_policy("absent-and-open"))
+    assert proxy.status("/secret") == 200
+    proxy.apply(custom_policy("unknown"))
+    assert proxy.status("/secret", "alice") == 403
+    assert proxy.status("/") == 200
 
 
-GUARDED = """
+MESH_WIDE_POLICIES = """
 ---
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
@@ -318,13 +330,16 @@ spec: {action: CUSTOM, provider: {name: PROVIDER}, rules: [{}]}
 
 
 def test_authorizer_with_sidecar_is_called_over_mutual_tls(
-    judge: Judge, program: Program, tmp_path: Path
+    authorizer: AuthorizationServer, backend: Backend, tmp_path: Path
 ) -> None:
     """The policy is mesh-wide, so it must not be applied to the check requests themselves."""
-    authority = Authority(tmp_path / "identities")
-    http, tcp, before_judge = free_ports(3)
-    at = {"listen": f"127.0.0.1:{before_judge}", "to": f"127.0.0.1:{judge.grpc_port}"}
-    to = f"127.0.0.1:{program.port}"
+    authority = CertificateAuthority(tmp_path / "identities")
+    http, tcp, authorizer_sidecar_port = free_ports(3)
+    at = {
+        "listen": f"127.0.0.1:{authorizer_sidecar_port}",
+        "to": f"127.0.0.1:{authorizer.grpc_port}",
+    }
+    to = f"127.0.0.1:{backend.port}"
     inbound = {
         "judge": {"9000": {**at, "name": "grpc"}},
         "payment": {
@@ -332,17 +347,19 @@ def test_authorizer_with_sidecar_is_called_over_mutual_tls(
             "5432": {"listen": f"127.0.0.1:{tcp}", "to": to, "name": "tcp"},
         },
     }
-    metadata = {USUAL_PORTS: "grpc=9000", **IN_MESH}
+    metadata = {APP_PORTS_KEY: "grpc=9000", **IN_MESH}
     found = services(
-        Instance("shop", "judge", "1", "127.0.0.1", {"grpc": before_judge}, metadata=metadata)
+        Instance(
+            "shop", "judge", "1", "127.0.0.1", {"grpc": authorizer_sidecar_port}, metadata=metadata
+        )
     )
 
     def translation(provider: str, more: str = "") -> Translation:
-        text = SETTINGS + GUARDED.replace("PROVIDER", provider) + more
+        text = SETTINGS + MESH_WIDE_POLICIES.replace("PROVIDER", provider) + more
         reading = read(text, "f.yaml", Scope("shop"))
         return Translation(Policies(reading.documents), found)
 
-    discovery = Discovery(translation("by-grpc"))
+    discovery = XdsServer(translation("by-grpc"))
     envoys: list[Envoy] = []
 
     def status(port: int, **headers: str) -> int:
@@ -359,21 +376,21 @@ def test_authorizer_with_sidecar_is_called_over_mutual_tls(
         for name, ports in inbound.items():
             folder = tmp_path / name
             shutil.copytree(identity(tmp_path, name, authority), folder)
-            told_of_it = {"inbound": ports, "identity": str(folder)}
-            envoys.append(Envoy(folder, discovery, told_of_it, f"shop/{name}/1"))
+            node_metadata = {"inbound": ports, "identity": str(folder)}
+            envoys.append(Envoy(folder, discovery, node_metadata, f"shop/{name}/1"))
         assert [status(http, **{"x-user": user}) for user in ("alice", "bob")] == [200, 402]
         assert status(tcp) == 200
-        judge.takes_connections = False
+        authorizer.allows_connections = False
         assert status(tcp) == 0
         # The next provider is still checked after one allows the connection.
-        discovery.publish(translation("by-grpc", asks("absent-and-open")))
+        discovery.publish(translation("by-grpc", custom_policy("absent-and-open")))
         assert status(tcp) == 0
-        judge.takes_connections = True
+        authorizer.allows_connections = True
         assert status(tcp) == 200
         # An HTTP provider cannot authorize TCP connections.
         discovery.publish(translation("by-http"))
         assert status(tcp) == 0
-        assert discovery.refused == []
+        assert discovery.nacks == []
     finally:
         for each in envoys:
             each.stop()

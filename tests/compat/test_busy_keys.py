@@ -20,7 +20,7 @@ from tests.support.agents import GatewayAgent
 from tests.support.envoys import envoy
 from tests.support.quiet import until
 from tests.support.servers import Server, free_ports, make_cluster
-from tests.support.web_programs import Program
+from tests.support.web_programs import EchoBackend
 
 pytestmark = [pytest.mark.compat, pytest.mark.process]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
@@ -33,64 +33,64 @@ class Caller:
     def __init__(self, port: int, key: str, service: str = "payment") -> None:
         self.connection = HTTPConnection("127.0.0.1", port, timeout=10)
         self.headers = {"host": f"{service}.lb.kv.local", "x-api-key": key}
-        self.left: list[int] = []
+        self.remaining: list[int] = []
 
     def call(self) -> int:
         self.connection.request("GET", "/", headers=self.headers)
-        answer = self.connection.getresponse()
-        told = answer.read()
-        if answer.status == 200:
-            assert b'"x-api-client": "alice"' in told
-            assert b"x-api-key" not in told
-            self.left.append(int(answer.headers["ratelimit-remaining"]))
+        response = self.connection.getresponse()
+        body = response.read()
+        if response.status == 200:
+            assert b'"x-api-client": "alice"' in body
+            assert b"x-api-key" not in body
+            self.remaining.append(int(response.headers["ratelimit-remaining"]))
             assert (
-                answer.headers["ratelimit-limit"]
-                == answer.headers["ratelimit-policy"].split(";")[0]
+                response.headers["ratelimit-limit"]
+                == response.headers["ratelimit-policy"].split(";")[0]
             )
-            assert int(answer.headers["ratelimit-reset"]) <= 86_400
-        return answer.status
+            assert int(response.headers["ratelimit-reset"]) <= 86_400
+        return response.status
 
 
-def passes_unasked(caller: Caller, member: Server) -> bool:
+def succeeds_while_member_is_suspended(caller: Caller, member: Server) -> bool:
     """Returns whether a request with a hot key succeeds while the member process is suspended."""
     assert {caller.call() for _ in range(100)} == {200}
     assert member.process is not None
     os.kill(member.process.pid, signal.SIGSTOP)
-    going_on = threading.Timer(0.5, os.kill, (member.process.pid, signal.SIGCONT))
-    going_on.start()
-    began = time.monotonic()
+    resume_timer = threading.Timer(0.5, os.kill, (member.process.pid, signal.SIGCONT))
+    resume_timer.start()
+    start = time.monotonic()
     assert caller.call() == 200
-    took = time.monotonic() - began
-    going_on.join()
+    took = time.monotonic() - start
+    resume_timer.join()
     return took < 0.4
 
 
-def numbers_beside_slow_calls(caller: Caller, others: Sequence[Caller]) -> list[int]:
+def remaining_during_slow_requests(caller: Caller, others: Sequence[Caller]) -> list[int]:
     """Returns the remaining quotas that `caller` sees while earlier, slower requests are in
     flight."""
-    ended = threading.Event()
+    stop = threading.Event()
 
-    def go_on(other: Caller) -> None:
-        while not ended.is_set():
+    def send_requests(other: Caller) -> None:
+        while not stop.is_set():
             assert other.call() == 200
 
     with ThreadPoolExecutor(len(others)) as pool:
-        going = [pool.submit(go_on, each) for each in others]
+        futures = [pool.submit(send_requests, each) for each in others]
         assert {caller.call() for _ in range(500)} == {200}
-        ended.set()
-        for each in going:
+        stop.set()
+        for each in futures:
             each.result()
-    return caller.left[-500:]
+    return caller.remaining[-500:]
 
 
 @pytest.mark.nightly
 def test_hot_key_is_admitted_locally_and_counted(tmp_path: Path) -> None:
     envoy()
-    payment, order, (port,) = Program("payment"), Program("order"), free_ports(1)
+    payment, order, (port,) = EchoBackend("payment"), EchoBackend("order"), free_ports(1)
     order.wait_s = 0.05
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
-        for program in (payment, order):
-            client.registry.register(program.name, port=program.server_port, address="127.0.0.1")
+        for backend in (payment, order):
+            client.registry.register(backend.name, port=backend.server_port, address="127.0.0.1")
         client.call(gateway.set_plan("gold", per_day=100_000))
         key = client.call(gateway.create_key("alice", "gold")).key
         agent = GatewayAgent(
@@ -105,27 +105,27 @@ def test_hot_key_is_admitted_locally_and_counted(tmp_path: Path) -> None:
                 while time.monotonic() < end:
                     assert caller.call() == 200
                     time.sleep(pause_s)
-            calls = len(caller.left)
-            assert caller.left == list(range(99_999, 99_999 - calls, -1))
+            calls = len(caller.remaining)
+            assert caller.remaining == list(range(99_999, 99_999 - calls, -1))
             until(
                 lambda: client.call(gateway.usage()).usage[0].passed == calls,
                 "all requests are counted",
             )
             # Some requests still wait for a check, and a loaded host lowers the request rate.
             until(
-                lambda: passes_unasked(caller, cluster.servers[0]),
+                lambda: succeeds_while_member_is_suspended(caller, cluster.servers[0]),
                 "a request skips the blocking check",
             )
 
-            used_up = len(caller.left) + 500
+            used_up = len(caller.remaining) + 500
             client.call(gateway.set_plan("gold", per_day=used_up))
             assert Counter(caller.call() for _ in range(600)) == {200: 500, 429: 100}
-            assert caller.left[-1] == 0
+            assert caller.remaining[-1] == 0
 
             client.call(gateway.set_plan("gold", per_day=100_000))
             assert {caller.call() for _ in range(100)} == {200}
             slow = [Caller(port, key, "order") for _ in range(8)]
-            left = numbers_beside_slow_calls(caller, slow)
+            left = remaining_during_slow_requests(caller, slow)
             assert left == sorted(set(left), reverse=True)
 
             # If the plan has no limits, clients see the backend's own rate limit headers.
@@ -136,14 +136,14 @@ def test_hot_key_is_admitted_locally_and_counted(tmp_path: Path) -> None:
                 "ratelimit-remaining": "7",
                 "ratelimit-reset": "5",
             }
-            until(lambda: caller.call() == 200 and caller.left[-1] == 7, "the new plan")
+            until(lambda: caller.call() == 200 and caller.remaining[-1] == 7, "the new plan")
             assert {caller.call() for _ in range(500)} == {200}
-            assert set(caller.left[-500:]) == {7}
+            assert set(caller.remaining[-500:]) == {7}
 
             client.call(gateway.revoke_key("alice"))
-            ended = time.monotonic()
+            stop = time.monotonic()
             while caller.call() == 200:
-                assert time.monotonic() < ended + 2.0
+                assert time.monotonic() < stop + 2.0
         finally:
             agent.close()
             payment.stop()
@@ -156,7 +156,7 @@ def test_quota_is_enforced_across_three_gateways(tmp_path: Path) -> None:
     """The key is hot at each gateway, and each receives more than a third of the per-minute
     quota."""
     envoy()
-    payment, ports = Program("payment"), free_ports(3)
+    payment, ports = EchoBackend("payment"), free_ports(3)
     with (
         make_cluster(tmp_path, size=3) as cluster,
         Client(cluster.endpoints) as client,

@@ -99,9 +99,9 @@ def without_usage(lines: list[str]) -> list[str]:
 
 
 # tests/golden covers these in the quick suite
-EACH_NIGHT = ("maintenance", "limits", "forms", "users")
+NIGHTLY_SCRIPTS = ("maintenance", "limits", "forms", "users")
 CASES = [
-    pytest.param(path, marks=pytest.mark.nightly if path.stem in EACH_NIGHT else ())
+    pytest.param(path, marks=pytest.mark.nightly if path.stem in NIGHTLY_SCRIPTS else ())
     for path in ALL_SCRIPTS
 ]
 

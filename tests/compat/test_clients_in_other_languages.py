@@ -25,29 +25,29 @@ def valkeyrie(directory: Path) -> list[str]:
 
 
 def node(directory: Path) -> list[str]:
-    place = sources("node", directory)
-    build(place, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
-    return [require("node"), str(place / "use_etcd3.js")]
+    source_dir = sources("node", directory)
+    build(source_dir, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
+    return [require("node"), str(source_dir / "use_etcd3.js")]
 
 
 def java(directory: Path) -> list[str]:
-    place = sources("java", directory)
-    build(place, "mvn", "-q", "-B", "package", "dependency:copy-dependencies")
+    source_dir = sources("java", directory)
+    build(source_dir, "mvn", "-q", "-B", "package", "dependency:copy-dependencies")
     return [
         require("java"),
         "-cp",
-        f"{place}/target/classes:{place}/target/dependency/*",
+        f"{source_dir}/target/classes:{source_dir}/target/dependency/*",
         "UseJetcd",
     ]
 
 
 def rust(directory: Path) -> list[str]:
-    place = sources("rust", directory)
+    source_dir = sources("rust", directory)
     protoc = directory / "protoc"  # the client's build runs protoc; use the one in grpc_tools
     protoc.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m grpc_tools.protoc "$@"\n')
     protoc.chmod(0o755)
-    build(place, "cargo", "build", "-q", "--target-dir", "target", PROTOC=str(protoc))
-    return [str(place / "target" / "debug" / "unchanged")]
+    build(source_dir, "cargo", "build", "-q", "--target-dir", "target", PROTOC=str(protoc))
+    return [str(source_dir / "target" / "debug" / "unchanged")]
 
 
 @pytest.mark.parametrize("program", [go, java, node, rust, valkeyrie])
@@ -57,5 +57,5 @@ def test_client_works_unchanged(program: Callable[[Path], list[str]], tmp_path: 
     secret.write_bytes(b"s" * 64)
     signed = f"--auth-token=jwt,sign-method=HS256,priv-key={secret}"
     with make_cluster(tmp_path, size=3, extra=[signed]) as cluster:
-        said = run(command, cluster)
-    assert said.endswith(f"{program.__name__}: all passed\n"), said
+        output = run(command, cluster)
+    assert output.endswith(f"{program.__name__}: all passed\n"), output

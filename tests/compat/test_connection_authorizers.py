@@ -16,9 +16,9 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
 from kvstore.model.instances import Instance
-from tests.compat.test_authorizers import Judge
-from tests.support.envoys import Discovery, Envoy, identity
-from tests.support.gateways import told
+from tests.compat.test_authorizers import AuthorizationServer
+from tests.support.envoys import Envoy, XdsServer, identity
+from tests.support.gateways import gateway_metadata
 from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
@@ -44,7 +44,7 @@ class Proxy:
     """A sidecar or a gateway with a port for each name. The policy skips `tcp-exempt`."""
 
     def __init__(self, kind: str, directory: Path, stack: ExitStack) -> None:
-        self.provider = Judge()
+        self.provider = AuthorizationServer()
         stack.callback(self.provider.stop)
         server = stack.enter_context(socketserver.ThreadingTCPServer((HERE, 0), Feed))
         server.daemon_threads = True
@@ -70,7 +70,7 @@ class Proxy:
             )
             route = "hosts: ['*']\ngateways: [a]\ntcp: [{route: [{destination: {host: feed}}]}]"
             resources += (document("gw", f"servers: [{servers}]"), document("vs", route))
-            node = told(f"{HERE}:{spare}")
+            node = gateway_metadata(f"{HERE}:{spare}")
         else:
             inbound = {
                 str(port): {"listen": f"{HERE}:{port}", "to": f"{HERE}:{feed}", "name": name}
@@ -85,17 +85,17 @@ class Proxy:
                 f"{kind}:{port}": {"port": port, "listen": [f"{HERE}:{self.ports[name]}"]}
                 for name, port in listening.items()
             }
-        discovery = Discovery(Translation(Policies(resources), services(*instances)))
+        discovery = XdsServer(Translation(Policies(resources), services(*instances)))
         stack.callback(discovery.stop)
         self.envoy = Envoy(directory, discovery, node, f"shop/{kind}/1")
         stack.callback(self.envoy.stop)
-        assert discovery.refused == []
+        assert discovery.nacks == []
 
     def connect(self, name: str) -> socket.socket:
         return socket.create_connection((HERE, self.ports[name]), timeout=30)
 
     def count(self, pattern: str) -> int:
-        lines = self.envoy.ask(f"stats?filter={pattern}").splitlines()
+        lines = self.envoy.admin_get(f"stats?filter={pattern}").splitlines()
         return sum(int(line.split()[-1]) for line in lines)
 
 
@@ -115,7 +115,7 @@ def receive(connection: socket.socket) -> bytes:
 
 @pytest.mark.parametrize("is_allowed", [False, True])
 def test_a_client_reads_only_after_the_provider_allows_it(proxy: Proxy, is_allowed: bool) -> None:
-    proxy.provider.takes_connections = is_allowed
+    proxy.provider.allows_connections = is_allowed
     with proxy.connect("tcp-feed") as client:
         # A proxy that did not wait for the check would forward the first connection meanwhile.
         for _ in range(3):
@@ -127,7 +127,7 @@ def test_a_client_reads_only_after_the_provider_allows_it(proxy: Proxy, is_allow
 
 @pytest.mark.parametrize("name", ["mysql", "tcp-server-first"])
 def test_a_server_first_port_sends_its_greeting_before_the_check(proxy: Proxy, name: str) -> None:
-    proxy.provider.takes_connections = False
+    proxy.provider.allows_connections = False
     denied = proxy.count("^ext_authz.*denied$")
     with proxy.connect(name) as client:
         assert receive(client) == DATA

@@ -35,14 +35,14 @@ shop.test:{port} {{
 @contextmanager
 def coredns(cluster: Cluster, directory: Path) -> Iterator[int]:
     """Runs CoreDNS and yields its port. Builds the binary with Go if it is not on PATH."""
-    program = shutil.which("coredns") or build_go("coredns", directory)
+    binary = shutil.which("coredns") or build_go("coredns", directory)
     (port,) = free_ports(1)
     endpoints = " ".join(f"http://{server.endpoint}" for server in cluster.servers)
     settings = directory / "Corefile"
     settings.write_text(SETTINGS.format(port=port, endpoints=endpoints))
     with (
         (directory / "coredns.log").open("wb") as log,
-        subprocess.Popen([program, "-conf", str(settings)], stdout=log, stderr=log) as process,
+        subprocess.Popen([binary, "-conf", str(settings)], stdout=log, stderr=log) as process,
     ):
         try:
             yield port
@@ -50,14 +50,14 @@ def coredns(cluster: Cluster, directory: Path) -> Iterator[int]:
             process.kill()
 
 
-def answers(port: int, name: str, kind: str) -> set[str]:
+def resolve(port: int, name: str, kind: str) -> set[str]:
     """Returns the data of the records in the answer section, or an empty set if the query fails."""
-    question = dns.message.make_query(name, kind)
+    query = dns.message.make_query(name, kind)
     try:
-        answer = dns.query.udp(question, "127.0.0.1", port=port, timeout=5)
+        response = dns.query.udp(query, "127.0.0.1", port=port, timeout=5)
     except (OSError, dns.exception.Timeout):
         return set()
-    return {str(record) for records in answer.answer for record in records}
+    return {str(record) for records in response.answer for record in records}
 
 
 def test_coredns(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_coredns(tmp_path: Path) -> None:
         client.put(f"/skydns/test/shop/web/{name}", value, lease=lease, timeout=20)
 
     def addresses() -> set[str]:
-        return answers(port, "web.shop.test", "A")
+        return resolve(port, "web.shop.test", "A")
 
     with (
         make_cluster(tmp_path, size=3) as cluster,
@@ -77,7 +77,7 @@ def test_coredns(tmp_path: Path) -> None:
         lease = client.lease(60)
         put("b", "10.0.0.2", lease.id)
         until(lambda: addresses() == {"10.0.0.1", "10.0.0.2"}, "both records resolve")
-        assert answers(port, "a.web.shop.test", "SRV") == {"10 100 8080 a.web.shop.test."}
+        assert resolve(port, "a.web.shop.test", "SRV") == {"10 100 8080 a.web.shop.test."}
 
         kill_the_leader(cluster)
         put("c", "10.0.0.3")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, mesh
-from tests.compat.test_sidecars import with_identities
+from tests.compat.test_sidecars import cluster_with_ca
 from tests.support.agents import Agent
 from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports
@@ -83,31 +83,31 @@ class Caller:
         self.web.sendall(UPGRADE)
         assert b" 101 " in self.web.recv(1_000)
         self.stream = socket.create_connection((ip, tcp), timeout=120)
-        self.talks()
+        self.assert_streams_open()
 
     @classmethod
-    def behind_sidecar(cls, place: Path) -> Caller:
+    def behind_sidecar(cls, address_file: Path) -> Caller:
         """Connects through a service's sidecar, using the addresses that it wrote to a file."""
-        address, _, tcp = place.read_text().partition(" ")
+        address, _, tcp = address_file.read_text().partition(" ")
         ip, _, port = address.partition(":")
         return cls(ip, int(port), int(tcp))
 
     def status(self) -> int:
         """Sends a request on the open HTTP connection and returns the status."""
         self.requests.request("GET", "/")
-        answer = self.requests.getresponse()
-        answer.read()
+        response = self.requests.getresponse()
+        response.read()
         assert self.requests.sock, "the connection was closed"
-        return answer.status
+        return response.status
 
-    def talks(self) -> None:
+    def assert_streams_open(self) -> None:
         """Asserts that the WebSocket and TCP connections still echo data."""
         for each in (self.web, self.stream):
             each.sendall(b"ping")
             assert each.recv(100) == b"ping"
 
 
-def has_ended(connection: socket.socket) -> bool:
+def is_closed(connection: socket.socket) -> bool:
     """Waits for an idle connection to close, and returns whether it did."""
     try:
         return connection.recv(100) == b""
@@ -117,7 +117,7 @@ def has_ended(connection: socket.socket) -> bool:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with with_identities(tmp_path) as found:
+    with cluster_with_ca(tmp_path) as found:
         yield found
 
 
@@ -133,26 +133,30 @@ def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_pat
     ]
     try:
         until(lambda: "payment-0 is UP" in agents[0].log(), "payment is UP", timeout_s=30.0)
-        places = {name: tmp_path / f"{name}.place" for name in ("order", "cart")}
-        for (name, place), port in zip(places.items(), others, strict=True):
-            told = (f"--service={name}", f"--port={port}", "--mesh", "--calls=payment", "--")
-            command = (sys.executable, "-c", CALLER, str(place))
-            agents.append(Agent(tmp_path / name, cluster.endpoints, *told, *command))
-        until(lambda: all(each.exists() for each in places.values()), "they know", timeout_s=30.0)
-        order, cart = map(Caller.behind_sidecar, places.values())
+        address_files = {name: tmp_path / f"{name}.place" for name in ("order", "cart")}
+        for (name, address_file), port in zip(address_files.items(), others, strict=True):
+            flags = (f"--service={name}", f"--port={port}", "--mesh", "--calls=payment", "--")
+            command = (sys.executable, "-c", CALLER, str(address_file))
+            agents.append(Agent(tmp_path / name, cluster.endpoints, *flags, *command))
+        until(
+            lambda: all(each.exists() for each in address_files.values()),
+            "they know",
+            timeout_s=30.0,
+        )
+        order, cart = map(Caller.behind_sidecar, address_files.values())
         with Client(cluster.endpoints) as client:
             (payment,) = client.registry.get_instances("payment")
-            stranger = Caller(payment.address, *payment.ports.values())
+            plaintext_client = Caller(payment.address, *payment.ports.values())
             client.call(mesh.apply({"deny.yaml": DENY}))
         until(lambda: order.status() == 403, "the next request is denied")
-        until(lambda: stranger.status() == 403, "a request without a certificate is denied")
-        for denied in (order, stranger):
-            assert has_ended(denied.web)
-            assert has_ended(denied.stream)
+        until(lambda: plaintext_client.status() == 403, "a request without a certificate is denied")
+        for denied in (order, plaintext_client):
+            assert is_closed(denied.web)
+            assert is_closed(denied.stream)
         assert cart.status() == 200
         # In a container the agent may be unable to reset single connections, so it closes all.
         if "cannot reset them individually" not in agents[0].log():
-            cart.talks()
+            cart.assert_streams_open()
     finally:
         for each in reversed(agents):
             each.stop()

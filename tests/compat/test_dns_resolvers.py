@@ -26,7 +26,7 @@ MANY = 500
 
 
 @dataclass
-class Served:
+class DnsSetup:
     port: int
     on_53: bool
     directory: Path
@@ -37,10 +37,10 @@ def value(address: str, **fields: object) -> str:
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+def dns_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DnsSetup]:
     directory = tmp_path_factory.mktemp("dns")
     (port,) = free_ports(1)
-    on_53 = can_have_53()
+    on_53 = can_use_port_53()
     listen = f"127.0.0.1:{port}" + (f",{HOST}:53" if on_53 else "")
     with (
         make_cluster(directory, extra=[f"--listen-dns={listen}"]) as cluster,
@@ -53,26 +53,26 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         for number in range(MANY):
             address = f"10.1.{number // 250}.{number % 250 + 1}"
             rpc.put(f"{key}big/big-{number}", value(address))
-        yield Served(port, on_53, directory)
+        yield DnsSetup(port, on_53, directory)
 
 
-def can_have_53() -> bool:
+def can_use_port_53() -> bool:
     """Returns whether the tests can bind port 53 and give a process a private resolv.conf."""
     if shutil.which("unshare") is None:
         return False
-    tried = subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False)
-    if tried.returncode:
+    result = subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False)
+    if result.returncode:
         return False
     code = f"import socket; s = socket.socket(type=2); s.bind(('{HOST}', 53))"
     return not subprocess.run([sys.executable, "-c", code], capture_output=True).returncode
 
 
-def dig(served: Served, *words: str) -> list[str]:
+def dig(dns_setup: DnsSetup, *words: str) -> list[str]:
     """Runs dig and returns its output lines."""
     if shutil.which("dig") is None:
         pytest.skip("dig is not installed (Debian's bind9-dnsutils)")
     done = subprocess.run(
-        ["dig", "@127.0.0.1", "-p", str(served.port), *words],
+        ["dig", "@127.0.0.1", "-p", str(dns_setup.port), *words],
         capture_output=True,
         text=True,
         timeout=30,
@@ -82,19 +82,19 @@ def dig(served: Served, *words: str) -> list[str]:
     return done.stdout.strip().split("\n")
 
 
-def test_dig_short(served: Served) -> None:
-    assert sorted(dig(served, NAME, "+short")) == ["10.0.1.6", "10.0.1.7"]
-    assert dig(served, "AAAA", "six.default.svc.kv.local", "+short") == ["fd00::6"]
-    assert dig(served, "-x", "10.0.1.6", "+short") == [f"payment-1.{NAME}."]
-    assert dig(served, "-x", "fd00::6", "+short") == ["six-1.six.default.svc.kv.local."]
-    assert sorted(dig(served, "SRV", f"_http._tcp.{NAME}", "+short")) == [
+def test_dig_short(dns_setup: DnsSetup) -> None:
+    assert sorted(dig(dns_setup, NAME, "+short")) == ["10.0.1.6", "10.0.1.7"]
+    assert dig(dns_setup, "AAAA", "six.default.svc.kv.local", "+short") == ["fd00::6"]
+    assert dig(dns_setup, "-x", "10.0.1.6", "+short") == [f"payment-1.{NAME}."]
+    assert dig(dns_setup, "-x", "fd00::6", "+short") == ["six-1.six.default.svc.kv.local."]
+    assert sorted(dig(dns_setup, "SRV", f"_http._tcp.{NAME}", "+short")) == [
         f"1 1 8080 10-0-1-7.{NAME}.",
         f"1 3 8080 10-0-1-6.{NAME}.",
     ]
-    assert dig(served, "blue.payment.service.consul", "+short") == ["10.0.1.6"]
-    assert dig(served, "+short", "TXT", "dns-version.kv.local") == ['"1.1.0"']
-    assert dig(served, "+short", "NS", "kv.local") == ["ns.kv.local."]
-    assert "127.0.0.1" in dig(served, "+short", "ns.kv.local")
+    assert dig(dns_setup, "blue.payment.service.consul", "+short") == ["10.0.1.6"]
+    assert dig(dns_setup, "+short", "TXT", "dns-version.kv.local") == ['"1.1.0"']
+    assert dig(dns_setup, "+short", "NS", "kv.local") == ["ns.kv.local."]
+    assert "127.0.0.1" in dig(dns_setup, "+short", "ns.kv.local")
 
 
 @pytest.mark.parametrize(
@@ -115,31 +115,31 @@ def test_dig_short(served: Served) -> None:
     ],
 )
 def test_dig_reads_status_and_flags(
-    served: Served, words: Sequence[str], status: str, flags: str
+    dns_setup: DnsSetup, words: Sequence[str], status: str, flags: str
 ) -> None:
-    lines = dig(served, *words)
+    lines = dig(dns_setup, *words)
     assert any(f"status: {status}," in line for line in lines), lines
     assert any(line.startswith(f";; flags: {flags};") for line in lines), lines
 
 
-def test_dig_retries_truncated_response_over_tcp(served: Served) -> None:
+def test_dig_retries_truncated_response_over_tcp(dns_setup: DnsSetup) -> None:
     for kind in ("A", "SRV"):
-        lines = dig(served, "big.default.svc.kv.local", kind)
+        lines = dig(dns_setup, "big.default.svc.kv.local", kind)
         assert lines[0] == ";; Truncated, retrying in TCP mode."
         assert any(f"ANSWER: {MANY}," in line for line in lines)
-    cut = dig(served, "big.default.svc.kv.local", "+ignore", "+bufsize=512")
-    assert any(line.startswith(";; flags: qr aa tc rd;") for line in cut)
-    size = next(line for line in cut if "MSG SIZE" in line)
+    truncated = dig(dns_setup, "big.default.svc.kv.local", "+ignore", "+bufsize=512")
+    assert any(line.startswith(";; flags: qr aa tc rd;") for line in truncated)
+    size = next(line for line in truncated if "MSG SIZE" in line)
     assert 450 < int(size.split()[-1]) <= 512
 
 
-def test_zone_transfer_is_rejected(served: Served) -> None:
-    assert "; Transfer failed." in dig(served, "AXFR", "kv.local")
+def test_zone_transfer_is_rejected(dns_setup: DnsSetup) -> None:
+    assert "; Transfer failed." in dig(dns_setup, "AXFR", "kv.local")
 
 
-def test_dnspython_stub_resolver(served: Served) -> None:
+def test_dnspython_stub_resolver(dns_setup: DnsSetup) -> None:
     resolver = dns.resolver.Resolver(configure=False)
-    resolver.nameservers, resolver.port = ["127.0.0.1"], served.port
+    resolver.nameservers, resolver.port = ["127.0.0.1"], dns_setup.port
     assert {each.address for each in resolver.resolve(NAME)} == {"10.0.1.6", "10.0.1.7"}
     assert len(resolver.resolve("big.default.svc.kv.local")) == MANY
     assert resolver.resolve_address("10.0.1.6")[0].target.to_text() == f"payment-1.{NAME}."
@@ -154,13 +154,13 @@ def test_dnspython_stub_resolver(served: Served) -> None:
 # ---- glibc, with a private resolv.conf ----------------------------------------------------------
 
 
-def with_resolver(served: Served, *argv: str, search: str = "default.svc.kv.local") -> str:
+def with_resolver(dns_setup: DnsSetup, *argv: str, search: str = "default.svc.kv.local") -> str:
     """Runs a command with kvstore as its only name server and returns the output."""
-    if not served.on_53:
+    if not dns_setup.on_53:
         pytest.skip("port 53 and a mount namespace need root")
-    conf = served.directory / "resolv.conf"
+    conf = dns_setup.directory / "resolv.conf"
     conf.write_text(f"nameserver {HOST}\nsearch {search}\noptions timeout:2 attempts:2 ndots:5\n")
-    hosts = served.directory / "nsswitch.conf"
+    hosts = dns_setup.directory / "nsswitch.conf"
     hosts.write_text("hosts: files dns\n")
     mounts = f"mount --bind {conf} /etc/resolv.conf && mount --bind {hosts} /etc/nsswitch.conf"
     done = subprocess.run(
@@ -178,26 +178,26 @@ def addresses_of(text: str) -> list[str]:
     return sorted({line.split()[0] for line in text.splitlines()})
 
 
-def test_glibc_resolves_addresses(served: Served) -> None:
-    wanted = ["10.0.1.6", "10.0.1.7"]
-    assert addresses_of(with_resolver(served, "getent", "ahostsv4", NAME)) == wanted
-    assert addresses_of(with_resolver(served, "getent", "ahosts", f"{NAME}.")) == wanted
-    assert addresses_of(with_resolver(served, "getent", "ahosts", "payment")) == wanted
-    six = with_resolver(served, "getent", "ahosts", "six.default.svc.kv.local")
+def test_glibc_resolves_addresses(dns_setup: DnsSetup) -> None:
+    expected = ["10.0.1.6", "10.0.1.7"]
+    assert addresses_of(with_resolver(dns_setup, "getent", "ahostsv4", NAME)) == expected
+    assert addresses_of(with_resolver(dns_setup, "getent", "ahosts", f"{NAME}.")) == expected
+    assert addresses_of(with_resolver(dns_setup, "getent", "ahosts", "payment")) == expected
+    six = with_resolver(dns_setup, "getent", "ahosts", "six.default.svc.kv.local")
     assert addresses_of(six) == ["fd00::6"]
-    assert with_resolver(served, "getent", "ahosts", "nobody.default.svc.kv.local") == ""
-    assert with_resolver(served, "getent", "hosts", "10.0.1.6").split() == [
+    assert with_resolver(dns_setup, "getent", "ahosts", "nobody.default.svc.kv.local") == ""
+    assert with_resolver(dns_setup, "getent", "hosts", "10.0.1.6").split() == [
         "10.0.1.6",
         f"payment-1.{NAME}",
     ]
 
 
-def test_glibc_falls_back_to_tcp(served: Served) -> None:
-    found = with_resolver(served, "getent", "ahostsv4", "big.default.svc.kv.local")
+def test_glibc_falls_back_to_tcp(dns_setup: DnsSetup) -> None:
+    found = with_resolver(dns_setup, "getent", "ahostsv4", "big.default.svc.kv.local")
     assert len(addresses_of(found)) == MANY
 
 
-PROGRAM = """
+RESOLVER_SCRIPT = """
 import json, socket, sys
 def find(name):
     try:
@@ -208,14 +208,14 @@ print(json.dumps([find(name) for name in sys.argv[1:]] + [socket.gethostbyaddr("
 """
 
 
-def test_python_getaddrinfo(served: Served) -> None:
+def test_python_getaddrinfo(dns_setup: DnsSetup) -> None:
     import socket
 
     names = (NAME, "payment", "six", "nobody", "payment.service.consul")
-    told = json.loads(with_resolver(served, sys.executable, "-c", PROGRAM, *names))
-    wanted = ["10.0.1.6", "10.0.1.7"]
-    nobody = socket.EAI_NONAME
-    assert told[0] == told[1] == told[4] == wanted
-    assert told[2] == ["fd00::6"]
-    assert told[3] in (nobody, socket.EAI_AGAIN)
-    assert told[5] == f"payment-2.{NAME}"
+    results = json.loads(with_resolver(dns_setup, sys.executable, "-c", RESOLVER_SCRIPT, *names))
+    expected = ["10.0.1.6", "10.0.1.7"]
+    not_found = socket.EAI_NONAME
+    assert results[0] == results[1] == results[4] == expected
+    assert results[2] == ["fd00::6"]
+    assert results[3] in (not_found, socket.EAI_AGAIN)
+    assert results[5] == f"payment-2.{NAME}"

@@ -19,7 +19,7 @@ from tests.support.servers import make_cluster
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(300)]
 
 IMAGE = "python:3.11-slim"
-PROGRAM = """
+SERVER_SCRIPT = """
 import http.server, signal, sys, threading, time
 server = http.server.ThreadingHTTPServer(("", 8000), http.server.SimpleHTTPRequestHandler)
 def end(*_):
@@ -33,20 +33,20 @@ ROOT = Path(__file__).resolve().parents[2]
 SIDECARS = ("compose", "--file", str(ROOT / "examples" / "sidecars.yml"))
 
 
-def docker(*words: str, timeout_s: float = 120) -> str:
-    done = subprocess.run(["docker", *words], capture_output=True, text=True, timeout=timeout_s)
+def docker(*args: str, timeout_s: float = 120) -> str:
+    done = subprocess.run(["docker", *args], capture_output=True, text=True, timeout=timeout_s)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
 
-def works(*words: str) -> bool:
-    return not subprocess.run(["docker", *words], capture_output=True).returncode
+def docker_succeeds(*args: str) -> bool:
+    return not subprocess.run(["docker", *args], capture_output=True).returncode
 
 
 @pytest.fixture(scope="module", autouse=True)
 def engine() -> None:
     """Skips the tests unless a Docker engine is running. The CLI alone is not enough."""
-    if not (shutil.which("docker") and works("info")):
+    if not (shutil.which("docker") and docker_succeeds("info")):
         pytest.skip("no Docker engine is running")
 
 
@@ -67,7 +67,7 @@ def container() -> Iterator[str]:
     check = "python3 -c 'import urllib.request as u; u.urlopen(\"http://127.0.0.1:8000\")'"
     options = ["--stop-signal=USR1", "--health-interval=1s", f"--health-cmd={check}", "-p", "8000"]
     labels = ["--label=kvstore.service=web", "--label=kvstore.check.http=/"]
-    id_ = docker("run", "-d", *options, *labels, IMAGE, "python3", "-c", PROGRAM)
+    id_ = docker("run", "-d", *options, *labels, IMAGE, "python3", "-c", SERVER_SCRIPT)
     yield id_
     docker("rm", "-f", id_)
 
@@ -76,35 +76,38 @@ def test_container_lifecycle(client: Client, container: str) -> None:
     def found() -> list[Instance]:
         return list(client.registry.get_instances("web", selection=ALL))
 
-    def ends() -> list[str]:
+    def removal_reasons() -> list[str]:
         """Returns the reasons for each drain and deregistration, oldest first."""
-        told = [each.event for each in client.registry.history("web").events]
-        return [each.reason.text for each in told if each.event in ("drained", "deregistered")]
+        events = [each.event for each in client.registry.history("web").events]
+        return [each.reason.text for each in events if each.event in ("drained", "deregistered")]
 
     def is_up() -> bool:
         return [each.status for each in found()] == [Status.UP]
 
     until(is_up, "the instance is UP")
     (one,) = found()
-    with urllib.request.urlopen(one.url(), timeout=5) as answer:
-        assert answer.status == 200
+    with urllib.request.urlopen(one.url(), timeout=5) as response:
+        assert response.status == 200
     signalled = "container received its stop signal SIGUSR1"
     docker("restart", container)
-    until(lambda: is_up() and len(ends()) == 2, "the instance is UP again")
-    assert ends()[0] == signalled
+    until(lambda: is_up() and len(removal_reasons()) == 2, "the instance is UP again")
+    assert removal_reasons()[0] == signalled
     assert found()[0].id == one.id
     docker("stop", container)
     until(lambda: not found(), "the instance is deregistered")
     name = one.metadata["container"]
-    assert ends()[2:] == [signalled, f"container {name} exited with code 3"]
+    assert removal_reasons()[2:] == [signalled, f"container {name} exited with code 3"]
 
 
 @pytest.fixture
 def sidecars() -> Iterator[None]:
     """Starts the containers of examples/sidecars.yml as its header comment describes."""
-    if not works("compose", "version"):
+    if not docker_succeeds("compose", "version"):
         pytest.skip("docker compose is not installed")
-    if not (works("image", "inspect", "nginx:alpine") or works("pull", "nginx:alpine")):
+    if not (
+        docker_succeeds("image", "inspect", "nginx:alpine")
+        or docker_succeeds("pull", "nginx:alpine")
+    ):
         pytest.skip("the nginx:alpine image is not available")
     docker("compose", "--file", str(ROOT / "docker-compose.yml"), "build", timeout_s=1500)
     try:

@@ -13,11 +13,11 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.model.instances import Instance
 from tests.support.gateways import Gateway
-from tests.support.web_programs import Answer, Program
+from tests.support.web_programs import BackendResponse, EchoBackend
 
 pytestmark = pytest.mark.compat
 
-NEVER = """
+NO_RETRIES = """
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: payment}
@@ -29,14 +29,17 @@ spec:
 """
 
 
-class _Dying(socketserver.BaseRequestHandler):
+class _DroppingHandler(socketserver.BaseRequestHandler):
     def handle(self) -> None:
         self.request.recv(65_536)
 
 
 @pytest.fixture
 def instances() -> Iterator[tuple[Instance, ...]]:
-    good, dying = Program("payment"), socketserver.ThreadingTCPServer(("127.0.0.1", 0), _Dying)
+    good, dying = (
+        EchoBackend("payment"),
+        socketserver.ThreadingTCPServer(("127.0.0.1", 0), _DroppingHandler),
+    )
     threading.Thread(target=dying.serve_forever, daemon=True).start()
     ports = (good.server_port, dying.server_address[1])
     yield tuple(
@@ -52,24 +55,24 @@ def test_only_idempotent_requests_are_retried(
 ) -> None:
     gateway = Gateway(tmp_path, {"payment": instances}, open=True)
 
-    def answers(method: str) -> set[int]:
+    def statuses(method: str) -> set[int]:
         """Returns the statuses of 20 requests. Random balancing misses an instance 1 time in
         500,000."""
-        return {gateway.ask("payment", method=method).status for _ in range(20)}
+        return {gateway.request("payment", method=method).status for _ in range(20)}
 
-    def posts() -> Iterator[Answer]:
+    def posts() -> Iterator[BackendResponse]:
         while True:
-            yield gateway.ask("payment", method="POST")
+            yield gateway.request("payment", method="POST")
 
     try:
-        assert answers("GET") == {200}
-        assert answers("POST") == {200, 503}, (
+        assert statuses("GET") == {200}
+        assert statuses("POST") == {200, 503}, (
             "a POST may have been processed and must not be retried"
         )
-        refused = next(each for each in posts() if each.status == 503)
-        assert refused.told["error"] == "no_answer"
-        gateway.discovery.publish(gateway.translation(NEVER))
-        assert gateway.discovery.refused == []
-        assert answers("GET") == {200, 503}, "the VirtualService disables retries"
+        failed = next(each for each in posts() if each.status == 503)
+        assert failed.payload["error"] == "no_answer"
+        gateway.discovery.publish(gateway.translation(NO_RETRIES))
+        assert gateway.discovery.nacks == []
+        assert statuses("GET") == {200, 503}, "the VirtualService disables retries"
     finally:
         gateway.stop()

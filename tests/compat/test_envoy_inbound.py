@@ -21,8 +21,8 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
 from kvstore.model.instances import Instance
-from tests.support.envoys import Discovery, Envoy
-from tests.support.gateways import ZONE, told
+from tests.support.envoys import Envoy, XdsServer
+from tests.support.gateways import ZONE, gateway_metadata
 from tests.support.grpc_programs import Shop, buy
 from tests.support.quiet import until
 from tests.support.sample_mesh import services
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.compat
 STREAMS = 30
 PART = b"x" * 50_000
 PARTS = 18
-EVERYTHING = STREAMS * PARTS * len(PART)
+TOTAL_BYTES = STREAMS * PARTS * len(PART)
 
 
 class Listener(grpc.GenericRpcHandler):
@@ -129,25 +129,25 @@ def uploads(port: int) -> Iterator[None]:
 def test_inbound_sidecar_does_not_buffer_long_requests(
     tmp_path: Path, program: Any, calls: Any
 ) -> None:
-    called = program()
+    backend = program()
     (port,) = free_ports(1)
-    inbound = {"8080": {"listen": f"127.0.0.1:{port}", "to": f"127.0.0.1:{called.port}"}}
-    discovery = Discovery(Translation(Policies(()), services()))
+    inbound = {"8080": {"listen": f"127.0.0.1:{port}", "to": f"127.0.0.1:{backend.port}"}}
+    discovery = XdsServer(Translation(Policies(()), services()))
     envoy = Envoy(tmp_path, discovery, {"inbound": inbound}, node="shop/payment/1")
 
     def allocated() -> int:
-        return int(json.loads(envoy.ask("memory"))["allocated"])
+        return int(json.loads(envoy.admin_get("memory"))["allocated"])
 
     try:
         before = allocated()
         with calls(port):
-            until(lambda: called.received >= EVERYTHING, "the backend has received all data")
-            kept = allocated() - before
-        assert kept < EVERYTHING / 5, f"Envoy buffered {kept} of {EVERYTHING} bytes"
+            until(lambda: backend.received >= TOTAL_BYTES, "the backend has received all data")
+            buffered = allocated() - before
+        assert buffered < TOTAL_BYTES / 5, f"Envoy buffered {buffered} of {TOTAL_BYTES} bytes"
     finally:
         envoy.stop()
         discovery.stop()
-        called.stop()
+        backend.stop()
 
 
 WEB_CALL = {"content-type": "application/grpc-web+proto", "x-grpc-web": "1"}
@@ -157,10 +157,12 @@ def web_call(at: tuple[str, int], **headers: str) -> tuple[bytes, dict[str, str]
     """Makes a gRPC-Web call as a browser would, and returns the message and the trailers."""
     connection = HTTPConnection(*at, timeout=10)
     connection.request("POST", "/tests.Shop/Buy", bytes(5), WEB_CALL | headers)
-    answer = connection.getresponse()
-    body = answer.read()
+    response = connection.getresponse()
+    body = response.read()
     connection.close()
-    assert (answer.status, answer.headers["content-type"]) == (200, WEB_CALL["content-type"]), body
+    assert (response.status, response.headers["content-type"]) == (200, WEB_CALL["content-type"]), (
+        body
+    )
     frames = {}
     while body:
         size = int.from_bytes(body[1:5])
@@ -172,7 +174,7 @@ def web_call(at: tuple[str, int], **headers: str) -> tuple[bytes, dict[str, str]
 def test_grpc_web(tmp_path: Path) -> None:
     """Calls through the server's sidecar, a client's sidecar and a gateway."""
     shop = Shop("shop")
-    port, behind, edge, usual = free_ports(4)
+    port, behind, edge, gateway_port = free_ports(4)
     inbound = {"listen": f"127.0.0.1:{behind}", "to": f"127.0.0.1:{shop.port}", "name": "grpc-web"}
     own = {"inbound": {"8080": inbound}, "calls": {"plain": f"127.2.0.1:{port}"}}
     of = services(
@@ -188,21 +190,21 @@ def test_grpc_web(tmp_path: Path) -> None:
             "{host: untold}}]}]",
         ),
     )
-    discovery = Discovery(Translation(Policies(documents), of))
+    discovery = XdsServer(Translation(Policies(documents), of))
     envoys = []
     try:
         for name, node in (
             ("payment", own),
-            ("gateway", told(f"127.0.0.1:{usual}", open=True)),
+            ("gateway", gateway_metadata(f"127.0.0.1:{gateway_port}", open=True)),
         ):
             (tmp_path / name).mkdir()
             envoys.append(Envoy(tmp_path / name, discovery, node, f"shop/{name}/1"))
-        assert discovery.refused == []
+        assert discovery.nacks == []
         for at, host in (
             (("127.0.0.1", behind), "payment"),
             (("127.2.0.1", port), "plain"),
             (("127.0.0.1", edge), "a.example.com"),
-            (("127.0.0.1", usual), f"plain.lb.{ZONE}"),
+            (("127.0.0.1", gateway_port), f"plain.lb.{ZONE}"),
         ):
             found, trailers = web_call(at, host=host)
             assert (found, trailers["grpc-status"].strip()) == (b"shop", "0"), at

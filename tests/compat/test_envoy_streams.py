@@ -13,8 +13,8 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
-from tests.support.certificates import Authority, Issued
-from tests.support.envoys import Discovery, Envoy, identity
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
+from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
 from tests.unit.mesh.texts import document
@@ -51,7 +51,7 @@ class Database:
         self._socket.close()
 
 
-def heard(port: int, issued: Issued | None) -> bytes:
+def read_greeting(port: int, issued: IssuedCertificate | None) -> bytes:
     """Connects without sending data and returns what the server sends."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -59,12 +59,12 @@ def heard(port: int, issued: Issued | None) -> bytes:
         context.load_cert_chain(issued.cert, issued.key)
     with socket.create_connection(("127.0.0.1", port), timeout=10) as plain:
         if issued is None:
-            return told(plain)
+            return read_all(plain)
         with context.wrap_socket(plain) as encrypted:
-            return told(encrypted)
+            return read_all(encrypted)
 
 
-def told(connection: socket.socket) -> bytes:
+def read_all(connection: socket.socket) -> bytes:
     found = b""
     try:
         while more := connection.recv(100):
@@ -76,19 +76,19 @@ def told(connection: socket.socket) -> bytes:
 
 def test_denied_client_gets_no_greeting_and_never_reaches_server(tmp_path: Path) -> None:
     database = Database()
-    authority = Authority(tmp_path / "identity")
+    authority = CertificateAuthority(tmp_path / "identity")
     callers = {
         name: authority.issue(hosts=[f"spiffe://{each}"])
         for name, each in {"order": ORDER, "cart": CART}.items()
     }
     (port,) = free_ports(1)
     at = {"listen": f"127.0.0.1:{port}", "to": f"127.0.0.1:{database.port}", "name": "tcp"}
-    discovery = Discovery(Translation(Policies(()), services()))
-    told_of_it = {
+    discovery = XdsServer(Translation(Policies(()), services()))
+    node_metadata = {
         "inbound": {"3306": at},
         "identity": str(identity(tmp_path, "database", authority)),
     }
-    envoy = Envoy(tmp_path, discovery, told_of_it, node="shop/database/1")
+    envoy = Envoy(tmp_path, discovery, node_metadata, node="shop/database/1")
     source = "rules: [{{from: [{{source: {{{}}}}}]}}]"
     try:
         for spec, welcome in (
@@ -106,9 +106,9 @@ def test_denied_client_gets_no_greeting_and_never_reaches_server(tmp_path: Path)
         ):
             documents = [document("ap", spec)] if spec else []
             discovery.publish(Translation(Policies(documents), services()))
-            assert discovery.refused == [], spec
+            assert discovery.nacks == [], spec
             before = database.callers
-            found = {name for name in ALL if heard(port, callers.get(name)) == GREETING}
+            found = {name for name in ALL if read_greeting(port, callers.get(name)) == GREETING}
             assert (found, database.callers - before) == (welcome, len(welcome)), spec
     finally:
         envoy.stop()

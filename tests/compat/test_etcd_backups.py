@@ -29,7 +29,7 @@ from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.importing import import_file
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.backup.writing import BoltWriter
-from kvstore.store.machine import Machine, run
+from kvstore.store.machine import StateMachine, run
 from kvstore.store.machine.features import AUTH
 from kvstore.store.machine.leases import load_leases
 from kvstore.store.machine.tables import JOURNAL
@@ -38,7 +38,7 @@ from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.host import OsHost
 from kvstore.store.storage.errors import EtcdDirectoryError
 from tests.support.command import kvstore
-from tests.support.foreign import kept_go
+from tests.support.foreign import cached_go_build
 from tests.support.memory_store import MemoryStore
 from tests.support.night import NIGHT, fresh
 from tests.support.servers import make_cluster
@@ -49,20 +49,20 @@ from tests.unit.store.machine.traffic import LEASES, Traffic
 pytestmark = pytest.mark.compat
 
 
-class Programs(NamedTuple):
+class EtcdBinaries(NamedTuple):
     """An etcd server binary and the matching tool for restoring backups."""
 
     server: str
-    restoring: str
+    restore_tool: str
 
 
 @pytest.fixture(params=["debian", pytest.param("newest", marks=pytest.mark.slow)], scope="module")
-def programs(request: pytest.FixtureRequest) -> Programs:
+def binaries(request: pytest.FixtureRequest) -> EtcdBinaries:
     if request.param == "debian":
-        return Programs("etcd", "etcdctl")
-    return Programs(
-        kept_go("etcd", "go.etcd.io/etcd/server/v3"),
-        kept_go("etcdutl", "go.etcd.io/etcd/etcdutl/v3"),
+        return EtcdBinaries("etcd", "etcdctl")
+    return EtcdBinaries(
+        cached_go_build("etcd", "go.etcd.io/etcd/server/v3"),
+        cached_go_build("etcdutl", "go.etcd.io/etcd/etcdutl/v3"),
     )
 
 
@@ -73,13 +73,13 @@ STEPS = 300
 def write_backup(bench: Bench, path: Path) -> None:
     """Writes a backup file in the format of `snapshot save`."""
     with closing(bench.store.read()) as txn:
-        content = b"".join(BoltWriter(exported_buckets(txn)).pieces())
+        content = b"".join(BoltWriter(exported_buckets(txn)).chunks())
     path.write_bytes(content + hashlib.sha256(content).digest())
 
 
 def read_backup(path: Path) -> Bench:
     """Returns a state machine restored from an etcd backup."""
-    store = MemoryStore(Machine.TABLES)
+    store = MemoryStore(StateMachine.TABLES)
     with BoltFile(path, path.stat().st_size // 512 * 512) as file:
         import_file(file, path, store)
     return Bench(store)
@@ -108,8 +108,10 @@ def compare(etcd: Etcd, bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_etcd_backup_restores_into_kvstore(tmp_path: Path, programs: Programs, seed: int) -> None:
-    with running_etcd(None, *programs) as etcd:
+def test_etcd_backup_restores_into_kvstore(
+    tmp_path: Path, binaries: EtcdBinaries, seed: int
+) -> None:
+    with running_etcd(None, *binaries) as etcd:
         traffic = Traffic(seed, lambda: etcd.call(RangeRequest(key=b"k")).header.revision)
         for _ in range(STEPS):
             etcd.call(traffic.request())
@@ -124,8 +126,10 @@ def test_etcd_backup_restores_into_kvstore(tmp_path: Path, programs: Programs, s
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_kvstore_backup_restores_into_etcd(tmp_path: Path, programs: Programs, seed: int) -> None:
-    bench = Bench(MemoryStore(Machine.TABLES))
+def test_kvstore_backup_restores_into_etcd(
+    tmp_path: Path, binaries: EtcdBinaries, seed: int
+) -> None:
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     traffic = Traffic(seed, lambda: bench.machine.revision)
     for _ in range(STEPS):
         request = traffic.request()
@@ -134,7 +138,7 @@ def test_kvstore_backup_restores_into_etcd(tmp_path: Path, programs: Programs, s
         bench.machine.sweep(traffic.random.randint(1, 5))
     bench.sweep()
     write_backup(bench, tmp_path / "backup.db")
-    with running_etcd(tmp_path / "backup.db", *programs) as etcd:
+    with running_etcd(tmp_path / "backup.db", *binaries) as etcd:
         compare(etcd, bench)
         for request in (PutRequest(key=b"after", value=b"1"), DeleteRangeRequest(key=b"a")):
             etcd.call(request)
@@ -143,7 +147,7 @@ def test_kvstore_backup_restores_into_etcd(tmp_path: Path, programs: Programs, s
 
 
 @pytest.fixture(scope="module")
-def taken(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def backup_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Returns a backup of a member that has users, a service and a leased key."""
     path = tmp_path_factory.mktemp("taken") / "backup.db"
     with make_cluster(path.parent) as cluster:
@@ -161,21 +165,25 @@ def taken(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_etcd_tools_verify_backup_and_report_same_status(taken: Path, programs: Programs) -> None:
-    said = etcdctl("snapshot", "status", str(taken), "-w", "json", program=programs.restoring)
-    theirs = json.loads(said)
-    if programs.restoring == "etcdctl":
+def test_etcd_tools_verify_backup_and_report_same_status(
+    backup_file: Path, binaries: EtcdBinaries
+) -> None:
+    output = etcdctl(
+        "snapshot", "status", str(backup_file), "-w", "json", binary=binaries.restore_tool
+    )
+    theirs = json.loads(output)
+    if binaries.restore_tool == "etcdctl":
         del theirs["totalKey"]  # this version also counts leases, users and other records
-    ours = json.loads(kvstore("snapshot", "status", str(taken), "-w", "json"))
+    ours = json.loads(kvstore("snapshot", "status", str(backup_file), "-w", "json"))
     assert theirs.items() <= ours.items()
 
 
-def test_users_are_restored_into_etcd(taken: Path, programs: Programs) -> None:
-    with running_etcd(taken, *programs) as etcd:
+def test_users_are_restored_into_etcd(backup_file: Path, binaries: EtcdBinaries) -> None:
+    with running_etcd(backup_file, *binaries) as etcd:
 
         def get(user: str, key: str) -> str:
-            words = (f"--user={user}:secret", "get", key, "--print-value-only")
-            return etcdctl(f"--endpoints={etcd.address}", *words)
+            args = (f"--user={user}:secret", "get", key, "--print-value-only")
+            return etcdctl(f"--endpoints={etcd.address}", *args)
 
         assert get("ann", "greeting") == "hello\n"
         with pytest.raises(AssertionError, match="permission denied"):
@@ -184,13 +192,13 @@ def test_users_are_restored_into_etcd(taken: Path, programs: Programs) -> None:
 
 
 def test_kvstore_specific_data_survives_round_trip_through_etcd(
-    taken: Path, programs: Programs, tmp_path: Path
+    backup_file: Path, binaries: EtcdBinaries, tmp_path: Path
 ) -> None:
     """Uses the service history, which is stored in a separate bucket."""
-    with running_etcd(taken, *programs) as etcd:
-        words = ("--user=root:secret", "snapshot", "save", str(tmp_path / "back.db"))
-        etcdctl(f"--endpoints={etcd.address}", *words)
-    assert list(journal(tmp_path / "back.db")) == list(journal(taken)) != []
+    with running_etcd(backup_file, *binaries) as etcd:
+        args = ("--user=root:secret", "snapshot", "save", str(tmp_path / "back.db"))
+        etcdctl(f"--endpoints={etcd.address}", *args)
+    assert list(journal(tmp_path / "back.db")) == list(journal(backup_file)) != []
 
 
 def journal(path: Path) -> Iterator[tuple[bytes, bytes]]:
@@ -206,28 +214,28 @@ def test_database_of_stopped_etcd_can_be_restored(tmp_path: Path) -> None:
         file = etcd.data / "member" / "snap" / "db"
         data = f"--data-dir={tmp_path / 'data'}"
         assert "add --skip-hash-check" in kvstore("snapshot", "restore", str(file), data, code=1)
-        said = kvstore("snapshot", "restore", str(file), data, "--skip-hash-check")
-    assert said.startswith("Restored revision 21 ")
+        output = kvstore("snapshot", "restore", str(file), data, "--skip-hash-check")
+    assert output.startswith("Restored revision 21 ")
 
 
 def test_database_of_killed_etcd_is_rejected_if_wal_is_ahead(tmp_path: Path) -> None:
     # By default etcd commits every 100 ms, which could be just before it is killed.
-    seldom = "--backend-batch-interval=1h"
-    with running_etcd(None, "etcd", "etcdctl", seldom) as etcd:
+    slow_commit_flag = "--backend-batch-interval=1h"
+    with running_etcd(None, "etcd", "etcdctl", slow_commit_flag) as etcd:
         for number in range(20):
             etcd.call(PutRequest(key=b"k%d" % number, value=b"v"))
         etcd.stop(kill=True)
         file = etcd.data / "member" / "snap" / "db"
-        words = ("snapshot", "restore", str(file), f"--data-dir={tmp_path / 'data'}")
-        said = kvstore(*words, "--skip-hash-check", code=1)
-    assert "later writes because etcd did not shut down cleanly" in said
+        args = ("snapshot", "restore", str(file), f"--data-dir={tmp_path / 'data'}")
+        output = kvstore(*args, "--skip-hash-check", code=1)
+    assert "later writes because etcd did not shut down cleanly" in output
     assert not (tmp_path / "data").exists()
 
 
 def test_requests_that_change_no_key_do_not_block_a_restore(
-    tmp_path: Path, programs: Programs
+    tmp_path: Path, binaries: EtcdBinaries
 ) -> None:
-    with running_etcd(None, *programs) as etcd:
+    with running_etcd(None, *binaries) as etcd:
         failing = TxnRequest(
             compare=[{"key": b"k", "target": "VERSION", "version": 0}],
             success=[{"request_put": {"key": b"k"}}],
@@ -245,14 +253,14 @@ def test_requests_that_change_no_key_do_not_block_a_restore(
             failing,
         ):
             etcd.call(request)
-        for words in ("user add root:secret", "user grant-role root root", "auth enable"):
-            etcdctl("--endpoints", etcd.address, *words.split())
+        for args in ("user add root:secret", "user grant-role root root", "auth enable"):
+            etcdctl("--endpoints", etcd.address, *args.split())
         etcd.stop()
         file = etcd.data / "member" / "snap" / "db"
-        said = kvstore(
+        output = kvstore(
             "snapshot", "restore", str(file), f"--data-dir={tmp_path}", "--skip-hash-check"
         )
-        assert said.startswith("Restored revision 2 ")
+        assert output.startswith("Restored revision 2 ")
         assert AUTH in read_backup(file).machine.features  # Otherwise all writes would fail.
         config = NodeConfig(
             name="a",
@@ -270,15 +278,15 @@ def test_requests_that_change_no_key_do_not_block_a_restore(
 
 @pytest.mark.parametrize("last", [PutRequest(key=b"k"), LeaseGrantRequest(ID=1, TTL=600)])
 def test_a_single_lost_request_is_detected(
-    tmp_path: Path, programs: Programs, last: object
+    tmp_path: Path, binaries: EtcdBinaries, last: object
 ) -> None:
-    with running_etcd(None, *programs, "--backend-batch-interval=1h") as etcd:
+    with running_etcd(None, *binaries, "--backend-batch-interval=1h") as etcd:
         etcd.call(PutRequest(key=b"first"))
         etcdctl("--endpoints", etcd.address, "snapshot", "save", str(tmp_path / "flushed"))
         etcd.call(last)
         etcd.stop(kill=True)
-        words = ("snapshot", "restore", str(etcd.data / "member/snap/db"), "--skip-hash-check")
-        assert "1 later writes" in kvstore(*words, f"--data-dir={tmp_path / 'data'}", code=1)
+        args = ("snapshot", "restore", str(etcd.data / "member/snap/db"), "--skip-hash-check")
+        assert "1 later writes" in kvstore(*args, f"--data-dir={tmp_path / 'data'}", code=1)
 
 
 @pytest.mark.parametrize("kill", [False, True])
@@ -286,7 +294,7 @@ def test_a_user_and_a_role_that_were_recreated_are_compared_in_detail(
     tmp_path: Path, kill: bool
 ) -> None:
     with running_etcd(None, "etcd", "etcdctl", "--backend-batch-interval=1h") as etcd:
-        for words in (
+        for args in (
             "user add u:old",
             "role add r",
             "role grant-permission r read k",
@@ -297,7 +305,7 @@ def test_a_user_and_a_role_that_were_recreated_are_compared_in_detail(
             "role delete r",
             "role add r",
         ):
-            etcdctl("--endpoints", etcd.address, *words.split())
+            etcdctl("--endpoints", etcd.address, *args.split())
         etcd.stop(kill=kill)
         file = str(etcd.data / "member/snap/db")
         flags = ("--skip-hash-check", f"--data-dir={tmp_path / 'data'}")

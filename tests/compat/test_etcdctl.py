@@ -50,7 +50,7 @@ def read_differences(text: str) -> list[Difference]:
     return found
 
 
-def normalise(text: str, replacements: dict[str, str]) -> list[str]:
+def normalize(text: str, replacements: dict[str, str]) -> list[str]:
     """Replaces cluster-specific values with placeholders."""
     for value, name in replacements.items():
         text = text.replace(value, name)
@@ -125,7 +125,7 @@ def run_script(script: Path, argv: tuple[str, ...], directory: Path, tool: str =
             timeout=150,
         )
         assert server.running, server.log()[-4000:]
-        return normalise(
+        return normalize(
             done.stdout.decode(errors="backslashreplace"),
             {server.endpoint: "<endpoint>", f"127.0.0.1:{server.peer_port}": "<peer>"},
         )
@@ -163,10 +163,10 @@ def unexplained(
 @pytest.mark.nightly
 @pytest.mark.parametrize("script", ALL_SCRIPTS, ids=lambda p: p.stem)
 def test_recorded_output_matches_etcd(script: Path, tmp_path: Path) -> None:
-    said = run_script(script, (require("etcd"),), tmp_path)
+    output = run_script(script, (require("etcd"),), tmp_path)
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
-        record_of(script).write_text("\n".join(said))
-    assert said == recorded(script)
+        record_of(script).write_text("\n".join(output))
+    assert output == recorded(script)
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda p: p.stem)

@@ -21,9 +21,9 @@ from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import SCHEMA, read
 from kvstore.mesh.schema.fields import ListOf, MapOf, Message
 from tests.support import gateways
-from tests.support.certificates import Authority
-from tests.support.envoys import Discovery, Envoy, identity
-from tests.support.grpc_programs import Caller
+from tests.support.certificates import CertificateAuthority
+from tests.support.envoys import Envoy, XdsServer, identity
+from tests.support.grpc_programs import ProxylessClient
 from tests.support.sample_mesh import SHOP, instance, services
 from tests.support.servers import free_ports
 
@@ -39,7 +39,7 @@ HOSTS = (
 @pytest.fixture(scope="module")
 def documents(tmp_path_factory: pytest.TempPathFactory) -> list[AnyDocument]:
     folder = tmp_path_factory.mktemp("certificates")
-    authority = Authority(folder)
+    authority = CertificateAuthority(folder)
     issued = authority.issue()
     for name, file in (("ca", authority.file), ("cert", issued.cert), ("key", issued.key)):
         (folder / f"{name}.pem").write_bytes(file.read_bytes())
@@ -48,20 +48,20 @@ def documents(tmp_path_factory: pytest.TempPathFactory) -> list[AnyDocument]:
     ports = dict(zip(("EDGE_PORT", "EDGE_TCP"), free_ports(2), strict=True))
     for word, value in {"FOLDER": folder, **ports}.items():
         text = text.replace(word, str(value))
-    return reading(text)
+    return parse_resources(text)
 
 
 @pytest.fixture(scope="module")
-def of_gateway_api() -> list[AnyDocument]:
+def gateway_api_resources() -> list[AnyDocument]:
     text = (Path(__file__).parent / "every_gateway_api_field.yaml").read_text()
     for word, port in zip(("EDGE_TLS", "EDGE_TCP"), free_ports(2), strict=True):
         text = text.replace(word, str(port))
-    return reading(text)
+    return parse_resources(text)
 
 
-def reading(text: str) -> list[AnyDocument]:
+def parse_resources(text: str) -> list[AnyDocument]:
     found = read(text, "every_field.yaml", Scope("shop"))
-    assert not found.mistakes, "\n".join(map(str, found.mistakes))
+    assert not found.errors, "\n".join(map(str, found.errors))
     return list(found.documents)
 
 
@@ -73,7 +73,7 @@ def fields(message: Message, before: str = "") -> Iterator[str]:
             inner = inner.of
         repeated = "trafficPolicy.portLevelSettings." in path or "subsets.trafficPolicy." in path
         is_selector = field.into == "selector" and field.name.startswith("target")
-        if field.refused or field.idle or field.old or repeated or is_selector:
+        if field.unsupported or field.ignored or field.replaced_by or repeated or is_selector:
             continue
         if isinstance(inner, Message) and inner.fields:
             yield from fields(inner, f"{path}.")
@@ -93,45 +93,45 @@ def written(value: Any, path: str = "") -> Iterator[str]:
 
 @pytest.mark.parametrize("kind", Kind)
 def test_every_field_is_covered(
-    documents: list[AnyDocument], of_gateway_api: list[AnyDocument], kind: Kind
+    documents: list[AnyDocument], gateway_api_resources: list[AnyDocument], kind: Kind
 ) -> None:
     """Some paths contain user-defined names, such as `headers.x-user.exact`."""
-    tried = {
+    covered = {
         path
-        for each in (*documents, *of_gateway_api)
+        for each in (*documents, *gateway_api_resources)
         if each.kind is kind
         for path in written(each.written.get("spec", each.written))
     }
-    ends = {(path.split(".")[0], path.rpartition(".")[2]) for path in tried}
+    ends = {(path.split(".")[0], path.rpartition(".")[2]) for path in covered}
     missing = [
         path
         for path in fields(SCHEMA[kind])
-        if path not in tried and (path.split(".")[0], path.rpartition(".")[2]) not in ends
+        if path not in covered and (path.split(".")[0], path.rpartition(".")[2]) not in ends
     ]
     assert missing == []
 
 
 def test_sidecar_accepts_every_field(documents: list[AnyDocument], tmp_path: Path) -> None:
     port, proxy, *inbound = free_ports(5)
-    discovery = Discovery(Translation(Policies(documents), SHOP))
-    told = {
+    discovery = XdsServer(Translation(Policies(documents), SHOP))
+    node_metadata = {
         "calls": {name: f"127.3.0.{at}:{port}" for at, name in enumerate(HOSTS, 1)},
         "proxy": f"127.0.0.1:{proxy}",
         "identity": str(identity(tmp_path, "order")),
         "tracing": {"format": "otlp", "cluster": "tracing", "sample": 0.5},
         "inbound": {
-            str(usual): {"listen": f"127.0.0.1:{at}", "to": "127.0.0.1:9", "name": name}
-            for usual, at, name in zip(
+            str(service_port): {"listen": f"127.0.0.1:{at}", "to": "127.0.0.1:9", "name": name}
+            for service_port, at, name in zip(
                 (8080, 9090, 9091), inbound, ("http", "tcp", "https"), strict=True
             )
         },
     }
     try:
-        sidecar = Envoy(tmp_path, discovery, told)
+        sidecar = Envoy(tmp_path, discovery, node_metadata)
         try:
-            assert discovery.refused == []
+            assert discovery.nacks == []
             assert "deprecated" not in sidecar.log
-            assert sidecar.ask("listeners").count("\n") == len(HOSTS) + 4
+            assert sidecar.admin_get("listeners").count("\n") == len(HOSTS) + 4
         finally:
             sidecar.stop()
     finally:
@@ -141,19 +141,23 @@ def test_sidecar_accepts_every_field(documents: list[AnyDocument], tmp_path: Pat
 def test_gateway_accepts_every_field(documents: list[AnyDocument], tmp_path: Path) -> None:
     """Mesh-internal routes also apply to the gateway host names of their services."""
     plain, secure = free_ports(2)
-    own = Authority(tmp_path).issue()
+    own = CertificateAuthority(tmp_path).issue()
     files = {"certificate": str(own.cert), "key": str(own.key)}
     inside = services(*(instance(name, 1, "eu/a") for name in HOSTS if "." not in name))
-    discovery = Discovery(Translation(Policies(documents), {**inside, **SHOP}))
-    told = gateways.told(f"127.0.0.1:{plain}", {"at": f"127.0.0.1:{secure}", **files})
-    told["identity"] = str(identity(tmp_path, "gateway"))
+    discovery = XdsServer(Translation(Policies(documents), {**inside, **SHOP}))
+    node_metadata = gateways.gateway_metadata(
+        f"127.0.0.1:{plain}", {"at": f"127.0.0.1:{secure}", **files}
+    )
+    node_metadata["identity"] = str(identity(tmp_path, "gateway"))
     try:
-        gateway = Envoy(tmp_path, discovery, told, "shop/gateway/1")
+        gateway = Envoy(tmp_path, discovery, node_metadata, "shop/gateway/1")
         try:
-            assert discovery.refused == []
+            assert discovery.nacks == []
             assert "deprecated" not in gateway.log
-            assert gateway.ask("listeners").count("\n") == 4
-            chains = json.loads(gateway.ask("config_dump?resource=dynamic_listeners"))["configs"]
+            assert gateway.admin_get("listeners").count("\n") == 4
+            chains = json.loads(gateway.admin_get("config_dump?resource=dynamic_listeners"))[
+                "configs"
+            ]
             names = [name for each in chains for name in _server_names(each)]
             assert sorted(names) == [f"{letter}.b.c" for letter in "abcdef"]
         finally:
@@ -168,41 +172,41 @@ def _server_names(listener: Any) -> Iterator[str]:
 
 
 def test_grpc_client_accepts_every_field(documents: list[AnyDocument]) -> None:
-    discovery = Discovery(Translation(Policies(documents), SHOP))
-    caller = Caller(discovery.port)
+    discovery = XdsServer(Translation(Policies(documents), SHOP))
+    caller = ProxylessClient(discovery.port)
     try:
         for name in HOSTS:
             caller.call(f"{name}:8080", timeout_s=0.1)
-        assert discovery.refused == []
+        assert discovery.nacks == []
     finally:
         caller.stop()
         discovery.stop()
 
 
 def test_every_gateway_api_field_is_accepted(
-    of_gateway_api: list[AnyDocument], tmp_path: Path
+    gateway_api_resources: list[AnyDocument], tmp_path: Path
 ) -> None:
-    translation = Translation(Policies(of_gateway_api), SHOP)
-    discovery = Discovery(translation)
+    translation = Translation(Policies(gateway_api_resources), SHOP)
+    discovery = XdsServer(translation)
     plain, *listen = free_ports(4)
     calls = dict(zip(("requests", "calls", "database"), listen, strict=True))
-    told = {
+    node_metadata = {
         "a": {"calls": {name: f"127.0.0.1:{port}" for name, port in calls.items()}},
-        "b": gateways.told(f"127.0.0.1:{plain}") | {"credentials": "tracing"},
+        "b": gateways.gateway_metadata(f"127.0.0.1:{plain}") | {"credentials": "tracing"},
     }
     programs: list[Any] = []
     try:
-        for name, node in told.items():
+        for name, node in node_metadata.items():
             (tmp_path / name).mkdir()
             service = "order" if name == "a" else "gateway"
             programs.append(Envoy(tmp_path / name, discovery, node, f"shop/{service}/1"))
             assert "deprecated" not in programs[-1].log
-        assert programs[0].ask("listeners").count("\n") == len(calls)
-        assert programs[1].ask("listeners").count("\n") == 4
-        programs.append(Caller(discovery.port))
+        assert programs[0].admin_get("listeners").count("\n") == len(calls)
+        assert programs[1].admin_get("listeners").count("\n") == 4
+        programs.append(ProxylessClient(discovery.port))
         for name in calls:
             programs[-1].call(f"{name}:8080", timeout_s=0.1)
-        assert discovery.refused == []
+        assert discovery.nacks == []
     finally:
         for each in programs:
             each.stop()

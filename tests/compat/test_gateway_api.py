@@ -19,7 +19,7 @@ import pytest
 from kvstore.base.tls_contexts import web_context
 from kvstore.model.instances import Instance
 from tests.support.gateway_api import (
-    Front,
+    GatewayFixture,
     document,
     gateway,
     header,
@@ -33,23 +33,23 @@ from tests.support.gateway_api import (
 from tests.support.quiet import until
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
-from tests.support.web_programs import ask
+from tests.support.web_programs import http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
-    front = Front(tmp_path_factory.mktemp("gateway"))
+def shared_env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayFixture]:
+    front = GatewayFixture(tmp_path_factory.mktemp("gateway"))
     yield front
     front.stop()
 
 
 @pytest.fixture
-def world(running: Front) -> Front:
-    running.reset()
-    return running
+def env(shared_env: GatewayFixture) -> GatewayFixture:
+    shared_env.reset()
+    return shared_env
 
 
 CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
@@ -242,27 +242,27 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_http_routing(world: Front, case: str) -> None:
+def test_http_routing(env: GatewayFixture, case: str) -> None:
     documents, requests = CASES[case]
-    world.publish(*documents)
-    found = {line: outcome(world.ask(line)) for line in requests}
+    env.publish(*documents)
+    found = {line: outcome(env.request(line)) for line in requests}
     assert found == requests
 
 
-def test_weights(world: Front) -> None:
-    world.publish(gateway(), route("a", rule({"one": 70, "two": 30, "three": 0})))
-    found = Counter(world.ask("GET any.example.com/").program for _ in range(400))
+def test_weights(env: GatewayFixture) -> None:
+    env.publish(gateway(), route("a", rule({"one": 70, "two": 30, "three": 0})))
+    found = Counter(env.request("GET any.example.com/").program for _ in range(400))
     assert found["one"] + found["two"] == 400
     assert 80 < found["two"] < 160
 
 
 def method(service: str = "", name: str = "", **more: Any) -> dict[str, Any]:
-    told = {"service": service, "method": name, **more}
-    return {"method": {key: value for key, value in told.items() if value}}
+    fields = {"service": service, "method": name, **more}
+    return {"method": {key: value for key, value in fields.items() if value}}
 
 
-def test_grpc_routing(world: Front) -> None:
-    world.publish(
+def test_grpc_routing(env: GatewayFixture) -> None:
+    env.publish(
         gateway(),
         route(
             "a",
@@ -284,7 +284,7 @@ def test_grpc_routing(world: Front) -> None:
 
     def call(host: str, name: str = "Buy", **metadata: str) -> str:
         options = [("grpc.default_authority", host)]
-        with grpc.insecure_channel(f"127.0.0.1:{world.gateway.port}", options) as channel:
+        with grpc.insecure_channel(f"127.0.0.1:{env.gateway.port}", options) as channel:
             try:
                 done = channel.unary_unary(f"/tests.Shop/{name}")(
                     b"", timeout=10, metadata=list(metadata.items())
@@ -302,12 +302,12 @@ def test_grpc_routing(world: Front) -> None:
     assert call("d.example.com") == "UNIMPLEMENTED"
 
 
-def test_tls_and_tcp_routing(world: Front) -> None:
+def test_tls_and_tcp_routing(env: GatewayFixture) -> None:
     tls, tcp = free_ports(2)
     foreign = {"name": "away", "namespace": "far", "port": 8080, "weight": 1}
     half = [{"name": "one", "port": 8080, "weight": 1}, foreign]
     passing = {"protocol": "TLS", "port": tls, "tls": {"mode": "Passthrough"}}
-    world.publish(
+    env.publish(
         gateway(
             listener("tls", "*.example.com", **passing), listener("tcp", port=tcp, protocol="TCP")
         ),
@@ -315,7 +315,7 @@ def test_tls_and_tcp_routing(world: Front) -> None:
         route("b", {"backendRefs": half}, kind="TCPRoute"),
         route("c", rule("two"), kind="TCPRoute"),
     )
-    context = web_context(str(world.authority.file))
+    context = web_context(str(env.authority.file))
 
     def handshake(host: str) -> str:
         with socket.create_connection(("127.0.0.1", tls), 10) as plain:
@@ -330,7 +330,7 @@ def test_tls_and_tcp_routing(world: Front) -> None:
 
     def program() -> str:
         try:
-            return ask(("127.0.0.1", tcp)).program
+            return http_request(("127.0.0.1", tcp)).program
         except OSError:
             return ""
 
@@ -339,7 +339,7 @@ def test_tls_and_tcp_routing(world: Front) -> None:
     assert 10 < found["one"] < 50
 
 
-def test_listener_sets(world: Front) -> None:
+def test_listener_sets(env: GatewayFixture) -> None:
     """ListenerSets attach only from namespaces that the Gateway allows.
 
     The Gateway's own listeners take precedence, followed by those of the older ListenerSet.
@@ -348,8 +348,8 @@ def test_listener_sets(world: Front) -> None:
 
     def more(name: str, namespace: str, *hosts: str) -> dict[str, Any]:
         parent = {"name": "edge", "namespace": "shop"}
-        told = [listener(f"l{at}", host) for at, host in enumerate(hosts)]
-        return document("ListenerSet", name, namespace, parentRef=parent, listeners=told)
+        fields = [listener(f"l{at}", host) for at, host in enumerate(hosts)]
+        return document("ListenerSet", name, namespace, parentRef=parent, listeners=fields)
 
     def attached(name: str, kind: str, namespace: str, to: str) -> dict[str, Any]:
         parent = {"kind": kind, "name": name, "namespace": namespace}
@@ -357,7 +357,7 @@ def test_listener_sets(world: Front) -> None:
             "HTTPRoute", f"{name}-{to}", namespace, parentRefs=[parent], rules=[rule(to)]
         )
 
-    world.publish(
+    env.publish(
         gateway(listener("own", "own.example.com"), allowedListeners=allowed),
         more("a", "shop", "a.example.com", "own.example.com", "both.example.com"),
         more("b", "far", "b.example.com", "both.example.com"),
@@ -368,16 +368,16 @@ def test_listener_sets(world: Front) -> None:
         attached("c", "ListenerSet", "else", "three"),
     )
     hosts = ("own", "a", "b", "both", "c")
-    found = {host: outcome(world.ask(f"GET {host}.example.com/")) for host in hosts}
+    found = {host: outcome(env.request(f"GET {host}.example.com/")) for host in hosts}
     assert found == {"own": "one", "a": "two", "b": "away", "both": "two", "c": 404}
 
 
 def named(*namespaces: str) -> dict[str, Any]:
-    told = {"key": "kubernetes.io/metadata.name", "operator": "In", "values": list(namespaces)}
-    return {"matchExpressions": [told]}
+    fields = {"key": "kubernetes.io/metadata.name", "operator": "In", "values": list(namespaces)}
+    return {"matchExpressions": [fields]}
 
 
-def test_policy_applies_only_to_its_target_gateway(world: Front) -> None:
+def test_policy_applies_only_to_its_target_gateway(env: GatewayFixture) -> None:
     def policy(name: str, to: str, action: str, url: str) -> dict[str, Any]:
         return {
             "apiVersion": "security.istio.io/v1",
@@ -396,13 +396,13 @@ def test_policy_applies_only_to_its_target_gateway(world: Front) -> None:
         yield gateway(listener(hostname=f"*.{name}.com"), name=name)
         yield route(name, rule("one"), parentRefs=[{"name": name}])
 
-    world.publish(
+    env.publish(
         *(each for name in ("a", "b", "c") for each in served(name)),
         policy("allowed", "a", "ALLOW", "/yes"),
         policy("denied", "b", "DENY", "/no"),
     )
     found = {
-        url: outcome(world.ask(f"GET {url}"))
+        url: outcome(env.request(f"GET {url}"))
         for url in ("x.a.com/yes", "x.a.com:81/no", "x.b.com/yes", "X.B.com:81/no", "x.c.com/no")
     }
     assert found == {
@@ -414,13 +414,13 @@ def test_policy_applies_only_to_its_target_gateway(world: Front) -> None:
     }
 
 
-def test_udp_routing(world: Front) -> None:
+def test_udp_routing(env: GatewayFixture) -> None:
     (port,) = free_ports(1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind(("127.0.0.1", 0))
         server.settimeout(1)
         instance = Instance("shop", "names", "1", "127.0.0.1", {"dns": server.getsockname()[1]})
-        world.gateway.services = {**world.gateway.services, **services(instance)}
+        env.gateway.services = {**env.gateway.services, **services(instance)}
         documents = [
             gateway(
                 listener("datagrams", port=port, protocol="UDP"),
@@ -429,24 +429,24 @@ def test_udp_routing(world: Front) -> None:
             route("a", rule("names"), kind="UDPRoute"),
             route("b", rule("one"), kind="TCPRoute"),
         ]
-        world.publish(*documents)
-        assert ask(("127.0.0.1", port)).program == "one"
+        env.publish(*documents)
+        assert http_request(("127.0.0.1", port)).program == "one"
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(10)
 
-            def is_answered() -> bool:
+            def round_trips() -> bool:
                 client.sendto(b"who", ("127.0.0.1", port))
                 try:
-                    question, sender = server.recvfrom(100)
+                    datagram, sender = server.recvfrom(100)
                 except TimeoutError:
                     return False
-                server.sendto(question + b" is it", sender)
+                server.sendto(datagram + b" is it", sender)
                 return client.recv(100) == b"who is it"
 
-            until(is_answered, "a response")
+            until(round_trips, "a response")
 
 
-def test_listener_selection_by_port_and_sni(world: Front) -> None:
+def test_listener_selection_by_port_and_sni(env: GatewayFixture) -> None:
     """A request for the host of a different listener than the SNI selected returns 421."""
 
     def secure(name: str, hostname: str = "") -> dict[str, Any]:
@@ -456,7 +456,7 @@ def test_listener_selection_by_port_and_sni(world: Front) -> None:
     def to(name: str) -> list[dict[str, Any]]:
         return [{"name": "edge", "sectionName": name}]
 
-    world.publish(
+    env.publish(
         gateway(
             listener("plain", "a.org"),
             secure("all"),
@@ -470,20 +470,20 @@ def test_listener_selection_by_port_and_sni(world: Front) -> None:
         route("wild", rule("three"), parentRefs=to("wild")),
         route("fourth", rule("one"), parentRefs=to("fourth")),
     )
-    context = web_context(str(world.authority.file))
+    context = web_context(str(env.authority.file))
     context.check_hostname = False
 
-    def call(shown: str, host: str) -> str | int:
+    def call(sni: str, host: str) -> str | int:
         connection = HTTPConnection("127.0.0.1")
-        plain = socket.create_connection(("127.0.0.1", world.https_port), 10)
-        connection.sock = context.wrap_socket(plain, server_hostname=shown)
+        plain = socket.create_connection(("127.0.0.1", env.https_port), 10)
+        connection.sock = context.wrap_socket(plain, server_hostname=sni)
         with closing(connection):
             connection.request("GET", "/", headers={"host": host})
-            answer = connection.getresponse()
-            text = answer.read().decode()
-            return json.loads(text)["program"] if answer.status == 200 else answer.status
+            response = connection.getresponse()
+            text = response.read().decode()
+            return json.loads(text)["program"] if response.status == 200 else response.status
 
-    wanted = {
+    expected = {
         ("a.org", "a.org"): "one",
         ("a.org", "second.org"): 421,
         ("a.org", "unknown.org"): 404,
@@ -496,4 +496,4 @@ def test_listener_selection_by_port_and_sni(world: Front) -> None:
         ("fourth.wild.org", "fifth.wild.org"): 421,
         ("unknown.org", "a.org"): "one",
     }
-    assert {names: call(*names) for names in wanted} == wanted
+    assert {names: call(*names) for names in expected} == expected

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.gateway_api import Front, gateway, path, route, rule
+from tests.support.gateway_api import GatewayFixture, gateway, path, route, rule
 from tests.support.quiet import until
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
@@ -15,20 +15,20 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
-    front = Front(tmp_path_factory.mktemp("gateway"))
+def shared_env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayFixture]:
+    front = GatewayFixture(tmp_path_factory.mktemp("gateway"))
     yield front
     front.stop()
 
 
 @pytest.fixture
-def world(running: Front) -> Front:
-    running.reset()
-    return running
+def env(shared_env: GatewayFixture) -> GatewayFixture:
+    shared_env.reset()
+    return shared_env
 
 
-def sent_elsewhere(**told: Any) -> dict[str, Any]:
-    return {"filters": [{"type": "RequestRedirect", "requestRedirect": told}]}
+def redirect_filter(**fields: Any) -> dict[str, Any]:
+    return {"filters": [{"type": "RequestRedirect", "requestRedirect": fields}]}
 
 
 REDIRECTS = {
@@ -58,38 +58,38 @@ REDIRECTS = {
 }
 
 
-def test_redirects(world: Front) -> None:
+def test_redirects(env: GatewayFixture) -> None:
     rules = [
-        {"matches": [path("/" + url.split("/")[1])], **sent_elsewhere(**told)}
-        for url, (told, _, _) in REDIRECTS.items()
+        {"matches": [path("/" + url.split("/")[1])], **redirect_filter(**fields)}
+        for url, (fields, _, _) in REDIRECTS.items()
     ]
-    world.publish(gateway(), route("a", *rules))
-    for url, (_, status, place) in REDIRECTS.items():
-        answer = world.ask(f"GET a.example.com{url}")
-        assert (answer.status, answer.headers["location"]) == (status, place)
+    env.publish(gateway(), route("a", *rules))
+    for url, (_, status, location) in REDIRECTS.items():
+        response = env.request(f"GET a.example.com{url}")
+        assert (response.status, response.headers["location"]) == (status, location)
 
 
-def rewritten(**told: Any) -> dict[str, Any]:
-    return {"filters": [{"type": "URLRewrite", "urlRewrite": told}]}
+def rewrite_filter(**fields: Any) -> dict[str, Any]:
+    return {"filters": [{"type": "URLRewrite", "urlRewrite": fields}]}
 
 
 def prefix(text: str) -> dict[str, Any]:
     return {"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": text}}
 
 
-def test_paths_and_hosts_are_rewritten(world: Front) -> None:
+def test_paths_and_hosts_are_rewritten(env: GatewayFixture) -> None:
     full = {"path": {"type": "ReplaceFullPath", "replaceFullPath": r"/one\1"}}
-    world.publish(
+    env.publish(
         gateway(),
         route(
             "a",
-            rule("one", path("/prefix/one"), **rewritten(**prefix("/one"))),
-            rule("one", path("/strip"), **rewritten(**prefix("/"))),
-            rule("one", path("/full"), **rewritten(**full, hostname="other.org")),
-            rule("one", **rewritten(**prefix("/v1/"))),
+            rule("one", path("/prefix/one"), **rewrite_filter(**prefix("/one"))),
+            rule("one", path("/strip"), **rewrite_filter(**prefix("/"))),
+            rule("one", path("/full"), **rewrite_filter(**full, hostname="other.org")),
+            rule("one", **rewrite_filter(**prefix("/v1/"))),
         ),
     )
-    for url, wanted in {
+    for url, expected in {
         "/prefix/one/two?x=1": "/one/two?x=1",
         "/prefix/one": "/one",
         "/strip/three": "/three",
@@ -99,56 +99,66 @@ def test_paths_and_hosts_are_rewritten(world: Front) -> None:
         "/": "/v1/",
         "/more": "/v1/more",
     }.items():
-        assert world.ask(f"GET a.example.com{url}").told["path"] == wanted, url
-    assert world.ask("GET a.example.com/full").told["headers"]["host"] == "other.org"
-    assert world.ask("GET a.example.com/strip").told["headers"]["host"] == "a.example.com"
+        assert env.request(f"GET a.example.com{url}").payload["path"] == expected, url
+    assert env.request("GET a.example.com/full").payload["headers"]["host"] == "other.org"
+    assert env.request("GET a.example.com/strip").payload["headers"]["host"] == "a.example.com"
 
 
-def changed(where: str, **told: Any) -> dict[str, Any]:
+def header_filter(where: str, **fields: Any) -> dict[str, Any]:
     named = {
-        what: [{"name": name, "value": value} for name, value in given.items()]
-        if isinstance(given, dict)
-        else given
-        for what, given in told.items()
+        what: [{"name": name, "value": value} for name, value in values.items()]
+        if isinstance(values, dict)
+        else values
+        for what, values in fields.items()
     }
     return {"type": f"{where}HeaderModifier", f"{where.lower()}HeaderModifier": named}
 
 
-def test_header_modifiers(world: Front) -> None:
+def test_header_modifiers(env: GatewayFixture) -> None:
     both = {"set": {"X-Set": "new 100%"}, "add": {"X-Add": "more"}, "remove": ["X-Gone"]}
     inner = {
         "backendRefs": [
-            {"name": "one", "port": 8080, "filters": [changed("Request", set={"x-to": "one"})]},
-            {"name": "two", "port": 8080, "filters": [changed("Request", set={"x-to": "two"})]},
+            {
+                "name": "one",
+                "port": 8080,
+                "filters": [header_filter("Request", set={"x-to": "one"})],
+            },
+            {
+                "name": "two",
+                "port": 8080,
+                "filters": [header_filter("Request", set={"x-to": "two"})],
+            },
         ]
     }
-    world.programs["one"].headers = {"x-set": "old", "x-add": "old", "x-gone": "old"}
-    world.publish(
+    env.applications["one"].headers = {"x-set": "old", "x-add": "old", "x-gone": "old"}
+    env.publish(
         gateway(),
         route(
             "a",
             rule(
-                "one", path("/x"), filters=[changed("Request", **both), changed("Response", **both)]
+                "one",
+                path("/x"),
+                filters=[header_filter("Request", **both), header_filter("Response", **both)],
             ),
             {"matches": [path("/to")], **inner},
         ),
     )
-    answer = world.ask("GET a.example.com/x x-set=old x-add=old x-gone=old")
-    for headers in (answer.told["headers"], answer.headers):
+    response = env.request("GET a.example.com/x x-set=old x-add=old x-gone=old")
+    for headers in (response.payload["headers"], response.headers):
         assert headers["x-set"] == "new 100%"
         assert "x-gone" not in headers
-    assert answer.told["headers"]["x-add"] == "old,more"
+    assert response.payload["headers"]["x-add"] == "old,more"
     for _ in range(10):
-        told = world.ask("GET a.example.com/to").told
-        assert told["headers"]["x-to"] == told["program"]
+        fields = env.request("GET a.example.com/to").payload
+        assert fields["headers"]["x-to"] == fields["program"]
 
 
-def test_mirroring_timeouts_and_retries(world: Front) -> None:
+def test_mirroring_timeouts_and_retries(env: GatewayFixture) -> None:
     copies = [
         {"type": "RequestMirror", "requestMirror": {"backendRef": {"name": name, "port": 8080}}}
         for name in ("two", "three")
     ]
-    world.publish(
+    env.publish(
         gateway(),
         route(
             "a",
@@ -158,25 +168,25 @@ def test_mirroring_timeouts_and_retries(world: Front) -> None:
             rule("one", path("/again"), retry={"codes": [503], "attempts": 2, "backoff": "10ms"}),
         ),
     )
-    assert world.ask("GET a.example.com/copied").program == "one"
+    assert env.request("GET a.example.com/copied").program == "one"
     for name in ("two", "three"):
         until(
-            lambda name=name: world.programs[name].requests == ["/copied"],
+            lambda name=name: env.applications[name].requests == ["/copied"],
             f"{name} receives the mirrored request",
         )
-    one = world.programs["one"]
+    one = env.applications["one"]
     one.wait_s = 0.5
-    assert world.ask("GET a.example.com/hurried").status == 504
-    assert world.ask("GET a.example.com/tried").status == 504
+    assert env.request("GET a.example.com/hurried").status == 504
+    assert env.request("GET a.example.com/tried").status == 504
     one.reset()
     one.status = 503
-    assert world.ask("GET a.example.com/again").status == 503
+    assert env.request("GET a.example.com/again").status == 503
     assert len(one.requests) == 3
 
 
-def test_retries_after_a_connection_error_and_a_backend_timeout(world: Front) -> None:
+def test_retries_after_a_connection_error_and_a_backend_timeout(env: GatewayFixture) -> None:
     retry = {"attempts": 1}
-    world.publish(
+    env.publish(
         gateway(),
         route(
             "a",
@@ -184,16 +194,16 @@ def test_retries_after_a_connection_error_and_a_backend_timeout(world: Front) ->
             rule("three", path("/slow"), retry=retry, timeouts={"backendRequest": "200ms"}),
         ),
     )
-    broken, slow = world.programs["two"], world.programs["three"]
+    broken, slow = env.applications["two"], env.applications["three"]
     broken.hang_ups = 1
-    assert world.ask("GET a.example.com/broken").status == 200
+    assert env.request("GET a.example.com/broken").status == 200
     assert broken.requests == ["/broken"] * 2
     slow.wait_s = 30
-    assert world.ask("GET a.example.com/slow").status == 504
+    assert env.request("GET a.example.com/slow").status == 504
     until(lambda: slow.requests == ["/slow"] * 2, "the second attempt")
 
 
-def test_cors(world: Front) -> None:
+def test_cors(env: GatewayFixture) -> None:
     allowed = {
         "allowOrigins": ["https://www.foo.com", "https://*.bar.com"],
         "allowMethods": ["GET", "OPTIONS"],
@@ -202,22 +212,22 @@ def test_cors(world: Front) -> None:
         "allowCredentials": True,
         "maxAge": 3600,
     }
-    anybody: dict[str, Any] = {
+    allow_all: dict[str, Any] = {
         name: ["*"] for name in ("allowOrigins", "allowMethods", "allowHeaders")
     }
-    anybody["allowCredentials"] = True
-    world.publish(
+    allow_all["allowCredentials"] = True
+    env.publish(
         gateway(),
         route(
             "a",
             rule("one", path("/some"), filters=[{"type": "CORS", "cors": allowed}]),
-            rule("one", path("/any"), filters=[{"type": "CORS", "cors": anybody}]),
+            rule("one", path("/any"), filters=[{"type": "CORS", "cors": allow_all}]),
         ),
     )
-    wanted = "access-control-request-method=GET"
+    preflight = "access-control-request-method=GET"
     for origin in ("https://www.foo.com", "https://a.b.bar.com"):
-        answer = world.ask(f"OPTIONS a.example.com/some origin={origin} {wanted}")
-        headers = {name: text.replace(",", ", ") for name, text in answer.headers.items()}
+        response = env.request(f"OPTIONS a.example.com/some origin={origin} {preflight}")
+        headers = {name: text.replace(",", ", ") for name, text in response.headers.items()}
         assert {name: text for name, text in headers.items() if "access" in name} == {
             "access-control-allow-origin": origin,
             "access-control-allow-methods": "GET, OPTIONS",
@@ -226,22 +236,22 @@ def test_cors(world: Front) -> None:
             "access-control-max-age": "3600",
             "access-control-allow-credentials": "true",
         }
-        answer = world.ask(f"GET a.example.com/some origin={origin}")
-        assert answer.headers["access-control-allow-origin"] == origin
+        response = env.request(f"GET a.example.com/some origin={origin}")
+        assert response.headers["access-control-allow-origin"] == origin
     for method in ("OPTIONS", "GET"):
-        answer = world.ask(f"{method} a.example.com/some origin=https://bar.org {wanted}")
-        assert "access-control-allow-origin" not in answer.headers
+        response = env.request(f"{method} a.example.com/some origin=https://bar.org {preflight}")
+        assert "access-control-allow-origin" not in response.headers
     names = "access-control-request-headers=x-one,x-two"
-    answer = world.ask(f"OPTIONS a.example.com/any origin=https://x.org:81 {wanted} {names}")
-    assert answer.headers["access-control-allow-methods"] == "GET"
-    assert answer.headers["access-control-allow-headers"] == "x-one,x-two"
-    assert answer.headers["access-control-allow-origin"] == "https://x.org:81"
-    assert answer.headers["access-control-allow-credentials"] == "true"
+    response = env.request(f"OPTIONS a.example.com/any origin=https://x.org:81 {preflight} {names}")
+    assert response.headers["access-control-allow-methods"] == "GET"
+    assert response.headers["access-control-allow-headers"] == "x-one,x-two"
+    assert response.headers["access-control-allow-origin"] == "https://x.org:81"
+    assert response.headers["access-control-allow-credentials"] == "true"
 
 
-def test_404_has_json_content_type_only_with_body(world: Front) -> None:
-    world.publish(gateway(), route("a", rule("one", {"method": "POST"})))
-    get, head = world.ask("GET a.example.com/"), world.ask("HEAD a.example.com/")
+def test_404_has_json_content_type_only_with_body(env: GatewayFixture) -> None:
+    env.publish(gateway(), route("a", rule("one", {"method": "POST"})))
+    get, head = env.request("GET a.example.com/"), env.request("HEAD a.example.com/")
     assert (get.status, get.headers["content-type"]) == (404, "application/json")
-    assert get.told["error"] == "no_route"
+    assert get.payload["error"] == "no_route"
     assert (head.status, head.headers.get("content-type")) == (404, None)

@@ -19,36 +19,36 @@ from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
 from kvstore.model.instances import Instance
-from tests.support.envoys import Discovery, Envoy
+from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateway_api import document, header, path, route, rule
-from tests.support.grpc_programs import Caller, Shop
+from tests.support.grpc_programs import ProxylessClient, Shop
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
-from tests.support.web_programs import Answer, Program, ask
+from tests.support.web_programs import BackendResponse, EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 
 VERSIONS = ("v1", "v2")
 
 
-class World:
+class MeshSetup:
     """Sidecars for `order` and for a client in another namespace, plus HTTP and gRPC backends."""
 
     def __init__(self, directory: Path) -> None:
-        self.programs = {each: Program(each) for each in VERSIONS}
+        self.backends = {each: EchoBackend(each) for each in VERSIONS}
         self.shops = {each: Shop(each) for each in VERSIONS}
         ports = {
-            "web": {name: {"main": each.server_port} for name, each in self.programs.items()},
+            "web": {name: {"main": each.server_port} for name, each in self.backends.items()},
             "calls": {name: {"grpc": each.port} for name, each in self.shops.items()},
         }
         self.services = services(
             *(
-                Instance("shop", service, name, "127.0.0.1", told, version=name)
+                Instance("shop", service, name, "127.0.0.1", instance_ports, version=name)
                 for service, by_version in ports.items()
-                for name, told in by_version.items()
+                for name, instance_ports in by_version.items()
             )
         )
-        self.discovery = Discovery(Translation(Policies([]), self.services))
+        self.discovery = XdsServer(Translation(Policies([]), self.services))
         self.ports = dict(zip((8080, 9090), free_ports(2), strict=True))
         self.sidecars = [
             self._sidecar(directory, "shop/order/1", 1),
@@ -66,43 +66,45 @@ class World:
 
     def publish(self, *documents: dict[str, Any]) -> None:
         self.discovery.publish(self.translation(documents))
-        assert self.discovery.refused == []
+        assert self.discovery.nacks == []
 
     def translation(self, documents: Iterable[dict[str, Any]]) -> Translation:
         found = read(yaml.dump_all(documents), "documents.yaml", Scope("shop"))
-        assert not found.mistakes, "\n".join(map(str, found.mistakes))
+        assert not found.errors, "\n".join(map(str, found.errors))
         return Translation(Policies(found.documents), self.services)
 
-    def ask(
+    def request(
         self, url: str = "/", *, guest: bool = False, port: int = 8080, **headers: str
-    ) -> Answer:
+    ) -> BackendResponse:
         """Sends a request to `web` from `order`, or from the client in the other namespace."""
-        return ask((f"127.3.{2 if guest else 1}.1", self.ports[port]), url, headers)
+        return http_request((f"127.3.{2 if guest else 1}.1", self.ports[port]), url, headers)
 
     def stop(self) -> None:
         for each in self.sidecars:
             each.stop()
         self.discovery.stop()
-        for each in (*self.programs.values(), *self.shops.values()):
+        for each in (*self.backends.values(), *self.shops.values()):
             each.stop()
 
 
 @contextmanager
-def program(world: World, documents: Iterable[dict[str, Any]]) -> Iterator[Caller]:
+def proxyless_client(
+    env: MeshSetup, documents: Iterable[dict[str, Any]]
+) -> Iterator[ProxylessClient]:
     """Starts a proxyless gRPC client."""
-    discovery = Discovery(world.translation(documents))
-    caller = Caller(discovery.port)
+    discovery = XdsServer(env.translation(documents))
+    caller = ProxylessClient(discovery.port)
     try:
         yield caller
-        assert discovery.refused == []
+        assert discovery.nacks == []
     finally:
         caller.stop()
         discovery.stop()
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    found = World(tmp_path_factory.mktemp("mesh"))
+def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshSetup]:
+    found = MeshSetup(tmp_path_factory.mktemp("mesh"))
     yield found
     found.stop()
 
@@ -160,11 +162,11 @@ CANARIES = {
 
 
 @pytest.mark.parametrize("kind", CANARIES)
-def test_canary_with_istio_and_gateway_api_resources(world: World, kind: str) -> None:
-    world.publish(*CANARIES[kind]("web"))
-    requests = Counter(world.ask().program for _ in range(300))
-    assert {world.ask(**{"x-user": "b"}).program for _ in range(10)} == {"v2"}
-    with program(world, CANARIES[kind]("calls")) as caller:
+def test_canary_with_istio_and_gateway_api_resources(env: MeshSetup, kind: str) -> None:
+    env.publish(*CANARIES[kind]("web"))
+    requests = Counter(env.request().program for _ in range(300))
+    assert {env.request(**{"x-user": "b"}).program for _ in range(10)} == {"v2"}
+    with proxyless_client(env, CANARIES[kind]("calls")) as caller:
         calls = Counter(caller.call("calls", 300))
         assert set(caller.call("calls", 10, x_user="b")) == {"v2"}
     for found in (requests, calls):
@@ -172,8 +174,8 @@ def test_canary_with_istio_and_gateway_api_resources(world: World, kind: str) ->
         assert 10 <= found["v2"] <= 55
 
 
-def test_paths_and_ports(world: World) -> None:
-    world.publish(
+def test_paths_and_ports(env: MeshSetup) -> None:
+    env.publish(
         *versions("web"),
         route(
             "a",
@@ -182,20 +184,20 @@ def test_paths_and_ports(world: World) -> None:
             parentRefs=to_service("web", port=8080),
         ),
     )
-    assert world.ask("/v1").program == "v1"
-    assert world.ask("/v2/more").program == "v2"
-    assert world.ask("/v2more").status == 404
-    assert world.ask("/v2more", port=9090).status == 200
+    assert env.request("/v1").program == "v1"
+    assert env.request("/v2/more").program == "v2"
+    assert env.request("/v2more").status == 404
+    assert env.request("/v2more", port=9090).status == 200
 
 
-def test_tcp_route_applies_to_http_requests(world: World) -> None:
-    world.publish(
+def test_tcp_route_applies_to_http_requests(env: MeshSetup) -> None:
+    env.publish(
         *versions("web"), route("a", rule("web-v2"), kind="TCPRoute", parentRefs=to_service("web"))
     )
-    assert {world.ask().program for _ in range(10)} == {"v2"}
+    assert {env.request().program for _ in range(10)} == {"v2"}
 
 
-def test_consumer_route_applies_only_to_its_namespace(world: World) -> None:
+def test_consumer_route_applies_only_to_its_namespace(env: MeshSetup) -> None:
     marked = [{"type": "ResponseHeaderModifier"}]
     own, theirs = (
         [{**marked[0], "responseHeaderModifier": {"set": [{"name": "x-by", "value": by}]}}]
@@ -210,19 +212,19 @@ def test_consumer_route_applies_only_to_its_namespace(world: World) -> None:
             {"backendRefs": [{"name": "web", "namespace": "shop", "port": 8080}], "filters": theirs}
         ],
     )
-    world.publish(guest)
-    assert world.ask(guest=True).headers["x-by"] == "far"
-    assert "x-by" not in world.ask().headers
-    world.publish(route("web", rule("web", filters=own), parentRefs=to_service("web")), guest)
-    assert world.ask(guest=True).headers["x-by"] == "far"
-    assert world.ask().headers["x-by"] == "shop"
+    env.publish(guest)
+    assert env.request(guest=True).headers["x-by"] == "far"
+    assert "x-by" not in env.request().headers
+    env.publish(route("web", rule("web", filters=own), parentRefs=to_service("web")), guest)
+    assert env.request(guest=True).headers["x-by"] == "far"
+    assert env.request().headers["x-by"] == "shop"
 
 
-def test_a_missing_backend_fails_its_share(world: World) -> None:
-    world.publish(route("a", rule({"web": 1, "misspelt": 1}), parentRefs=to_service("web")))
-    assert {world.ask().status for _ in range(40)} == {200, 500}
+def test_a_missing_backend_fails_its_share(env: MeshSetup) -> None:
+    env.publish(route("a", rule({"web": 1, "misspelt": 1}), parentRefs=to_service("web")))
+    assert {env.request().status for _ in range(40)} == {200, 500}
     rules = rule({"calls": 1, "misspelt": 1}), rule("misspelt", header(**{"x-user": "b"}))
     calls = route("a", *rules, kind="GRPCRoute", parentRefs=to_service("calls"))
-    with program(world, [calls]) as caller:
+    with proxyless_client(env, [calls]) as caller:
         assert set(caller.call("calls", 40)) - set(VERSIONS) == {"UNAVAILABLE"}
         assert caller.call("calls", x_user="b") == ["UNAVAILABLE"]

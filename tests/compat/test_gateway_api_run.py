@@ -17,29 +17,29 @@ from kvstore.base.tls_contexts import web_context
 from kvstore.client import Client, mesh
 from kvstore.mesh.status.summary import sections
 from tests.support.agents import GatewayAgent
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import envoy
 from tests.support.gateway_api import document, gateway, listener, path, route, rule
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import Program
+from tests.support.web_programs import EchoBackend
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 
-class World:
+class GatewaySetup:
     """A gateway with a credentials directory, in front of an HTTPS backend."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
-        self.authority = Authority(directory / "authority")
+        self.authority = CertificateAuthority(directory / "authority")
         self.certificates = directory / "certificates"
         self.put("shop", self.issue("shop"))
-        self.program = Program("payment", self.issue("inside"))
+        self.backend = EchoBackend("payment", self.issue("inside"))
         self.client = Client(endpoints)
         for name in ("payment", "other"):
             self.client.registry.register(
-                name, port=self.program.server_port, address="127.0.0.1", namespace="default"
+                name, port=self.backend.server_port, address="127.0.0.1", namespace="default"
             )
         plain, self.secure, self.mutual, self.stream = free_ports(4)
         self.agent = GatewayAgent(
@@ -51,10 +51,10 @@ class World:
         )
         until(lambda: "is listening on" in self.agent.output(), "a gateway", timeout_s=30.0)
 
-    def issue(self, name: str) -> Issued:
+    def issue(self, name: str) -> IssuedCertificate:
         return self.authority.issue(hosts=[f"{name}.example.com"])
 
-    def put(self, name: str, issued: Issued) -> None:
+    def put(self, name: str, issued: IssuedCertificate) -> None:
         folder = self.certificates / name
         folder.mkdir(parents=True)
         for file, source in {
@@ -78,7 +78,9 @@ class World:
             if each["type"] == type_
         }
 
-    def ask(self, port: int, url: str = "/", client: Issued | None = None) -> tuple[int, str]:
+    def request(
+        self, port: int, url: str = "/", client: IssuedCertificate | None = None
+    ) -> tuple[int, str]:
         """Returns the status and the body. The status is 0 if the connection fails."""
         context = web_context(str(self.authority.file))
         if client:
@@ -88,8 +90,8 @@ class World:
             plain = socket.create_connection(("127.0.0.1", port), timeout=10)
             connection.sock = context.wrap_socket(plain, server_hostname=connection.host)
             connection.request("GET", url)
-            answer = connection.getresponse()
-            return answer.status, answer.read().decode()
+            response = connection.getresponse()
+            return response.status, response.read().decode()
         except OSError:
             return 0, ""
         finally:
@@ -97,16 +99,16 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
+def env(tmp_path: Path) -> Iterator[GatewaySetup]:
     envoy()
     with make_cluster(tmp_path) as cluster:
-        found = World(tmp_path, cluster.endpoints)
+        found = GatewaySetup(tmp_path, cluster.endpoints)
         try:
             yield found
             assert found.agent.stop() == 0
         finally:
             found.agent.close()
-            found.program.stop()
+            found.backend.stop()
             found.client.close()
             print(found.agent.log())
 
@@ -126,18 +128,18 @@ def encrypted(service: str, name: str, **more: Any) -> dict[str, Any]:
     )
 
 
-def test_end_to_end_https(world: World) -> None:
+def test_end_to_end_https(env: GatewaySetup) -> None:
     tls = {"certificateRefs": [{"name": "shop"}]}
     clients = {"caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": "shop"}]}
     documents = [
         gateway(
-            listener("secure", port=world.secure, protocol="HTTPS", tls=tls),
-            listener("mutual", port=world.mutual, protocol="HTTPS", tls=tls),
-            listener("stream", port=world.stream, protocol="TLS", tls=tls),
+            listener("secure", port=env.secure, protocol="HTTPS", tls=tls),
+            listener("mutual", port=env.mutual, protocol="HTTPS", tls=tls),
+            listener("stream", port=env.stream, protocol="TLS", tls=tls),
             tls={
                 "frontend": {
                     "default": {},
-                    "perPort": [{"port": world.mutual, "tls": {"validation": clients}}],
+                    "perPort": [{"port": env.mutual, "tls": {"validation": clients}}],
                 }
             },
         ),
@@ -148,51 +150,51 @@ def test_end_to_end_https(world: World) -> None:
     ]
     for each in documents:
         each["metadata"]["namespace"] = "default"
-    answer = world.client.call(mesh.apply({"a.yaml": yaml.dump_all(documents)}))
-    assert answer.accepted, answer.problems
-    until(lambda: world.ask(world.secure)[0] == 200, "an HTTPS request succeeds")
-    assert world.ask(world.secure, "/other")[0] == 503, (
+    response = env.client.call(mesh.apply({"a.yaml": yaml.dump_all(documents)}))
+    assert response.accepted, response.problems
+    until(lambda: env.request(env.secure)[0] == 200, "an HTTPS request succeeds")
+    assert env.request(env.secure, "/other")[0] == 503, (
         "the backend's certificate is for another name"
     )
-    until(lambda: world.ask(world.mutual, client=world.issue("ann"))[0] == 200, "an answer")
-    assert world.ask(world.mutual)[0] == 0, "a client without a certificate must be rejected"
-    until(lambda: world.ask(world.stream)[0] == 200, "a request through the TLSRoute succeeds")
-    check_status(world)
-    check_namespace_labels(world)
+    until(lambda: env.request(env.mutual, client=env.issue("ann"))[0] == 200, "an answer")
+    assert env.request(env.mutual)[0] == 0, "a client without a certificate must be rejected"
+    until(lambda: env.request(env.stream)[0] == 200, "a request through the TLSRoute succeeds")
+    check_status(env)
+    check_namespace_labels(env)
 
 
-def check_status(world: World) -> None:
+def check_status(env: GatewaySetup) -> None:
     """Only listeners that Envoy serves are Programmed."""
-    until(lambda: {*world.reasons("edge", "Programmed").values()} == {"Programmed"}, "Programmed")
+    until(lambda: {*env.reasons("edge", "Programmed").values()} == {"Programmed"}, "Programmed")
     (free,) = free_ports(1)
     with socket.create_server(("127.0.0.1", 0)) as occupied:
         tls = {"certificateRefs": [{"name": "shop"}]}
-        world.apply(
+        env.apply(
             gateway(
                 listener("free", port=free),
                 listener("busy", port=occupied.getsockname()[1]),
-                listener("shadowed", port=world.secure, protocol="HTTPS", tls=tls),
+                listener("shadowed", port=env.secure, protocol="HTTPS", tls=tls),
                 name="second",
             )
         )
-        until(lambda: world.reasons("second", "Programmed")[""] == "Programmed", "Programmed")
-        assert world.reasons("second", "Accepted") == {
+        until(lambda: env.reasons("second", "Programmed")[""] == "Programmed", "Programmed")
+        assert env.reasons("second", "Accepted") == {
             "": "ListenersNotValid",
             "listener free": "Accepted",
             "listener busy": "PortUnavailable",
             "listener shadowed": "PortUnavailable",
         }
         socket.create_connection(("127.0.0.1", free), timeout=10).close()
-        world.client.call(mesh.delete([mesh.Name("gtw", "second", "shop")]))
+        env.client.call(mesh.delete([mesh.Name("gtw", "second", "shop")]))
 
 
-def check_namespace_labels(world: World) -> None:
+def check_namespace_labels(env: GatewaySetup) -> None:
     """A running gateway attaches and detaches routes when only the labels change."""
     (port,) = free_ports(1)
     allowed = {"namespaces": {"from": "Selector", "selector": {"matchLabels": {"public": "yes"}}}}
     tls = {"certificateRefs": [{"name": "shop"}]}
     redirect = {"filters": [{"type": "RequestRedirect", "requestRedirect": {"port": 1}}]}
-    world.apply(
+    env.apply(
         gateway(
             listener(port=port, protocol="HTTPS", tls=tls, allowedRoutes=allowed), name="third"
         ),
@@ -201,8 +203,8 @@ def check_namespace_labels(world: World) -> None:
 
     def expect(label: str, status: int) -> None:
         metadata = {"name": "shop", "labels": {"public": label}}
-        world.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
-        until(lambda: world.ask(port)[0] == status, f"status {status}")
+        env.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+        until(lambda: env.request(port)[0] == status, f"status {status}")
 
     expect("no", 404)
     expect("yes", 302)

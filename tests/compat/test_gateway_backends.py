@@ -14,7 +14,16 @@ import pytest
 
 from kvstore.model.instances import Instance, Status
 from tests.support.endpoint_slices import endpoint, endpoint_slice, service
-from tests.support.gateway_api import Front, document, gateway, listener, outcome, path, route, rule
+from tests.support.gateway_api import (
+    GatewayFixture,
+    document,
+    gateway,
+    listener,
+    outcome,
+    path,
+    route,
+    rule,
+)
 from tests.support.quiet import until
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
@@ -24,30 +33,32 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 
 @pytest.fixture(scope="module")
-def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Front]:
-    running = Front(tmp_path_factory.mktemp("gateway"))
+def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayFixture]:
+    running = GatewayFixture(tmp_path_factory.mktemp("gateway"))
     yield running
     running.stop()
 
 
-def register(front: Front, *instances: Instance) -> None:
+def register(front: GatewayFixture, *instances: Instance) -> None:
     front.gateway.services = {**front.gateway.services, **services(*instances)}
 
 
-def outcomes(front: Front, url: str, count: int) -> Counter[str | int]:
-    return Counter(outcome(front.ask(f"GET any.example.com{url}")) for _ in range(count))
+def outcomes(front: GatewayFixture, url: str, count: int) -> Counter[str | int]:
+    return Counter(outcome(front.request(f"GET any.example.com{url}")) for _ in range(count))
 
 
-def test_missing_backend_returns_500_and_one_without_ready_instances_503(front: Front) -> None:
+def test_missing_backend_returns_500_and_one_without_ready_instances_503(
+    front: GatewayFixture,
+) -> None:
     register(front, Instance("shop", "down", "1", "127.0.0.1", {"main": 1}, override=Status.DOWN))
     names = ("one", "misspelt", "declared", "down")
     rules = (rule(name, path(f"/{name}")) for name in names)
     front.publish(gateway(), service("declared"), route("a", *rules))
-    found = {name: outcome(front.ask(f"GET any.example.com/{name}")) for name in names}
+    found = {name: outcome(front.request(f"GET any.example.com/{name}")) for name in names}
     assert found == {"one": "one", "misspelt": 500, "declared": 503, "down": 503}
 
 
-def test_invalid_backends_fail_their_share_of_the_requests(front: Front) -> None:
+def test_invalid_backends_fail_their_share_of_the_requests(front: GatewayFixture) -> None:
     split = rule({"one": 2, "misspelt": 1}, path("/split"))
     split["backendRefs"].append({"name": "away", "namespace": "far", "port": 8080})  # no grant
     idle = rule({"one": 0, "misspelt": 1}, path("/idle"))
@@ -60,7 +71,7 @@ def test_invalid_backends_fail_their_share_of_the_requests(front: Front) -> None
     assert outcomes(front, "/unused", 10) == {"one": 10}
 
 
-def test_invalid_backends_of_a_grpc_route_are_unavailable(front: Front) -> None:
+def test_invalid_backends_of_a_grpc_route_are_unavailable(front: GatewayFixture) -> None:
     def statuses(backends: dict[str, int], count: int) -> set[str]:
         front.publish(gateway(), route("a", rule(backends), kind="GRPCRoute"))
         found = set()
@@ -75,7 +86,7 @@ def test_invalid_backends_of_a_grpc_route_are_unavailable(front: Front) -> None:
     assert statuses({"calls": 1, "misspelt": 1}, 40) == {"OK", "UNAVAILABLE"}
 
 
-def test_connections_to_a_missing_backend_are_closed(front: Front) -> None:
+def test_connections_to_a_missing_backend_are_closed(front: GatewayFixture) -> None:
     (port,) = free_ports(1)
     front.publish(
         gateway(listener(port=port, protocol="TCP")), route("a", rule("misspelt"), kind="TCPRoute")
@@ -84,7 +95,7 @@ def test_connections_to_a_missing_backend_are_closed(front: Front) -> None:
         assert connection.recv(1) == b""
 
 
-def test_udp_senders_are_split_by_weight(front: Front) -> None:
+def test_udp_senders_are_split_by_weight(front: GatewayFixture) -> None:
     port, fixed_port = free_ports(2)
     with ExitStack() as stack:
 
@@ -131,13 +142,13 @@ def test_udp_senders_are_split_by_weight(front: Front) -> None:
         assert 20 < 250 - counts.total() < 85, "the missing backend's share is dropped"
 
 
-def test_gateway_applies_endpoint_slice_changes(front: Front) -> None:
+def test_gateway_applies_endpoint_slice_changes(front: GatewayFixture) -> None:
     def reached(**ready: bool) -> set[str | int]:
         slices = (
             endpoint_slice(
                 f"manual-{name}",
                 endpoint("127.0.0.1", ready=is_ready),
-                ports=[{"name": "web", "port": front.programs[name].server_port}],
+                ports=[{"name": "web", "port": front.applications[name].server_port}],
             )
             for name, is_ready in ready.items()
         )
@@ -150,7 +161,7 @@ def test_gateway_applies_endpoint_slice_changes(front: Front) -> None:
     assert reached() == {503}
 
 
-def test_the_longer_path_takes_precedence_between_resources(front: Front) -> None:
+def test_the_longer_path_takes_precedence_between_resources(front: GatewayFixture) -> None:
     def virtual_service(name: str, **prefixes: str) -> dict[str, object]:
         http = [
             {"match": [{"uri": {"prefix": prefix}}], "route": [{"destination": {"host": to}}]}
@@ -169,5 +180,7 @@ def test_the_longer_path_takes_precedence_between_resources(front: Front) -> Non
         virtual_service("b-newer", two="/pay/cards", three="/pay"),
         route("c-newest", rule("three", path("/pay/cards/gold"))),
     )
-    wanted = {"/pay": "one", "/pay/own": "one", "/pay/cards": "two", "/pay/cards/gold": "three"}
-    assert {url: outcome(front.ask(f"GET any.example.com{url}")) for url in wanted} == wanted
+    expected = {"/pay": "one", "/pay/own": "one", "/pay/cards": "two", "/pay/cards/gold": "three"}
+    assert {
+        url: outcome(front.request(f"GET any.example.com{url}")) for url in expected
+    } == expected

@@ -16,12 +16,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.client import Client, mesh
 from tests.support.agents import GatewayAgent
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import envoy
 from tests.support.gateway_api import document
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import Program, ask
+from tests.support.web_programs import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
@@ -36,9 +36,9 @@ class Site:
         self.client = client
         self.credentials = directory / "credentials"
         self.credentials.mkdir()
-        self.authority = Authority(directory / "authority")
+        self.authority = CertificateAuthority(directory / "authority")
 
-    def put(self, directory: str, name: str = "") -> Issued:
+    def put(self, directory: str, name: str = "") -> IssuedCertificate:
         issued = self.authority.issue(name or "server")
         path = self.credentials / directory
         path.mkdir(parents=True, exist_ok=True)
@@ -89,7 +89,7 @@ def presented(port: int, host: str) -> bytes | None:
         return None
 
 
-def der(issued: Issued) -> bytes:
+def der(issued: IssuedCertificate) -> bytes:
     return issued.certificate.public_bytes(Encoding.DER)
 
 
@@ -147,7 +147,7 @@ def test_a_certificate_serves_only_its_namespace(site: Site) -> None:
 
 
 def test_each_gateway_presents_its_own_client_certificate(site: Site) -> None:
-    backend = Program("vault", site.authority.issue(hosts=["vault.test"]))
+    backend = EchoBackend("vault", site.authority.issue(hosts=["vault.test"]))
     clients: list[str] = []
 
     def note_client(connection: Any, _address: Any) -> bool:
@@ -171,7 +171,7 @@ def test_each_gateway_presents_its_own_client_certificate(site: Site) -> None:
 
     def status(name: str, port: int = port) -> int:
         try:
-            return ask(("127.0.0.1", port), headers={"host": f"{name}.test"}).status
+            return http_request(("127.0.0.1", port), headers={"host": f"{name}.test"}).status
         except OSError:
             return 0
 

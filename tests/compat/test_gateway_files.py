@@ -16,11 +16,11 @@ import pytest
 from kvstore.base.tls_contexts import web_context
 from kvstore.client import Client, mesh
 from tests.support.agents import GatewayAgent
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import envoy
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import Program, ask
+from tests.support.web_programs import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
@@ -51,16 +51,16 @@ spec:
 """
 
 
-class World:
+class GatewaySetup:
     """A gateway with a credentials directory and an access log."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
         self.log = directory / "access.log"
         self.certificates = directory / "certificates"
-        self.authority = Authority(directory / "authority")
+        self.authority = CertificateAuthority(directory / "authority")
         self.plain, self.secure = free_ports(2)
         self.put("shop", self.issue("shop"))
-        self.payment = Program("payment")
+        self.payment = EchoBackend("payment")
         self.client = Client(endpoints)
         self.client.registry.register("payment", port=self.payment.server_port, address="127.0.0.1")
         self.file = directory / "file.pem"
@@ -76,10 +76,10 @@ class World:
         )
         until(lambda: "is listening on" in self.agent.output(), "a gateway", timeout_s=30.0)
 
-    def issue(self, name: str) -> Issued:
+    def issue(self, name: str) -> IssuedCertificate:
         return self.authority.issue(hosts=[f"{name}.example.com"])
 
-    def put(self, name: str, issued: Issued) -> None:
+    def put(self, name: str, issued: IssuedCertificate) -> None:
         """Installs a certificate by atomically swapping a symlink, as Kubernetes does."""
         folder = self.certificates / name
         new = folder / f"..{issued.cert.stem}"
@@ -87,14 +87,14 @@ class World:
         shutil.copy(issued.cert, new / "tls.crt")
         shutil.copy(issued.key, new / "tls.key")
         shutil.copy(self.authority.file, new / "ca.crt")
-        draft = folder / "..next"
-        draft.symlink_to(new.name)
-        draft.replace(folder / "..data")
+        next_link = folder / "..next"
+        next_link.symlink_to(new.name)
+        next_link.replace(folder / "..data")
         for each in ("tls.crt", "tls.key", "ca.crt"):
             if not (folder / each).is_symlink():
                 (folder / each).symlink_to(f"..data/{each}")
 
-    def connect(self, name: str, client: Issued | None = None) -> HTTPSConnection:
+    def connect(self, name: str, client: IssuedCertificate | None = None) -> HTTPSConnection:
         context = web_context(str(self.authority.file))
         if client:
             context.load_cert_chain(client.cert, client.key)
@@ -103,25 +103,25 @@ class World:
         connection.sock = context.wrap_socket(plain, server_hostname=connection.host)
         return connection
 
-    def shown(self, name: str) -> int:
+    def served_serial(self, name: str) -> int:
         """Returns the serial number of the served certificate, or 0 if the handshake fails."""
         try:
             connection = self.connect(name)
         except (ssl.SSLError, OSError):
             return 0
-        told: Any = connection.sock.getpeercert()
+        certificate: Any = connection.sock.getpeercert()
         connection.close()
-        return int(told["serialNumber"], 16)
+        return int(certificate["serialNumber"], 16)
 
     def lines(self, file: Path) -> list[dict[str, Any]]:
         return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
+def env(tmp_path: Path) -> Iterator[GatewaySetup]:
     envoy()
     with make_cluster(tmp_path) as cluster:
-        found = World(tmp_path, cluster.endpoints)
+        found = GatewaySetup(tmp_path, cluster.endpoints)
         try:
             yield found
             assert found.agent.stop() == 0
@@ -134,40 +134,42 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 def status(connection: HTTPSConnection, path: str = "/") -> int:
     connection.request("GET", path)
-    answer = connection.getresponse()
-    answer.read()
-    return answer.status
+    response = connection.getresponse()
+    response.read()
+    return response.status
 
 
 @pytest.mark.nightly
-def test_certificate_and_access_log_rotation(world: World) -> None:
-    until(lambda: world.shown("shop"), "a certificate")
-    before = world.connect("shop")
+def test_certificate_and_access_log_rotation(env: GatewaySetup) -> None:
+    until(lambda: env.served_serial("shop"), "a certificate")
+    before = env.connect("shop")
     assert status(before, '/a"b?token=secret') == 200
-    assert world.shown("pay") == 0
-    assert "cannot use credential 'default/pay'" in world.agent.log()
-    new, pay = world.issue("shop"), world.issue("pay")
-    world.put("shop", new)
-    world.put("pay", pay)
-    until(lambda: world.shown("shop") == new.certificate.serial_number, "the new certificate")
-    until(lambda: world.shown("pay") == pay.certificate.serial_number, "the added certificate")
+    assert env.served_serial("pay") == 0
+    assert "cannot use credential 'default/pay'" in env.agent.log()
+    new, pay = env.issue("shop"), env.issue("pay")
+    env.put("shop", new)
+    env.put("pay", pay)
+    until(lambda: env.served_serial("shop") == new.certificate.serial_number, "the new certificate")
+    until(
+        lambda: env.served_serial("pay") == pay.certificate.serial_number, "the added certificate"
+    )
     assert status(before) == 200, "open connections must survive the rotation"
-    for written in (world.issue("file"), world.issue("file")):
-        world.file.write_bytes(written.cert.read_bytes() + written.key.read_bytes())
-        until(lambda: world.shown("file") == written.certificate.serial_number, "a file")  # noqa: B023
+    for written in (env.issue("file"), env.issue("file")):
+        env.file.write_bytes(written.cert.read_bytes() + written.key.read_bytes())
+        until(lambda: env.served_serial("file") == written.certificate.serial_number, "a file")  # noqa: B023
     with pytest.raises((ssl.SSLError, OSError)):
-        status(world.connect("pay"))
-    assert status(world.connect("pay", world.issue("ann"))) == 200
+        status(env.connect("pay"))
+    assert status(env.connect("pay", env.issue("ann"))) == 200
 
-    until(lambda: len(world.lines(world.log)) >= 3, "access log entries")
-    (first, *_) = world.lines(world.log)
-    host = f"shop.example.com:{world.secure}"
+    until(lambda: len(env.lines(env.log)) >= 3, "access log entries")
+    (first, *_) = env.lines(env.log)
+    host = f"shop.example.com:{env.secure}"
     assert (first["path"], first["status"], first["host"]) == ("/a%22b", 200, host)
-    assert first["instance"] == f"127.0.0.1:{world.payment.server_port}"
-    assert "secret" not in world.log.read_text()
-    aside = world.log.rename(world.log.with_suffix(".1"))
-    until(lambda: "reopened access log" in world.agent.log(), "another file")
-    ask(("127.0.0.1", world.plain), "/next", {"host": "payment.lb.kv.local"})
-    until(lambda: world.lines(world.log), "an entry in the new file")
-    assert [each["path"] for each in world.lines(world.log)] == ["/next"]
+    assert first["instance"] == f"127.0.0.1:{env.payment.server_port}"
+    assert "secret" not in env.log.read_text()
+    aside = env.log.rename(env.log.with_suffix(".1"))
+    until(lambda: "reopened access log" in env.agent.log(), "another file")
+    http_request(("127.0.0.1", env.plain), "/next", {"host": "payment.lb.kv.local"})
+    until(lambda: env.lines(env.log), "an entry in the new file")
+    assert [each["path"] for each in env.lines(env.log)] == ["/next"]
     assert "/next" not in aside.read_text()

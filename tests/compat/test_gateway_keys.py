@@ -17,7 +17,7 @@ from tests.support.member_thread import member_thread
 from tests.support.quiet import until
 from tests.support.servers import free_ports
 from tests.support.streams import Streams
-from tests.support.web_programs import Program, ask
+from tests.support.web_programs import EchoBackend, http_request
 from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.compat
@@ -80,8 +80,8 @@ def listener(port: int) -> dict[str, Any]:
 def test_envoy_enforces_usage_plan(tmp_path: Path) -> None:
     envoy()
     (port,) = free_ports(1)
-    door = "127.0.0.1", port
-    program = Program("payment")
+    address = "127.0.0.1", port
+    backend = EchoBackend("payment")
     with member_thread(tmp_path / "member") as member:
         member_port = int(member.address.rpartition(":")[2])
         assert member.type("gateway plan set gold --per-day 3 --service payment").exit_code == 0
@@ -90,33 +90,36 @@ def test_envoy_enforces_usage_plan(tmp_path: Path) -> None:
             tmp_path,
             SimpleNamespace(port=member_port),
             {},
-            collector=program.server_port,
+            collector=backend.server_port,
             listeners=[listener(port)],
         )
         try:
-            nobody = ask(door)
-            assert (nobody.status, nobody.headers["content-type"]) == (401, "application/json")
-            assert nobody.told["error"] == "no_key"
+            anonymous = http_request(address)
+            assert (anonymous.status, anonymous.headers["content-type"]) == (
+                401,
+                "application/json",
+            )
+            assert anonymous.payload["error"] == "no_key"
 
-            passed = ask(door, headers={"X-API-Key": key, "x-api-client": "root"})
+            passed = http_request(address, headers={"X-API-Key": key, "x-api-client": "root"})
             assert passed.program == "payment"
-            assert passed.told["headers"]["x-api-client"] == "alice"
-            assert passed.told["headers"]["x-api-plan"] == "gold"
-            assert "x-api-key" not in passed.told["headers"]
+            assert passed.payload["headers"]["x-api-client"] == "alice"
+            assert passed.payload["headers"]["x-api-plan"] == "gold"
+            assert "x-api-key" not in passed.payload["headers"]
             assert passed.headers["ratelimit-limit"] == "3"
             assert passed.headers["ratelimit-remaining"] == "2"
 
-            codes = [ask(door, headers={"x-api-key": key}).status for _ in range(3)]
+            codes = [http_request(address, headers={"x-api-key": key}).status for _ in range(3)]
             assert codes == [200, 200, 429]
-            over = ask(door, headers={"x-api-key": key})
+            over = http_request(address, headers={"x-api-key": key})
             assert over.headers["retry-after"] == over.headers["ratelimit-reset"]
-            assert over.told["error"] == "over_quota"
+            assert over.payload["error"] == "over_quota"
             usage = member.type("gateway usage --key alice -w json")
             (day,) = json.loads(usage.stdout)
             assert (day["passed"], day["refused"]) == (3, 2)
         finally:
             proxy.stop()
-            program.stop()
+            backend.stop()
 
 
 LIVE = """
@@ -149,10 +152,10 @@ def test_api_key_in_url_is_hidden_from_backend_and_traces(tmp_path: Path) -> Non
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     from tests.support.gateways import Gateway
 
-    program, spans = Program("live"), ZipkinCollector()
-    gateway = Gateway(tmp_path, {"live": program.server_port}, LIVE, collector=spans.server_port)
+    backend, spans = EchoBackend("live"), ZipkinCollector()
+    gateway = Gateway(tmp_path, {"live": backend.server_port}, LIVE, collector=spans.server_port)
     try:
-        assert gateway.discovery.refused == []
+        assert gateway.discovery.nacks == []
         for path, status, left in (
             ("/pay?api_key=good", 200, "/pay"),
             ("/pay?b=%2f&&api_key=good&a&api_key=bad", 200, "/pay?b=%2f&&a"),
@@ -161,23 +164,23 @@ def test_api_key_in_url_is_hidden_from_backend_and_traces(tmp_path: Path) -> Non
             ("/prices?api_key=good", 200, "/prices"),
             ("/nowhere?api_key=good", 404, ""),
         ):
-            answer = gateway.ask("live", path)
-            assert answer.status == status, path
+            response = gateway.request("live", path)
+            assert response.status == status, path
             if left:
-                assert answer.told["path"] == left
-                assert "x-api-key" not in answer.told["headers"]
-        assert gateway.ask("live", "/pay?api_key=bad", x_api_key="good").status == 200
+                assert response.payload["path"] == left
+                assert "x-api-key" not in response.payload["headers"]
+        assert gateway.request("live", "/pay?api_key=bad", x_api_key="good").status == 200
         for sent, status in (("Bearer good", 200), ("good", 200), ("Basic good", 401)):
-            answer = gateway.ask("live", "/pay", authorization=sent)
-            assert answer.status == status
+            response = gateway.request("live", "/pay", authorization=sent)
+            assert response.status == status
             if status == 200:
-                assert not {"authorization", "x-api-key"} & answer.told["headers"].keys()
+                assert not {"authorization", "x-api-key"} & response.payload["headers"].keys()
         until(lambda: len(urls(spans)) == 10, "a span for each request", timeout_s=20.0)
-        paths = [each.request.http.path for each in gateway.keys.asked]
+        paths = [each.request.http.path for each in gateway.keys.requests]
         assert [each for each in (*urls(spans), *paths) if "good" in each or "bad" in each] == []
     finally:
         gateway.stop()
-        program.stop()
+        backend.stop()
         spans.stop()
 
 

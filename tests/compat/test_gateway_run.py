@@ -22,12 +22,12 @@ import pytest
 from kvstore.client import Client, gateway
 from kvstore.client.registry import Health, Selection, Status
 from tests.support.agents import Agent, GatewayAgent
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import envoy
 from tests.support.foreign import leader_of
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import Program, ask
+from tests.support.web_programs import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
@@ -60,8 +60,8 @@ http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_
 
 def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
     envoy()
-    payment, redis = Program("payment"), free_ports(1)[0]
-    issued = Authority(tmp_path).issue(hosts=["localhost"])
+    payment, redis = EchoBackend("payment"), free_ports(1)[0]
+    issued = CertificateAuthority(tmp_path).issue(hosts=["localhost"])
     plain, secure = free_ports(2)
     flags = (f"--listen=http://127.0.0.1:{plain}", f"--listen=127.0.0.1:{secure}")
     flags += (
@@ -73,8 +73,8 @@ def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
     )
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
 
-        def kvstore(*words: str) -> Any:
-            command = [sys.executable, "-m", "kvstore.cli.main", "gateway", *words, "-w=json"]
+        def kvstore(*args: str) -> Any:
+            command = [sys.executable, "-m", "kvstore.cli.main", "gateway", *args, "-w=json"]
             command.append(f"--endpoints={cluster.endpoints}")
             return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
@@ -88,13 +88,13 @@ def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
                 "the address is logged",
             )
             at, named = ("127.0.0.1", plain), {"host": HOST}
-            refused = ask(at, headers=named)
-            assert (refused.status, refused.told["error"]) == (401, "no_key")
+            rejected = http_request(at, headers=named)
+            assert (rejected.status, rejected.payload["error"]) == (401, "no_key")
             kvstore("plan", "set", "gold", "--per-day", "2")
             named["x-api-key"] = kvstore("key", "create", "alice", "--plan", "gold")["key"]
-            answers = [ask(at, headers=named) for _ in range(3)]
-            assert [each.status for each in answers] == [200, 200, 429]
-            assert answers[0].told["headers"]["x-api-client"] == "alice"
+            responses = [http_request(at, headers=named) for _ in range(3)]
+            assert [each.status for each in responses] == [200, 200, 429]
+            assert responses[0].payload["headers"]["x-api-client"] == "alice"
             shown = subprocess.run(
                 ["openssl", "s_client", "-connect", f"127.0.0.1:{secure}"],
                 capture_output=True,
@@ -117,7 +117,7 @@ def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
 
 def test_leader_failure_causes_no_client_errors(tmp_path: Path) -> None:
     envoy()
-    payment, (port,) = Program("payment"), free_ports(1)
+    payment, (port,) = EchoBackend("payment"), free_ports(1)
     # Members wait 2.5 s for a new leader. These timings leave half of that as margin for load.
     quick = ("--heartbeat-interval=50", "--election-timeout=500")
     with (
@@ -135,8 +135,10 @@ def test_leader_failure_causes_no_client_errors(tmp_path: Path) -> None:
             until(lambda: client.registry.get_instances("gateway"), "a gateway", timeout_s=30.0)
 
             def call() -> tuple[int, int]:
-                answer = ask(("127.0.0.1", port), headers={"host": HOST, "x-api-key": key})
-                return answer.status, int(answer.headers.get("ratelimit-remaining", -1))
+                response = http_request(
+                    ("127.0.0.1", port), headers={"host": HOST, "x-api-key": key}
+                )
+                return response.status, int(response.headers.get("ratelimit-remaining", -1))
 
             assert [call() for _ in range(3)] == [(200, 89), (200, 88), (200, 87)]
             with ThreadPoolExecutor(8) as callers:
@@ -155,7 +157,7 @@ def test_leader_failure_causes_no_client_errors(tmp_path: Path) -> None:
 # ---- nightly restart test -----------------------------------------------------------------------
 
 
-class World:
+class GatewaySetup:
     """Three gateways in front of three instances of `payment`."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
@@ -179,10 +181,10 @@ class World:
     def start_payment(self, at: int) -> Agent:
         port = self._ports[at]
         self.state(at).unlink(missing_ok=True)
-        told = ("--service=payment", f"--id=payment-{at}", f"--port={port}", "--address=127.0.0.1")
-        told += ("--check=/health", "--check-interval=200ms", "--unhealthy-after=1")
+        flags = ("--service=payment", f"--id=payment-{at}", f"--port={port}", "--address=127.0.0.1")
+        flags += ("--check=/health", "--check-interval=200ms", "--unhealthy-after=1")
         command = (sys.executable, "-c", PAYMENT, str(port), str(self.state(at)))
-        return Agent(self._folder("payment"), self._endpoints, *told, "--", *command)
+        return Agent(self._folder("payment"), self._endpoints, *flags, "--", *command)
 
     def start_gateway(self, at: int) -> GatewayAgent:
         listen = f"--listen=127.0.0.1:{self._ports[3 + at]}"
@@ -199,24 +201,24 @@ class World:
                 timeout_s=60.0,
             )
 
-    def renew(self, turn: int) -> None:
+    def replace_instance(self, iteration: int) -> None:
         """Replaces an instance after a graceful stop, a crash or a failed check, and sometimes a
         gateway."""
-        at = turn % 3
+        at = iteration % 3
         agent = self.payments[at]
-        way = turn // 3 % 3
-        if way == 1:
+        failure_mode = iteration // 3 % 3
+        if failure_mode == 1:
             (pid,) = re.findall(r"started python\S*  pid=(\d+)", agent.log())
             os.kill(int(pid), signal.SIGKILL)
             agent.wait()
         else:
-            if way == 2:
+            if failure_mode == 2:
                 self.state(at).touch()
                 until(lambda: Status.DOWN in self.statuses("payment"), "a failed check")
             agent.stop()
         self.payments[at] = self.start_payment(at)
-        if turn % 10 == 9:
-            at = turn // 10 % 3
+        if iteration % 10 == 9:
+            at = iteration // 10 % 3
             assert self.gateways[at].stop() == 0
             self.gateways[at] = self.start_gateway(at)
         self.await_up()
@@ -235,28 +237,28 @@ class Caller:
     """Sends requests continuously, and reconnects to a random gateway when its connection
     closes."""
 
-    def __init__(self, world: World, key: str) -> None:
-        self.answers: Counter[str] = Counter()
-        self._world = world
+    def __init__(self, env: GatewaySetup, key: str) -> None:
+        self.responses: Counter[str] = Counter()
+        self._env = env
         self._headers = {"host": HOST, "x-api-key": key}
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
     def _connect(self) -> HTTPConnection:
-        found = random.choice(self._world.client.registry.get_instances("gateway").instances)
+        found = random.choice(self._env.client.registry.get_instances("gateway").instances)
         return HTTPConnection(found.address, found.port, timeout=20)
 
     def _run(self) -> None:
         connection = self._connect()
-        while not self._over.wait(0.005):
+        while not self._stop_event.wait(0.005):
             try:
                 connection.request("GET", "/", headers=self._headers)
-                answer = connection.getresponse()
-                self.answers[f"{answer.status} {answer.read().decode()}"] += 1
-                is_over = answer.will_close
+                response = connection.getresponse()
+                self.responses[f"{response.status} {response.read().decode()}"] += 1
+                is_over = response.will_close
             except (HTTPException, OSError) as error:
-                self.answers[repr(error)] += 1
+                self.responses[repr(error)] += 1
                 is_over = True
             if is_over:
                 connection.close()
@@ -264,15 +266,15 @@ class Caller:
         connection.close()
 
     def stop(self) -> None:
-        self._over.set()
+        self._stop_event.set()
         self._thread.join()
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
+def env(tmp_path: Path) -> Iterator[GatewaySetup]:
     envoy()
     with make_cluster(tmp_path, size=3) as cluster:
-        found = World(tmp_path, cluster.endpoints)
+        found = GatewaySetup(tmp_path, cluster.endpoints)
         try:
             yield found
         finally:
@@ -281,15 +283,15 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(7_200)
-def test_hundred_restarts_cause_no_client_errors(world: World) -> None:
-    world.client.call(gateway.set_plan("own"))
-    key = world.client.call(gateway.create_key("alice", "own")).key
-    callers = [Caller(world, key) for _ in range(4)]
+def test_hundred_restarts_cause_no_client_errors(env: GatewaySetup) -> None:
+    env.client.call(gateway.set_plan("own"))
+    key = env.client.call(gateway.create_key("alice", "own")).key
+    callers = [Caller(env, key) for _ in range(4)]
     try:
-        for turn in range(RESTARTS):
-            world.renew(turn)
-            answers = sum((each.answers for each in callers), Counter())
-            assert set(answers) == {"200 paid\n"}, f"restart {turn + 1}: {answers}"
+        for iteration in range(RESTARTS):
+            env.replace_instance(iteration)
+            responses = sum((each.responses for each in callers), Counter())
+            assert set(responses) == {"200 paid\n"}, f"restart {iteration + 1}: {responses}"
     finally:
         for caller in callers:
             caller.stop()

@@ -14,8 +14,8 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.client import Client, UnavailableError, mesh
 from tests.process.test_tls import https
-from tests.support.certificates import Authority
-from tests.support.foreign import SOURCES, build, kept, kept_go
+from tests.support.certificates import CertificateAuthority
+from tests.support.foreign import SOURCES, build, cached_build, cached_go_build
 from tests.support.grpc_programs import Shop
 from tests.support.quiet import until
 from tests.support.servers import Cluster, make_cluster
@@ -49,25 +49,25 @@ def python() -> list[str]:
 
 
 def go() -> list[str]:
-    return [kept_go("xds-go")]
+    return [cached_go_build("xds-go")]
 
 
 def java() -> list[str]:
-    def make(place: Path) -> None:
-        build(place, "mvn", "-q", "-B", "package", "dependency:copy-dependencies")
+    def make(source_dir: Path) -> None:
+        build(source_dir, "mvn", "-q", "-B", "package", "dependency:copy-dependencies")
 
-    target = kept("xds-java", make) / "target"
+    target = cached_build("xds-java", make) / "target"
     return [require("java"), "-cp", f"{target}/classes:{target}/dependency/*", "UseXds"]
 
 
 def node() -> list[str]:
-    def make(place: Path) -> None:
-        build(place, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
+    def make(source_dir: Path) -> None:
+        build(source_dir, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
 
-    return [require("node"), str(kept("xds-node", make) / "use_xds.js")]
+    return [require("node"), str(cached_build("xds-node", make) / "use_xds.js")]
 
 
-class Program:
+class GrpcClient:
     """A gRPC client process that is controlled through stdin."""
 
     def __init__(self, command: list[str], bootstrap: Path, log: Path) -> None:
@@ -115,7 +115,7 @@ def bootstrap(endpoints: str, *more: str) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-class World:
+class ProxylessSetup:
     """A gRPC client and the two services that it calls, each with two instances."""
 
     def __init__(
@@ -138,9 +138,9 @@ class World:
                 self.client.registry.register(
                     service, id=id, address="127.0.0.1", port=shop.port, version=VERSIONS[id]
                 )
-        self.program = Program(command, path, directory / "program.log")
+        self.grpc_client = GrpcClient(command, path, directory / "program.log")
 
-    def move(self, new: int) -> None:
+    def shift_traffic(self, new: int) -> None:
         """Routes `new` percent of the calls to the new version."""
         text = CANARY.format(host=self.service, old=100 - new, new=new)
 
@@ -154,16 +154,16 @@ class World:
 
     def drain(self, service: str, id: str, *, undo: bool = False) -> int:
         """Drains an instance and returns the number of clients that acknowledged it."""
-        told = self.client.registry.drain(service, id, undo=undo, wait=10).acknowledged
-        assert told and not told.laggards
-        return told.acknowledged
+        summary = self.client.registry.drain(service, id, undo=undo, wait=10).acknowledged
+        assert summary and not summary.laggards
+        return summary.acknowledged
 
-    def answers(self, *names: str, late: bool = False) -> Callable[[], bool]:
+    def served_by(self, *names: str, late: bool = False) -> Callable[[], bool]:
         """Returns a predicate that checks whether exactly these instances respond."""
-        return lambda: self.program.call(self.late if late else self.service) == {*names}
+        return lambda: self.grpc_client.call(self.late if late else self.service) == {*names}
 
     def stop(self) -> None:
-        self.program.stop()
+        self.grpc_client.stop()
         self.client.close()
         if not self.member.running:
             self.member.start()
@@ -180,39 +180,39 @@ LANGUAGES = (
 def test_client_applies_registry_changes(
     language: Callable[[], list[str]], cluster: Cluster, shops: dict[str, Shop], tmp_path: Path
 ) -> None:
-    world = World(cluster, shops, language(), tmp_path)
-    answers = world.answers
+    env = ProxylessSetup(cluster, shops, language(), tmp_path)
+    served_by = env.served_by
     try:
-        assert answers("a", "b")()
+        assert served_by("a", "b")()
 
         # Drain an instance. The Java client ACKs shortly before it applies the update.
-        assert world.drain(world.service, "a") == 1
-        until(answers("b"), "the drained instance receives no calls")
-        world.drain(world.service, "a", undo=True)
+        assert env.drain(env.service, "a") == 1
+        until(served_by("b"), "the drained instance receives no calls")
+        env.drain(env.service, "a", undo=True)
 
         # Shift traffic between versions.
-        world.move(0)
-        until(answers("a"), "all calls go to the old version")
-        world.move(100)
-        until(answers("b"), "all calls go to the new version")
+        env.shift_traffic(0)
+        until(served_by("a"), "all calls go to the old version")
+        env.shift_traffic(100)
+        until(served_by("b"), "all calls go to the new version")
 
         # Kill the client's xDS server. The client keeps using its cached configuration.
-        world.member.kill()
-        assert answers("b")()
-        until(answers("a", "b", late=True), "another member provides a new service")
+        env.member.kill()
+        assert served_by("b")()
+        until(served_by("a", "b", late=True), "another member provides a new service")
         until(
-            lambda: world.drain(world.late, "a") == 1,
+            lambda: env.drain(env.late, "a") == 1,
             "the client acknowledges an update from that member",
         )
-        until(answers("b", late=True), "which count")
-        world.member.start()
-        world.move(0)
-        until(answers("a"), "the client catches up on the missed change")
+        until(served_by("b", late=True), "which count")
+        env.member.start()
+        env.shift_traffic(0)
+        until(served_by("a"), "the client catches up on the missed change")
     except AssertionError:
-        print(world.program.log.read_text())
+        print(env.grpc_client.log.read_text())
         raise
     finally:
-        world.stop()
+        env.stop()
 
 
 @pytest.mark.parametrize("language", [*LANGUAGES, pytest.param(node, marks=pytest.mark.slow)])
@@ -221,47 +221,47 @@ def test_instances_have_addresses_or_host_names(
 ) -> None:
     """After a switch back to IP addresses, the Node.js client subscribes to endpoints from
     scratch."""
-    world = World(cluster, shops, language(), tmp_path)
-    named = f"{world.service}-named"
+    env = ProxylessSetup(cluster, shops, language(), tmp_path)
+    named = f"{env.service}-named"
     try:
         for address in ("127.0.0.1", "localhost", "127.0.0.1"):
             for id, shop in shops.items():
                 value = {"address": address, "port": shop.port, "status": "UP", "reported": "UP"}
-                world.client.put(f"/kvstore/services/default/{named}/{id}", json.dumps(value))
+                env.client.put(f"/kvstore/services/default/{named}/{id}", json.dumps(value))
             # Each call picks an instance at random.
             until(
-                lambda: world.program.call(named, 30) == {*shops},
+                lambda: env.grpc_client.call(named, 30) == {*shops},
                 f"all instances at {address} respond",
             )
         value = {"address": "127.0.0.1", "port": shops["b"].port, "status": "DOWN"}
-        world.client.put(f"/kvstore/services/default/{named}/b", json.dumps(value))
-        until(lambda: world.program.call(named) == {"a"}, "the client receives the update")
+        env.client.put(f"/kvstore/services/default/{named}/b", json.dumps(value))
+        until(lambda: env.grpc_client.call(named) == {"a"}, "the client receives the update")
     except AssertionError:
-        print(world.program.log.read_text())
+        print(env.grpc_client.log.read_text())
         raise
     finally:
-        world.stop()
+        env.stop()
 
 
 def test_one_address_for_all_members(
     cluster: Cluster, shops: dict[str, Shop], tmp_path: Path
 ) -> None:
     every = ",".join(each.endpoint for each in cluster.servers)
-    world = World(cluster, shops, python(), tmp_path, f"--server=ipv4:{every}")
+    env = ProxylessSetup(cluster, shops, python(), tmp_path, f"--server=ipv4:{every}")
     try:
-        assert world.answers("a", "b")()
-        world.member.kill()
-        world.move(0)
-        until(world.answers("a"), "another member sends the update")
+        assert env.served_by("a", "b")()
+        env.member.kill()
+        env.shift_traffic(0)
+        until(env.served_by("a"), "another member sends the update")
     finally:
-        world.stop()
+        env.stop()
 
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, dict[str, str]]]:
     """Yields the URL of a member that requires client certificates, and valid credential files."""
     directory = tmp_path_factory.mktemp("secured")
-    authority = Authority(directory)
+    authority = CertificateAuthority(directory)
     own, user = authority.issue("server"), authority.issue("order")
     cluster = make_cluster(directory)
     (server,) = cluster.servers
@@ -284,8 +284,8 @@ def test_members_that_require_client_certificates(
     path.write_text(bootstrap(endpoint, *flags))
     with Client(endpoint, **files) as client:
         client.registry.register("payment", id="a", address="127.0.0.1", port=shops["a"].port)
-        program = Program(language(), path, tmp_path / "program.log")
+        grpc_client = GrpcClient(language(), path, tmp_path / "program.log")
         try:
-            assert program.call("payment") == {"a"}, program.log.read_text()
+            assert grpc_client.call("payment") == {"a"}, grpc_client.log.read_text()
         finally:
-            program.stop()
+            grpc_client.stop()

@@ -15,9 +15,9 @@ from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
 from kvstore.model.instances import Instance, Status
-from tests.support.certificates import Authority
-from tests.support.envoys import Discovery
-from tests.support.grpc_programs import Caller, Shop
+from tests.support.certificates import CertificateAuthority
+from tests.support.envoys import XdsServer
+from tests.support.grpc_programs import ProxylessClient, Shop
 from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
@@ -88,18 +88,18 @@ spec:
   trafficPolicy:
     outlierDetection: {consecutive5xxErrors: 5, interval: 500ms, maxEjectionPercent: 50}
 """
-PLACES = {"a": "v1", "b": "v1", "c": "v2"}
+BACKEND_VERSIONS = {"a": "v1", "b": "v1", "c": "v2"}
 SERVICES = ("plain", "split", "repeated", "hurried", "broken", "sticky", "ejecting", "tired")
 SERVICES += ("twice", "named")
 
 
-class World:
+class ProxylessSetup:
     """A proxyless gRPC client and its backends."""
 
     def __init__(self) -> None:
-        self.shops = {name: Shop(name) for name in PLACES}
+        self.shops = {name: Shop(name) for name in BACKEND_VERSIONS}
         found = read(DOCUMENTS, "documents", Scope("shop"))
-        assert not found.mistakes, "\n".join(map(str, found.mistakes))
+        assert not found.errors, "\n".join(map(str, found.errors))
         instances = [
             Instance(
                 "shop", service, name, "localhost" if service == "named" else "127.0.0.1",
@@ -108,15 +108,15 @@ class World:
                 reported=Status.DEGRADED if service == "tired" else Status.UP,
             )
             for service in SERVICES
-            for name, version in PLACES.items()
+            for name, version in BACKEND_VERSIONS.items()
         ] + [
             # Stale registrations of the same servers under their previous IDs.
             Instance("shop", "twice", f"{name}-before", "127.0.0.1", {"grpc": shop.port})
             for name, shop in self.shops.items()
         ]  # fmt: skip
         translation = Translation(Policies(found.documents), services(*instances))
-        self.discovery = Discovery(translation)
-        self.caller = Caller(self.discovery.port)
+        self.discovery = XdsServer(translation)
+        self.caller = ProxylessClient(self.discovery.port)
 
     def stop(self) -> None:
         self.caller.stop()
@@ -126,76 +126,79 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def running() -> Iterator[World]:
-    found = World()
+def shared_env() -> Iterator[ProxylessSetup]:
+    found = ProxylessSetup()
     yield found
     found.stop()
 
 
 @pytest.fixture
-def world(running: World) -> World:
-    for each in running.shops.values():
+def env(shared_env: ProxylessSetup) -> ProxylessSetup:
+    for each in shared_env.shops.values():
         each.fails, each.wait_s = 0, 0.0
-    return running
+    return shared_env
 
 
-def await_all(world: World, target: str) -> None:
+def await_all(env: ProxylessSetup, target: str) -> None:
     """Waits until all instances respond. Until the others are connected, only the first does."""
-    until(lambda: set(world.caller.call(target, 12)) == {*PLACES}, f"all instances of {target}")
+    until(
+        lambda: set(env.caller.call(target, 12)) == {*BACKEND_VERSIONS},
+        f"all instances of {target}",
+    )
 
 
-def test_a_service_is_called_by_its_name(world: World) -> None:
-    await_all(world, "plain")
-    await_all(world, "plain.shop:8080")
-    assert world.discovery.refused == []
+def test_a_service_is_called_by_its_name(env: ProxylessSetup) -> None:
+    await_all(env, "plain")
+    await_all(env, "plain.shop:8080")
+    assert env.discovery.nacks == []
 
 
-def test_an_address_may_be_registered_twice(world: World) -> None:
-    await_all(world, "twice")
+def test_an_address_may_be_registered_twice(env: ProxylessSetup) -> None:
+    await_all(env, "twice")
 
 
-def test_all_instances_with_host_names_are_called(world: World) -> None:
-    found = Counter(world.caller.call("named", 100))
-    assert {*found} == {*PLACES}, found
-    assert world.discovery.refused == []
+def test_all_instances_with_host_names_are_called(env: ProxylessSetup) -> None:
+    found = Counter(env.caller.call("named", 100))
+    assert {*found} == {*BACKEND_VERSIONS}, found
+    assert env.discovery.nacks == []
 
 
-def test_calls_are_split_by_weight_and_header(world: World) -> None:
-    found = Counter(world.caller.call("split", 300))
+def test_calls_are_split_by_weight_and_header(env: ProxylessSetup) -> None:
+    found = Counter(env.caller.call("split", 300))
     assert 10 <= found["c"] <= 55
-    assert set(world.caller.call("split", 10, x_user="beta")) == {"c"}
+    assert set(env.caller.call("split", 10, x_user="beta")) == {"c"}
 
 
-def test_retries_and_timeouts(world: World) -> None:
-    for each in world.shops.values():
+def test_retries_and_timeouts(env: ProxylessSetup) -> None:
+    for each in env.shops.values():
         each.fails = 1
-    assert world.caller.call("repeated")[0] in PLACES
-    for each in world.shops.values():
+    assert env.caller.call("repeated")[0] in BACKEND_VERSIONS
+    for each in env.shops.values():
         each.fails, each.wait_s = 0, 0.4
-    assert world.caller.call("hurried") == ["DEADLINE_EXCEEDED"]
+    assert env.caller.call("hurried") == ["DEADLINE_EXCEEDED"]
 
 
-def test_fault_injection(world: World) -> None:
-    assert world.caller.call("broken") == ["NOT_FOUND"]
+def test_fault_injection(env: ProxylessSetup) -> None:
+    assert env.caller.call("broken") == ["NOT_FOUND"]
 
 
-def test_consistent_hashing(world: World) -> None:
-    found = [set(world.caller.call("sticky", 3, x_user=str(user))) for user in range(20)]
+def test_consistent_hashing(env: ProxylessSetup) -> None:
+    found = [set(env.caller.call("sticky", 3, x_user=str(user))) for user in range(20)]
     assert all(len(names) == 1 for names in found)
     assert len(set.union(*found)) > 1
 
 
-def test_failing_instance_is_ejected(world: World) -> None:
-    world.shops["a"].fails = 10_000
-    until(lambda: "UNAVAILABLE" not in world.caller.call("ejecting", 30), "the instance is ejected")
+def test_failing_instance_is_ejected(env: ProxylessSetup) -> None:
+    env.shops["a"].fails = 10_000
+    until(lambda: "UNAVAILABLE" not in env.caller.call("ejecting", 30), "the instance is ejected")
 
 
-def test_degraded_instances_are_used_if_none_is_healthy(world: World) -> None:
-    await_all(world, "tired")
-    assert world.discovery.refused == []
+def test_degraded_instances_are_used_if_none_is_healthy(env: ProxylessSetup) -> None:
+    await_all(env, "tired")
+    assert env.discovery.nacks == []
 
 
-GUARDS = """
+SECURITY_POLICIES = """
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
 metadata: {name: guarded}
@@ -214,32 +217,34 @@ spec:
 
 def test_server_authenticates_and_authorizes_clients(tmp_path: Path) -> None:
     """Covers mutual TLS and authorization policies between proxyless workloads."""
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     (port,) = free_ports(1)
-    found = read(GUARDS, "documents", Scope("shop"))
+    found = read(SECURITY_POLICIES, "documents", Scope("shop"))
     guarded = Instance("shop", "guarded", "1", "127.0.0.1", {"main": port}, metadata=IN_MESH)
-    discovery = Discovery(Translation(Policies(found.documents), services(guarded)))
-    programs = {}
+    discovery = XdsServer(Translation(Policies(found.documents), services(guarded)))
+    workloads = {}
     for name in ("guarded", "order", "cart"):
         issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/shop/sa/{name}"])
-        programs[name] = Caller(discovery.port, f"shop/{name}/1", issued, authority.file)
-    programs["plaintext"] = Caller(discovery.port, "shop/order/2")
+        workloads[name] = ProxylessClient(discovery.port, f"shop/{name}/1", issued, authority.file)
+    workloads["plaintext"] = ProxylessClient(discovery.port, "shop/order/2")
     try:
-        programs["guarded"].serve(port)
-        until(lambda: programs["order"].call("guarded") == ["guarded"], "the server listens")
-        assert programs["order"].call("guarded", method="/tests.Shop/Sell") == ["PERMISSION_DENIED"]
-        assert programs["cart"].call("guarded") == ["PERMISSION_DENIED"]
-        assert programs["plaintext"].call("guarded") == ["UNAVAILABLE"]
-        closed = read(GUARDS.replace("[order]", "[cart]"), "documents", Scope("shop"))
+        workloads["guarded"].serve(port)
+        until(lambda: workloads["order"].call("guarded") == ["guarded"], "the server listens")
+        assert workloads["order"].call("guarded", method="/tests.Shop/Sell") == [
+            "PERMISSION_DENIED"
+        ]
+        assert workloads["cart"].call("guarded") == ["PERMISSION_DENIED"]
+        assert workloads["plaintext"].call("guarded") == ["UNAVAILABLE"]
+        closed = read(SECURITY_POLICIES.replace("[order]", "[cart]"), "documents", Scope("shop"))
         discovery.publish(Translation(Policies(closed.documents), services(guarded)))
         # The client's connection is still open.
         until(
-            lambda: programs["order"].call("guarded") == ["PERMISSION_DENIED"],
+            lambda: workloads["order"].call("guarded") == ["PERMISSION_DENIED"],
             "the policy is applied",
         )
-        assert programs["cart"].call("guarded") == ["guarded"]
-        assert discovery.refused == []
+        assert workloads["cart"].call("guarded") == ["guarded"]
+        assert discovery.nacks == []
     finally:
-        for each in programs.values():
+        for each in workloads.values():
             each.stop()
         discovery.stop()

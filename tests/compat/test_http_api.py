@@ -12,7 +12,7 @@ import pytest
 from tests.support.foreign import libraries
 from tests.support.servers import make_cluster
 
-PROGRAM = "from schemathesis.cli import schemathesis; schemathesis()"
+ENTRY_POINT = "from schemathesis.cli import schemathesis; schemathesis()"
 REQUESTS = 50
 """The number of requests of each kind per operation."""
 SETTINGS = """
@@ -44,7 +44,7 @@ def test_server_conforms_to_openapi_document(tmp_path: Path) -> None:
             "--no-color",
         ]
         done = subprocess.run(
-            [sys.executable, "-c", PROGRAM, "run", *options, url],
+            [sys.executable, "-c", ENTRY_POINT, "run", *options, url],
             capture_output=True,
             text=True,
             cwd=tmp_path,

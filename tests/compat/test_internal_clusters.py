@@ -21,7 +21,7 @@ import dns.message
 import dns.rcode
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
-from kvstore.agent.config import EdgeConfig, Listen, MeshConfig, ServiceConfig
+from kvstore.agent.config import GatewayConfig, ListenAddress, MeshConfig, ServiceConfig
 from kvstore.agent.envoy.members import Members
 from kvstore.agent.gateway import bootstrap as gateway
 from kvstore.agent.sidecar import bootstrap as sidecar
@@ -29,14 +29,14 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.mesh.envoy.messages import finished
 from kvstore.mesh.envoy.names import INTERNAL_CLUSTERS, PROXY
-from kvstore.mesh.envoy.resources import Answer, ResourceType
+from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
 from kvstore.model.instances import Instance
-from tests.support.envoys import Discovery, Envoy
+from tests.support.envoys import Envoy, XdsServer
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
-from tests.support.web_programs import Program, ask
+from tests.support.web_programs import EchoBackend, http_request
 
 pytestmark = pytest.mark.compat
 
@@ -58,8 +58,8 @@ class NoSuchName(socketserver.BaseRequestHandler):
 class OlderMember(Translation):
     """A translation that uses any short host as a cluster name, as commit 96ce8cac does."""
 
-    def answer(self, kind: ResourceType, name: str, asker: Any) -> Answer:
-        found = super().answer(kind, name, asker)
+    def build(self, kind: ResourceType, name: str, client: Any) -> BuildResult:
+        found = super().build(kind, name, client)
         if (kind, name) != (ResourceType.ROUTES, PROXY) or found.resource is None:
             return found
         table = RouteConfiguration.FromString(found.resource.body)
@@ -75,7 +75,7 @@ class Site:
 
     def __init__(self, directory: Path, stack: ExitStack) -> None:
         self.directory, self._stack = directory, stack
-        self.program, self.collector = Program("service"), Program("collector")
+        self.program, self.collector = EchoBackend("service"), EchoBackend("collector")
         stack.callback(self.program.stop)
         stack.callback(self.collector.stop)
         self._dns = stack.enter_context(socketserver.UDPServer((HERE, 0), NoSuchName))
@@ -86,7 +86,7 @@ class Site:
             *(Instance("shop", name, "1", HERE, {"http": port}) for name in SERVICES),
             Instance("shop", "database", "1", HERE, {"tcp": port}),
         )
-        self.discovery = Discovery(Translation(Policies(()), self.services))
+        self.discovery = XdsServer(Translation(Policies(()), self.services))
         stack.callback(self.discovery.stop)
         client = AsyncClient(f"http://{HERE}:{self.discovery.port}")
         self._members = Members(connection_of(client), directory).cluster()
@@ -99,9 +99,9 @@ class Site:
     def start(self, kind: str) -> Envoy:
         folder = self.directory / kind
         folder.mkdir()
-        made = self._gateway() if kind == "gateway" else self._sidecar(kind == "transparent")
+        config = self._gateway() if kind == "gateway" else self._sidecar(kind == "transparent")
         server = {"address": HERE, "port_value": self._dns.server_address[1]}
-        made["typed_dns_resolver_config"] = {
+        config["typed_dns_resolver_config"] = {
             "name": "envoy.network.dns_resolver.cares",
             "typed_config": {
                 "@type": "type.googleapis.com/"
@@ -109,7 +109,7 @@ class Site:
                 "resolvers": [{"socket_address": server}],
             },
         }
-        envoy = Envoy(folder, self.discovery, {}, bootstrap=made)
+        envoy = Envoy(folder, self.discovery, {}, bootstrap=config)
         self._stack.callback(envoy.stop)
         return envoy
 
@@ -127,7 +127,7 @@ class Site:
             # Without redirection, a connection's original destination is the listener itself.
             network = {"listen": [f"{HERE}:{redirected}"], "virtual": ["127.0.0.0/8"]}
             more = {"redirected": network, "calls": "calls.sock"}
-        around = sidecar.Surroundings(
+        context = sidecar.SidecarContext(
             inbound=(
                 sidecar.Inbound("http", port, HERE, http),
                 sidecar.Inbound("tcp", other, HERE, tcp),
@@ -140,12 +140,15 @@ class Site:
         mesh = MeshConfig(**self._tracing)
         ports = {"http": port}
         config = ServiceConfig(service="order", namespace="shop", id="1", ports=ports, mesh=mesh)
-        return sidecar.bootstrap(config, around, self._members, "admin.sock")
+        return sidecar.bootstrap(config, context, self._members, "admin.sock")
 
     def _gateway(self) -> dict[str, Any]:
         (port,) = free_ports(1)
-        edge = EdgeConfig(
-            listen=(Listen(HERE, port),), is_open=True, dns_zone="kvstore.local", **self._tracing
+        edge = GatewayConfig(
+            listen=(ListenAddress(HERE, port),),
+            is_open=True,
+            dns_zone="kvstore.local",
+            **self._tracing,
         )
         return gateway.bootstrap(
             ServiceConfig(service="gateway", namespace="shop", id="1", ports={"http": port}),
@@ -166,19 +169,21 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def static_clusters(envoy: Envoy) -> list[str]:
-    dump = json.loads(envoy.ask("config_dump?resource=static_clusters"))
+    dump = json.loads(envoy.admin_get("config_dump?resource=static_clusters"))
     return [each["cluster"]["name"] for each in dump["configs"]]
 
 
 def usage(envoy: Envoy, cluster: str) -> str:
     """Returns the counters that change when a request or a connection selects a cluster."""
-    counters = envoy.ask(f"stats?filter=^cluster.{cluster}.upstream_(cx_total|rq_(total|[1-5]xx))")
+    counters = envoy.admin_get(
+        f"stats?filter=^cluster.{cluster}.upstream_(cx_total|rq_(total|[1-5]xx))"
+    )
     assert counters
     return counters
 
 
 def listeners(envoy: Envoy) -> list[Any]:
-    found = json.loads(envoy.ask("listeners?format=json"))["listener_statuses"]
+    found = json.loads(envoy.admin_get("listeners?format=json"))["listener_statuses"]
     return [
         (HERE, at["socket_address"]["port_value"]) if "socket_address" in at else at["pipe"]["path"]
         for at in (each["local_address"] for each in found)
@@ -235,17 +240,17 @@ def test_no_listener_routes_to_a_static_cluster(
                 send(address, request)
     assert {name: usage(envoy, name) for name in clusters} == before
     assert site.program.requests
-    assert site.discovery.refused == []
+    assert site.discovery.nacks == []
 
 
 def test_a_service_may_have_the_name_of_an_internal_cluster(site: Site) -> None:
     envoy = site.start("transparent")
     for name in SERVICES:
-        response = ask(site.proxy, f"http://{name}/")
+        response = http_request(site.proxy, f"http://{name}/")
         assert (name, response.status, response.program) == (name, 200, "service")
-        assert response.told["headers"]["host"] == name
+        assert response.payload["headers"]["host"] == name
     # Listeners reject connections by sending them to these clusters, which must stay missing.
-    clusters = json.loads(envoy.ask("clusters?format=json"))["cluster_statuses"]
+    clusters = json.loads(envoy.admin_get("clusters?format=json"))["cluster_statuses"]
     assert not {"nobody", "nowhere"} & {each["name"] for each in clusters}
 
 
@@ -255,8 +260,8 @@ def test_the_agent_protects_its_clusters_from_the_routes_of_an_older_member(site
     for name in static_clusters(envoy):
         before = usage(envoy, name)
         for headers in ({}, {"x-forwarded-proto": ""}, {"connection": "x-forwarded-proto"}):
-            response = ask(site.proxy, f"http://{name}/", {"te": "trailers", **headers})
+            response = http_request(site.proxy, f"http://{name}/", {"te": "trailers", **headers})
             assert response.status in (400, 403, 404), (name, headers, response)
-        assert "reserved" in ask(site.proxy, f"http://{name}/").text
+        assert "reserved" in http_request(site.proxy, f"http://{name}/").text
         assert usage(envoy, name) != before, "the request has selected the cluster"
     assert site.collector.requests == []

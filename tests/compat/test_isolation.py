@@ -19,7 +19,7 @@ import pytest
 
 from kvstore.agent.accounts import find_account
 from kvstore.agent.confinement import Confinement
-from tests.compat.test_sidecars import with_identities
+from tests.compat.test_sidecars import cluster_with_ca
 from tests.compat.test_transparent import AgentAt, network_of, require_networks, with_socket
 from tests.support.agents import Agent, is_alive
 from tests.support.quiet import until
@@ -87,7 +87,7 @@ class Host:
     endpoint: str
     cleanup: contextlib.ExitStack
 
-    def begin(self) -> None:
+    def spawn(self) -> None:
         self.guest = self.start("guest", "--port=80", "--transparent", f"--run-as={GUEST}")
         self.payment = self.start(
             "payment", f"--port={APPLICATION}", f"--calls=payment:{APPLICATION}"
@@ -131,7 +131,7 @@ def outcomes(pid: int, *targets: tuple[str, int]) -> dict[tuple[str, int], str]:
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     require_networks()
     directory = tmp_path_factory.mktemp("isolation")
-    with with_identities(directory) as cluster, contextlib.ExitStack() as cleanup:
+    with cluster_with_ca(directory) as cluster, contextlib.ExitStack() as cleanup:
         serve = (sys.executable, "-c", SERVE, *map(str, (APPLICATION, DATABASE, CACHE)))
         command = ("unshare", "--net", "sh", "-ec", f'{NETWORK}exec "$@"', "sh", *serve)
         server = cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
@@ -139,7 +139,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
         assert server.stdout and server.stdout.readline()
         assert network_of(server.pid) != network_of("self")
         found = Host(server.pid, directory, with_socket(cluster, directory), cleanup)
-        found.begin()
+        found.spawn()
         yield found
 
 

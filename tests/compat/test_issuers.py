@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.issuers import limits
-from kvstore.agent.issuers.keeper import Issuers
+from kvstore.agent.issuers.keeper import JwksCache
 from kvstore.client import Client, mesh
 from kvstore.mesh.envoy import tokens
 from kvstore.mesh.envoy.translation import Translation
@@ -22,12 +22,12 @@ from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
 from tests.support.agents import Agent, GatewayAgent
-from tests.support.envoys import Discovery, Envoy, envoy
+from tests.support.envoys import Envoy, XdsServer, envoy
 from tests.support.issuers import Issuer
 from tests.support.quiet import until
 from tests.support.sample_mesh import SHOP
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import Program, ask
+from tests.support.web_programs import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
@@ -56,7 +56,9 @@ spec:
 def status(port: int, headers: dict[str, str]) -> int:
     """Sends a request and returns its status, or 0 if the connection fails."""
     try:
-        return ask(("127.0.0.1", port), "/", {"host": "payment.lb.kv.local", **headers}).status
+        return http_request(
+            ("127.0.0.1", port), "/", {"host": "payment.lb.kv.local", **headers}
+        ).status
     except OSError:
         return 0
 
@@ -71,13 +73,13 @@ def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
     agents: list[Agent] = []
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
         try:
-            told = ("--service=payment", f"--port={port}", "--mesh", f"--sidecar-port={edge}")
+            args = ("--service=payment", f"--port={port}", "--mesh", f"--sidecar-port={edge}")
             command = (sys.executable, "-m", "http.server", str(port), "--bind=127.0.0.1")
             if service == "gateway":
-                told = told[:2]
+                args = args[:2]
                 flags = (f"--listen=127.0.0.1:{edge}", "--dns-zone=kv.local", "--open")
                 agents.append(GatewayAgent(tmp_path / "gateway", cluster.endpoints, *flags))
-            agents.append(Agent(tmp_path / "payment", cluster.endpoints, *told, "--", *command))
+            agents.append(Agent(tmp_path / "payment", cluster.endpoints, *args, "--", *command))
             text = TOKENS.format(service=service, first=issuer.name, second=missing)
             assert client.call(mesh.apply({"tokens.yaml": text})).accepted
             until(
@@ -86,10 +88,10 @@ def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
                 timeout_s=30.0,
             )
             assert status(edge, {}) == 403
-            stranger = Issuer()
-            others.append(stranger)
-            stranger.name = issuer.name
-            assert status(edge, stranger.bearer()) == 401
+            impostor = Issuer()
+            others.append(impostor)
+            impostor.name = issuer.name
+            assert status(edge, impostor.bearer()) == 401
 
             def explained() -> str:
                 found = client.call(mesh.explain(service)).findings
@@ -97,8 +99,10 @@ def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
 
             until(lambda: client.registry.get_instances(service), "the instance is registered")
             # The second issuer is not running yet. `explain` and the log both report the cause.
-            why = f"tokens from {missing} get a 401 because its keys are not loaded: /.well-known/"
-            until(lambda: why in explained(), "explain reports the cause")
+            reason = (
+                f"tokens from {missing} get a 401 because its keys are not loaded: /.well-known/"
+            )
+            until(lambda: reason in explained(), "explain reports the cause")
             assert f"True the keys of {issuer.name} are loaded" in explained()
             assert f"rejects tokens from {missing} (401)" in agents[0].log()
             assert "Connection refused" in agents[0].log()
@@ -125,22 +129,22 @@ def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
 
 
 @contextmanager
-def keeping(socket: Path) -> Iterator[None]:
+def jwks_server(socket: Path) -> Iterator[None]:
     """Runs the agent's JWKS server in a thread."""
     loop = asyncio.new_event_loop()
-    ending: list[asyncio.Task[None]] = []
+    tasks: list[asyncio.Task[None]] = []
 
-    async def keep() -> None:
-        ending.append(asyncio.create_task(Issuers("payment", socket).keep()))
-        await asyncio.wait(ending)
+    async def serve() -> None:
+        tasks.append(asyncio.create_task(JwksCache("payment", socket).serve()))
+        await asyncio.wait(tasks)
 
-    thread = threading.Thread(target=loop.run_until_complete, args=(keep(),))
+    thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
     thread.start()
     try:
         until(socket.exists, "the JWKS server is listening")
         yield
     finally:
-        loop.call_soon_threadsafe(ending[0].cancel)
+        loop.call_soon_threadsafe(tasks[0].cancel)
         thread.join()
         loop.close()
 
@@ -160,7 +164,7 @@ def test_key_rotation_and_revocation_with_malformed_rules_present(
 ) -> None:
     monkeypatch.setattr(tokens, "AGENT_KEYS_MS", 1_000)
     monkeypatch.setattr(limits, "REFRESH_S", 0.1)
-    issuer, program = Issuer(), Program("payment")
+    issuer, program = Issuer(), EchoBackend("payment")
     rules = [{"issuer": "by-uri", "jwksUri": f"{issuer.name}/keys"}]
     rules += [{"issuer": f"malformed-{at}", **each} for at, each in enumerate(MALFORMED)]
     lines = "".join(f"  - {json.dumps(each)}\n" for each in rules)
@@ -169,15 +173,15 @@ def test_key_rotation_and_revocation_with_malformed_rules_present(
     )
     documents = read(text, "tokens.yaml", Scope("shop")).documents
     (port,) = free_ports(1)
-    discovery = Discovery(Translation(Policies(documents), SHOP))
+    discovery = XdsServer(Translation(Policies(documents), SHOP))
     ports = {"listen": f"127.0.0.1:{port}", "to": f"127.0.0.1:{program.server_port}"}
     node = {"inbound": {"8080": ports}, "fetches_keys": True}
     sidecar = Envoy(tmp_path, discovery, node, "shop/payment/1")
     try:
-        with keeping(tmp_path / "keys.sock"):
+        with jwks_server(tmp_path / "keys.sock"):
             until(lambda: status(port, issuer.bearer()) == 200, "the key is loaded")
             old = issuer.bearer()
-            issuer.renew("two")
+            issuer.rotate_key("two")
             until(lambda: status(port, issuer.bearer()) == 200, "the new key is loaded")
             until(lambda: status(port, old) == 401, "the old key is evicted")
             for at in range(len(MALFORMED)):

@@ -21,7 +21,7 @@ from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 
-PAGE = "http://app.example:8080"
+ORIGIN = "http://app.example:8080"
 HEADERS = (
     "Content-Type",
     "Grpc-Metadata-Content-Type",
@@ -31,7 +31,7 @@ HEADERS = (
     "Access-Control-Allow-Headers",
     "Location",
 )
-UNLIKE = {
+VARYING_FIELDS = {
     "cluster_id", "member_id", "raft_term", "leader", "raftTerm", "raftIndex", "raftAppliedIndex",
     "dbSize", "dbSizeInUse", "dbSizeQuota", "version", "storageVersion", "downgradeInfo", "hash",
     "hash_revision", "compact_revision", "peerURLs", "clientURLs",
@@ -39,7 +39,7 @@ UNLIKE = {
 """Fields whose values differ between clusters or versions."""
 
 
-class Ask(NamedTuple):
+class JsonRequest(NamedTuple):
     """A request. For a streaming call, `lines` is the number of responses to read."""
 
     path: str
@@ -47,7 +47,7 @@ class Ask(NamedTuple):
     method: str = "POST"
     headers: dict[str, str] = {}
     lines: int = 0
-    parsers: bool = False
+    is_parser_error: bool = False
     """Whether the expected error message comes from the JSON parser."""
 
 
@@ -59,121 +59,129 @@ A, B = b64("a"), b64("b")
 WHEN_A_IS_1 = f'"compare":[{{"key":"{A}","target":"VALUE","value":"{b64("1")}","result":"EQUAL"}}]'
 SCRIPT = (
     # Keys
-    Ask("/v3/kv/put", f'{{"key": "{A}", "value": "{b64("1")}"}}'),
-    Ask("/v3/kv/put", f'{{"key":"{A}","value":"{b64("1")}","prev_kv":true}}'),
-    Ask("/v3/kv/range", f'{{"key":"{A}"}}'),
-    Ask("/v3beta/kv/range", f'{{"key":"{A}","countOnly":true}}'),
-    Ask("/v3/kv/range", f'{{"key":"{B}"}}'),
-    Ask("/v3/kv/range", '{"key":"AA==","range_end":"AA==","sort_order":"DESCEND","limit":"1"}'),
-    Ask("/v3/kv/range"),
-    Ask("/v3/kv/txn", f'{{{WHEN_A_IS_1},"success":[{{"request_range":{{"key":"{A}"}}}}]}}'),
-    Ask("/v3/kv/txn", f'{{"failure":[],"success":[{{"requestPut":{{"key":"{B}"}}}}]}}'),
-    Ask("/v3/kv/txn", '{"success":[{}]}'),
-    Ask("/v3/kv/txn", '{"compare":[{"key":"YQ==","target":"VERSION","version":"9"}]}'),
-    Ask("/v3/kv/deleterange", f'{{"key":"{B}","prev_kv":true}}'),
-    Ask("/v3/kv/compaction", '{"revision":"2"}'),
-    Ask("/v3/kv/compaction", '{"revision":"99"}'),
-    Ask("/v3/kv/range", f'{{"key":"{A}","revision":1}}'),
+    JsonRequest("/v3/kv/put", f'{{"key": "{A}", "value": "{b64("1")}"}}'),
+    JsonRequest("/v3/kv/put", f'{{"key":"{A}","value":"{b64("1")}","prev_kv":true}}'),
+    JsonRequest("/v3/kv/range", f'{{"key":"{A}"}}'),
+    JsonRequest("/v3beta/kv/range", f'{{"key":"{A}","countOnly":true}}'),
+    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}'),
+    JsonRequest(
+        "/v3/kv/range", '{"key":"AA==","range_end":"AA==","sort_order":"DESCEND","limit":"1"}'
+    ),
+    JsonRequest("/v3/kv/range"),
+    JsonRequest("/v3/kv/txn", f'{{{WHEN_A_IS_1},"success":[{{"request_range":{{"key":"{A}"}}}}]}}'),
+    JsonRequest("/v3/kv/txn", f'{{"failure":[],"success":[{{"requestPut":{{"key":"{B}"}}}}]}}'),
+    JsonRequest("/v3/kv/txn", '{"success":[{}]}'),
+    JsonRequest("/v3/kv/txn", '{"compare":[{"key":"YQ==","target":"VERSION","version":"9"}]}'),
+    JsonRequest("/v3/kv/deleterange", f'{{"key":"{B}","prev_kv":true}}'),
+    JsonRequest("/v3/kv/compaction", '{"revision":"2"}'),
+    JsonRequest("/v3/kv/compaction", '{"revision":"99"}'),
+    JsonRequest("/v3/kv/range", f'{{"key":"{A}","revision":1}}'),
     # Leases
-    Ask("/v3/lease/grant", '{"TTL":100,"ID":"7587"}'),
-    Ask("/v3/lease/grant", '{"TTL":100,"ID":"7587"}'),
-    Ask("/v3/lease/keepalive", '{"ID":"7587"}\n{"ID":"1"}'),
-    Ask("/v3/lease/keepalive"),
-    Ask("/v3/lease/leases", "{}"),
-    Ask("/v3/kv/lease/timetolive", '{"ID":"1"}'),
-    Ask("/v3/lease/revoke", '{"ID":"1"}'),
-    Ask("/v3/kv/lease/revoke", '{"ID":"7587"}'),
+    JsonRequest("/v3/lease/grant", '{"TTL":100,"ID":"7587"}'),
+    JsonRequest("/v3/lease/grant", '{"TTL":100,"ID":"7587"}'),
+    JsonRequest("/v3/lease/keepalive", '{"ID":"7587"}\n{"ID":"1"}'),
+    JsonRequest("/v3/lease/keepalive"),
+    JsonRequest("/v3/lease/leases", "{}"),
+    JsonRequest("/v3/kv/lease/timetolive", '{"ID":"1"}'),
+    JsonRequest("/v3/lease/revoke", '{"ID":"1"}'),
+    JsonRequest("/v3/kv/lease/revoke", '{"ID":"7587"}'),
     # Streams
-    Ask("/v3/watch", f'{{"create_request":{{"key":"{A}","start_revision":"3"}}}}', lines=2),
-    Ask("/v3/watch", f'{{"create_request":{{"key":"{A}","start_revision":"1"}}}}', lines=2),
-    Ask("/v3/election/observe", f'{{"name":"{A}"}}', headers={"Grpc-Timeout": "100m"}),
-    Ask("/v3/election/observe", "[", parsers=True),
-    Ask("/v3/lease/keepalive", '{"ID":"1"}'),
+    JsonRequest("/v3/watch", f'{{"create_request":{{"key":"{A}","start_revision":"3"}}}}', lines=2),
+    JsonRequest("/v3/watch", f'{{"create_request":{{"key":"{A}","start_revision":"1"}}}}', lines=2),
+    JsonRequest("/v3/election/observe", f'{{"name":"{A}"}}', headers={"Grpc-Timeout": "100m"}),
+    JsonRequest("/v3/election/observe", "[", is_parser_error=True),
+    JsonRequest("/v3/lease/keepalive", '{"ID":"1"}'),
     # Other calls
-    Ask("/v3/cluster/member/list", "{}"),
-    Ask("/v3/cluster/member/remove", '{"ID":5}'),
-    Ask("/v3/maintenance/status", "{}"),
-    Ask("/v3/maintenance/alarm", "{}"),
-    Ask("/v3/maintenance/alarm", '{"action":"ACTIVATE","alarm":"NOSPACE","memberID":"7"}'),
-    Ask("/v3/maintenance/alarm", '{"action":2,"alarm":1,"memberID":"7"}'),
-    Ask("/v3/maintenance/transfer-leadership", '{"targetID":"7"}'),
-    Ask("/v3/auth/status", "{}"),
-    Ask("/v3/auth/authenticate", '{"name":"a","password":"b"}'),
-    Ask("/v3/lock/unlock", f'{{"key":"{A}"}}'),
-    Ask("/v3/election/leader", f'{{"name":"{B}"}}'),
+    JsonRequest("/v3/cluster/member/list", "{}"),
+    JsonRequest("/v3/cluster/member/remove", '{"ID":5}'),
+    JsonRequest("/v3/maintenance/status", "{}"),
+    JsonRequest("/v3/maintenance/alarm", "{}"),
+    JsonRequest("/v3/maintenance/alarm", '{"action":"ACTIVATE","alarm":"NOSPACE","memberID":"7"}'),
+    JsonRequest("/v3/maintenance/alarm", '{"action":2,"alarm":1,"memberID":"7"}'),
+    JsonRequest("/v3/maintenance/transfer-leadership", '{"targetID":"7"}'),
+    JsonRequest("/v3/auth/status", "{}"),
+    JsonRequest("/v3/auth/authenticate", '{"name":"a","password":"b"}'),
+    JsonRequest("/v3/lock/unlock", f'{{"key":"{A}"}}'),
+    JsonRequest("/v3/election/leader", f'{{"name":"{B}"}}'),
     # JSON encoding
-    Ask("/v3/kv/range", '{"key":"YQ","limit":5}'),
-    Ask("/v3/kv/range", '{"key":"YQ","limit":1.5}', parsers=True),
-    Ask("/v3/kv/range", '{"key":"YQ","limit":"1e1","new":[{}],"revision":null}'),
-    Ask("/v3/kv/range", '{"key":"YQ","sort_order":"SIDEWAYS"}'),
-    Ask("/v3/kv/range", '{"key":"YQ","sort_order":99}'),
-    Ask("/v3/kv/range", '{"key":"@@"}', parsers=True),
-    Ask("/v3/kv/range", '{"key":"YQ=="} and more'),
-    Ask("/v3/kv/range", '{"key":"YQ==","key":"YQ=="}', parsers=True),
-    Ask("/v3/kv/range", '{"key":', parsers=True),
-    Ask("/v3/kv/range", "[]", parsers=True),
-    Ask("/v3/kv/txn", '{"success":[{"request_put":{},"request_range":{}}]}', parsers=True),
-    Ask("/v3/kv/put", f'{{"key":"{A}","value":"{b64("x" * 1_600_000)}"}}'),
-    Ask("/v3/kv/put", f'{{"key":"{A}","value":"{b64("x" * 2_400_000)}"}}'),
+    JsonRequest("/v3/kv/range", '{"key":"YQ","limit":5}'),
+    JsonRequest("/v3/kv/range", '{"key":"YQ","limit":1.5}', is_parser_error=True),
+    JsonRequest("/v3/kv/range", '{"key":"YQ","limit":"1e1","new":[{}],"revision":null}'),
+    JsonRequest("/v3/kv/range", '{"key":"YQ","sort_order":"SIDEWAYS"}'),
+    JsonRequest("/v3/kv/range", '{"key":"YQ","sort_order":99}'),
+    JsonRequest("/v3/kv/range", '{"key":"@@"}', is_parser_error=True),
+    JsonRequest("/v3/kv/range", '{"key":"YQ=="} and more'),
+    JsonRequest("/v3/kv/range", '{"key":"YQ==","key":"YQ=="}', is_parser_error=True),
+    JsonRequest("/v3/kv/range", '{"key":', is_parser_error=True),
+    JsonRequest("/v3/kv/range", "[]", is_parser_error=True),
+    JsonRequest(
+        "/v3/kv/txn", '{"success":[{"request_put":{},"request_range":{}}]}', is_parser_error=True
+    ),
+    JsonRequest("/v3/kv/put", f'{{"key":"{A}","value":"{b64("x" * 1_600_000)}"}}'),
+    JsonRequest("/v3/kv/put", f'{{"key":"{A}","value":"{b64("x" * 2_400_000)}"}}'),
     # Paths, methods and headers
-    Ask("/v3/nope", "{}"),
-    Ask("/v3/kv/range/", "{}"),
-    Ask("/v3/kv/range", method="GET"),
-    Ask("/v3/kv/range", method="DELETE"),
-    Ask("/v3/nope", method="GET"),
-    Ask("/v3", "{}"),
-    Ask("/v3alpha/kv/range", "{}"),
-    Ask("/v2/keys", method="GET"),
-    Ask("/v3/kv/range", method="OPTIONS", headers={"Origin": PAGE}),
-    Ask("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Origin": PAGE}),
-    Ask("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Origin": "http://evil.example:80"}),
-    Ask("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Host": "evil.example"}),
-    Ask("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Authorization": "junk"}),
-    Ask("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Grpc-Timeout": "5S"}),
-    Ask("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Grpc-Timeout": "xx"}),
-    Ask("/v3/lock/lock", f'{{"name":"{B}"}}', headers={"Grpc-Timeout": "1n"}),
+    JsonRequest("/v3/nope", "{}"),
+    JsonRequest("/v3/kv/range/", "{}"),
+    JsonRequest("/v3/kv/range", method="GET"),
+    JsonRequest("/v3/kv/range", method="DELETE"),
+    JsonRequest("/v3/nope", method="GET"),
+    JsonRequest("/v3", "{}"),
+    JsonRequest("/v3alpha/kv/range", "{}"),
+    JsonRequest("/v2/keys", method="GET"),
+    JsonRequest("/v3/kv/range", method="OPTIONS", headers={"Origin": ORIGIN}),
+    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Origin": ORIGIN}),
+    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Origin": "http://evil.example:80"}),
+    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Host": "evil.example"}),
+    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Authorization": "junk"}),
+    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Grpc-Timeout": "5S"}),
+    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Grpc-Timeout": "xx"}),
+    JsonRequest("/v3/lock/lock", f'{{"name":"{B}"}}', headers={"Grpc-Timeout": "1n"}),
 )
 
 
-def plain(value: Any) -> Any:
+def normalize(value: Any) -> Any:
     """Returns the value with the cluster-specific fields replaced by a placeholder."""
     if isinstance(value, dict):
-        unlike = UNLIKE | {"ID"} if "peerURLs" in value else UNLIKE
+        unlike = VARYING_FIELDS | {"ID"} if "peerURLs" in value else VARYING_FIELDS
         return {
-            name: "…" if name in unlike and not isinstance(inner, dict) else plain(inner)
+            name: "…" if name in unlike and not isinstance(inner, dict) else normalize(inner)
             for name, inner in value.items()
         }
-    return [plain(each) for each in value] if isinstance(value, list) else value
+    return [normalize(each) for each in value] if isinstance(value, list) else value
 
 
-def answer(server: Server, ask: Ask) -> dict[str, Any]:
+def send(server: Server, request: JsonRequest) -> dict[str, Any]:
     """Sends a request and returns the parts of the response that are compared."""
     connection = http.client.HTTPConnection("127.0.0.1", server.client_port, timeout=10)
-    connection.request(ask.method, ask.path, ask.body.encode() or None, ask.headers)
-    said = connection.getresponse()
-    lines = [said.readline() for _ in range(ask.lines)] if ask.lines else said.read().splitlines()
+    connection.request(request.method, request.path, request.body.encode() or None, request.headers)
+    response = connection.getresponse()
+    lines = (
+        [response.readline() for _ in range(request.lines)]
+        if request.lines
+        else response.read().splitlines()
+    )
     connection.close()
-    found: dict[str, Any] = {name: said.getheader(name) for name in HEADERS}
-    if said.getheader("Content-Type") == "application/json":
+    found: dict[str, Any] = {name: response.getheader(name) for name in HEADERS}
+    if response.getheader("Content-Type") == "application/json":
         objects = [json.loads(line) for line in lines]
-        found["objects"] = [plain(each) for each in objects]
-        if ask.parsers:
+        found["objects"] = [normalize(each) for each in objects]
+        if request.is_parser_error:
             found["objects"] = [each["code"] for each in objects]
-    elif said.status in (404, 307):
+    elif response.status in (404, 307):
         found["text"] = lines
-    return found | {"status": said.status}
+    return found | {"status": response.status}
 
 
-def answers(argv: tuple[str, ...], directory: Path) -> list[dict[str, Any]]:
-    extra = [f"--cors={PAGE}", "--host-whitelist=127.0.0.1"]
+def run_requests(argv: tuple[str, ...], directory: Path) -> list[dict[str, Any]]:
+    extra = [f"--cors={ORIGIN}", "--host-whitelist=127.0.0.1"]
     with make_cluster(directory, argv=argv, extra=extra) as cluster:
-        return [answer(cluster.servers[0], ask) for ask in SCRIPT]
+        return [send(cluster.servers[0], request) for request in SCRIPT]
 
 
 def version_of(etcd: str) -> tuple[int, ...]:
-    said = subprocess.run([etcd, "--version"], capture_output=True, text=True, check=True).stdout
-    found = re.search(r"etcd Version: (\d+)\.(\d+)", said)
-    assert found, said
+    output = subprocess.run([etcd, "--version"], capture_output=True, text=True, check=True).stdout
+    found = re.search(r"etcd Version: (\d+)\.(\d+)", output)
+    assert found, output
     return int(found[1]), int(found[2])
 
 
@@ -181,11 +189,14 @@ def test_json_responses_match_etcd(tmp_path: Path) -> None:
     etcd = require("etcd")
     if version_of(etcd) < (3, 6):
         pytest.skip("etcd before 3.6 uses a different error format")
-    theirs = answers((etcd,), tmp_path / "etcd")
-    ours = answers(KVSTORE, tmp_path / "ours")
+    theirs = run_requests((etcd,), tmp_path / "etcd")
+    ours = run_requests(KVSTORE, tmp_path / "ours")
     unlike = [
-        f"{ask.method} {ask.path} {ask.body[:200]} {ask.headers}\n  etcd: {one}\n  ours: {other}"
-        for ask, one, other in zip(SCRIPT, theirs, ours, strict=True)
+        (
+            f"{request.method} {request.path} {request.body[:200]} {request.headers}\n  etcd: "
+            f"{one}\n  ours: {other}"
+        )
+        for request, one, other in zip(SCRIPT, theirs, ours, strict=True)
         if one != other
     ]
     assert not unlike, "\n".join(unlike)

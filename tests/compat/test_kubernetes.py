@@ -25,7 +25,7 @@ from kvstore.client import Client
 from kvstore.client.registry import Instance
 from tests.support.builds import ROOT
 from tests.support.command import kvstore
-from tests.support.foreign import kept_go, started
+from tests.support.foreign import cached_go_build, started
 from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, free_ports, make_cluster
@@ -54,9 +54,9 @@ def kube_apiserver() -> str:
 
 
 def build(go: str, directory: Path) -> None:
-    def run(*words: str) -> str:
+    def run(*args: str) -> str:
         variables = {**os.environ, "GOFLAGS": "-mod=mod"}
-        command = [go, *words]
+        command = [go, *args]
         return subprocess.run(
             command, cwd=directory, env=variables, check=True, stdout=subprocess.PIPE, text=True
         ).stdout
@@ -76,9 +76,9 @@ class Api:
 
     def __init__(self, port: int, timeout_s: float = 60.0) -> None:
         # the server generates its certificate at startup
-        trusting = ssl._create_unverified_context()
+        context = ssl._create_unverified_context()
         self._connection = http.client.HTTPSConnection(
-            "127.0.0.1", port, timeout=timeout_s, context=trusting
+            "127.0.0.1", port, timeout=timeout_s, context=context
         )
 
     def open(self, method: str, path: str, body: Any = None) -> http.client.HTTPResponse:
@@ -87,22 +87,22 @@ class Api:
         self._connection.request(method, path, body and json.dumps(body), headers)
         return self._connection.getresponse()
 
-    def ask(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
+    def request(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
         """Sends a request and returns the status and the decoded body."""
         try:
-            answer = self.open(method, path, body)
-            text = answer.read()
+            response = self.open(method, path, body)
+            text = response.read()
         except OSError:
             self._connection.close()
             raise
-        return answer.status, json.loads(text) if text.startswith(b"{") else text
+        return response.status, json.loads(text) if text.startswith(b"{") else text
 
     def create(self, path: str, document: Any) -> None:
         """Creates an object, retrying as a controller would."""
 
         def created() -> bool:
-            status, said = self.ask("POST", path, document)
-            assert status < 500 or status in (500, 503, 504), said
+            status, result = self.request("POST", path, document)
+            assert status < 500 or status in (500, 503, 504), result
             return status in (200, 201, 409)  # 409: an earlier attempt succeeded
 
         until(created, f"{document['metadata']['name']} is created", timeout_s=60)
@@ -114,8 +114,8 @@ def api_server(endpoints: Sequence[str], directory: Path) -> Iterator[int]:
     binary, openssl = kube_apiserver(), require("openssl")
     (port,) = free_ports(1)
     key, public = directory / "sa.key", directory / "sa.pub"
-    for words in (["genrsa", "-out", key, "2048"], ["rsa", "-in", key, "-pubout", "-out", public]):
-        subprocess.run([openssl, *words], check=True, capture_output=True)
+    for args in (["genrsa", "-out", key, "2048"], ["rsa", "-in", key, "-pubout", "-out", public]):
+        subprocess.run([openssl, *args], check=True, capture_output=True)
     (directory / "tokens").write_text('secret,admin,1,"system:masters"\n')
     flags = {
         "etcd-servers": ",".join(f"http://{each}" for each in endpoints),
@@ -144,7 +144,7 @@ def api_server(endpoints: Sequence[str], directory: Path) -> Iterator[int]:
     def ready() -> bool:
         assert process.poll() is None, path.read_text()[-4_000:]
         try:
-            return api.ask("GET", "/readyz")[0] == 200
+            return api.request("GET", "/readyz")[0] == 200
         except OSError:
             return False
 
@@ -170,7 +170,7 @@ def kill_the_leader(cluster: Cluster) -> None:
 def pages(api: Api, limit: int) -> Iterator[list[Any]]:
     more = ""
     while True:
-        status, page = api.ask("GET", f"{MAPS}?limit={limit}&continue={more}")
+        status, page = api.request("GET", f"{MAPS}?limit={limit}&continue={more}")
         assert status == 200, page
         yield page["items"]
         more = page["metadata"].get("continue")
@@ -197,11 +197,13 @@ def test_example_manifests_are_accepted(kubernetes: tuple[Cluster, int]) -> None
     api = Api(kubernetes[1])
     for file in sorted((ROOT / "examples" / "kubernetes").glob("*.yaml"), reverse=True):
         for document in yaml.safe_load_all(file.read_text()):
-            status, said = api.ask("POST", place_of(document) + "?fieldValidation=Strict", document)
-            assert status in (200, 201), said
+            status, result = api.request(
+                "POST", collection_path(document) + "?fieldValidation=Strict", document
+            )
+            assert status in (200, 201), result
 
 
-def place_of(document: Any) -> str:
+def collection_path(document: Any) -> str:
     """Returns the collection path for objects of this kind."""
     version, kind = document["apiVersion"], document["kind"].lower()
     start = f"/apis/{version}" if "/" in version else f"/api/{version}"
@@ -260,7 +262,7 @@ users: [{{name: u, user: {{token: secret}}}}]
         client.registry.register_instance(payment)
 
         def endpoints() -> list[list[str]]:
-            found = api.ask("GET", slices)[1]["items"]
+            found = api.request("GET", slices)[1]["items"]
             return [
                 endpoint["addresses"]
                 for each in found
@@ -273,47 +275,47 @@ users: [{{name: u, user: {{token: secret}}}}]
             "the instance is published to Kubernetes",
             timeout_s=60,
         )
-        service = api.ask("GET", f"{services}/payment")[1]
+        service = api.request("GET", f"{services}/payment")[1]
         assert service["spec"]["clusterIP"]
         client.registry.drain("payment", "p", namespace="both")
         until(lambda: not _ready(api, slices), "the endpoint is drained", timeout_s=60)
-        assert api.ask("DELETE", f"{slices}/cart-1")[0] == 200
+        assert api.request("DELETE", f"{slices}/cart-1")[0] == 200
         until(lambda: registered() == [], "the pod is deregistered", timeout_s=60)
         client.registry.deregister("payment", "p", namespace="both")
-        until(lambda: api.ask("GET", f"{services}/payment")[0] == 404, "the Service is deleted")
-        assert api.ask("GET", f"{services}/cart")[0] == 200
+        until(lambda: api.request("GET", f"{services}/payment")[0] == 404, "the Service is deleted")
+        assert api.request("GET", f"{services}/cart")[0] == 200
         assert agent.poll() is None
 
 
 @pytest.mark.timeout(1_200)
 def test_api_server_migrates_from_etcd_database(tmp_path: Path) -> None:
     """Resource versions are preserved, and clients can resume their watches."""
-    etcd = kept_go("etcd", "go.etcd.io/etcd/server/v3")
-    with running_etcd(program=etcd) as old:
+    etcd = cached_go_build("etcd", "go.etcd.io/etcd/server/v3")
+    with running_etcd(binary=etcd) as old:
         with api_server([old.address], tmp_path) as port:
             api = Api(port)
             api.create("/api/v1/namespaces", {"metadata": {"name": "shop"}})
             for number in range(50):
                 api.create(MAPS, {"metadata": {"name": f"map-{number}"}, "data": {"k": "v"}})
-            before = api.ask("GET", MAPS)[1]
+            before = api.request("GET", MAPS)[1]
         old.stop()
         file = old.data / "member" / "snap" / "db"
         with make_cluster(tmp_path / "new") as cluster:
             (server,) = cluster.servers
-            words = (f"--data-dir={server.data_dir}", f"--name={server.name}")
-            words += (f"--initial-cluster={server.cluster}", "--skip-hash-check")
-            words += (f"--initial-advertise-peer-urls={server.peer_url}",)
+            args = (f"--data-dir={server.data_dir}", f"--name={server.name}")
+            args += (f"--initial-cluster={server.cluster}", "--skip-hash-check")
+            args += (f"--initial-advertise-peer-urls={server.peer_url}",)
             server.stop()
             shutil.rmtree(server.data_dir)
-            kvstore("snapshot", "restore", str(file), *words)
+            kvstore("snapshot", "restore", str(file), *args)
             server.start()
             with api_server([server.endpoint], tmp_path) as port:
                 api = Api(port)
-                after = api.ask("GET", MAPS)[1]
+                after = api.request("GET", MAPS)[1]
                 assert after["items"] == before["items"]
                 version = before["metadata"]["resourceVersion"]
                 assert int(after["metadata"]["resourceVersion"]) >= int(version)
-                assert api.ask("PATCH", f"{MAPS}/map-7", {"data": {"k": "new"}})[0] == 200
+                assert api.request("PATCH", f"{MAPS}/map-7", {"data": {"k": "new"}})[0] == 200
                 watching = Api(port).open("GET", f"{MAPS}?watch=1&resourceVersion={version}")
                 change = json.loads(next(iter(watching)))
                 assert (change["type"], change["object"]["metadata"]["name"]) == (
@@ -324,7 +326,7 @@ def test_api_server_migrates_from_etcd_database(tmp_path: Path) -> None:
 
 def _ready(api: Api, slices: str) -> list[Any]:
     """Returns the ready endpoints in the EndpointSlices that the agent manages."""
-    found = api.ask("GET", f"{slices}?labelSelector=app.kubernetes.io/managed-by=kvstore")[1]
+    found = api.request("GET", f"{slices}?labelSelector=app.kubernetes.io/managed-by=kvstore")[1]
     return [
         endpoint
         for each in found["items"]
@@ -371,8 +373,8 @@ def test_a_kubernetes_api_server(objects: int, tmp_path: Path) -> None:
         listed = [item["metadata"]["name"] for page in pages(api, 500) for item in page]
         assert sorted(listed) == sorted(names)
         for name in names[:20]:
-            assert api.ask("PATCH", f"{MAPS}/{name}", {"data": {"k": "new"}})[0] == 200
-            assert api.ask("DELETE", f"{MAPS}/{name}")[0] == 200
+            assert api.request("PATCH", f"{MAPS}/{name}", {"data": {"k": "new"}})[0] == 200
+            assert api.request("DELETE", f"{MAPS}/{name}")[0] == 200
         until(lambda: seen["DELETED"] == 20, "the watch receives all deletions")
         assert seen == {"ADDED": objects, "MODIFIED": 20, "DELETED": 20}
         assert sum(len(page) for page in pages(api, 500)) == objects - 20

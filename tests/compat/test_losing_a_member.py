@@ -18,7 +18,7 @@ from tests.support.foreign import leader_of, started
 from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.tools import require
-from tests.support.web_programs import Program
+from tests.support.web_programs import EchoBackend
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(240)]
 
@@ -68,7 +68,7 @@ def test_a_stub_resolver(members: tuple[Cluster, list[int]]) -> None:
     resolver.nameservers = [dns.nameserver.Do53Nameserver("127.0.0.1", port) for port in ports]
     resolver.timeout = 1
 
-    def finds() -> bool:
+    def resolves() -> bool:
         try:
             return [each.address for each in resolver.resolve(NAME)] == ["10.0.1.6"]
         except dns.exception.DNSException:
@@ -78,9 +78,9 @@ def test_a_stub_resolver(members: tuple[Cluster, list[int]]) -> None:
         Client(cluster.endpoints) as client,
         client.registry.register("payment", id="one", address="10.0.1.6", port=8080),
     ):
-        until(finds, "the name resolves")
+        until(resolves, "the name resolves")
         cluster.servers[0].kill()  # the resolver's first name server
-        until(finds, "the resolver fails over")
+        until(resolves, "the resolver fails over")
         cluster.servers[0].start()
 
 
@@ -116,34 +116,35 @@ def test_haproxy_by_dns(members: tuple[Cluster, list[int]], tmp_path: Path) -> N
     lines = [f"    nameserver m{each} 127.0.0.1:{each}" for each in ports]
     settings.write_text(HAPROXY.format(nameservers="\n".join(lines), port=port, name=NAME))
 
-    def answers() -> set[str]:
+    def responding_instances() -> set[str]:
         found = set()
         for _ in range(8):
             try:
-                with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5) as answer:
-                    found.add(json.load(answer)["program"])
+                with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5) as response:
+                    found.add(json.load(response)["program"])
             except OSError:
                 return set()
         return found
 
-    with ExitStack() as ending:
-        client = ending.enter_context(Client(cluster.endpoints))
+    with ExitStack() as stack:
+        client = stack.enter_context(Client(cluster.endpoints))
 
         def register(name: str) -> None:
-            program = Program(name)
-            ending.callback(program.stop)
+            program = EchoBackend(name)
+            stack.callback(program.stop)
             where = {"address": "127.0.0.1", "ports": {"http": program.server_port}}
-            ending.enter_context(client.registry.register("payment", id=name, **where))
+            stack.enter_context(client.registry.register("payment", id=name, **where))
 
         register("first")
-        ending.enter_context(started([require("haproxy"), "-f", str(settings)], tmp_path / "log"))
-        until(lambda: answers() == {"first"}, "haproxy discovers the instance")
+        stack.enter_context(started([require("haproxy"), "-f", str(settings)], tmp_path / "log"))
+        until(lambda: responding_instances() == {"first"}, "haproxy discovers the instance")
         leader = leader_of(cluster)
         follower = next(each for each in cluster.servers if each is not leader)
         follower.kill()
         register("second")
         register("third")
         until(
-            lambda: answers() == {"first", "second", "third"}, "haproxy discovers the new instances"
+            lambda: responding_instances() == {"first", "second", "third"},
+            "haproxy discovers the new instances",
         )
         follower.start()

@@ -19,11 +19,11 @@ from kvstore.client import Client, mesh
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
 from tests.support.envoys import Envoy, envoy
-from tests.support.grpc_programs import Caller, Shop
+from tests.support.grpc_programs import ProxylessClient, Shop
 from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, free_ports, make_cluster
-from tests.support.web_programs import Answer, Program, ask
+from tests.support.web_programs import BackendResponse, EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process]
 
@@ -31,14 +31,14 @@ SERVICES = 1_000
 """The number of additional services that no client uses."""
 
 
-class World:
+class MeshSetup:
     """A cluster, two services with two instances each, an Envoy and a proxyless gRPC client."""
 
     def __init__(self, directory: Path, servers: list[Server]) -> None:
         self.servers = servers
         self.rpc = Rpc(servers[0].endpoint)
         self._registry = grpc.insecure_channel(servers[0].endpoint)
-        self.programs = {name: Program(name) for name in "ab"}
+        self.programs = {name: EchoBackend(name) for name in "ab"}
         self.shops = {name: Shop(name) for name in "ab"}
         for name in "ab":
             self.put("payment", name, self.programs[name].server_port)
@@ -52,10 +52,12 @@ class World:
             self.rpc.call("KV", "Txn", crowd)
         calls, proxy = free_ports(2)
         self.calls, self.proxy = ("127.0.0.1", calls), ("127.0.0.1", proxy)
-        told = {"calls": {"payment": f"127.0.0.1:{calls}"}, "proxy": f"127.0.0.1:{proxy}"}
+        node_metadata = {"calls": {"payment": f"127.0.0.1:{calls}"}, "proxy": f"127.0.0.1:{proxy}"}
         ports = [each.client_port for each in servers]
-        self.envoy = Envoy(directory, SimpleNamespace(ports=ports), told, node="default/order/1")
-        self.caller = Caller(servers[1].client_port, node="default/cart/1")
+        self.envoy = Envoy(
+            directory, SimpleNamespace(ports=ports), node_metadata, node="default/order/1"
+        )
+        self.caller = ProxylessClient(servers[1].client_port, node="default/cart/1")
 
     def stop(self) -> None:
         self.envoy.stop()
@@ -79,64 +81,64 @@ class World:
         call = self._registry.unary_unary("/kvstore.registry.v1.Registry/Drain")
         return pb.DrainResponse.FromString(call(request.SerializeToString())).acknowledged
 
-    def answers(self, count: int = 20) -> set[str]:
+    def responding_instances(self, count: int = 20) -> set[str]:
         """Returns the instances that respond. Random balancing misses one 1 time in 500,000."""
-        return {ask(self.calls).program for _ in range(count)}
+        return {http_request(self.calls).program for _ in range(count)}
 
-    def by_proxy(self, host: str) -> Answer:
-        return ask(self.proxy, f"http://{host}/", {"host": host})
+    def request_via_proxy(self, host: str) -> BackendResponse:
+        return http_request(self.proxy, f"http://{host}/", {"host": host})
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshSetup]:
     envoy()
     directory = tmp_path_factory.mktemp("mesh")
     with make_cluster(directory, size=3) as cluster:
-        found = World(directory, cluster.servers)
+        found = MeshSetup(directory, cluster.servers)
         yield found
         found.stop()
 
 
 def soon(condition: Callable[[], bool], what: str) -> None:
     """Waits for a condition and prints the delay: a few milliseconds unless the host is loaded."""
-    began = time.monotonic()
+    start = time.monotonic()
     until(condition, what)
-    print(f"{what}: {1000 * (time.monotonic() - began):.0f} ms")
+    print(f"{what}: {1000 * (time.monotonic() - start):.0f} ms")
 
 
-def test_drained_instance_receives_no_requests_after_ack(world: World) -> None:
-    assert world.answers() == {"a", "b"}
+def test_drained_instance_receives_no_requests_after_ack(env: MeshSetup) -> None:
+    assert env.responding_instances() == {"a", "b"}
     # gRPC uses only the first instance until it has connected to the second.
-    until(lambda: set(world.caller.call("shop", 10)) == {"a", "b"}, "both instances respond")
-    acknowledged = world.drain("payment", "a")
+    until(lambda: set(env.caller.call("shop", 10)) == {"a", "b"}, "both instances respond")
+    acknowledged = env.drain("payment", "a")
     # Envoy ACKs an update shortly before all its worker threads apply it.
-    until(lambda: world.answers() == {"b"}, timeout_s=1)
+    until(lambda: env.responding_instances() == {"b"}, timeout_s=1)
     assert (acknowledged.complete, acknowledged.acknowledged) == (True, 1)
-    acknowledged = world.drain("shop", "a")
+    acknowledged = env.drain("shop", "a")
     # gRPC also ACKs before it applies the update.
-    until(lambda: set(world.caller.call("shop", 10)) == {"b"}, timeout_s=1)
+    until(lambda: set(env.caller.call("shop", 10)) == {"b"}, timeout_s=1)
     assert (acknowledged.complete, acknowledged.acknowledged) == (True, 1)
-    assert world.drain("payment", "a", undo=True).complete
-    until(lambda: world.answers() == {"a", "b"}, timeout_s=1)
+    assert env.drain("payment", "a", undo=True).complete
+    until(lambda: env.responding_instances() == {"a", "b"}, timeout_s=1)
 
 
-def test_proxy_loads_only_clusters_that_its_application_uses(world: World) -> None:
+def test_proxy_loads_only_clusters_that_its_application_uses(env: MeshSetup) -> None:
     for number in range(4):
         # The request fails, but it makes Envoy fetch the cluster on demand.
-        world.by_proxy(f"service-{number}")
-    assert world.by_proxy("payment").program in "ab"
+        env.request_via_proxy(f"service-{number}")
+    assert env.request_via_proxy("payment").program in "ab"
     names = {
         each["name"]
-        for each in json.loads(world.envoy.ask("clusters?format=json"))["cluster_statuses"]
+        for each in json.loads(env.envoy.admin_get("clusters?format=json"))["cluster_statuses"]
     }
     assert names - {"discovery", "issuers", "tracing", "passthrough"} == {
-        f"outbound|{world.calls[1]}||payment.default.svc.cluster.local",
+        f"outbound|{env.calls[1]}||payment.default.svc.cluster.local",
         "payment",
         *(f"service-{number}" for number in range(4)),
     }
 
 
-def test_resource_change_reaches_clients(world: World) -> None:
+def test_resource_change_reaches_clients(env: MeshSetup) -> None:
     document = {
         "apiVersion": "networking.istio.io/v1",
         "kind": "VirtualService",
@@ -144,22 +146,22 @@ def test_resource_change_reaches_clients(world: World) -> None:
         "spec": {"hosts": ["payment"], "http": [{"directResponse": {"status": 418}}]},
     }
     key = "/kvstore/mesh/virtualservice/default/payment"
-    world.rpc.put(key, json.dumps(document))
-    soon(lambda: ask(world.calls).status == 418, "the VirtualService is applied")
-    world.rpc.delete(key)
-    soon(lambda: ask(world.calls).status == 200, "the VirtualService is removed")
+    env.rpc.put(key, json.dumps(document))
+    soon(lambda: http_request(env.calls).status == 418, "the VirtualService is applied")
+    env.rpc.delete(key)
+    soon(lambda: http_request(env.calls).status == 200, "the VirtualService is removed")
 
 
-def test_explain_attributes_nack_to_its_resource(world: World) -> None:
+def test_explain_attributes_nack_to_its_resource(env: MeshSetup) -> None:
     def findings() -> list[str]:
-        answer = client.call(mesh.explain("payment", "order"))
-        return [each.text for each in answer.findings if each.topic == "proxies"]
+        response = client.call(mesh.explain("payment", "order"))
+        return [each.text for each in response.findings if each.topic == "proxies"]
 
     spec = "{host: payment, trafficPolicy: {tls: {mode: SIMPLE, caCertificates: /no/such/file}}}"
     rule = (
         "{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: ca}, spec: "
     )
-    with Client(world.servers[1].endpoint, timeout=30) as client:
+    with Client(env.servers[1].endpoint, timeout=30) as client:
         soon(
             lambda: findings() == ["1 of 1 callers have the latest configuration"],
             "the proxy is up to date",
@@ -170,23 +172,23 @@ def test_explain_attributes_nack_to_its_resource(world: World) -> None:
         for text in findings()[1:]:
             assert "default/order/1 rejected " in text
             assert "generated from DestinationRule default/ca," in text
-        assert world.answers() == {"a", "b"}
+        assert env.responding_instances() == {"a", "b"}
         client.call(mesh.delete([mesh.Name("dr", "ca")]))
         soon(lambda: len(findings()) == 1, "the NACK is cleared")
 
 
-def test_proxy_fails_over_to_another_member(world: World) -> None:
+def test_proxy_fails_over_to_another_member(env: MeshSetup) -> None:
     def member() -> str:
-        found = world.envoy.ask("stats?filter=control_plane.identifier")
+        found = env.envoy.admin_get("stats?filter=control_plane.identifier")
         return found.partition('"')[2].partition('"')[0]
 
     before = member()
-    (server,) = (each for each in world.servers if each.name == before)
+    (server,) = (each for each in env.servers if each.name == before)
     server.kill()
-    assert world.answers() == {"a", "b"}
+    assert env.responding_instances() == {"a", "b"}
     soon(lambda: member() not in ("", before), "the proxy connects to another member")
-    other = next(each for each in world.servers if each.running)
+    other = next(each for each in env.servers if each.running)
     rpc = Rpc(other.endpoint, timeout_s=20)
     rpc.delete("/kvstore/services/default/payment/a")
-    soon(lambda: world.answers() == {"b"}, "the proxy receives updates from it")
+    soon(lambda: env.responding_instances() == {"b"}, "the proxy receives updates from it")
     rpc.close()

@@ -15,12 +15,12 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.client import Client, mesh
 from tests.compat.test_protocol_detection import KEYS, disguised, request
-from tests.compat.test_sidecars import with_identities
+from tests.compat.test_sidecars import cluster_with_ca
 from tests.support import commits
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.quiet import until
 from tests.support.servers import free_ports
-from tests.support.web_programs import ask
+from tests.support.web_programs import http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -45,7 +45,7 @@ def status(address: tuple[str, int], data: bytes) -> int:
 @pytest.mark.parametrize("old", ["member", "agent", "neither"])
 def test_policies_are_enforced_on_an_undeclared_port(old: str, tmp_path: Path) -> None:
     sources = str(commits.require("96ce8cac", tmp_path / "old"))
-    cluster = with_identities(tmp_path)
+    cluster = cluster_with_ca(tmp_path)
     if old == "member":
         cluster.servers[0].variables = {"PYTHONPATH": sources}
 
@@ -70,13 +70,13 @@ def test_policies_are_enforced_on_an_undeclared_port(old: str, tmp_path: Path) -
         until(lambda: all(map(client.registry.get_instances, ports)), "both are UP", timeout_s=60)
         (payment,) = client.registry.get_instances("payment")
         inbound = (payment.address, payment.port)
-        url = urlsplit(ask((HERE, ports["order"]), "/variable/PAYMENT_URL").text)
+        url = urlsplit(http_request((HERE, ports["order"]), "/variable/PAYMENT_URL").text)
         assert url.hostname and url.port
         outbound = (url.hostname, url.port)
-        until(lambda: ask(outbound, "/caller").text.endswith("/sa/order"), "mutual TLS")
+        until(lambda: http_request(outbound, "/caller").text.endswith("/sa/order"), "mutual TLS")
         for name in ("discovery", "issuers", "tracing"):
             for address in (inbound, outbound):
-                response = ask(address, "/", {"host": name, "x-kvstore-called": name})
+                response = http_request(address, "/", {"host": name, "x-kvstore-called": name})
                 assert response.text == "payment"
 
         def check(kind: str, spec: str, headers: str, rejection: int) -> None:

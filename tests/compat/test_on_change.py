@@ -53,7 +53,7 @@ frontend callers
 
 
 @contextmanager
-def answering(name: str) -> Iterator[Instance]:
+def backend(name: str) -> Iterator[Instance]:
     """Runs an instance of `payment` that responds with its name."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -75,16 +75,16 @@ def answering(name: str) -> Iterator[Instance]:
 
 def commands(proxy: str, port: int, directory: Path) -> tuple[list[str], list[str]]:
     """Returns the commands that start and reload the proxy."""
-    program = require(proxy)
+    binary = require(proxy)
     main = directory / "main"
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = " ".join(f"{kind}_temp_path {directory}/{kind};" for kind in kinds)
     text = NGINX if proxy == "nginx" else HAPROXY
     main.write_text(text.format(directory=directory, port=port, paths=paths))
     if proxy == "nginx":
-        start = [program, "-p", str(directory), "-c", str(main)]
+        start = [binary, "-p", str(directory), "-c", str(main)]
         return start, [*start, "-s", "reload"]
-    start = [program, "-D", "-f", str(main), "-f", str(directory / "made")]
+    start = [binary, "-D", "-f", str(main), "-f", str(directory / "made")]
     start += ["-p", str(directory / "haproxy.pid")]
     return start, ["sh", "-c", f"{shlex.join(start)} -sf $(cat {directory}/haproxy.pid)"]
 
@@ -103,7 +103,7 @@ def test_proxy_is_reloaded_when_instances_change(proxy: str, tmp_path: Path) -> 
     assert template.read_text() in (ROOT / "docs/how-to/config-templates.md").read_text()
     out = tmp_path / "made"
 
-    def answer() -> str:
+    def fetch() -> str:
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5) as response:
                 return str(response.read().decode())
@@ -115,31 +115,29 @@ def test_proxy_is_reloaded_when_instances_change(proxy: str, tmp_path: Path) -> 
     with ExitStack() as stack:
         cluster = stack.enter_context(make_cluster(tmp_path))
         client = stack.enter_context(Client(cluster.endpoints))
-        one, two = (stack.enter_context(answering(name)) for name in ("one", "two"))
+        one, two = (stack.enter_context(backend(name)) for name in ("one", "two"))
 
-        follow = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={cluster.endpoints}"]
-        follow += ["service", "on-change", "payment", f"--template={template}", f"--out={out}"]
-        subprocess.run([*follow, "--once"], check=True, timeout=30)
+        on_change = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={cluster.endpoints}"]
+        on_change += ["service", "on-change", "payment", f"--template={template}", f"--out={out}"]
+        subprocess.run([*on_change, "--once"], check=True, timeout=30)
 
         stack.callback(stop_haproxy, tmp_path)
-        for command in (start, [*follow, "--quiet=50ms", "--", *reload]):
+        for command in (start, [*on_change, "--quiet=50ms", "--", *reload]):
             process = subprocess.Popen(command)
             stack.callback(process.wait, 30)
             stack.callback(process.terminate)
             if command is start:
-                until(
-                    lambda: answer() in ("502", "503"), f"{proxy} reports that it has no backends"
-                )
+                until(lambda: fetch() in ("502", "503"), f"{proxy} reports that it has no backends")
                 if proxy == "haproxy":
                     assert process.wait(30) == 0  # It has written its PID file.
 
         client.registry.register_instance(one)
-        until(lambda: answer() == "one", "the first instance responds")
+        until(lambda: fetch() == "one", "the first instance responds")
         client.registry.register_instance(two)
-        until(lambda: {answer(), answer()} == {"one", "two"}, "both instances respond")
+        until(lambda: {fetch(), fetch()} == {"one", "two"}, "both instances respond")
         drained = client.registry.drain("payment", "one", wait=20)
         # Waiting for the drain includes rendering the new file and reloading the proxy.
         assert drained.acknowledged is not None
         assert drained.acknowledged.complete
         assert one.target not in out.read_text()
-        until(lambda: answer() == answer() == "two", "only the remaining instance responds")
+        until(lambda: fetch() == fetch() == "two", "only the remaining instance responds")

@@ -18,7 +18,7 @@ from kvstore.store.machine import CommandKind
 from kvstore.store.node.users import MEMBER
 from tests.support.browser import Tab, browser
 from tests.support.door_users import Users
-from tests.support.doors import Doors
+from tests.support.doors import Frontends
 from tests.support.gateway_api import gateway, route
 from tests.support.quiet import within_s
 from tests.support.shop import open_shop, wall_clock
@@ -35,27 +35,29 @@ MARKUP = "<img src=x onerror=alert(1)> & <b>بطيء</b> 太慢 🐌"
 
 
 @asynccontextmanager
-async def looking(opened: Doors, path: str = "", **how: int | bool) -> AsyncIterator[Tab]:
+async def open_ui(
+    frontends: Frontends, path: str = "", **options: int | bool
+) -> AsyncIterator[Tab]:
     """Opens the web UI, and asserts on exit that it had no errors and made no external requests."""
-    url = next(iter(opened.urls.values()))
+    url = next(iter(frontends.urls.values()))
     async with browser() as chromium:
-        tab = await chromium.open(f"{url}/#/{path}", **how)  # type: ignore[arg-type]
+        tab = await chromium.open(f"{url}/#/{path}", **options)  # type: ignore[arg-type]
         yield tab
-        assert tab.complaints == []
-        assert [each for each in tab.asked if not each.startswith((url, "about:"))] == []
+        assert tab.console_errors == []
+        assert [each for each in tab.requested_urls if not each.startswith((url, "about:"))] == []
 
 
 @on_loop
 async def test_live_updates_and_markup_escaping(tmp_path: Path) -> None:
     require("chromium")
-    async with site(tmp_path) as opened, looking(opened) as tab:
+    async with site(tmp_path) as frontends, open_ui(frontends) as tab:
         await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
-        registry = await opened.world.leader()
-        sick, well = payment(1, ttl_s=60, version=MARKUP), payment(2, ttl_s=60)
-        await register(registry.node, payment(3, ttl_s=60, service="audit"), sick, well)
+        registry = await frontends.world.leader()
+        unhealthy, healthy = payment(1, ttl_s=60, version=MARKUP), payment(2, ttl_s=60)
+        await register(registry.node, payment(3, ttl_s=60, service="audit"), unhealthy, healthy)
         await tab.until("document.querySelector('h1').innerText == 'All 2 services are healthy'")
         output = {"name": "ready", "output": MARKUP, "checked_at": "2026-01-01T12:00:00Z"}
-        await registry.service.check_result(sick.name, Status.DOWN, output, MARKUP)
+        await registry.service.check_result(unhealthy.name, Status.DOWN, output, MARKUP)
         await tab.until("document.querySelector('h1').innerText == 'payment is impaired'")
         assert await tab.run("document.querySelector('li b').innerText") == "payment"
 
@@ -78,12 +80,14 @@ async def test_status_of_routes_is_shown_and_refreshed(tmp_path: Path) -> None:
 
     async def store(kind: str, manifest: dict[str, Any]) -> None:
         key = f"/kvstore/mesh/{kind}/shop/{manifest['metadata']['name']}"
-        await put((await opened.world.leader()).node, key.encode(), json.dumps(manifest).encode())
+        await put(
+            (await frontends.world.leader()).node, key.encode(), json.dumps(manifest).encode()
+        )
 
-    async with site(tmp_path) as opened:
+    async with site(tmp_path) as frontends:
         backend = {"name": "a", "kind": MARKUP}
         await store("httproute", route("shop", {"backendRefs": [backend]}))
-        async with looking(opened, "mesh?policy=HTTPRoute+shop/shop") as tab:
+        async with open_ui(frontends, "mesh?policy=HTTPRoute+shop/shop") as tab:
             badge = "document.querySelector('summary .badge')?.innerText"
             await tab.until(f"{badge} == 'Accepted=False (NoMatchingParent)'")
             assert MARKUP in await tab.run("document.querySelector('.conditions').innerText")
@@ -110,7 +114,7 @@ DISCONNECTED = """(async () => {
 @on_loop
 async def test_cluster_view_renders_a_disconnected_member(tmp_path: Path) -> None:
     require("chromium")
-    async with site(tmp_path) as opened, looking(opened) as tab:
+    async with site(tmp_path) as frontends, open_ui(frontends) as tab:
         await tab.until("document.querySelector('h1')")
         assert await tab.run(DISCONNECTED)
 
@@ -127,21 +131,21 @@ SEEN = """new MutationObserver(() => {
 async def test_every_view_with_few_and_many_services(tmp_path: Path, services: int) -> None:
     """Checks for errors and overflow at desktop and phone sizes, in light and dark mode."""
     require("chromium")
-    async with site(tmp_path) as opened:
-        registry = await opened.world.leader()
+    async with site(tmp_path) as frontends:
+        registry = await frontends.world.leader()
         node, service = registry.node, registry.service
         await put(node, b"greeting", MARKUP.encode())
-        wanted = [
+        expected = [
             payment(number, ttl_s=3600, service=f"s-{at}", zone=MARKUP)
             for at in range(services)
             for number in range(10)
         ]
-        for at in range(0, len(wanted), 500):
-            await register(node, *wanted[at : at + 500])
-        async with looking(opened) as tab:
+        for at in range(0, len(expected), 500):
+            await register(node, *expected[at : at + 500])
+        async with open_ui(frontends) as tab:
             await tab.call("Page.addScriptToEvaluateOnNewDocument", source=SEEN)
             for width, height, dark in ((1280, 800, False), (390, 780, True)):
-                await tab.look(width=width, height=height, dark=dark)
+                await tab.set_viewport(width=width, height=height, dark=dark)
                 for view in VIEWS:
                     if view == "services/s-0" and not services:
                         continue
@@ -162,17 +166,17 @@ async def test_every_view_with_few_and_many_services(tmp_path: Path, services: i
             changes = []
             for at in range(5):
                 before = time.time() * 1000
-                sick = payment(0, service="s-1").name
-                await service.override(sick, Status.DRAINING if at % 2 == 0 else None)
-                wanted = "9 of 10" if at % 2 == 0 else "10 instances"
+                unhealthy = payment(0, service="s-1").name
+                await service.override(unhealthy, Status.DRAINING if at % 2 == 0 else None)
+                expected = "9 of 10" if at % 2 == 0 else "10 instances"
                 shown = "document.querySelector('a[href$=\"services/s-1\"] .amount').innerText"
-                changes.append(await tab.until(f"{shown} == '{wanted}' && Date.now()") - before)
+                changes.append(await tab.until(f"{shown} == '{expected}' && Date.now()") - before)
             print(f"first render: {min(firsts):.0f} ms, update: {min(changes):.0f} ms")
             assert min(firsts) < within_s(0.3) * 1000
             assert min(changes) < within_s(0.2) * 1000
 
 
-async def answer(tab: Tab, title: str, text: str = "") -> None:
+async def confirm_dialog(tab: Tab, title: str, text: str = "") -> None:
     """Waits for a dialog, optionally types text into it, and confirms it."""
     await tab.until(f"document.querySelector('dialog h2')?.innerText == '{title}'")
     if text:
@@ -186,10 +190,10 @@ async def answer(tab: Tab, title: str, text: str = "") -> None:
 async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> None:
     require("chromium")
     with wall_clock() as clock:
-        async with site(tmp_path) as opened:
-            registry = await opened.world.leader()
+        async with site(tmp_path) as frontends:
+            registry = await frontends.world.leader()
             await open_shop(registry, clock)
-            async with looking(opened, "services/payment") as tab:
+            async with open_ui(frontends, "services/payment") as tab:
                 await tab.until("document.querySelector('.strip path')")
                 heading = "document.querySelector('.title p')?.innerText"
                 assert await tab.run(heading) == "8 of 10 instances are routable"
@@ -217,12 +221,14 @@ async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> 
 
                 await tab.click("a[href$='instance=payment-1']")
                 await tab.click(".actions button")
-                tab.asked.clear()
-                await answer(tab, "Drain payment-1?", "new disk")
+                tab.requested_urls.clear()
+                await confirm_dialog(tab, "Drain payment-1?", "new disk")
                 await tab.until(f"{heading} == '7 of 10 instances are routable'")
                 await tab.until("document.body.innerText.includes('drained')")
                 # The update must not reload the full hour of history.
-                assert [each for each in tab.asked if "/history?" in each and "at=" in each] == []
+                assert [
+                    each for each in tab.requested_urls if "/history?" in each and "at=" in each
+                ] == []
                 await tab.click(".actions .main")
                 await tab.until(f"{heading} == '8 of 10 instances are routable'")
 
@@ -231,21 +237,21 @@ async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> 
 @on_loop
 async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path) -> None:
     require("chromium")
-    async with site(tmp_path) as opened:
-        node = (await opened.world.leader()).node
+    async with site(tmp_path) as frontends:
+        node = (await frontends.world.leader()).node
         for key in (b"config/a", b"config/b?#%/c", b"config/\xff\xfe"):
             await put(node, key, b'{"big": 12345678901234567890}')
-        users = Users(opened)
+        users = Users(frontends)
         await users.add("alice", b"config/")
         await users.enable()
-        async with looking(opened, "keys/config/b%3F%23%25/c") as tab:
+        async with open_ui(frontends, "keys/config/b%3F%23%25/c") as tab:
             await tab.until("document.activeElement?.name == 'user'")
             await tab.type("alice")
             await tab.press("Tab")
             await tab.type("wrong")
             await tab.press("Enter")
             await tab.until("document.querySelector('.login-error').innerText")
-            tab.complaints.clear()  # caused by the 401 response
+            tab.console_errors.clear()  # caused by the 401 response
             await tab.run("document.querySelector('input[name=password]').select()")
             await tab.type("alice")
             await tab.press("Enter")
@@ -257,7 +263,7 @@ async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path)
             await tab.run("document.querySelector('textarea').select()")
             await tab.type("green")
             await tab.click("form .main")
-            await answer(tab, "Save config/b?#%/c?")
+            await confirm_dialog(tab, "Save config/b?#%/c?")
             await tab.until(f"{value} == 'green'")
             assert (await get(node, b"config/b?#%/c")).kvs[0].value == b"green"
             changed = PutRequest(key=b"config/b?#%/c", value=b"blue").SerializeToString()
@@ -267,10 +273,10 @@ async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path)
             await tab.until(f"{value}.includes('big')")
             await tab.click(".remark .link")
             await tab.click("[aria-label=Delete]")
-            await answer(tab, "Delete config/b?#%/c?")
+            await confirm_dialog(tab, "Delete config/b?#%/c?")
             await tab.until("!document.querySelector('.key-panel')")
             assert not (await get(node, b"config/b?#%/c")).kvs
-            tab.complaints.clear()  # caused by the 404 response
+            tab.console_errors.clear()  # caused by the 404 response
 
             await tab.click("a[href*='%FF']")
             await tab.until(f"{value}?.includes('big')")
@@ -337,14 +343,14 @@ PACED = """(async () => {
 @on_loop
 async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path) -> None:
     require("chromium")
-    async with site(tmp_path) as opened, looking(opened) as tab:
+    async with site(tmp_path) as frontends, open_ui(frontends) as tab:
         await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
         assert await tab.run(LATE)
         assert await tab.run(LEFT) == "[{}]"
         assert await tab.run(PACED) in range(2, 7)
-        users = Users(opened)
+        users = Users(frontends)
         await users.enable()
-        registry = await opened.world.leader()
+        registry = await frontends.world.leader()
         await register(registry.node, payment(1, ttl_s=60))
         await tab.until("document.activeElement?.name == 'user'")
-        tab.complaints.clear()  # caused by the 401 responses
+        tab.console_errors.clear()  # caused by the 401 responses

@@ -20,7 +20,7 @@ import pytest
 
 from kvstore.client import Client, users
 from tests.process.test_tls import https
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.foreign import build, install, kill_the_leader
 from tests.support.quiet import until
 from tests.support.registries import registries
@@ -33,12 +33,12 @@ FILES = {"cacert", "cert", "key"}
 Store = dict[str, dict[str, Any]]
 """The section of Patroni's configuration that selects the DCS."""
 # PostgreSQL refuses to run as root.
-SOMEBODY: dict[str, Any] = (
+RUN_AS: dict[str, Any] = (
     {} if os.geteuid() else {"user": "nobody", "group": "nogroup", "extra_groups": []}
 )
 
 
-def programs_of_postgresql() -> Path:
+def postgresql_bin_dir() -> Path:
     """Returns the directory of Debian's PostgreSQL binaries, for any version."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
     if not found:
@@ -51,7 +51,7 @@ def interpreter() -> str:
     """Returns a Python that the unprivileged user can run; `sys.executable` may be inaccessible."""
     for candidate in (sys.executable, "/usr/bin/python3"):
         try:
-            subprocess.run([candidate, "-c", ""], check=True, cwd="/", **SOMEBODY)
+            subprocess.run([candidate, "-c", ""], check=True, cwd="/", **RUN_AS)
         except (OSError, subprocess.CalledProcessError):
             continue
         return candidate
@@ -61,15 +61,15 @@ def interpreter() -> str:
 class Member:
     """A PostgreSQL server and the Patroni process that manages it."""
 
-    def __init__(self, name: str, place: Path, store: Store) -> None:
+    def __init__(self, name: str, work_dir: Path, store: Store) -> None:
         self.name = name
         self.port, self.api = free_ports(2)
-        self.data = place / name
-        self.log = place / f"{name}.log"
-        self._place = place
-        self._programs = programs_of_postgresql()
+        self.data = work_dir / name
+        self.log = work_dir / f"{name}.log"
+        self._work_dir = work_dir
+        self._bin_dir = postgresql_bin_dir()
         self._process: subprocess.Popen[bytes] | None = None
-        people = {"superuser": "admin", "replication": "copier"}
+        accounts = {"superuser": "admin", "replication": "copier"}
         local = "127.0.0.1/32 trust"
         document = {
             "scope": "shop",
@@ -88,28 +88,28 @@ class Member:
                 "listen": f"127.0.0.1:{self.port}",
                 "connect_address": f"127.0.0.1:{self.port}",
                 "data_dir": str(self.data),
-                "bin_dir": str(self._programs),
-                "pgpass": str(place / f"{name}.pgpass"),
+                "bin_dir": str(self._bin_dir),
+                "pgpass": str(work_dir / f"{name}.pgpass"),
                 "authentication": {
-                    role: {"username": user, "password": "x"} for role, user in people.items()
+                    role: {"username": user, "password": "x"} for role, user in accounts.items()
                 },
-                "parameters": {"unix_socket_directories": str(place), "fsync": "off"},
+                "parameters": {"unix_socket_directories": str(work_dir), "fsync": "off"},
                 "pg_hba": [f"host all all {local}", f"host replication all {local}"],
                 "use_pg_rewind": True,
             },
         }
-        self._settings = place / f"{name}.json"  # JSON is valid YAML
+        self._settings = work_dir / f"{name}.json"  # JSON is valid YAML
         self._settings.write_text(json.dumps(document))
 
     def start(self) -> None:
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 [interpreter(), "-m", "patroni", str(self._settings)],
-                cwd=self._place,
-                env={"PATH": os.environ["PATH"], "PYTHONPATH": str(self._place / "libraries")},
+                cwd=self._work_dir,
+                env={"PATH": os.environ["PATH"], "PYTHONPATH": str(self._work_dir / "libraries")},
                 stdout=log,
                 stderr=log,
-                **SOMEBODY,
+                **RUN_AS,
             )
 
     def kill(self) -> None:
@@ -131,14 +131,16 @@ class Member:
         assert self._process is not None
         assert self._process.poll() is None, self.log.read_text()[-4_000:]
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.api}/cluster", timeout=5) as said:
-                members = json.load(said)["members"]
+            with urllib.request.urlopen(
+                f"http://127.0.0.1:{self.api}/cluster", timeout=5
+            ) as response:
+                members = json.load(response)["members"]
         except OSError:
             return {}
         return {member["name"]: (member["role"], member["state"]) for member in members}
 
     def sql(self, text: str) -> str:
-        command = [str(self._programs / "psql"), "-h", "127.0.0.1", "-p", str(self.port)]
+        command = [str(self._bin_dir / "psql"), "-h", "127.0.0.1", "-p", str(self.port)]
         command += ["-U", "admin", "-d", "postgres", "-Atqc", text]
         done = subprocess.run(command, capture_output=True, text=True, timeout=30)
         return done.stdout.strip() if done.returncode == 0 else done.stderr
@@ -147,21 +149,21 @@ class Member:
 @contextmanager
 def patroni(store: Store) -> Iterator[tuple[Member, Member]]:
     """Runs a two-member Patroni cluster."""
-    with ExitStack() as ending:
-        place = Path(tempfile.mkdtemp(prefix="patroni-"))
-        ending.callback(shutil.rmtree, place)
+    with ExitStack() as stack:
+        work_dir = Path(tempfile.mkdtemp(prefix="patroni-"))
+        stack.callback(shutil.rmtree, work_dir)
         pip = ["-m", "pip", "install", "-q", "--disable-pip-version-check", "--target", "libraries"]
-        build(place, sys.executable, *pip, *LIBRARIES)
+        build(work_dir, sys.executable, *pip, *LIBRARIES)
         for access in store.values():
             # copy the files to where the unprivileged user can read them
             for each in FILES & access.keys():
-                access[each] = shutil.copy(access[each], str(place))
-        first, second = (Member(name, place, store) for name in ("one", "two"))
-        if SOMEBODY:
-            for path in (place, *place.glob("*.*")):
-                shutil.chown(path, SOMEBODY["user"], SOMEBODY["group"])
+                access[each] = shutil.copy(access[each], str(work_dir))
+        first, second = (Member(name, work_dir, store) for name in ("one", "two"))
+        if RUN_AS:
+            for path in (work_dir, *work_dir.glob("*.*")):
+                shutil.chown(path, RUN_AS["user"], RUN_AS["group"])
         for member in (first, second):
-            ending.callback(member.kill)
+            stack.callback(member.kill)
             member.start()
             until(lambda: first.roles().get("one") == ("leader", "running"), "one leads", 60)
         yield first, second
@@ -191,7 +193,7 @@ def check_failover(cluster: Cluster, store: Store) -> None:
         until(lambda: first.sql(count) == "3", "the old primary has every row")
 
 
-World = tuple[Cluster, Store]
+Setup = tuple[Cluster, Store]
 
 
 def in_etcd(cluster: Cluster, **access: str) -> Store:
@@ -200,13 +202,13 @@ def in_etcd(cluster: Cluster, **access: str) -> Store:
 
 
 @contextmanager
-def plain(directory: Path) -> Iterator[World]:
+def plaintext(directory: Path) -> Iterator[Setup]:
     with make_cluster(directory, size=3) as cluster:
         yield cluster, in_etcd(cluster)
 
 
 @contextmanager
-def consul(directory: Path) -> Iterator[World]:
+def consul(directory: Path) -> Iterator[Setup]:
     """Configures Patroni with one Consul address and with service registration."""
     with (
         registries(directory) as members,
@@ -216,9 +218,9 @@ def consul(directory: Path) -> Iterator[World]:
 
 
 @contextmanager
-def secured(directory: Path) -> Iterator[World]:
+def secured(directory: Path) -> Iterator[Setup]:
     """Requires a client certificate and a user restricted to Patroni's keys."""
-    ca = Authority(directory / "ca")
+    ca = CertificateAuthority(directory / "ca")
     server, own = ca.issue("server"), ca.issue()
     cluster = make_cluster(directory, size=3)
     for each in cluster.servers:
@@ -242,9 +244,9 @@ def secured(directory: Path) -> Iterator[World]:
         yield cluster, in_etcd(cluster, **access)
 
 
-@pytest.mark.parametrize("setup", [plain, secured, consul])
+@pytest.mark.parametrize("setup", [plaintext, secured, consul])
 def test_patroni_fails_over(
-    setup: Callable[[Path], AbstractContextManager[World]], tmp_path: Path
+    setup: Callable[[Path], AbstractContextManager[Setup]], tmp_path: Path
 ) -> None:
     with setup(tmp_path) as (cluster, store):
         check_failover(cluster, store)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from tests.support.foreign import kept_go, kill_the_leader, started
+from tests.support.foreign import cached_go_build, kill_the_leader, started
 from tests.support.quiet import until
 from tests.support.registries import Registries, registries
 
@@ -31,16 +31,16 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registries]:
 
 @pytest.mark.parametrize("registry", sorted(LABELS))
 def test_discovery(registry: str, members: Registries, tmp_path: Path) -> None:
-    program, lines = kept_go("prometheus"), tmp_path / "lines"
+    binary, lines = cached_go_build("prometheus"), tmp_path / "lines"
 
-    def finds(*ports: int) -> None:
-        wanted = {f"10.0.0.1:{port}": EXPECTED[registry] for port in ports}
-        until(lambda: targets() == wanted, f"Prometheus discovers {ports}", timeout_s=60)
+    def wait_for_targets(*ports: int) -> None:
+        expected = {f"10.0.0.1:{port}": EXPECTED[registry] for port in ports}
+        until(lambda: targets() == expected, f"Prometheus discovers {ports}", timeout_s=60)
 
     def targets() -> dict[str, tuple[str, ...]]:
         """Returns the labels of each target address, from the last complete output line."""
-        said = [line for line in lines.read_text().split("\n")[:-1] if line.startswith("[")]
-        found: list[dict[str, Any]] = json.loads(said[-1]) if said else []
+        outputs = [line for line in lines.read_text().split("\n")[:-1] if line.startswith("[")]
+        found: list[dict[str, Any]] = json.loads(outputs[-1]) if outputs else []
         return {
             labels["__address__"]: tuple(
                 labels.get(f"__meta_{registry}_{name}", "") for name in LABELS[registry]
@@ -55,17 +55,17 @@ def test_discovery(registry: str, members: Registries, tmp_path: Path) -> None:
 
     def job(address: str) -> str:
         server = {"consul": address, "eureka": f"http://{address}/eureka"}[registry]
-        told = {"server": server, "refresh_interval": "1s"}
-        return json.dumps({f"{registry}_sd_configs": [told]})
+        config = {"server": server, "refresh_interval": "1s"}
+        return json.dumps({f"{registry}_sd_configs": [config]})
 
     with (
         Client(members.cluster.endpoints) as client,
         store(8080),
         members.in_front(getattr(members, registry), tmp_path) as address,
-        started([program, job(address)], lines),
+        started([binary, job(address)], lines),
     ):
-        finds(8080)
+        wait_for_targets(8080)
         with store(8081):
-            finds(8080, 8081)
+            wait_for_targets(8080, 8081)
             kill_the_leader(members.cluster)
-        finds(8080)
+        wait_for_targets(8080)

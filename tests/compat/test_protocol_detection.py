@@ -15,11 +15,11 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.lasting import InForce, Lasting
+from kvstore.mesh.lasting import ActiveRules, OpenStream
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
 from kvstore.model.instances import Instance
-from tests.support.envoys import Discovery, Envoy, identity
+from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
@@ -79,12 +79,12 @@ class Mesh:
         self.inbound = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
         self.outbound = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
         application, mail = (self._serve(each, stack) for each in (Application, MailServer))
-        usual = " ".join(f"{name}={port}" for name, port in PORTS.items())
-        metadata = {**IN_MESH, "usual-ports": usual}
+        default_ports = " ".join(f"{name}={port}" for name, port in PORTS.items())
+        metadata = {**IN_MESH, "usual-ports": default_ports}
         self._services = services(
             Instance("shop", "store", "1", "127.0.0.1", self.inbound, metadata=metadata)
         )
-        self._discovery = Discovery(Translation(Policies(()), self._services))
+        self._discovery = XdsServer(Translation(Policies(()), self._services))
         stack.callback(self._discovery.stop)
         node = {
             "identity": str(identity(directory, "store")),
@@ -115,19 +115,19 @@ class Mesh:
 
     def apply(self, *resources: AnyDocument) -> None:
         self._discovery.publish(Translation(Policies(resources), self._services))
-        assert self._discovery.refused == []
+        assert self._discovery.nacks == []
         warming = "stats?filter=total_listeners_warming|warming_clusters"
-        until(lambda: self.envoy.ask(warming).count(": 0") == 2, "the new configuration")
+        until(lambda: self.envoy.admin_get(warming).count(": 0") == 2, "the new configuration")
 
     def both(self, name: str = "main") -> tuple[int, int]:
         """Returns the ports for a caller with a sidecar and for a plaintext caller."""
         return self.outbound[name], self.inbound[name]
 
     def would_close_tcp_connections(self) -> bool:
-        listeners = json.loads(self.envoy.ask("config_dump?resource=dynamic_listeners"))
+        listeners = json.loads(self.envoy.admin_get("config_dump?resource=dynamic_listeners"))
         caller = "spiffe://cluster.local/ns/shop/sa/store"
-        report = Lasting("inbound|7000", "127.0.0.1:1", "127.0.0.1:2", caller)
-        return InForce.of({}, listeners).refuse(report)
+        report = OpenStream("inbound|7000", "127.0.0.1:1", "127.0.0.1:2", caller)
+        return ActiveRules.of({}, listeners).denies(report)
 
 
 @pytest.fixture(scope="module")
@@ -228,7 +228,7 @@ def test_an_idle_client_does_not_bypass_authorization(mesh: Mesh) -> None:
     mesh.apply(document("ap", f"action: DENY\nrules: [{{{ADMIN}}}]"))
 
     def timeouts() -> int:
-        lines = mesh.envoy.ask("stats?filter=downstream_pre_cx_timeout").splitlines()
+        lines = mesh.envoy.admin_get("stats?filter=downstream_pre_cx_timeout").splitlines()
         return sum(int(line.split()[-1]) for line in lines)
 
     before = timeouts()

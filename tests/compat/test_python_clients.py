@@ -30,16 +30,16 @@ pytestmark = [pytest.mark.compat, pytest.mark.timeout(300)]
 )
 def test_client_works_unchanged(name: str, tmp_path: Path) -> None:
     path = str(libraries(name, *CLIENTS[name])) if CLIENTS[name] else ""
-    program = [sys.executable, SOURCES / f"use_{name}.py", tmp_path / "snapshot.db"]
+    command = [sys.executable, SOURCES / f"use_{name}.py", tmp_path / "snapshot.db"]
     protobuf = "python" if name == "etcd3" else "upb"
     with make_cluster(tmp_path, size=3) as cluster:
         members = {each.name: each.endpoint for each in cluster.servers}
         with front(tmp_path, *(members[each] for each in leader_first(cluster))) as address:
-            said = run(
-                program,
+            output = run(
+                command,
                 cluster,
                 address,
                 PYTHONPATH=path,
                 PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=protobuf,
             )
-    assert said.endswith(f"{name}: all passed\n"), said
+    assert output.endswith(f"{name}: all passed\n"), output

@@ -66,8 +66,8 @@ def test_lock_queue_is_shared_with_etcdctl(cluster: Cluster, client: Any) -> Non
             its = client.get(its_key)
             assert its.create_revision > token
             assert not waiting.done()
-            wanted = f"waiting for .*key {last.name.decode()}/"
-            failure(client.lock("shared").acquire, LockTimeoutError, wanted)
+            pattern = f"waiting for .*key {last.name.decode()}/"
+            failure(client.lock("shared").acquire, LockTimeoutError, pattern)
         finally:
             theirs.terminate()  # releases the lock
         waiting.result(10)

@@ -18,8 +18,8 @@ from kvstore.client import Client
 from tests.support.foreign import (
     SOURCES,
     build,
-    kept,
-    kept_go,
+    cached_build,
+    cached_go_build,
     kill_the_leader,
     libraries,
     run,
@@ -43,24 +43,24 @@ def put(address: str, path: str, body: Any) -> None:
     """Sends a PUT request. A string body is sent unchanged, and any other body as JSON."""
     data = (body if isinstance(body, str) else json.dumps(body)).encode()
     request = urllib.request.Request(f"http://{address}/v1/{path}", data, method="PUT")
-    with urllib.request.urlopen(request, timeout=20) as answer:
-        assert answer.read() in (b"", b"true")
+    with urllib.request.urlopen(request, timeout=20) as response:
+        assert response.read() in (b"", b"true")
 
 
 def test_py_consul(members: Registries, tmp_path: Path) -> None:
     command = [sys.executable, SOURCES / "use_py_consul.py"]
     path = libraries("py-consul", "py-consul==1.8.0")
     with members.in_front(members.consul, tmp_path) as address:
-        said = run(command, members.cluster, address, PYTHONPATH=str(path))
-    assert said.endswith("py-consul: all passed\n"), said
+        output = run(command, members.cluster, address, PYTHONPATH=str(path))
+    assert output.endswith("py-consul: all passed\n"), output
 
 
 def test_py_eureka_client(members: Registries) -> None:
     command = [sys.executable, SOURCES / "use_py_eureka_client.py"]
     path = libraries("py_eureka_client", "py_eureka_client==0.13.3")
     with Client(members.cluster.endpoints) as client:
-        said = run(command, members.cluster, members.eureka_urls(), PYTHONPATH=str(path))
-        assert said.endswith("py_eureka_client: all passed\n"), said
+        output = run(command, members.cluster, members.eureka_urls(), PYTHONPATH=str(path))
+        assert output.endswith("py_eureka_client: all passed\n"), output
         first, second = (
             {past.event.event for past in client.registry.history(service).events}
             for service in ("py-first", "py-second")
@@ -71,21 +71,21 @@ def test_py_eureka_client(members: Registries) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)
 def test_netflix_client(members: Registries) -> None:
-    def make(place: Path) -> None:
-        build(place, "mvn", "-q", "-B", "package", "dependency:copy-dependencies")
+    def make(source_dir: Path) -> None:
+        build(source_dir, "mvn", "-q", "-B", "package", "dependency:copy-dependencies")
 
-    made = kept("netflix", make) / "target"
-    command = [require("java"), "-cp", f"{made}/classes:{made}/dependency/*", "UseEurekaClient"]
-    said = run(command, members.cluster, members.eureka_urls(), AWS_EC2_METADATA_DISABLED="true")
-    assert said.endswith("netflix: all passed\n"), said
+    target = cached_build("netflix", make) / "target"
+    command = [require("java"), "-cp", f"{target}/classes:{target}/dependency/*", "UseEurekaClient"]
+    output = run(command, members.cluster, members.eureka_urls(), AWS_EC2_METADATA_DISABLED="true")
+    assert output.endswith("netflix: all passed\n"), output
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)
 def test_go_client(members: Registries, tmp_path: Path) -> None:
     with members.in_front(members.consul, tmp_path) as address:
-        said = run([kept_go("consul")], members.cluster, address)
-    assert said.endswith("go: all passed\n"), said
+        output = run([cached_go_build("consul")], members.cluster, address)
+    assert output.endswith("go: all passed\n"), output
 
 
 TEMPLATE = """\
@@ -99,14 +99,14 @@ TEMPLATE = """\
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)
 def test_consul_template(members: Registries, tmp_path: Path) -> None:
-    program = kept_go("consul-template", "github.com/hashicorp/consul-template")
+    binary = cached_go_build("consul-template", "github.com/hashicorp/consul-template")
     template, page = tmp_path / "template", tmp_path / "page"
     template.write_text(TEMPLATE)
 
-    def shows(*lines: str) -> None:
+    def wait_for_output(*lines: str) -> None:
         """Waits up to one second for the rendered file to have these lines."""
-        wanted = "".join(f"{line}\n" for line in lines)
-        until(lambda: page.exists() and page.read_text() == wanted, wanted, timeout_s=1)
+        expected = "".join(f"{line}\n" for line in lines)
+        until(lambda: page.exists() and page.read_text() == expected, expected, timeout_s=1)
 
     def store(id: str, port: int) -> dict[str, Any]:
         return {"ID": id, "Name": "store", "Address": "10.0.0.1", "Port": port, "Tags": ["blue"]}
@@ -114,19 +114,21 @@ def test_consul_template(members: Registries, tmp_path: Path) -> None:
     with members.in_front(members.consul, tmp_path) as address:
         put(address, "agent/service/register", store("one", 8080))
         put(address, "kv/page/title", "Hello")
-        command = [program, f"-consul-addr={address}", f"-template={template}:{page}"]
+        command = [binary, f"-consul-addr={address}", f"-template={template}:{page}"]
         with started(command, tmp_path / "log"):
             until(page.exists, "the template is rendered")
-            shows("10.0.0.1:8080 ", "Hello", "title=Hello ", "store [blue]")
+            wait_for_output("10.0.0.1:8080 ", "Hello", "title=Hello ", "store [blue]")
             put(address, "agent/service/register", store("two", 8081))
             put(address, "kv/page/footer", "Bye")
             both = "10.0.0.1:8080 10.0.0.1:8081 "
-            shows(both, "Hello", "footer=Bye title=Hello ", "store [blue]")
+            wait_for_output(both, "Hello", "footer=Bye title=Hello ", "store [blue]")
             kill_the_leader(members.cluster)
             put(address, "kv/page/title", "Hello again")
             until(lambda: "title=Hello again" in page.read_text(), "consul-template fails over")
             put(address, "agent/service/deregister/one", "")
-            shows("10.0.0.1:8081 ", "Hello again", "footer=Bye title=Hello again ", "store [blue]")
+            wait_for_output(
+                "10.0.0.1:8081 ", "Hello again", "footer=Bye title=Hello again ", "store [blue]"
+            )
 
 
 @contextmanager
@@ -157,18 +159,18 @@ class Traefik:
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/"
 
-    def ask(self, host: str) -> str:
+    def send_nowait(self, host: str) -> str:
         """Returns the name of the backend that serves a host, or an empty string on an error."""
         request = urllib.request.Request(self._url, headers={"Host": host})
         try:
-            with urllib.request.urlopen(request, timeout=5) as answer:
-                return str(answer.read().decode())
+            with urllib.request.urlopen(request, timeout=5) as response:
+                return str(response.read().decode())
         except OSError:
             return ""
 
     def reaches(self, host: str, *names: str) -> None:
         """Waits until ten consecutive requests reach exactly these backends."""
-        until(lambda: {self.ask(host) for _ in range(10)} == set(names), f"{host}: {names}")
+        until(lambda: {self.send_nowait(host) for _ in range(10)} == set(names), f"{host}: {names}")
 
 
 @contextmanager
@@ -215,7 +217,7 @@ def test_traefik(how: str, members: Registries, tmp_path: Path) -> None:
         proxy.reaches("keys.test", "one")
 
         kill_the_leader(members.cluster)
-        assert proxy.ask("shop") == "one"
+        assert proxy.send_nowait("shop") == "one"
         client.registry.drain("shop", "two", undo=True)
         put(address, "agent/service/deregister/one", "")
         put(address, server, f"http://127.0.0.1:{two}")

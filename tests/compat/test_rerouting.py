@@ -19,12 +19,12 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 
 from kvstore.mesh.envoy.messages import finished
-from kvstore.mesh.envoy.resources import Answer, ResourceType
+from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from tests.support.gateways import Gateway
 from tests.support.issuers import Issuer
 from tests.support.quiet import until
-from tests.support.web_programs import Program
+from tests.support.web_programs import EchoBackend
 
 pytestmark = pytest.mark.compat
 
@@ -36,8 +36,8 @@ STAFF = {"headers": {"@request.auth.claims[group]": {"exact": "staff"}}}
 def resource(kind: str, name: str, spec: Any, **annotations: str) -> str:
     group = "networking" if kind in ("Gateway", "VirtualService") else "security"
     version = "install.istio.io/v1alpha1" if kind == "IstioOperator" else f"{group}.istio.io/v1"
-    notes = {f"kvstore/{key.replace('_', '-')}": value for key, value in annotations.items()}
-    metadata = {"name": name, "annotations": notes}
+    prefixed = {f"kvstore/{key.replace('_', '-')}": value for key, value in annotations.items()}
+    metadata = {"name": name, "annotations": prefixed}
     return json.dumps({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec})
 
 
@@ -56,7 +56,7 @@ class Site:
     """An open gateway, one backend, a token issuer and a server for each provider."""
 
     def __init__(self, directory: Any, stack: ExitStack) -> None:
-        self.programs = {name: Program(name) for name in ("payment", *PROVIDERS)}
+        self.programs = {name: EchoBackend(name) for name in ("payment", *PROVIDERS)}
         self.issuer = Issuer()
         ports = {name: each.server_port for name, each in self.programs.items()}
         for each in (self.issuer, *self.programs.values()):
@@ -89,10 +89,12 @@ class Site:
     def publish(self, translation: Any) -> None:
         """Returns when the worker thread uses the new listener and route table."""
         self.gateway.discovery.publish(translation)
-        assert self.gateway.discovery.refused == []
+        assert self.gateway.discovery.nacks == []
         stats = "stats?filter=total_listeners_warming"
-        until(lambda: self.gateway.envoy.ask(stats).endswith(": 0\n"), "the listener is active")
-        self.gateway.ask("payment", "/settled")
+        until(
+            lambda: self.gateway.envoy.admin_get(stats).endswith(": 0\n"), "the listener is active"
+        )
+        self.gateway.request("payment", "/settled")
 
     def apply(self, *resources: str, **options: Any) -> None:
         self.publish(self.translation(*resources, **options))
@@ -135,8 +137,8 @@ class Edited:
         self._translation, self._kind, self._edit = translation, kind, edit
         self.own = translation.own
 
-    def answer(self, kind: ResourceType, name: str, asker: Any) -> Answer:
-        found: Answer = self._translation.answer(kind, name, asker)
+    def build(self, kind: ResourceType, name: str, client: Any) -> BuildResult:
+        found: BuildResult = self._translation.build(kind, name, client)
         if kind is not self._kind or found.resource is None:
             return found
         parser = Listener if kind is ResourceType.LISTENER else RouteConfiguration
@@ -245,9 +247,11 @@ def test_a_listener_without_a_filter_for_a_provider_denies(site: Site) -> None:
     def with_one_slot(listener: Any) -> None:
         config = listener.default_filter_chain.filters[0].typed_config
         manager = http.HttpConnectionManager.FromString(config.value)
-        kept = [each for each in manager.http_filters if not each.name.startswith("authorizers.")]
+        remaining = [
+            each for each in manager.http_filters if not each.name.startswith("authorizers.")
+        ]
         del manager.http_filters[:]
-        manager.http_filters.extend(kept)
+        manager.http_filters.extend(remaining)
         config.value = manager.SerializeToString(deterministic=True)
 
     second = custom("b", {"to": [{"operation": {"paths": ["/both"]}}]})

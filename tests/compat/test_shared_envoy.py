@@ -16,14 +16,14 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.agent.sidecar.outbound import beside
+from kvstore.agent.sidecar.outbound import offset_port
 from kvstore.client import Client, mesh
 from kvstore.client.registry import Health, Selection, Status
-from tests.compat.test_sidecars import STRICT, Load, with_identities
+from tests.compat.test_sidecars import STRICT, Load, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports
-from tests.support.web_programs import Answer, Program, ask
+from tests.support.web_programs import BackendResponse, EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 NAMES = ("payment", "order", "cart")
@@ -51,7 +51,7 @@ spec:
 """
 
 
-class World:
+class SharedEnvoySetup:
     """One agent that runs `payment` and its two clients, `order` and `cart`."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
@@ -69,8 +69,12 @@ class World:
             for name, port in self.ports.items()
         ]
         file = directory / "services.yaml"
-        told = {"one_envoy": True, "restart": True, "metrics_listen": f"127.0.0.1:{self.metrics}"}
-        file.write_text(json.dumps({**told, "services": services}))
+        options = {
+            "one_envoy": True,
+            "restart": True,
+            "metrics_listen": f"127.0.0.1:{self.metrics}",
+        }
+        file.write_text(json.dumps({**options, "services": services}))
         self.agent = Agent(directory / "agent", cluster.endpoints, f"--config={file}")
 
     def status(self, name: str) -> Status:
@@ -83,16 +87,16 @@ class World:
 
         until(are_up, "all are UP", timeout_s=40.0)
 
-    def place(self, caller: str, variable: str = "PAYMENT_URL") -> tuple[str, int]:
+    def payment_address(self, caller: str, variable: str = "PAYMENT_URL") -> tuple[str, int]:
         """Returns the address at which a workload reaches `payment`."""
-        told = ask(("127.0.0.1", self.ports[caller]), f"/variable/{variable}").text
-        url = urlsplit(told)
+        value = http_request(("127.0.0.1", self.ports[caller]), f"/variable/{variable}").text
+        url = urlsplit(value)
         assert url.hostname and url.port
         return url.hostname, url.port
 
-    def call(self, caller: str, path: str = "/caller") -> Answer:
+    def call(self, caller: str, path: str = "/caller") -> BackendResponse:
         """Sends a request to `payment` on behalf of a workload."""
-        return ask(self.place(caller), path)
+        return http_request(self.payment_address(caller), path)
 
     def pids(self, what: str) -> list[int]:
         return [int(pid) for pid in re.findall(rf"started {what}\S*  pid=(\d+)", self.agent.log())]
@@ -103,10 +107,10 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedEnvoySetup]:
     directory = tmp_path_factory.mktemp("shared")
-    with with_identities(directory) as cluster:
-        found = World(directory, cluster)
+    with cluster_with_ca(directory) as cluster:
+        found = SharedEnvoySetup(directory, cluster)
         try:
             found.await_up()
             yield found
@@ -114,107 +118,113 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             found.stop()
 
 
-def test_each_workload_uses_its_own_identity(world: World) -> None:
-    assert len(world.pids("envoy")) == 1
-    places = [world.place(name) for name in ("order", "cart")]
-    assert {port for _, port in places} == {beside(world.ports["payment"])}, (
+def test_each_workload_uses_its_own_identity(env: SharedEnvoySetup) -> None:
+    assert len(env.pids("envoy")) == 1
+    targets = [env.payment_address(name) for name in ("order", "cart")]
+    assert {port for _, port in targets} == {offset_port(env.ports["payment"])}, (
         "the port must be predictable"
     )
-    addresses = {ip for ip, _ in places}
+    addresses = {ip for ip, _ in targets}
     assert len(addresses) == 2
     networks = {each.rpartition(".")[0] for each in addresses}
     assert len(networks) == 1, "concurrent allocations must agree on a service's subnet"
     for name in ("order", "cart"):
-        assert world.call(name).text.endswith(f"URI=spiffe://cluster.local/ns/default/sa/{name}")
-        proxied = ask(world.place(name, "http_proxy"), "http://payment/caller")
+        assert env.call(name).text.endswith(f"URI=spiffe://cluster.local/ns/default/sa/{name}")
+        proxied = http_request(env.payment_address(name, "http_proxy"), "http://payment/caller")
         assert proxied.text.endswith(f"/sa/{name}"), proxied
 
 
-def test_a_request_selects_no_static_cluster_and_none_of_another_workload(world: World) -> None:
-    arguments = Path(f"/proc/{world.pids('envoy')[-1]}/cmdline").read_text().split("\0")
+def test_a_request_selects_no_static_cluster_and_none_of_another_workload(
+    env: SharedEnvoySetup,
+) -> None:
+    arguments = Path(f"/proc/{env.pids('envoy')[-1]}/cmdline").read_text().split("\0")
     bootstrap = json.loads(Path(arguments[arguments.index("-c") + 1]).read_text())
     static = [each["name"] for each in bootstrap["static_resources"]["clusters"]]
     hosts = {name.rpartition("@")[2] for name in static}
     assert {"discovery", "issuers"} <= hosts
-    program = Program("service")
+    program = EchoBackend("service")
     try:
         for host in hosts:
-            world.client.registry.register(host, port=program.server_port, address="127.0.0.1")
+            env.client.registry.register(host, port=program.server_port, address="127.0.0.1")
         for caller in NAMES:
             for host in hosts:
-                response = ask(world.place(caller, "http_proxy"), f"http://{host}/")
+                response = http_request(
+                    env.payment_address(caller, "http_proxy"), f"http://{host}/"
+                )
                 assert response.program == "service", (caller, host, response)
     finally:
         program.stop()
-    for name in (*static, f"cart-{world.ports['cart']}@payment"):
-        for address in (world.place("order"), world.place("order", "http_proxy")):
-            response = ask(address, "/caller", {"host": "payment", "x-kvstore-called": name})
+    for name in (*static, f"cart-{env.ports['cart']}@payment"):
+        for address in (env.payment_address("order"), env.payment_address("order", "http_proxy")):
+            response = http_request(
+                address, "/caller", {"host": "payment", "x-kvstore-called": name}
+            )
             assert response.text.endswith("/sa/order"), (name, response)
 
 
-def test_requests_are_counted_per_caller(world: World) -> None:
+def test_requests_are_counted_per_caller(env: SharedEnvoySetup) -> None:
     def counted(caller: str) -> int:
-        figures = ask(("127.0.0.1", world.metrics), "/metrics").text
+        metrics_text = http_request(("127.0.0.1", env.metrics), "/metrics").text
         labels = rf'answer="2xx",callee="payment.default",caller="{caller}.default"'
-        return sum(map(int, re.findall(rf"requests_total{{{labels}[^}}]*}} (\d+)", figures)))
+        return sum(map(int, re.findall(rf"requests_total{{{labels}[^}}]*}} (\d+)", metrics_text)))
 
     before = {name: counted(name) for name in ("order", "cart")}
     for _ in range(7):
-        assert world.call("order").status == 200
+        assert env.call("order").status == 200
     until(lambda: counted("order") == before["order"] + 7, "order's requests are counted")
     assert counted("cart") == before["cart"]
 
 
-def test_policies_apply_per_workload(world: World) -> None:
+def test_policies_apply_per_workload(env: SharedEnvoySetup) -> None:
     documents = {"a.json": json.dumps(ONLY_ORDER), "b.json": json.dumps(STRICT)}
-    world.client.call(mesh.apply(documents))
-    until(lambda: world.call("cart").status == 403, "cart is denied")
-    assert world.call("order").status == 200
-    world.client.call(mesh.apply({"c.yaml": NOT_FOR_CART}))
-    until(lambda: world.call("cart").status == 418, "cart has its own route")
-    assert world.call("order").status == 200
+    env.client.call(mesh.apply(documents))
+    until(lambda: env.call("cart").status == 403, "cart is denied")
+    assert env.call("order").status == 200
+    env.client.call(mesh.apply({"c.yaml": NOT_FOR_CART}))
+    until(lambda: env.call("cart").status == 418, "cart has its own route")
+    assert env.call("order").status == 200
     for kind in ("authorizationpolicy", "virtualservice"):
-        world.client.delete(f"/kvstore/mesh/{kind}/default/payment")
-    until(lambda: world.call("cart").status == 200, "cart is allowed again")
+        env.client.delete(f"/kvstore/mesh/{kind}/default/payment")
+    until(lambda: env.call("cart").status == 200, "cart is allowed again")
 
 
-def test_traffic_continues_while_cluster_is_down(world: World) -> None:
-    (server,) = world.cluster.servers
-    with Load(world.place("order")) as load:
+def test_traffic_continues_while_cluster_is_down(env: SharedEnvoySetup) -> None:
+    (server,) = env.cluster.servers
+    with Load(env.payment_address("order")) as load:
         server.kill()
         load.await_more()
         server.start()
-        until(lambda: world.status("order") is Status.UP, "the cluster is back")
-        world.client.call(mesh.apply({"c.yaml": NOT_FOR_CART}))
-        until(lambda: world.call("cart").status == 418, "updates are applied again")
+        until(lambda: env.status("order") is Status.UP, "the cluster is back")
+        env.client.call(mesh.apply({"c.yaml": NOT_FOR_CART}))
+        until(lambda: env.call("cart").status == 418, "updates are applied again")
         load.await_more()
-    world.client.delete("/kvstore/mesh/virtualservice/default/payment")
-    assert set(load.answers) == {"payment"}, "no request may fail"
+    env.client.delete("/kvstore/mesh/virtualservice/default/payment")
+    assert set(load.responses) == {"payment"}, "no request may fail"
 
 
-def test_workload_crash_does_not_affect_others(world: World) -> None:
-    cart = world.pids("python")[NAMES.index("cart")]
-    with Load(world.place("order")) as load:
+def test_workload_crash_does_not_affect_others(env: SharedEnvoySetup) -> None:
+    cart = env.pids("python")[NAMES.index("cart")]
+    with Load(env.payment_address("order")) as load:
         load.await_more()
         os.kill(cart, signal.SIGKILL)
-        until(lambda: len(world.pids("python")) == 4, "cart is restarted")
-        until(lambda: world.status("cart") is Status.UP, "cart is UP again")
+        until(lambda: len(env.pids("python")) == 4, "cart is restarted")
+        until(lambda: env.status("cart") is Status.UP, "cart is UP again")
         load.await_more()
-    assert set(load.answers) == {"payment"}
-    assert "was killed by SIGKILL; restarting" in world.agent.log()
+    assert set(load.responses) == {"payment"}
+    assert "was killed by SIGKILL; restarting" in env.agent.log()
 
     def cart_calls() -> bool:
         # Its status may still be that of the killed process.
         with suppress(ConnectionRefusedError):
-            return world.call("cart").status == 200
+            return env.call("cart").status == 200
         return False
 
     until(cart_calls, "the new process calls through the shared Envoy")
 
 
-def test_killed_envoy_is_restarted_for_all_workloads(world: World) -> None:
-    os.kill(world.pids("envoy")[-1], signal.SIGKILL)
-    until(lambda: len(world.pids("envoy")) == 2, "Envoy is restarted")
-    world.await_up()
+def test_killed_envoy_is_restarted_for_all_workloads(env: SharedEnvoySetup) -> None:
+    os.kill(env.pids("envoy")[-1], signal.SIGKILL)
+    until(lambda: len(env.pids("envoy")) == 2, "Envoy is restarted")
+    env.await_up()
     for name in ("order", "cart"):
-        until(lambda name=name: world.call(name).text.endswith(f"/sa/{name}"), f"{name} calls")
+        until(lambda name=name: env.call(name).text.endswith(f"/sa/{name}"), f"{name} calls")

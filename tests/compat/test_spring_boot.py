@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.support.foreign import build, kept, kill_the_leader, started
+from tests.support.foreign import build, cached_build, kill_the_leader, started
 from tests.support.quiet import until
 from tests.support.registries import Registries, registries
 from tests.support.servers import Cluster, free_ports
@@ -23,7 +23,7 @@ from tests.support.tools import require
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 
-def in_consul(_members: Registries, address: str) -> dict[str, object]:
+def consul_settings(_members: Registries, address: str) -> dict[str, object]:
     """Returns the settings for Consul, where the members run the health checks."""
     host, port = address.split(":")
     return {
@@ -36,7 +36,7 @@ def in_consul(_members: Registries, address: str) -> dict[str, object]:
     }
 
 
-def in_eureka(members: Registries, _address: str) -> dict[str, object]:
+def eureka_settings(members: Registries, _address: str) -> dict[str, object]:
     """Returns the settings for Eureka, with a heartbeat and a registry fetch every second."""
     return {
         "spring.cloud.consul.enabled": "false",
@@ -56,7 +56,7 @@ class Application:
     port: int
     log: Path
 
-    def ask(self, path: str) -> str:
+    def request(self, path: str) -> str:
         """Sends a request and returns the body, or an empty string on an error."""
         assert self.process.poll() is None, self.log.read_text()[-4_000:]
         try:
@@ -70,10 +70,10 @@ class Application:
 def application(name: str, settings: dict[str, object], directory: Path) -> Iterator[Application]:
     """Runs the application on the loopback interface, without external DNS lookups."""
 
-    def make(place: Path) -> None:
-        build(place, "mvn", "-q", "-B", "package")
+    def make(source_dir: Path) -> None:
+        build(source_dir, "mvn", "-q", "-B", "package")
 
-    java, jar = require("java"), kept("spring", make) / "target" / "shop.jar"
+    java, jar = require("java"), cached_build("spring", make) / "target" / "shop.jar"
     (port,) = free_ports(1)
     settings = {
         "server.address": "127.0.0.1",
@@ -98,7 +98,7 @@ def kill_each(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize(
     ("settings", "kill"),
-    [(in_consul, kill_the_leader), (in_eureka, kill_each)],
+    [(consul_settings, kill_the_leader), (eureka_settings, kill_each)],
     ids=("consul", "eureka"),
 )
 def test_spring_boot(settings, kill, tmp_path: Path) -> None:
@@ -110,14 +110,14 @@ def test_spring_boot(settings, kill, tmp_path: Path) -> None:
         application("payment", settings(members, address), tmp_path) as payment,
     ):
         until(
-            lambda: orders.ask("/ask/payment") == "payment",
+            lambda: orders.request("/ask/payment") == "payment",
             "orders discovers payment",
             timeout_s=60,
         )
         with ThreadPoolExecutor(1) as pool:
             killing = pool.submit(kill, members.cluster)
             while not killing.done():
-                assert orders.ask("/ask/payment") == "payment"
+                assert orders.request("/ask/payment") == "payment"
             killing.result()
         assert [each.port for each in client.registry.get_instances("orders")] == [orders.port]
 
@@ -125,4 +125,4 @@ def test_spring_boot(settings, kill, tmp_path: Path) -> None:
         payment.process.wait(30)
         events = [past.event.event for past in client.registry.history("payment").events]
         assert events[-1] == "deregistered"
-        until(lambda: not orders.ask("/ask/payment"), "orders sees the deregistration")
+        until(lambda: not orders.request("/ask/payment"), "orders sees the deregistration")

@@ -23,27 +23,27 @@ import pytest
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.transparent.limits import GROUP, LISTEN_PORT
-from kvstore.agent.transparent.own import OwnNetwork
-from kvstore.agent.transparent.rules import Own
+from kvstore.agent.transparent.own import DedicatedNetwork
+from kvstore.agent.transparent.rules import NamespaceConfig
 from kvstore.client import Client, mesh
 from kvstore.client.registry import Health, Selection, Status
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe, TcpProbe
-from kvstore.model.checks.tally import Verdict
-from tests.compat.test_sidecars import STRICT, with_identities
+from kvstore.model.checks.tally import ProbeVerdict
+from tests.compat.test_sidecars import STRICT, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent, is_alive
 from tests.support.quiet import until, within_s
 from tests.support.servers import Cluster, free_ports
 from tests.support.tools import require
 from tests.support.unmodified import PYTHON, programs
-from tests.support.web_programs import Program, ask
+from tests.support.web_programs import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 ALL = Selection(health=Health.ALL)
 ORDER = "URI=spiffe://cluster.local/ns/default/sa/order"
-OUTSIDE = "203.0.113.9"
+EXTERNAL_IP = "203.0.113.9"
 """An address reserved for documentation. The tests assign it inside their own namespace."""
 GREETING = """
 import os, socketserver
@@ -67,7 +67,7 @@ CONNECT = """
 import socket, sys
 socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=10)
 """
-QUESTION = """
+DNS_QUERY = """
 import dns.message, dns.query, sys
 print(dns.query.udp(dns.message.make_query("payment", "A"), sys.argv[1], timeout=10))
 """
@@ -144,9 +144,9 @@ def require_networks() -> None:
     """Skips the test if network namespaces cannot be created."""
     for tool in ("ip", "nft", "unshare", "nsenter"):
         require(tool)
-    tried = subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True, text=True)
-    if tried.returncode:
-        pytest.skip(f"cannot create a network namespace: {tried.stderr.strip()}")
+    result = subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True, text=True)
+    if result.returncode:
+        pytest.skip(f"cannot create a network namespace: {result.stderr.strip()}")
 
 
 def pid_of(agent: Agent) -> int:
@@ -159,7 +159,7 @@ def network_of(pid: int | str) -> str:
     return os.readlink(f"/proc/{pid}/ns/net")
 
 
-def beside(agent: Agent, *command: str) -> subprocess.CompletedProcess[str]:
+def run_in_namespace(agent: Agent, *command: str) -> subprocess.CompletedProcess[str]:
     """Runs a command in the namespaces of an agent's application."""
     where = ["nsenter", f"--target={pid_of(agent)}", "--net", "--mount", "--wd=."]
     return subprocess.run([*where, *command], capture_output=True, text=True, timeout=60)
@@ -187,12 +187,12 @@ def with_socket(cluster: Cluster, directory: Path) -> str:
 
 FAR: Final = (
     *("unshare", "--net", "sh", "-c"),
-    f'ip link set lo up; ip address add {OUTSIDE}/32 dev lo; exec "$@"',
+    f'ip link set lo up; ip address add {EXTERNAL_IP}/32 dev lo; exec "$@"',
     "sh",
 )
 
 
-class World:
+class TransparentSetup:
     """A cluster and `order`, which calls `payment` and `greeting`. Those two use the same port."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
@@ -204,17 +204,17 @@ class World:
     def begin(self) -> None:
         self.port, own, other = free_ports(3)
         self.payment = self.start("payment", f"--port={self.port}")
-        told = (f"--port=tcp={self.port}", f"--sidecar-port=tcp={other}")
-        self.greeting = self.start("greeting", *told, code=GREETING)
+        args = (f"--port=tcp={self.port}", f"--sidecar-port=tcp={other}")
+        self.greeting = self.start("greeting", *args, code=GREETING)
         self.order = self.start("order", f"--port={own}")
         for name in ("payment", "greeting", "order"):
             self.await_up(name)
 
     def start(self, service: str, *flags: str, code: str = CALLING_SERVICE) -> Agent:
-        told = (f"--service={service}", *flags, "--mesh", "--transparent")
+        args = (f"--service={service}", *flags, "--mesh", "--transparent")
         directory = self.directory / f"{service}-{len(self.agents)}"
         command = (sys.executable, "-c", code, service)
-        agent = Agent(directory, self.cluster.endpoints, *told, "--", *command)
+        agent = Agent(directory, self.cluster.endpoints, *args, "--", *command)
         self.agents.append(agent)
         return agent
 
@@ -227,13 +227,13 @@ class World:
 
         until(is_up, f"{service} is UP", timeout_s=30.0)
 
-    def beside_order(self, *command: str) -> subprocess.CompletedProcess[str]:
+    def run_in_order_namespace(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Runs a command in the namespaces of `order`."""
-        return beside(self.order, *command)
+        return run_in_namespace(self.order, *command)
 
-    def asked(self, url: str) -> str:
+    def fetch(self, url: str) -> str:
         """Fetches a URL with a Python script in the namespaces of `order`, and returns the body."""
-        done = self.beside_order(*PYTHON, url)
+        done = self.run_in_order_namespace(*PYTHON, url)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
@@ -247,11 +247,11 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TransparentSetup]:
     require_networks()
     directory = tmp_path_factory.mktemp("transparent")
-    with with_identities(directory) as cluster:
-        found = World(directory, cluster)
+    with cluster_with_ca(directory) as cluster:
+        found = TransparentSetup(directory, cluster)
         try:
             found.begin()
             yield found
@@ -259,85 +259,87 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             found.stop()
 
 
-def test_clients_in_any_language_use_short_service_names(world: World, tmp_path: Path) -> None:
+def test_clients_in_any_language_use_short_service_names(
+    env: TransparentSetup, tmp_path: Path
+) -> None:
     commands = programs(tmp_path)
     assert len(commands) >= 3
     for name, command in commands.items():
-        done = world.beside_order(*command, f"http://payment:{world.port}/caller")
+        done = env.run_in_order_namespace(*command, f"http://payment:{env.port}/caller")
         assert ORDER in done.stdout, (name, done.stdout, done.stderr)
 
 
-def test_service_names_resolve(world: World) -> None:
+def test_service_names_resolve(env: TransparentSetup) -> None:
     for host in ("payment.default", "payment.default.svc", "payment.default.svc.cluster.local"):
-        assert world.asked(f"http://{host}:{world.port}/") == "payment"
-    assert world.asked("http://payment/") == "payment"
+        assert env.fetch(f"http://{host}:{env.port}/") == "payment"
+    assert env.fetch("http://payment/") == "payment"
     for host in ("nobody", "nobody.default.svc.cluster.local"):
-        done = world.beside_order("getent", "hosts", host)
+        done = env.run_in_order_namespace("getent", "hosts", host)
         assert (done.returncode, done.stdout) == (2, ""), "an unknown name must not resolve"
 
 
-def test_dns_queries_to_any_server_are_intercepted(world: World) -> None:
+def test_dns_queries_to_any_server_are_intercepted(env: TransparentSetup) -> None:
     """The query cannot leave the application's network namespace."""
-    done = world.beside_order(sys.executable, "-c", QUESTION, "192.0.2.53")
+    done = env.run_in_order_namespace(sys.executable, "-c", DNS_QUERY, "192.0.2.53")
     assert "240.240." in done.stdout, done.stderr
 
 
-def test_server_first_and_http_services_can_share_a_port(world: World) -> None:
-    done = world.beside_order(sys.executable, "-c", TALK, "greeting", str(world.port))
+def test_server_first_and_http_services_can_share_a_port(env: TransparentSetup) -> None:
+    done = env.run_in_order_namespace(sys.executable, "-c", TALK, "greeting", str(env.port))
     assert done.stdout.split() == ["welcome", "HELLO"], done.stderr
-    assert world.asked(f"http://payment:{world.port}/") == "payment"
+    assert env.fetch(f"http://payment:{env.port}/") == "payment"
 
 
-def test_host_loopback_stays_reachable(world: World) -> None:
-    beside = Program("beside")
+def test_host_loopback_stays_reachable(env: TransparentSetup) -> None:
+    host_server = EchoBackend("beside")
     try:
-        told = json.loads(world.asked(f"http://127.0.0.1:{beside.server_port}/a"))
-        assert told["program"] == "beside"
+        body = json.loads(env.fetch(f"http://127.0.0.1:{host_server.server_port}/a"))
+        assert body["program"] == "beside"
     finally:
-        beside.stop()
+        host_server.stop()
 
 
-def test_udp_that_cannot_be_redirected_fails_immediately(world: World) -> None:
-    outside = world.beside_order(sys.executable, "-c", SEND, "192.0.2.1")
+def test_udp_that_cannot_be_redirected_fails_immediately(env: TransparentSetup) -> None:
+    outside = env.run_in_order_namespace(sys.executable, "-c", SEND, "192.0.2.1")
     assert "PermissionError" in outside.stderr
-    beside = world.beside_order(sys.executable, "-c", SEND, "127.0.0.1")
-    assert "ConnectionRefusedError" in beside.stderr
+    loopback = env.run_in_order_namespace(sys.executable, "-c", SEND, "127.0.0.1")
+    assert "ConnectionRefusedError" in loopback.stderr
 
 
-def test_inbound_traffic_must_pass_through_sidecar(world: World) -> None:
-    place = ("127.0.0.1", world.port)
-    assert ask(place).text == "payment", "the application's own port must work"
+def test_inbound_traffic_must_pass_through_sidecar(env: TransparentSetup) -> None:
+    address = ("127.0.0.1", env.port)
+    assert http_request(address).text == "payment", "the application's own port must work"
     document = "/kvstore/mesh/peerauthentication/default/payment"
-    world.client.put(document, json.dumps(STRICT))
+    env.client.put(document, json.dumps(STRICT))
 
     def is_refused() -> bool:
         try:
-            ask(place)
+            http_request(address)
         except (OSError, HTTPException):
             return True
         return False
 
     try:
         until(is_refused, "plaintext is rejected")
-        assert ORDER in world.asked(f"http://payment:{world.port}/caller")
+        assert ORDER in env.fetch(f"http://payment:{env.port}/caller")
     finally:
-        world.client.delete(document)
+        env.client.delete(document)
 
 
-def test_outbound_routes_are_restored_after_envoy_restart(world: World) -> None:
-    assert world.asked("http://payment/") == "payment"
-    pids = re.findall(r"started envoy  pid=(\d+)", world.order.log())
+def test_outbound_routes_are_restored_after_envoy_restart(env: TransparentSetup) -> None:
+    assert env.fetch("http://payment/") == "payment"
+    pids = re.findall(r"started envoy  pid=(\d+)", env.order.log())
     os.kill(int(pids[-1]), signal.SIGKILL)
-    until(lambda: world.order.log().count("envoy is ready\n") > 2 * len(pids), "Envoy is restarted")
-    assert world.asked("http://payment/") == "payment"
+    until(lambda: env.order.log().count("envoy is ready\n") > 2 * len(pids), "Envoy is restarted")
+    assert env.fetch("http://payment/") == "payment"
 
 
-def test_killed_agent_leaves_nothing_behind(world: World) -> None:
+def test_killed_agent_leaves_nothing_behind(env: TransparentSetup) -> None:
     rules = subprocess.run(["nft", "list", "ruleset"], capture_output=True, check=True).stdout
     names = Path("/etc/resolv.conf").read_bytes()
     (port,) = free_ports(1)
-    agent = world.start("short", f"--port={port}")
-    world.await_up("short")
+    agent = env.start("short", f"--port={port}")
+    env.await_up("short")
     pid = pid_of(agent)
     network = network_of(pid)
     assert network != network_of("self")
@@ -372,39 +374,41 @@ def test_killed_agent_leaves_nothing_behind(world: World) -> None:
 
 def test_registry_only_blocks_egress(tmp_path: Path) -> None:
     require_networks()
-    with with_identities(tmp_path) as cluster, Client(cluster.endpoints) as client:
+    with cluster_with_ca(tmp_path) as cluster, Client(cluster.endpoints) as client:
         path = with_socket(cluster, tmp_path)
         (port,) = free_ports(1)
-        told = ("--service=order", f"--port={port}", "--address=127.0.0.1", "--mesh")
+        args = ("--service=order", f"--port={port}", "--address=127.0.0.1", "--mesh")
         command = (sys.executable, "-c", CALLING_SERVICE, "order")
-        agent = AgentAt(FAR, tmp_path / "order", path, *told, "--transparent", "--", *command)
+        agent = AgentAt(FAR, tmp_path / "order", path, *args, "--transparent", "--", *command)
         where = ["nsenter", f"--target={agent.process.pid}", "--net"]
         serve = [sys.executable, "-c", CALLING_SERVICE, "outside", "0.0.0.0"]
-        with contextlib.ExitStack() as ending:
-            ending.callback(agent.stop)
+        with contextlib.ExitStack() as stack:
+            stack.callback(agent.stop)
             until(lambda: "is UP" in agent.log(), "order is UP", timeout_s=30.0)
             outside = subprocess.Popen([*where, *serve], env={"PORT": str(port + 1)})
-            ending.enter_context(outside)
-            ending.callback(outside.kill)
+            stack.enter_context(outside)
+            stack.callback(outside.kill)
 
-            def said(host: str) -> str:
-                return beside(agent, *PYTHON, f"http://{host}:{port + 1}/").stdout.strip()
+            def fetch(host: str) -> str:
+                return run_in_namespace(agent, *PYTHON, f"http://{host}:{port + 1}/").stdout.strip()
 
-            until(lambda: said(OUTSIDE) == "outside", "egress is allowed")
+            until(lambda: fetch(EXTERNAL_IP) == "outside", "egress is allowed")
             client.call(mesh.apply({"closed.yaml": CLOSED}))
-            until(lambda: not said(OUTSIDE), "egress is blocked")
-            assert said("127.0.0.1") == "outside", "the host must stay reachable"
+            until(lambda: not fetch(EXTERNAL_IP), "egress is blocked")
+            assert fetch("127.0.0.1") == "outside", "the host must stay reachable"
             client.call(mesh.apply({"range.yaml": RANGE.format(port=port + 1)}))
-            until(lambda: said(OUTSIDE) == "outside", "a ServiceEntry allows the address range")
-            assert said("127.0.0.1") == "outside", "the host must stay reachable on that port"
-            client.call(mesh.delete([mesh.Name("se", "range")]))
-            until(lambda: not said(OUTSIDE), "egress is blocked")
-            client.call(mesh.apply({"named.yaml": NAMED.format(OUTSIDE, port=port + 1)}))
             until(
-                lambda: said("api.example.com") == "outside", "a ServiceEntry allows the host name"
+                lambda: fetch(EXTERNAL_IP) == "outside", "a ServiceEntry allows the address range"
+            )
+            assert fetch("127.0.0.1") == "outside", "the host must stay reachable on that port"
+            client.call(mesh.delete([mesh.Name("se", "range")]))
+            until(lambda: not fetch(EXTERNAL_IP), "egress is blocked")
+            client.call(mesh.apply({"named.yaml": NAMED.format(EXTERNAL_IP, port=port + 1)}))
+            until(
+                lambda: fetch("api.example.com") == "outside", "a ServiceEntry allows the host name"
             )
             until(
-                lambda: said("203.0.113.77") == "outside", "the virtual IP routes to the endpoints"
+                lambda: fetch("203.0.113.77") == "outside", "the virtual IP routes to the endpoints"
             )
 
 
@@ -429,66 +433,66 @@ def check_unnamed_ports(container: tuple[str, ...], client: tuple[str, ...]) -> 
 def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> None:
     """Two network namespaces connected by a veth pair simulate two containers."""
     require_networks()
-    with with_identities(tmp_path) as cluster, contextlib.ExitStack() as ending:
+    with cluster_with_ca(tmp_path) as cluster, contextlib.ExitStack() as stack:
         path = with_socket(cluster, tmp_path)
-        client = ending.enter_context(Client(cluster.endpoints))
+        client = stack.enter_context(Client(cluster.endpoints))
         (port,) = free_ports(1)
-        places: dict[str, tuple[str, ...]] = {}
+        namespaces: dict[str, tuple[str, ...]] = {}
         for name in ("payment", "order"):
             container = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; exec sleep 600"])
-            ending.enter_context(container)
-            ending.callback(container.kill)
+            stack.enter_context(container)
+            stack.callback(container.kill)
             until(lambda pid=container.pid: network_of(pid) != network_of("self"))
-            places[name] = ("nsenter", f"--target={container.pid}", "--net")
-        other = places["payment"][1].rpartition("=")[2]
+            namespaces[name] = ("nsenter", f"--target={container.pid}", "--net")
+        other = namespaces["payment"][1].rpartition("=")[2]
         cable = f"ip link add eth0 type veth peer name eth0 netns {other}".split()
-        subprocess.run([*places["order"], *cable], check=True)
-        for number, (name, where) in enumerate(places.items(), 1):
+        subprocess.run([*namespaces["order"], *cable], check=True)
+        for number, (name, where) in enumerate(namespaces.items(), 1):
             address = f"10.77.0.{number}"
             up = f"ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0; "
             up += f"ip route add default dev eth0; ip address add fd77::{number}/64 dev eth0 nodad"
             subprocess.run([*where, "sh", "-c", up], check=True)
-            told = (f"--service={name}", f"--port={port}", f"--address={address}", "--mesh")
-            told += ("--exclude-inbound-ports=9091,9090/udp", f"--metrics-listen={address}:9100")
-            agent = AgentAt(where, tmp_path / name, path, *told, "--transparent")
-            ending.callback(agent.stop)
+            args = (f"--service={name}", f"--port={port}", f"--address={address}", "--mesh")
+            args += ("--exclude-inbound-ports=9091,9090/udp", f"--metrics-listen={address}:9100")
+            agent = AgentAt(where, tmp_path / name, path, *args, "--transparent")
+            stack.callback(agent.stop)
             program = [*where, sys.executable, "-c", CALLING_SERVICE, name, "0.0.0.0"]
             started = subprocess.Popen(program, env={"PORT": str(port)})
-            ending.enter_context(started)
-            ending.callback(started.kill)
+            stack.enter_context(started)
+            stack.callback(started.kill)
             until(lambda each=agent: "is UP" in each.log(), f"{name} is UP", timeout_s=30.0)
 
-        def asked(host: str) -> str:
-            command = [*places["order"], *PYTHON, f"http://{host}:{port}/caller"]
+        def fetch(host: str) -> str:
+            command = [*namespaces["order"], *PYTHON, f"http://{host}:{port}/caller"]
             return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
 
         # Names resolve through queries to the servers in resolv.conf, which both containers share.
-        assert ORDER in asked("payment.default.svc")
-        assert asked("10.77.0.1").strip() == "nobody"
+        assert ORDER in fetch("payment.default.svc")
+        assert fetch("10.77.0.1").strip() == "nobody"
         past = ("setpriv", f"--regid={GROUP}", "--clear-groups")
-        for host, way in (("127.0.0.1", ()), ("10.77.0.1", past)):
+        for host, prefix in (("127.0.0.1", ()), ("10.77.0.1", past)):
             program = (sys.executable, "-c", CONNECT, host, str(LISTEN_PORT))
-            command = [*places["order"], *way, *program]
+            command = [*namespaces["order"], *prefix, *program]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60)
             assert "ConnectionRefusedError" in done.stderr, "Envoy would loop back to itself"
-        check_unnamed_ports(places["payment"], (*places["order"], *past))
+        check_unnamed_ports(namespaces["payment"], (*namespaces["order"], *past))
         client.put("/kvstore/mesh/peerauthentication/default/payment", json.dumps(STRICT))
-        until(lambda: not asked("10.77.0.1"), "the sidecar cannot be bypassed")
-        assert ORDER in asked("payment.default.svc")
+        until(lambda: not fetch("10.77.0.1"), "the sidecar cannot be bypassed")
+        assert ORDER in fetch("payment.default.svc")
 
 
 def test_missing_capabilities_are_reported(tmp_path: Path) -> None:
     require_networks()
     weak = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
-    told = ("--service=order", "--port=8080", "--address=127.0.0.1", "--mesh", "--transparent")
-    with with_identities(tmp_path) as cluster:
-        agent = AgentAt(weak, tmp_path / "order", cluster.endpoints, *told, "--", "sleep", "600")
+    args = ("--service=order", "--port=8080", "--address=127.0.0.1", "--mesh", "--transparent")
+    with cluster_with_ca(tmp_path) as cluster:
+        agent = AgentAt(weak, tmp_path / "order", cluster.endpoints, *args, "--", "sleep", "600")
         assert agent.wait() == 125
     assert "root or the capabilities SYS_ADMIN and NET_ADMIN" in agent.log()
     assert "started sleep" not in agent.log()
 
 
-WELL = """
+HEALTH_SERVER = """
 import sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -528,15 +532,22 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: 
     }
 
     async def found() -> dict[str, bool]:
-        network = OwnNetwork(config, Own((), (port,)), tmp_path)
+        network = DedicatedNetwork(config, NamespaceConfig((), (port,)), tmp_path)
         await network.open({})
-        command = (*network.entrance, sys.executable, "-c", WELL, str(port), str(admin))
+        command = (
+            *network.command_prefix,
+            sys.executable,
+            "-c",
+            HEALTH_SERVER,
+            str(port),
+            str(admin),
+        )
         program = await asyncio.create_subprocess_exec(*command) if is_running else None
         target = Target("127.0.0.1", port)
 
         async def ask(probe: Any) -> bool:
             finding = await network.probe(Check(probe), target)
-            return finding.verdict is Verdict.PASSING
+            return finding.verdict is ProbeVerdict.PASSING
 
         try:
             async with asyncio.timeout(within_s(10)):
@@ -550,8 +561,8 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: 
             await network.close()
 
     with socket.create_server(("127.0.0.1", other)):
-        told = asyncio.run(found())
-    assert told == dict.fromkeys(("tcp", "grpc", "http"), is_running) | {
+        results = asyncio.run(found())
+    assert results == dict.fromkeys(("tcp", "grpc", "http"), is_running) | {
         "own command": True,
         "beside": True,
     }

@@ -70,8 +70,8 @@ def test_client_port_also_serves_http(tmp_path: Path) -> None:
             ("version", "etcdserver"),
             ("metrics", "etcd_server_has_leader 1"),
         ):
-            with urllib.request.urlopen(f"http://{endpoint}/{path}", timeout=5) as answer:
-                assert text in answer.read().decode()
+            with urllib.request.urlopen(f"http://{endpoint}/{path}", timeout=5) as response:
+                assert text in response.read().decode()
 
 
 def test_listen_client_http_urls_disables_http_on_client_port(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from tests.support.gateways import ZONE, Gateway
-from tests.support.web_programs import Program
+from tests.support.web_programs import EchoBackend
 
 pytestmark = pytest.mark.compat
 
@@ -58,46 +58,48 @@ spec:
 
 
 def test_each_httproute_has_its_own_limit(tmp_path: Path) -> None:
-    program = Program("order")
+    backend = EchoBackend("order")
     teams = (("blog", "2"), ("costs", "3"), ("prices", "3"))
     text = SHOP + "".join(TEAM.replace("NAME", name).replace("MOST", most) for name, most in teams)
-    gateway = Gateway(tmp_path, {"order": program.server_port}, text)
+    gateway = Gateway(tmp_path, {"order": backend.server_port}, text)
     try:
-        assert gateway.discovery.refused == []
+        assert gateway.discovery.nacks == []
         for name, most in teams:
-            asked = [gateway.ask("shop.example.com", f"/{name}").status for _ in range(4)]
-            assert asked == [200] * int(most) + [429] * (4 - int(most))
+            statuses = [gateway.request("shop.example.com", f"/{name}").status for _ in range(4)]
+            assert statuses == [200] * int(most) + [429] * (4 - int(most))
     finally:
         gateway.stop()
-        program.stop()
+        backend.stop()
 
 
 def test_anonymous_clients_are_rate_limited(tmp_path: Path) -> None:
-    program = Program("order")
-    ports = {"order": program.server_port, "payment": program.server_port}
+    backend = EchoBackend("order")
+    ports = {"order": backend.server_port, "payment": backend.server_port}
     gateway = Gateway(tmp_path, ports, ORDER)
 
     def status(path: str, source: str = "127.0.0.1", **headers: str) -> int:
-        calling = HTTPConnection("127.0.0.1", gateway.port, source_address=(source, 0), timeout=30)
+        connection = HTTPConnection(
+            "127.0.0.1", gateway.port, source_address=(source, 0), timeout=30
+        )
         try:
-            calling.request("GET", path, headers={"host": f"order.lb.{ZONE}", **headers})
-            return calling.getresponse().status
+            connection.request("GET", path, headers={"host": f"order.lb.{ZONE}", **headers})
+            return connection.getresponse().status
         finally:
-            calling.close()
+            connection.close()
 
     try:
-        assert gateway.discovery.refused == []
+        assert gateway.discovery.nacks == []
         # All open routes of a resource share one limit, whichever match selects them.
         grpc = {"content-type": "application/grpc"}
         assert [status(path) for path in ("/prices", "/costs", "/blog")] == [200] * 3
         assert status("/prices") == 429
-        refused = gateway.ask("order", "/costs")
+        refused = gateway.request("order", "/costs")
         assert json.loads(refused.text)["error"] == "too_often"
         assert status("/blog", **grpc) == 200  # gRPC reports its status in a trailer
         assert [status("/prices", "127.0.0.2") for _ in range(3)] == [200, 200, 429]
         # Clients with an API key are limited by their plan instead.
         for host in ("order", "payment"):
-            assert {gateway.ask(host, x_api_key="good").status for _ in range(9)} == {200}
+            assert {gateway.request(host, x_api_key="good").status for _ in range(9)} == {200}
     finally:
         gateway.stop()
-        program.stop()
+        backend.stop()

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn
 from unittest.mock import patch
 
-__all__ = ("alone",)
+__all__ = ("isolated",)
 
 
 def _refuse(*_arguments: Any, **_options: Any) -> NoReturn:
@@ -29,7 +29,7 @@ def _missing(*_arguments: Any, **_options: Any) -> NoReturn:
 
 
 @contextmanager
-def alone() -> Iterator[None]:
+def isolated() -> Iterator[None]:
     """Blocks connections, name resolution and subprocesses in the whole process while active."""
     with ExitStack() as stack:
         for name in ("connect", "connect_ex", "sendto", "sendmsg"):

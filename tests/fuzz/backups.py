@@ -10,16 +10,16 @@ from tempfile import TemporaryDirectory
 from kvstore.pb import etcd_files_pb2
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.backup import buckets
-from kvstore.store.backup.etcd_log import refuse_behind_log
+from kvstore.store.backup.etcd_log import check_not_behind_wal
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.importing import import_file
 from kvstore.store.backup.pages import BUCKET, PAGE_BYTES, pack_meta
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.backup.summary import summary
 from kvstore.store.backup.writing import BoltWriter
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.machine.meta import FormatError
-from kvstore.store.storage.errors import SnapshotCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError
 from tests.fuzz.registry import Feed, Target
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.machine.kit import Bench
@@ -36,13 +36,13 @@ def _restoring() -> Iterator[Feed]:
             path.write_bytes(data)
             with BoltFile(path, len(data)) as file:
                 summary(file, path)
-                import_file(file, path, MemoryStore(Machine.TABLES))
+                import_file(file, path, MemoryStore(StateMachine.TABLES))
 
         yield feed
 
 
 def _files() -> list[bytes]:
-    bench = Bench(MemoryStore(Machine.TABLES))
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     found = []
     for number in (1, 60):
         bench.apply(LeaseGrantRequest(ID=number, TTL=60))
@@ -50,25 +50,25 @@ def _files() -> list[bytes]:
             bench.put(b"k%d" % each, b"value", lease=number)
         bench.delete(b"k0")
         with closing(bench.store.read()) as txn:
-            found.append(b"".join(BoltWriter(exported_buckets(txn)).pieces()))
+            found.append(b"".join(BoltWriter(exported_buckets(txn)).chunks()))
     return found
 
 
-def _with_first_pages(data: bytes) -> bytes:
+def _repair_meta_pages(data: bytes) -> bytes:
     """Replaces the meta pages with ones that have valid checksums and the correct file size."""
     pages = max(len(data) // PAGE_BYTES, 3)
     return b"".join(pack_meta(number, 2, pages) for number in (0, 1)) + data[2 * PAGE_BYTES :]
 
 
 @contextmanager
-def _reading_a_log() -> Iterator[Feed]:
+def _reading_wal() -> Iterator[Feed]:
     with TemporaryDirectory() as directory:
         log = Path(directory) / "wal" / "0-0.wal"
         log.parent.mkdir()
 
         def feed(data: bytes) -> None:
             log.write_bytes(data)
-            refuse_behind_log(Path(directory) / "snap" / "db", 3)
+            check_not_behind_wal(Path(directory) / "snap" / "db", 3)
 
         yield feed
 
@@ -91,16 +91,16 @@ TARGETS = (
     Target(
         "etcd's file",
         _restoring,
-        (SnapshotCorrupt, FormatError),
+        (SnapshotCorruptError, FormatError),
         _files,
-        (buckets.KEY, buckets.META, buckets.OWN, BUCKET.pack(3, 0), b"\1\0\2\0", b"_", b"t"),
-        mend=_with_first_pages,
+        (buckets.KEY, buckets.META, buckets.KVSTORE, BUCKET.pack(3, 0), b"\1\0\2\0", b"_", b"t"),
+        repair=_repair_meta_pages,
         cost=8,
     ),
     Target(
         "etcd's log",
-        _reading_a_log,
-        (SnapshotCorrupt,),
+        _reading_wal,
+        (SnapshotCorruptError,),
         _logs,
         (b"\2\0", b"\3\0", bytes(8)),
         cost=2,

@@ -22,13 +22,13 @@ from kvstore.store.node.threads import ThreadWorker
 from kvstore.store.node.transport import Cluster, LocalMember
 from kvstore.store.peers import wire
 from kvstore.store.peers.address import Address, AddressError
-from kvstore.store.peers.lane import Lane
+from kvstore.store.peers.lane import Channel
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
 from kvstore.store.peers.network import Peers, TcpNetwork
-from kvstore.store.peers.server import Inbound, PeerServer
-from kvstore.store.peers.snapshot_transfer import Depot
+from kvstore.store.peers.server import InboundConnection, PeerServer
+from kvstore.store.peers.snapshot_transfer import SnapshotSink
 from kvstore.store.peers.window import Window
-from kvstore.store.peers.wire import FrameError, FrameReader, Hello, Kind, Purpose
+from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, Hello, Purpose
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.snapshot import SnapshotHeader, SnapshotWriter
 from kvstore.store.storage.store import EngineInfo
@@ -37,7 +37,7 @@ from raft.errors import WireError
 from raft.messages import from_wire, to_wire
 from raft.types import ConfState, Entry, EntryKind, SnapshotMeta
 from tests.fuzz.on_disk import MSGPACK_WORDS
-from tests.fuzz.registry import Feed, Refused, Target, plain
+from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.fuzz.sockets import FakeSocket, settle
 
 __all__ = ("TARGETS",)
@@ -66,14 +66,15 @@ MESSAGES: tuple[messages.Message, ...] = (
 
 
 def _unpacked(data: bytes) -> Any:
-    """Decodes msgpack. Raises `Refused` on invalid input, because msgpack is not under test."""
+    """Decodes msgpack. Raises `RejectedError` on invalid input, because msgpack is not under
+    test."""
     try:
         return msgpack.unpackb(data)
     except (ValueError, TypeError) as error:
-        raise Refused("not msgpack") from error
+        raise RejectedError("not msgpack") from error
 
 
-def _mend_list(data: bytes) -> bytes:
+def _repair_list(data: bytes) -> bytes:
     """Re-encodes the valid msgpack prefix as a list, so that the input reaches field validation."""
     unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=1 << 20)
     unpacker.feed(data)
@@ -105,11 +106,11 @@ def _feed_frames(data: bytes) -> None:
         raise FrameError(whole[-1])
 
 
-def _frames_of(pieces: Sequence[bytes]) -> list[object]:
+def _frames_of(chunks: Sequence[bytes]) -> list[object]:
     reader, found = FrameReader(HANDSHAKE_BYTES_MAX), list[object]()
     try:
-        for piece in pieces:
-            for packed in reader.feed(piece):
+        for chunk in chunks:
+            for packed in reader.feed(chunk):
                 found.append(wire.unpack(packed))
     except FrameError as error:
         return [*found, str(error)]
@@ -124,15 +125,15 @@ def _body(framed: bytes) -> bytes:
 
 def _feed_hello(data: bytes) -> None:
     kind, fields = wire.unpack(data)
-    if kind == Kind.HELLO:
+    if kind == FrameKind.HELLO:
         hello = wire.read_hello(fields)
         if hello.version == wire.VERSION:
             assert wire.read_hello(wire.unpack(_body(wire.hello_frame(hello)))[1]) == hello
-    elif kind == Kind.CLUSTER:
+    elif kind == FrameKind.CLUSTER:
         cluster = wire.read_cluster(fields)
         assert wire.read_cluster(wire.unpack(_body(wire.cluster_frame(cluster)))[1]) == cluster
     else:
-        raise Refused("another kind")
+        raise RejectedError("another kind")
 
 
 def _hello(purpose: int = Purpose.PEER) -> bytes:
@@ -171,7 +172,7 @@ def _local_member(directory: Path) -> LocalMember:
         on_messages=lambda _messages: None,
         on_unreachable=lambda _peer: None,
         on_snapshot=lambda _message, path: path.unlink(),
-        answers={"echo": _echo},
+        rpc_handlers={"echo": _echo},
         cluster=lambda: Cluster(_CLUSTER, ()),
         removed=lambda _member: False,
     )
@@ -187,20 +188,20 @@ class _NoDialer:
 class _Port:
     """A listener under test, which receives each input on a new connection."""
 
-    alike = True
+    is_deterministic = True
     """Whether the outcome must be independent of fragmentation."""
 
     def __init__(self, _directory: Path) -> None:
         """Runs on the event loop."""
 
     def connect(self) -> Any:
-        return _Answers()
+        return _OutgoingChannel()
 
-    async def rest(self) -> None:
+    async def wait_idle(self) -> None:
         """Waits for the work that the input started."""
         await settle()
 
-    def refusal(self, sock: FakeSocket) -> str:
+    def rejection_reason(self, sock: FakeSocket) -> str:
         """Returns the reason why the input was rejected, or an empty string if it was accepted."""
         return "cut" if sock.aborted else ""
 
@@ -217,16 +218,16 @@ class _PeerPort(_Port):
         peers._dialer = _NoDialer()  # type: ignore[assignment]
         peers.update([Member(_PEER, "two", ("http://127.0.0.1:1",), (), False)])
         self._worker = ThreadWorker("fuzz-snapshots")
-        peers._depot = Depot(
+        peers._sink = SnapshotSink(
             _CLUSTER, _OWN, snapshots, OsDisk(sync=False), self._worker, local.on_snapshot
         )
         self._server = PeerServer(peers)
         self._directory = snapshots
 
     def connect(self) -> Any:
-        return Inbound(self._server, self._peers)
+        return InboundConnection(self._server, self._peers)
 
-    async def rest(self) -> None:
+    async def wait_idle(self) -> None:
         reception = self._peers._reception
         if reception is not None:
             if reception._message is None or reception._missing_bytes:
@@ -243,10 +244,12 @@ class _PeerPort(_Port):
 
 
 class _SnapshotPort(_PeerPort):
-    alike = False  # data after the file races with the worker thread
+    is_deterministic = False  # data after the file races with the worker thread
 
-    def refusal(self, sock: FakeSocket) -> str:
-        return "" if sock.written.endswith(wire.frame(Kind.RECEIVED, True, "")) else "not taken"
+    def rejection_reason(self, sock: FakeSocket) -> str:
+        return (
+            "" if sock.written.endswith(wire.frame(FrameKind.RECEIVED, True, "")) else "not taken"
+        )
 
 
 @contextmanager
@@ -259,25 +262,25 @@ def _on_loop(make: Callable[[Path], _Port]) -> Iterator[Feed]:
 
         port = runner.run(start())
 
-        async def once(pieces: list[bytes]) -> str:
+        async def once(chunks: list[bytes]) -> str:
             sock = FakeSocket(port.connect())
-            for piece in pieces:
-                sock.feed(piece)
+            for chunk in chunks:
+                sock.feed(chunk)
                 await asyncio.sleep(0)
-            await port.rest()
-            refusal = port.refusal(sock)
+            await port.wait_idle()
+            rejection = port.rejection_reason(sock)
             sock.lose()
             await settle()
-            return refusal
+            return rejection
 
         def feed(data: bytes) -> None:
-            refusal = runner.run(once([data]))
+            rejection = runner.run(once([data]))
             step = len(data) // 500 + 1
-            torn = [data[at : at + step] for at in range(0, len(data), step)]
-            again = runner.run(once(torn))
-            assert again == refusal or not port.alike
-            if refusal:
-                raise Refused(refusal)
+            fragments = [data[at : at + step] for at in range(0, len(data), step)]
+            again = runner.run(once(fragments))
+            assert again == rejection or not port.is_deterministic
+            if rejection:
+                raise RejectedError(rejection)
 
         try:
             yield feed
@@ -285,7 +288,7 @@ def _on_loop(make: Callable[[Path], _Port]) -> Iterator[Feed]:
             runner.run(port.close())
 
 
-class _Caller:
+class _ChannelOwner:
     """A stub owner for an outgoing peer connection."""
 
     def __init__(self) -> None:
@@ -293,16 +296,16 @@ class _Caller:
 
     def flush(self) -> None: ...
 
-    def heard(self, number: int, payload: bytes, error: EtcdError | None) -> None: ...
+    def on_response(self, number: int, payload: bytes, error: EtcdError | None) -> None: ...
 
     def measured(self, round_trip_s: float) -> None: ...
 
 
-class _Answers(Lane):
+class _OutgoingChannel(Channel):
     """The dialing side of a peer connection."""
 
     def __init__(self) -> None:
-        super().__init__(_Caller(), Window())
+        super().__init__(_ChannelOwner(), Window())
         self._ping = 0.0
 
     def ended(self, reason: str) -> None:
@@ -312,14 +315,14 @@ class _Answers(Lane):
 
 
 def _calls() -> list[bytes]:
-    messages_frame = wire.frame(Kind.MESSAGES, [to_wire(each) for each in MESSAGES])
+    messages_frame = wire.frame(FrameKind.MESSAGES, [to_wire(each) for each in MESSAGES])
     return [
         _hello(),
         _hello() + messages_frame,
         _hello(Purpose.BULK) + messages_frame,
-        _hello() + wire.frame(Kind.CALL, 1, "echo", b"x") + wire.frame(Kind.PING, 7),
-        _hello() + wire.frame(Kind.CALL, 1, "none", b"x"),
-        wire.frame(Kind.ASK_CLUSTER, wire.MAGIC, wire.VERSION),
+        _hello() + wire.frame(FrameKind.CALL, 1, "echo", b"x") + wire.frame(FrameKind.PING, 7),
+        _hello() + wire.frame(FrameKind.CALL, 1, "none", b"x"),
+        wire.frame(FrameKind.ASK_CLUSTER, wire.MAGIC, wire.VERSION),
     ]
 
 
@@ -340,8 +343,8 @@ def _transfer() -> bytes:
     return b"".join(
         (
             _hello(Purpose.SNAPSHOT),
-            wire.frame(Kind.SNAPSHOT, announced, len(content)),
-            *(wire.frame(Kind.CHUNK, google_crc32c.value(each), each) for each in chunks),
+            wire.frame(FrameKind.SNAPSHOT, announced, len(content)),
+            *(wire.frame(FrameKind.CHUNK, google_crc32c.value(each), each) for each in chunks),
         )
     )
 
@@ -349,34 +352,34 @@ def _transfer() -> bytes:
 # ---- RPCs to the leader ----
 
 
-async def _renew(question: Any) -> Any:
-    return member_calls.integers_of(question)
+async def _renew(request: Any) -> Any:
+    return member_calls.integers_of(request)
 
 
-async def _times(question: Any) -> Any:
-    return list(member_calls.integer_and_flag_of(question))
+async def _times(request: Any) -> Any:
+    return list(member_calls.integer_and_flag_of(request))
 
 
-async def _hash(question: Any) -> Any:
-    return member_calls.integer_of(question)
+async def _hash(request: Any) -> Any:
+    return member_calls.integer_of(request)
 
 
-def _feed_question(data: bytes) -> None:
+def _feed_request(data: bytes) -> None:
     """Passes a peer request to three handlers that parse different argument types, as the node
     does."""
-    refusals = []
+    errors = []
     for handler in (_renew, _times, _hash):
-        answer = _run(member_calls.answer_call(handler, data))
+        response = _run(member_calls.serve_call(handler, data))
         try:
-            member_calls.read_answer(answer)
+            member_calls.decode_response(response)
         except EtcdError as error:
-            refusals.append(error)
-    if len(refusals) == 3:
-        raise refusals[0]
+            errors.append(error)
+    if len(errors) == 3:
+        raise errors[0]
 
 
-def _feed_answer(data: bytes) -> None:
-    member_calls.read_answer(data)
+def _feed_response(data: bytes) -> None:
+    member_calls.decode_response(data)
 
 
 def _run(coroutine: Any) -> Any:
@@ -394,7 +397,7 @@ def _feed_peer_url(data: bytes) -> None:
 
 _FRAME_WORDS = (
     *MSGPACK_WORDS,
-    *(wire.frame(kind) for kind in Kind),
+    *(wire.frame(kind) for kind in FrameKind),
     b"\xacecho",
     b"\xffff\xff",
     wire.MAGIC.encode(),
@@ -403,16 +406,16 @@ _FRAME_WORDS = (
 TARGETS = (
     Target(
         "raft message",
-        plain(_feed_raft_message),
-        (WireError, Refused),
+        stateless(_feed_raft_message),
+        (WireError, RejectedError),
         lambda: [msgpack.packb(to_wire(each)) for each in MESSAGES],
         MSGPACK_WORDS,
         memory_mib=8,
-        mend=_mend_list,
+        repair=_repair_list,
     ),
     Target(
         "peer frames",
-        plain(_feed_frames),
+        stateless(_feed_frames),
         (FrameError,),
         lambda: [*_calls(), _cluster()],
         _FRAME_WORDS,
@@ -421,16 +424,16 @@ TARGETS = (
     ),
     Target(
         "peer hello",
-        plain(_feed_hello),
-        (FrameError, Refused),
+        stateless(_feed_hello),
+        (FrameError, RejectedError),
         lambda: [_body(_hello()), _body(_cluster())],
         MSGPACK_WORDS,
-        mend=_mend_list,
+        repair=_repair_list,
     ),
     Target(
         "peer port",
         lambda: _on_loop(_PeerPort),
-        (Refused,),
+        (RejectedError,),
         _calls,
         _FRAME_WORDS,
         cost=20,
@@ -438,13 +441,14 @@ TARGETS = (
     Target(
         "peer answers",
         lambda: _on_loop(_Port),
-        (Refused,),
+        (RejectedError,),
         lambda: [
-            wire.frame(Kind.WELCOME, _CLUSTER, _OWN) + wire.frame(Kind.PONG, 0),
-            wire.frame(Kind.WELCOME, _CLUSTER, _OWN) + wire.frame(Kind.TAKEN, 70_000),
-            wire.frame(Kind.WELCOME, _CLUSTER, _OWN) + wire.frame(Kind.ANSWER, 5, b"x"),
-            wire.frame(Kind.WELCOME, _CLUSTER, _OWN) + wire.frame(Kind.FAILURE, 5, 9, "no"),
-            wire.frame(Kind.REFUSED, "no"),
+            wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN) + wire.frame(FrameKind.PONG, 0),
+            wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN) + wire.frame(FrameKind.TAKEN, 70_000),
+            wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN) + wire.frame(FrameKind.ANSWER, 5, b"x"),
+            wire.frame(FrameKind.WELCOME, _CLUSTER, _OWN)
+            + wire.frame(FrameKind.FAILURE, 5, 9, "no"),
+            wire.frame(FrameKind.REFUSED, "no"),
         ],
         _FRAME_WORDS,
         cost=10,
@@ -452,31 +456,31 @@ TARGETS = (
     Target(
         "snapshot transfer",
         lambda: _on_loop(_SnapshotPort),
-        (Refused,),
+        (RejectedError,),
         lambda: [_transfer()],
         _FRAME_WORDS,
         cost=40,
     ),
     Target(
         "peer request",
-        plain(_feed_question),
+        stateless(_feed_request),
         (EtcdError,),
         lambda: [msgpack.packb(each) for each in ([1, 2**63 - 1], [], [7, True], [7, False])],
         MSGPACK_WORDS,
-        mend=_mend_list,
+        repair=_repair_list,
     ),
     Target(
         "peer response",
-        plain(_feed_answer),
+        stateless(_feed_response),
         (EtcdError,),
         lambda: [msgpack.packb(each) for each in ([True, [1, 2]], [True, None], [False, 14, "no"])],
         MSGPACK_WORDS,
         label=lambda error: error.code.name if isinstance(error, EtcdError) else "?",
-        mend=_mend_list,
+        repair=_repair_list,
     ),
     Target(
         "peer URL",
-        plain(_feed_peer_url),
+        stateless(_feed_peer_url),
         (AddressError,),
         lambda: [b"http://10.0.0.1:2380", b"https://[::1]:1", b"http://host"],
         (b"http://", b":", b"[", b"]", b"@", b"/", b"%25", "é".encode(), b"65536", b"\0"),

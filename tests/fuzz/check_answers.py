@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.model.checks.grpc_health import NotGrpc, Refused
+from kvstore.model.checks.grpc_health import GrpcStatusError, NotGrpcError
 from tests.fuzz.registry import Feed, Target
-from tests.unit.model.checks.test_probes_over_tls import ANSWERS, read_answer
+from tests.unit.model.checks.test_probes_over_tls import RESPONSES, check_response
 
 __all__ = ("TARGETS",)
 
@@ -18,7 +18,7 @@ def _opened() -> Iterator[Feed]:
     with asyncio.Runner() as runner:
 
         def feed(data: bytes) -> None:
-            runner.run(read_answer(data))
+            runner.run(check_response(data))
 
         yield feed
 
@@ -27,8 +27,8 @@ TARGETS = (
     Target(
         "gRPC health check response",
         _opened,
-        (NotGrpc, Refused),
-        lambda: [answer for answer, _ in ANSWERS],
+        (NotGrpcError, GrpcStatusError),
+        lambda: [answer for answer, _ in RESPONSES],
         (b"\0\0\0\4\1\0\0\0\0", b"grpc-status", b"\x88", b"\0\0\0\0\2\x08\1"),
     ),
 )

@@ -11,7 +11,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from kvstore.cli.exits import CliError
-from kvstore.cli.printers import FORMS, Printer
+from kvstore.cli.printers import FORMATS, Printer
 from kvstore.client import operations, recipes
 from kvstore.client.call import Unary
 from kvstore.client.errors import KvError, from_status
@@ -23,8 +23,8 @@ from kvstore.client.values import AlarmType
 from kvstore.client.watching import WatchCursor
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
-from tests.fuzz.protobuf import WORDS, mender
-from tests.fuzz.registry import Feed, Target, plain
+from tests.fuzz.protobuf import WORDS, repairer
+from tests.fuzz.registry import Feed, Target, stateless
 from tests.support.programs import FakeLease
 
 __all__ = ("TARGETS",)
@@ -37,15 +37,15 @@ _MEMBER = pb.Member(ID=2**63, name="n", peerURLs=["http://a:1"], clientURLs=["ht
 
 
 def _txn_response() -> pb.TxnResponse:
-    answer = pb.TxnResponse(header=_HEADER, succeeded=True)
-    answer.responses.add().response_put.header.CopyFrom(_HEADER)
-    answer.responses.add().response_range.kvs.add().CopyFrom(_PAIR)
-    answer.responses.add().response_delete_range.deleted = 1
-    answer.responses.add().response_txn.responses.add().response_range.count = 1
-    return answer
+    response = pb.TxnResponse(header=_HEADER, succeeded=True)
+    response.responses.add().response_put.header.CopyFrom(_HEADER)
+    response.responses.add().response_range.kvs.add().CopyFrom(_PAIR)
+    response.responses.add().response_delete_range.deleted = 1
+    response.responses.add().response_txn.responses.add().response_range.count = 1
+    return response
 
 
-_ANSWERS: dict[str, Any] = {
+_RESPONSES: dict[str, Any] = {
     "get": pb.RangeResponse(header=_HEADER, kvs=[_PAIR, _PAIR], more=True, count=2),
     "put": pb.PutResponse(header=_HEADER, prev_kv=_PAIR),
     "del": pb.DeleteRangeResponse(header=_HEADER, deleted=1, prev_kvs=[_PAIR]),
@@ -107,7 +107,7 @@ def _calls() -> dict[str, list[Unary[Any]]]:
     }
 
 
-_IN_WORDS: dict[str, dict[str, Any]] = {
+_SIMPLE_FORMAT_ARGS: dict[str, dict[str, Any]] = {
     "compaction": {"revision": 3},
     "revoke": {"lease_id": 7},
     "time_to_live": {"keys": True},
@@ -118,29 +118,29 @@ _IN_WORDS: dict[str, dict[str, Any]] = {
 """Extra arguments that the `simple` output format needs."""
 
 
-def _answer(kind: str) -> Feed:
+def _response_feed(kind: str) -> Feed:
     """Returns a feed that converts a response to client values and prints it in every format."""
-    message = type(_ANSWERS[kind])
+    message = type(_RESPONSES[kind])
     calls = _calls().get(kind, [])
 
     def feed(data: bytes) -> None:
-        answer = message.FromString(data)
+        response = message.FromString(data)
         for call in calls:
-            call.convert(answer)
-        shown: Any = [("endpoint", answer)] if kind in ("status", "hash") else answer
-        for form in FORMS:
+            call.convert(response)
+        printed: Any = [("endpoint", response)] if kind in ("status", "hash") else response
+        for form in FORMATS:
             for hexadecimal in (False, True):
-                _show(Printer(form, hex=hexadecimal), kind, shown)
+                _show(Printer(form, hex=hexadecimal), kind, printed)
 
     return feed
 
 
-def _show(printer: Printer, kind: str, answer: Any) -> None:
-    details = _IN_WORDS.get(kind, {}) if printer.form == "simple" else {}
-    if kind == "move_leader" and printer.form == "simple":
-        answer = (1, answer.header.member_id)
+def _show(printer: Printer, kind: str, response: Any) -> None:
+    details = _SIMPLE_FORMAT_ARGS.get(kind, {}) if printer.output_format == "simple" else {}
+    if kind == "move_leader" and printer.output_format == "simple":
+        response = (1, response.header.member_id)
     with contextlib.redirect_stdout(io.StringIO()), contextlib.suppress(CliError):
-        printer.show(kind, answer, **details)
+        printer.show(kind, response, **details)
 
 
 # ---- Streams ----
@@ -160,9 +160,9 @@ def _feed_watch(data: bytes) -> None:
     cursor = WatchCursor(pb.WatchCreateRequest(key=b"k", start_revision=4))
     cursor.open_request()
     last = 0
-    for piece in _split(data):
+    for chunk in _split(data):
         before = cursor.next_revision
-        found = cursor.feed(pb.WatchResponse.FromString(piece))
+        found = cursor.feed(pb.WatchResponse.FromString(chunk))
         if found is not None and not found.is_progress:
             assert all(event.kv.mod_revision >= before for event in found.events)
             last = max(last, found.revision)
@@ -187,8 +187,8 @@ def _watch_seeds() -> list[bytes]:
 
 def _feed_snapshot(data: bytes) -> None:
     check = SnapshotCheck()
-    for piece in _split(data):
-        check.feed(pb.SnapshotResponse.FromString(piece))
+    for chunk in _split(data):
+        check.feed(pb.SnapshotResponse.FromString(chunk))
     check.finish()
 
 
@@ -205,10 +205,10 @@ def _snapshot_seeds() -> list[bytes]:
 def _feed_keep_alive(data: bytes) -> None:
     schedule = KeepAliveSchedule()
     schedule.add(7, 60, 0.0)
-    for number, piece in enumerate(_split(data)):
-        answer = pb.LeaseKeepAliveResponse.FromString(piece)
+    for number, chunk in enumerate(_split(data)):
+        response = pb.LeaseKeepAliveResponse.FromString(chunk)
         schedule.take_due(100.0 * number)
-        schedule.renewed(7, answer.TTL, 100.0 * number)
+        schedule.renewed(7, response.TTL, 100.0 * number)
         schedule.next_wake()
         schedule.expired(100.0 * number + 50)
 
@@ -218,21 +218,21 @@ def _feed_keep_alive(data: bytes) -> None:
 
 def _feed_recipes(data: bytes) -> None:
     """Runs lock, election and maintenance recipes, cycling through the input's responses."""
-    pieces = _split(data)
-    programs: Sequence[Callable[[], Any]] = (
+    chunks = _split(data)
+    factories: Sequence[Callable[[], Any]] = (
         lambda: claim("lock", 7),
-        *_holders(),
+        *_leased_recipes(),
         lambda: health("a", None, lambda: 0.0),
         lambda: disarm(AlarmType.NONE, 0, None),
         lambda: move_leader(["a", "b"], 1, None),
     )
-    refusals = [_ran(program(), pieces) for program in programs]
-    first = next((each for each in refusals if each is not None), None)
-    if all(refusals) and first is not None:
+    errors = [_run_recipe(generator(), chunks) for generator in factories]
+    first = next((each for each in errors if each is not None), None)
+    if all(errors) and first is not None:
         raise first
 
 
-def _holders() -> list[Callable[[], Any]]:
+def _leased_recipes() -> list[Callable[[], Any]]:
     """Returns factories for recipes that use an existing lease."""
 
     def clock() -> float:
@@ -260,11 +260,11 @@ def _partitioned(partitioner: recipes.PartitionerRecipe) -> Any:
     yield from partitioner.release()
 
 
-def _ran(program: Any, pieces: list[bytes]) -> Exception | None:
+def _run_recipe(generator: Any, chunks: list[bytes]) -> Exception | None:
     sent: Any = None
     for number in range(12):
         try:
-            step = program.send(sent)
+            step = generator.send(sent)
         except StopIteration:
             return None
         except (KvError, DecodeError) as error:
@@ -274,24 +274,24 @@ def _ran(program: Any, pieces: list[bytes]) -> Exception | None:
             step = step.step
         if isinstance(step, Unary):
             try:
-                answer = step.method.response.FromString(pieces[number % len(pieces)])
+                response = step.method.response.FromString(chunks[number % len(chunks)])
             except DecodeError as error:
                 return error
-            sent = step.convert(answer)
-    program.close()
+            sent = step.convert(response)
+    generator.close()
     return None
 
 
 def _recipe_seeds() -> list[bytes]:
-    answers = _ANSWERS
+    responses = _RESPONSES
     queue = pb.TxnResponse(header=_HEADER, succeeded=True)
     queue.responses.add().response_put.header.CopyFrom(_HEADER)
     queue.responses.add().response_range.kvs.add().CopyFrom(_PAIR)
     return [
         _joined(queue, pb.RangeResponse(header=_HEADER)),
-        _joined(answers["get"], answers["alarms"]),
-        _joined(answers["alarms"]),
-        _joined(answers["status"], answers["move_leader"]),
+        _joined(responses["get"], responses["alarms"]),
+        _joined(responses["alarms"]),
+        _joined(responses["status"], responses["move_leader"]),
         b"",
     ]
 
@@ -304,21 +304,21 @@ def _feed_status(data: bytes) -> None:
     raise error
 
 
-def _mend_each(message: Any) -> Callable[[bytes], bytes]:
-    mend = mender(message)
-    return lambda data: b"\xfe\xfd".join(map(mend, _split(data)))
+def _repair_each(message: Any) -> Callable[[bytes], bytes]:
+    repair = repairer(message)
+    return lambda data: b"\xfe\xfd".join(map(repair, _split(data)))
 
 
 def _stream(name: str, feed: Feed, seeds: Callable[[], list[bytes]], message: Any) -> Target:
     return Target(
         name,
-        plain(feed),
+        stateless(feed),
         (KvError, DecodeError),
         seeds,
         (*WORDS, b"\xfe\xfd"),
-        mend=None if message is None else _mend_each(message),
+        repair=None if message is None else _repair_each(message),
         cost=2,
-        refuses=name != "",
+        rejects=name != "",
     )
 
 
@@ -326,27 +326,27 @@ TARGETS = (
     *(
         Target(
             f"response {kind}",
-            plain(_answer(kind)),
+            stateless(_response_feed(kind)),
             (KvError, DecodeError),
-            lambda kind=kind: [_ANSWERS[kind].SerializeToString(), b""],  # type: ignore[misc]
+            lambda kind=kind: [_RESPONSES[kind].SerializeToString(), b""],  # type: ignore[misc]
             WORDS,
-            mend=mender(type(_ANSWERS[kind])),
+            repair=repairer(type(_RESPONSES[kind])),
             cost=10,
         )
-        for kind in _ANSWERS
+        for kind in _RESPONSES
     ),
     _stream("watch stream", _feed_watch, _watch_seeds, pb.WatchResponse),
     _stream("snapshot stream", _feed_snapshot, _snapshot_seeds, pb.SnapshotResponse),
     _stream(
         "keep-alive stream",
         _feed_keep_alive,
-        lambda: [_joined(_ANSWERS["keep_alive"], _ANSWERS["keep_alive"])],
+        lambda: [_joined(_RESPONSES["keep_alive"], _RESPONSES["keep_alive"])],
         pb.LeaseKeepAliveResponse,
     ),
     _stream("recipes", _feed_recipes, _recipe_seeds, pb.TxnResponse),
     Target(
         "RPC status",
-        plain(_feed_status),
+        stateless(_feed_status),
         (KvError,),
         lambda: [b"\x0eetcdserver: no leader", b"\x02raft proposal dropped", b"\0", b"\x0bx"],
         (b"rpc error: code = X desc = ", b"etcdserver: ", b"failed to connect to all addresses"),

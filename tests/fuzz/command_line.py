@@ -22,7 +22,7 @@ from kvstore.cli.main import cli
 from kvstore.cli.table import COMMANDS
 from kvstore.client.errors import ConnectError
 from kvstore.client.txn import Txn
-from kvstore.store.machine.machine import Machine
+from kvstore.store.machine.machine import StateMachine
 from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.layout import Layout, StoreMark, boot_id
@@ -31,7 +31,7 @@ from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.fuzz.on_disk import TARGETS as ON_DISK
 from tests.fuzz.operators import argv_of
-from tests.fuzz.registry import Feed, Refused, Target, plain
+from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.golden import runner
 
 __all__ = ("TARGETS",)
@@ -71,20 +71,20 @@ def _commands() -> Iterator[Feed]:
             words, _, typed = data.partition(b"\n\n")
             argv = argv_of(words)
             if any(word in _NOT_RUN for word in argv):
-                _only_read(argv)
+                _parse_only(argv)
                 return
             result = terminal.invoke(cli, argv, input=typed, catch_exceptions=True)
             if result.exception is not None and not isinstance(result.exception, SystemExit):
                 raise result.exception
             assert "run with --debug" not in result.output, result.output
             if _UNREACHABLE not in result.output and result.exit_code:
-                raise Refused(f"exit code {result.exit_code}")
+                raise RejectedError(f"exit code {result.exit_code}")
 
         yield feed
     signal.signal(signal.SIGINT, before)
 
 
-def _only_read(argv: list[str]) -> None:
+def _parse_only(argv: list[str]) -> None:
     """Parses the arguments without running the command. Invalid ones must cause a usage error."""
     with ExitStack() as stack:
         stack.enter_context(patch("sys.stdout", io.StringIO()))
@@ -92,16 +92,16 @@ def _only_read(argv: list[str]) -> None:
             context = stack.enter_context(cli.make_context("kvstore", list(argv)))
             names = [name for name in (*context._protected_args, *context.args) if name in COMMANDS]
             if not names:
-                raise Refused("no command")
+                raise RejectedError("no command")
             command = cli.get_command(context, names[0])
             rest = [*context._protected_args, *context.args]
             assert command is not None
             after = rest[rest.index(names[0]) + 1 :]
             stack.enter_context(command.make_context(names[0], after, parent=context))
         except click.exceptions.Exit as error:
-            raise Refused(f"exit code {error.exit_code}") from error
+            raise RejectedError(f"exit code {error.exit_code}") from error
         except click.UsageError as error:
-            raise Refused(f"exit code {error.exit_code}") from error
+            raise RejectedError(f"exit code {error.exit_code}") from error
 
 
 _COMMAND_LINES = (
@@ -168,7 +168,7 @@ def _feed_txn_text(data: bytes) -> None:
     request.build().request.SerializeToString()
 
 
-_TXN_TEXTS = (
+_TXN_SCRIPTS = (
     'value("k") = "v"\nmod("k") > "5"\n\nput k "a value"\nget k --prefix\ndel k l',
     'ver(`k`) != "0"\nlease("k") < "7"\ncreate("\\x6b\\n\\101") = "1"\n\nput k \'v\' --lease=7',
     "\n\nget k --rev=3 --limit=2 --order=ASCEND",
@@ -256,9 +256,9 @@ def _checked_directory() -> Iterator[Feed]:
                 if kind in files:
                     files[kind].write_bytes(content)
             report = check_data_dir(directory)
-            assert all(finding.where and finding.message for finding in report.findings)
+            assert all(finding.location and finding.message for finding in report.problems)
             if not report.clean:
-                raise Refused("damaged")
+                raise RejectedError("damaged")
 
         yield feed
 
@@ -272,7 +272,7 @@ def _directory_seeds() -> list[bytes]:
         wal = Wal.create(disk, layout.wal, WalIdentity(1, 2), segment_bytes=4096)
         wal.write(wal.encode(HardState(1, 2, 1), [Entry(1, 1, EntryKind.NORMAL, b"data")]), True)
         wal.close()
-        store = LmdbStore(layout.store, Machine.TABLES, map_bytes=1 << 20)
+        store = LmdbStore(layout.store, StateMachine.TABLES, map_bytes=1 << 20)
         txn = store.write()
         for number in range(40):
             txn.put("keys", b"%d" % number * 20, b"value" * 20)
@@ -290,14 +290,14 @@ def _directory_seeds() -> list[bytes]:
 
 
 def _label(error: Exception) -> str:
-    return str(error) if isinstance(error, Refused) else type(error).__name__
+    return str(error) if isinstance(error, RejectedError) else type(error).__name__
 
 
 TARGETS = (
     Target(
         "command line",
         _commands,
-        (Refused,),
+        (RejectedError,),
         lambda: [line.encode() for line in _COMMAND_LINES],
         _COMMAND_WORDS,
         label=_label,
@@ -305,9 +305,9 @@ TARGETS = (
     ),
     Target(
         "transaction text",
-        plain(_feed_txn_text),
+        stateless(_feed_txn_text),
         (CliError,),
-        lambda: [text.encode() for text in _TXN_TEXTS],
+        lambda: [text.encode() for text in _TXN_SCRIPTS],
         _TXN_WORDS,
         label=_label,
         time_s=5.0,  # inputs have thousands of lines, and click takes 0.15 ms per line
@@ -315,7 +315,7 @@ TARGETS = (
     ),
     Target(
         "golden script",
-        plain(_feed_golden),
+        stateless(_feed_golden),
         (ValueError,),
         lambda: [b"# why\nput k v\n----\nOK\n\nget k\n----\nv\n", b"----\nx", b"# only words\n"],
         (b"----\n", b"\n\n", b"#", b"\n", b"\xff", b"\x0b", b"\x1c", b"\r"),
@@ -325,7 +325,7 @@ TARGETS = (
     Target(
         "check",
         _checked_directory,
-        (Refused,),
+        (RejectedError,),
         _directory_seeds,
         (_SEPARATOR, b"log\n", b"store\n", bytes(512)),
         label=_label,

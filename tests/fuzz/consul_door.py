@@ -7,23 +7,29 @@ from contextlib import suppress
 from typing import Any
 
 from kvstore.doors.consul.body_fields import AGENT_SERVICE, read
-from kvstore.doors.consul.catalog_operations import ObjectDraft, ObjectOperation
-from kvstore.doors.consul.check_definitions import of_service
-from kvstore.doors.consul.check_states import after_word, checks_of, equipped
+from kvstore.doors.consul.catalog_operations import ObjectOperation, PendingCatalog
+from kvstore.doors.consul.check_definitions import parse_service_checks
+from kvstore.doors.consul.check_states import after_check_update, checks_of, with_checks
 from kvstore.doors.consul.filtering import HEALTH_SERVICE, read_filter
-from kvstore.doors.consul.kv_operations import TREES, VERBS, Draft, Operation, Unmet
+from kvstore.doors.consul.kv_operations import (
+    TREES,
+    VERBS,
+    KvOperation,
+    PendingKeys,
+    PreconditionError,
+)
 from kvstore.doors.consul.kv_store import transaction
-from kvstore.doors.consul.nodes import Node
-from kvstore.doors.consul.prepared_queries import chosen, read_query, stored_query
+from kvstore.doors.consul.nodes import ConsulNode
+from kvstore.doors.consul.prepared_queries import find_query, read_query, stored_query
 from kvstore.doors.consul.request import json_of
 from kvstore.doors.consul.sessions import read_session
 from kvstore.doors.consul.txn import read_operations
-from kvstore.doors.http.door import Refusal
+from kvstore.doors.http.door import ApiError
 from kvstore.model.consul import instance_of, service_of
-from kvstore.model.consul_keys import Entry, Found, Session, new_id
+from kvstore.model.consul_keys import ConsulEntry, Session, StoredEntry, new_id
 from kvstore.model.instances import Status, check, decode, encode
-from kvstore.model.names import Invalid
-from tests.fuzz.registry import Target, plain
+from kvstore.model.names import ValidationError
+from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)
 
@@ -48,10 +54,10 @@ def _filter(data: bytes) -> None:
     test = read_filter(text, HEALTH_SERVICE)
     if test is None:
         return
-    told = test(_ROW)
+    matches = test(_ROW)
     opposite = read_filter(f"not ({text})", HEALTH_SERVICE)
     assert opposite is not None
-    assert opposite(_ROW) is not told
+    assert opposite(_ROW) is not matches
 
 
 def _register(data: bytes) -> None:
@@ -60,9 +66,9 @@ def _register(data: bytes) -> None:
     body = read(AGENT_SERVICE, json_of(data))
     name = body.get("Name", "")
     id_ = body.get("ID") or name
-    asked = of_service(body, id_, name)
-    wanted = instance_of({**body, "Service": name, "ID": id_}, "10.0.0.9")
-    instance = equipped(wanted, asked, None, 1_000)
+    definitions = parse_service_checks(body, id_, name)
+    requested = instance_of({**body, "Service": name, "ID": id_}, "10.0.0.9")
+    instance = with_checks(requested, definitions, None, 1_000)
     check(instance)
     stored = decode(encode(instance), instance.name)
     assert stored == instance
@@ -70,10 +76,10 @@ def _register(data: bytes) -> None:
     assert (service["ID"], service["Service"]) == (id_, name)
     assert service["Tags"] == body.get("Tags", [])
     assert service["Meta"] == body.get("Meta", {})
-    again = equipped(wanted, asked, stored, 2_000)
+    again = with_checks(requested, definitions, stored, 2_000)
     assert again == stored
     for each in checks_of(stored):
-        stored = after_word(stored, each.definition.id, "passing", "", 3_000)
+        stored = after_check_update(stored, each.definition.id, "passing", "", 3_000)
     assert stored.status is Status.UP, stored
 
 
@@ -81,44 +87,46 @@ _HOLDER = new_id(5, 7)
 
 
 def _object(data: bytes) -> dict[str, Any]:
-    told = json_of(data)
-    if not isinstance(told, dict):
-        raise Refusal(400, "no object")
-    return told
+    fields = json_of(data)
+    if not isinstance(fields, dict):
+        raise ApiError(400, "no object")
+    return fields
 
 
 def _transaction(data: bytes) -> None:
     """Checks that accepted operations produce either a store transaction or a list of errors."""
     everything = read_operations(json_of(data))
     _objects([each for each in everything if isinstance(each, ObjectOperation)])
-    operations = [each for each in everything if isinstance(each, Operation)]
-    entry = Entry(b"a", b"x", 1, 1, _HOLDER, True, 3, 4)
-    found = {each.key: Found() for each in operations if each.verb not in TREES}
-    found[b"a"] = Found(entry, 5, 4, 4)
-    draft = Draft(found, {_HOLDER: Session(_HOLDER)}, lambda key: key == b"late")
+    operations = [each for each in everything if isinstance(each, KvOperation)]
+    entry = ConsulEntry(b"a", b"x", 1, 1, _HOLDER, True, 3, 4)
+    found = {each.key: StoredEntry() for each in operations if each.verb not in TREES}
+    found[b"a"] = StoredEntry(entry, 5, 4, 4)
+    draft = PendingKeys(found, {_HOLDER: Session(_HOLDER)}, lambda key: key == b"late")
     outcome = draft.run(operations)
-    json.dumps([each.shown() for _, each, _ in outcome.results])
+    json.dumps([each.to_json() for _, each, _ in outcome.results])
     request = None if outcome.errors else transaction(draft, b"/consul/kv/", 9)
     if request is not None:
         request.SerializeToString()
 
 
 def _objects(operations: list[ObjectOperation]) -> None:
-    nodes = {each.node: None for each in operations} | {"a": Node("a", "10.0.0.1", revision=3)}
-    draft = ObjectDraft(nodes, (), "dc1", 0, lambda _key, _writing: None)
-    shown = []
+    nodes = {each.node: None for each in operations} | {
+        "a": ConsulNode("a", "10.0.0.1", revision=3)
+    }
+    draft = PendingCatalog(nodes, (), "dc1", 0, lambda _key, _writing: None)
+    results = []
     for each in operations:
-        with suppress(Unmet):
-            shown.append(draft.run(each))
-    json.dumps([each(9) for each in shown if each is not None])
+        with suppress(PreconditionError):
+            results.append(draft.run(each))
+    json.dumps([each(9) for each in results if each is not None])
     draft.request().SerializeToString()
-    draft.silenced()
+    draft.removed_ttl_checks()
 
 
 def _session(data: bytes) -> None:
     """Checks that an accepted session round-trips through storage."""
-    told = {name.lower(): value for name, value in _object(data).items()}
-    session = read_session(told, "n1")
+    fields = {name.lower(): value for name, value in _object(data).items()}
+    session = read_session(fields, "n1")
     assert Session.read(session.stored()) == session
 
 
@@ -126,7 +134,7 @@ def _query(data: bytes) -> None:
     """Checks that an accepted query round-trips through storage and can be found by name."""
     query = {"ID": "1", **read_query(_object(data))}
     assert stored_query(json.dumps(query).encode()) == query
-    assert chosen([query], query["Name"]) is not None
+    assert find_query([query], query["Name"]) is not None
 
 
 _OPERATIONS = (
@@ -203,8 +211,8 @@ _SERVICES = (
 TARGETS = (
     Target(
         name="Consul filter expression",
-        open=plain(_filter),
-        declared=(Refusal,),
+        open=stateless(_filter),
+        declared=(ApiError,),
         seeds=lambda: [text.encode() for text in _FILTERS],
         words=(
             *(b" and ", b" or ", b"not ", b" == ", b" != ", b" in ", b" matches ", b" contains "),
@@ -214,8 +222,8 @@ TARGETS = (
     ),
     Target(
         name="Consul service registration",
-        open=plain(_register),
-        declared=(Refusal, Invalid),
+        open=stateless(_register),
+        declared=(ApiError, ValidationError),
         seeds=lambda: [json.dumps(body).encode() for body in _SERVICES],
         words=(
             *(b"{", b"}", b"[", b"]", b",", b":", b'"', b"null", b"true", b"-1", b"9" * 30, b"1e9"),
@@ -226,8 +234,8 @@ TARGETS = (
     ),
     Target(
         name="Consul transaction",
-        open=plain(_transaction),
-        declared=(Refusal,),
+        open=stateless(_transaction),
+        declared=(ApiError,),
         seeds=lambda: [json.dumps(body).encode() for body in _OPERATIONS],
         words=(
             *(f'"{verb}"'.encode() for verb in VERBS),
@@ -236,8 +244,8 @@ TARGETS = (
     ),
     Target(
         name="Consul session",
-        open=plain(_session),
-        declared=(Refusal,),
+        open=stateless(_session),
+        declared=(ApiError,),
         seeds=lambda: [json.dumps(body).encode() for body in _SESSIONS],
         words=(
             *(b'{"TTL":"11s",', b'{"LockDelay":-1,', b'{"LockDelay":1e999,', b'{"LockDelay":NaN,'),
@@ -252,8 +260,8 @@ TARGETS = (
     ),
     Target(
         name="Consul prepared query",
-        open=plain(_query),
-        declared=(Refusal,),
+        open=stateless(_query),
+        declared=(ApiError,),
         seeds=lambda: [json.dumps(body).encode() for body in _QUERIES],
         words=(b"${name.full}", b"${name.suffix}", b"${", b"}", b"null", b'"Regexp":"(a+)+$"'),
     ),

@@ -10,23 +10,23 @@ import dns.exception
 import dns.message
 import dns.rcode
 
-from kvstore.doors.dns.budget import Budget
+from kvstore.doors.dns.budget import TimeBudget
 from kvstore.doors.dns.limits import TCP_BYTES_MAX, UDP_BYTES_MAX
 from kvstore.doors.dns.tcp import TcpEndpoint
-from kvstore.doors.dns.wire import Malformed, read_plain, read_query
+from kvstore.doors.dns.wire import MalformedQuery, read_query, read_simple
 from kvstore.model.instances import Status
-from tests.fuzz.registry import Feed, Refused, Target, plain
+from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.fuzz.sockets import FakeSocket, settle
-from tests.unit.doors.dns.shelf import Desk, Shelf, instance
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness, instance
 
 __all__ = ("TARGETS",)
 
-_PIECES = 400
+_MAX_FRAGMENTS = 400
 
 
-def _desk() -> Desk:
-    return Desk(
-        Shelf(
+def _desk() -> ResponderHarness:
+    return ResponderHarness(
+        FakeCatalog(
             *(instance(f"payment-{each}", f"10.0.0.{each}", tags=("blue",)) for each in range(60)),
             instance("six", "fd00::1", zone="north"),
             instance("down", "10.0.1.1", reported=Status.DOWN),
@@ -37,14 +37,14 @@ def _desk() -> Desk:
     )
 
 
-def _check(question: bytes, answer: bytes, most: int) -> None:
+def _check(query: bytes, response: bytes, max_bytes: int) -> None:
     """Checks that a response is well-formed, has the query's ID and is within the size limit."""
-    assert len(answer) <= most
-    assert answer[:2] == question[:2]
-    assert answer[2] & 0x80
-    read = dns.message.from_wire(answer)
+    assert len(response) <= max_bytes
+    assert response[:2] == query[:2]
+    assert response[2] & 0x80
+    read = dns.message.from_wire(response)
     if read.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
-        raise Refused(dns.rcode.to_text(read.rcode()))
+        raise RejectedError(dns.rcode.to_text(read.rcode()))
 
 
 @contextmanager
@@ -52,14 +52,14 @@ def _udp() -> Iterator[Feed]:
     desk = _desk()
 
     def feed(data: bytes) -> None:
-        answer, again = desk.send(data), desk.send(data)
+        response, again = desk.send(data), desk.send(data)
         # The second response is cached and rotated, so it may hold fewer records after truncation.
-        assert (answer or b"")[:2] == (again or b"")[:2]
-        assert (answer or b"")[3:6] == (again or b"")[3:6], "rcode or QDCOUNT differs"
-        if answer is None:
+        assert (response or b"")[:2] == (again or b"")[:2]
+        assert (response or b"")[3:6] == (again or b"")[3:6], "rcode or QDCOUNT differs"
+        if response is None:
             assert len(data) < 12 or data[2] & 0x80
-            raise Refused("silence")
-        _check(data, answer, UDP_BYTES_MAX)
+            raise RejectedError("silence")
+        _check(data, response, UDP_BYTES_MAX)
 
     yield feed
 
@@ -69,50 +69,50 @@ def _tcp() -> Iterator[Feed]:
     with asyncio.Runner() as runner:
         desk = _desk()
 
-        async def once(pieces: list[bytes]) -> tuple[bool, list[bytes]]:
-            endpoint = TcpEndpoint(desk.responder, Budget(share=1e6), desk.counts)
+        async def once(chunks: list[bytes]) -> tuple[bool, list[bytes]]:
+            endpoint = TcpEndpoint(desk.responder, TimeBudget(share=1e6), desk.counts)
             sock = FakeSocket(endpoint.connect())
-            for piece in pieces:
-                sock.feed(piece)
+            for chunk in chunks:
+                sock.feed(chunk)
                 await settle(1)
-            while endpoint.connections and sock.protocol._whole() and not sock.is_closing():
+            while endpoint.connections and sock.protocol._has_query() and not sock.is_closing():
                 await settle(1)
-            answers = _split(bytes(sock.written))
+            responses = _split(bytes(sock.written))
             sock.lose()
-            return sock.aborted, answers
+            return sock.aborted, responses
 
         def feed(data: bytes) -> None:
-            cut, answers = runner.run(once([data]))
-            step = len(data) // _PIECES + 1
-            torn = [data[at : at + step] for at in range(0, len(data), step)]
-            cut_torn, answers_torn = runner.run(once(torn))
-            assert (cut, len(answers)) == (cut_torn, len(answers_torn))
-            for answer in answers:
-                assert len(answer) <= TCP_BYTES_MAX
-                dns.message.from_wire(answer)
-            if cut:
-                raise Refused("cut")
+            aborted, responses = runner.run(once([data]))
+            step = len(data) // _MAX_FRAGMENTS + 1
+            fragments = [data[at : at + step] for at in range(0, len(data), step)]
+            fragmented_aborted, fragmented_responses = runner.run(once(fragments))
+            assert (aborted, len(responses)) == (fragmented_aborted, len(fragmented_responses))
+            for response in responses:
+                assert len(response) <= TCP_BYTES_MAX
+                dns.message.from_wire(response)
+            if aborted:
+                raise RejectedError("cut")
 
         yield feed
 
 
 def _split(written: bytes) -> list[bytes]:
-    answers = []
+    responses = []
     while written:
         end = 2 + int.from_bytes(written[:2], "big")
         assert end <= len(written)
-        answers.append(written[2:end])
+        responses.append(written[2:end])
         written = written[end:]
-    return answers
+    return responses
 
 
 def _feed_readers(data: bytes) -> None:
     """Checks that the fast parser agrees with dnspython on every query that it accepts."""
-    quick, full = read_plain(data), read_query(data)
-    if quick is not None and not isinstance(full, Malformed):
+    quick, full = read_simple(data), read_query(data)
+    if quick is not None and not isinstance(full, MalformedQuery):
         assert quick == full
-    if full is None or isinstance(full, Malformed):
-        raise Refused("no query" if full is None else dns.rcode.to_text(full.rcode))
+    if full is None or isinstance(full, MalformedQuery):
+        raise RejectedError("no query" if full is None else dns.rcode.to_text(full.rcode))
 
 
 @contextmanager
@@ -127,10 +127,10 @@ def _names() -> Iterator[Feed]:
             try:
                 query = dns.message.make_query(text, kind, use_edns=0).to_wire()
             except (dns.exception.DNSException, UnicodeError, ValueError) as error:
-                raise Refused("no name") from error
-            answer = desk.send(query, udp=False)
-            assert answer is not None
-            _check(query, answer, TCP_BYTES_MAX)
+                raise RejectedError("no name") from error
+            response = desk.send(query, udp=False)
+            assert response is not None
+            _check(query, response, TCP_BYTES_MAX)
 
     yield feed
 
@@ -169,13 +169,13 @@ _LABEL_WORDS = (
 
 def _messages() -> list[bytes]:
     kinds = ("A", "AAAA", "SRV", "TXT", "PTR", "ANY", "AXFR")
-    made = [
+    queries = [
         dns.message.make_query(name.decode(), kinds[at % len(kinds)], use_edns=at % 2 - 1)
         for at, name in enumerate(_NAMES)
     ]
-    made[0].flags = 0
+    queries[0].flags = 0
     future = dns.message.make_query("kv.local", "SOA", use_edns=3)
-    return [each.to_wire() for each in (*made, future)]
+    return [each.to_wire() for each in (*queries, future)]
 
 
 def _framed() -> list[bytes]:
@@ -183,13 +183,15 @@ def _framed() -> list[bytes]:
     return [*framed, b"".join(framed), b"\0\0", b"\0\x0b" + bytes(11)]
 
 
-def _said(error: Exception) -> str:
+def _label(error: Exception) -> str:
     return str(error)
 
 
 TARGETS = (
-    Target("dns query", plain(_feed_readers), (Refused,), _messages, _WORDS, label=_said),
-    Target("dns over UDP", _udp, (Refused,), _messages, _WORDS, label=_said),
-    Target("dns over TCP", _tcp, (Refused,), _framed, _WORDS, label=_said, cost=20),
-    Target("dns names", _names, (Refused,), lambda: list(_NAMES), _LABEL_WORDS, label=_said),
+    Target(
+        "dns query", stateless(_feed_readers), (RejectedError,), _messages, _WORDS, label=_label
+    ),
+    Target("dns over UDP", _udp, (RejectedError,), _messages, _WORDS, label=_label),
+    Target("dns over TCP", _tcp, (RejectedError,), _framed, _WORDS, label=_label, cost=20),
+    Target("dns names", _names, (RejectedError,), lambda: list(_NAMES), _LABEL_WORDS, label=_label),
 )

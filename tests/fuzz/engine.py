@@ -13,23 +13,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from tests.fuzz.alone import alone
+from tests.fuzz.alone import isolated
 from tests.fuzz.mutate import Mutator
 from tests.fuzz.registry import Target
 from tests.sim.prng import Prng
 
-__all__ = ("Finding", "Tally", "campaign", "memory", "replay")
+__all__ = ("FuzzFailureError", "CampaignStats", "campaign", "memory", "replay")
 
 ACCEPTED = "accepted"
-LEAST_INPUTS = 60
+MIN_INPUTS = 60
 """The minimum for expensive targets. Fewer inputs may not cover both acceptance and rejection."""
-_COLLECTED_AFTER = 500
+_GC_INTERVAL = 500
 """Number of inputs between garbage collections."""
 _HEADROOM_BYTES = 2 * 1024**3
 """How much the process may grow during a campaign. Exceeding it raises MemoryError and fails."""
 
 
-class Finding(AssertionError):  # noqa: N818
+class FuzzFailureError(AssertionError):
     """An input that the target handled incorrectly."""
 
     def __init__(self, target: Target, number: int, data: bytes, what: str) -> None:
@@ -40,7 +40,7 @@ class Finding(AssertionError):  # noqa: N818
 
 
 @dataclass
-class Tally:
+class CampaignStats:
     """The outcome counts of a campaign."""
 
     target: Target
@@ -62,38 +62,40 @@ class Tally:
         return f"{self.target.name}: {self.inputs} inputs, {1e3 * self.slowest_s:.1f} ms; {parts}"
 
 
-def campaign(target: Target, inputs: int, *, seed: int = 1) -> Tally:
-    """Feeds `inputs` inputs, or fewer to an expensive target. Raises `Finding` on the first
-    failure."""
-    tally = Tally(target)
-    count = max(inputs // target.cost, min(inputs, LEAST_INPUTS))
+def campaign(target: Target, inputs: int, *, seed: int = 1) -> CampaignStats:
+    """Feeds `inputs` inputs, or fewer to an expensive target. Raises `FuzzFailureError` on the
+    first failure."""
+    stats = CampaignStats(target)
+    count = max(inputs // target.cost, min(inputs, MIN_INPUTS))
     with (
-        alone(),
-        _log_watched() as mistakes,
+        isolated(),
+        _capture_logged_errors() as logged_errors,
         target.open() as feed,
         _bounded_memory(),
         _no_collection(),
     ):
         for number, data in enumerate(_inputs(target, count, seed)):
-            if number % _COLLECTED_AFTER == _COLLECTED_AFTER - 1:
+            if number % _GC_INTERVAL == _GC_INTERVAL - 1:
                 gc.collect()
             began = time.process_time()
             outcome = _feed(target, feed, number, data)
-            if mistakes:
-                raise Finding(target, number, data, f"exception was logged: {mistakes[0]}")
+            if logged_errors:
+                raise FuzzFailureError(
+                    target, number, data, f"exception was logged: {logged_errors[0]}"
+                )
             took_s = time.process_time() - began
-            tally.outcomes[outcome] += 1
-            tally.slowest_s = max(tally.slowest_s, took_s)
+            stats.outcomes[outcome] += 1
+            stats.slowest_s = max(stats.slowest_s, took_s)
             if took_s > target.time_s:
-                raise Finding(target, number, data, f"took {took_s:.2f} s ({outcome})")
-    return tally
+                raise FuzzFailureError(target, number, data, f"took {took_s:.2f} s ({outcome})")
+    return stats
 
 
 def memory(target: Target, inputs: int, *, seed: int = 1) -> float:
-    """Returns the peak allocation of any input in MiB. Raises `Finding` above the target's
+    """Returns the peak allocation of any input in MiB. Raises `FuzzFailureError` above the target's
     limit."""
-    most = 0.0
-    with alone(), _log_watched(), target.open() as feed, _bounded_memory():
+    peak_mib = 0.0
+    with isolated(), _capture_logged_errors(), target.open() as feed, _bounded_memory():
         # Warm up, so that caches and imports are not attributed to an input.
         for data in target.seeds():
             _feed(target, feed, 0, data)
@@ -104,26 +106,26 @@ def memory(target: Target, inputs: int, *, seed: int = 1) -> float:
                 before, _ = tracemalloc.get_traced_memory()
                 outcome = _feed(target, feed, number, data)
                 used_mib = (tracemalloc.get_traced_memory()[1] - before) / 1024**2
-                most = max(most, used_mib)
+                peak_mib = max(peak_mib, used_mib)
                 if used_mib > target.memory_mib:
                     text = f"allocated {used_mib:.0f} MiB ({outcome})"
-                    raise Finding(target, number, data, text)
+                    raise FuzzFailureError(target, number, data, text)
         finally:
             tracemalloc.stop()
-    return most
+    return peak_mib
 
 
 def replay(target: Target, data: bytes) -> str:
     """Feeds one input and returns its outcome, for regression tests."""
-    with alone(), _log_watched() as mistakes, target.open() as feed:
+    with isolated(), _capture_logged_errors() as logged_errors, target.open() as feed:
         outcome = _feed(target, feed, 0, data)
-    assert not mistakes, mistakes
+    assert not logged_errors, logged_errors
     return outcome
 
 
 def _inputs(target: Target, count: int, seed: int) -> Iterator[bytes]:
     prng = Prng(seed).fork(target.name)
-    return Mutator(prng, target.seeds(), target.words, target.mend).inputs(count)
+    return Mutator(prng, target.seeds(), target.words, target.repair).inputs(count)
 
 
 def _feed(target: Target, feed: object, number: int, data: bytes) -> str:
@@ -133,10 +135,10 @@ def _feed(target: Target, feed: object, number: int, data: bytes) -> str:
         # Some errors are singletons, whose traceback and context would grow with every input.
         error.__traceback__ = error.__context__ = error.__cause__ = None
         return target.label(error)
-    except Finding:
+    except FuzzFailureError:
         raise
     except Exception as error:
-        raise Finding(target, number, data, f"{type(error).__name__}: {error}") from error
+        raise FuzzFailureError(target, number, data, f"{type(error).__name__}: {error}") from error
     return ACCEPTED
 
 
@@ -150,7 +152,7 @@ def _no_collection() -> Iterator[None]:
         gc.enable()
 
 
-class _Mistakes(logging.Handler):
+class _ExceptionCollector(logging.Handler):
     """Collects the unexpected exceptions that a server logs."""
 
     def __init__(self) -> None:
@@ -164,9 +166,9 @@ class _Mistakes(logging.Handler):
 
 
 @contextmanager
-def _log_watched() -> Iterator[list[str]]:
+def _capture_logged_errors() -> Iterator[list[str]]:
     """Yields a list that collects logged exceptions. All other log records are dropped."""
-    handler = _Mistakes()
+    handler = _ExceptionCollector()
     root = logging.getLogger()
     before, root.handlers = root.handlers, [handler]
     try:

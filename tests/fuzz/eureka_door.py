@@ -11,16 +11,25 @@ from kvstore.doors.eureka.forms import JSON, XML
 from kvstore.doors.eureka.request import read_json
 from kvstore.doors.eureka.xmltext import read_xml
 from kvstore.model.eureka import from_eureka, to_eureka
-from kvstore.model.instances import Invalid, check, decode, encode
+from kvstore.model.instances import ValidationError, check, decode, encode
 from kvstore.model.names import check_instance_id, check_label
-from tests.fuzz.registry import Feed, Target, plain
+from tests.fuzz.registry import Feed, Target, stateless
 
 __all__ = ("TARGETS",)
 
-_PLACES = ("instanceId", "hostName", "app", "ipAddr", "port", "securePort", "status", "metadata")
+_PRESERVED_FIELDS = (
+    "instanceId",
+    "hostName",
+    "app",
+    "ipAddr",
+    "port",
+    "securePort",
+    "status",
+    "metadata",
+)
 
 
-def _carried(read: Callable[[bytes], Mapping[str, Any]]) -> Feed:
+def _round_trip(read: Callable[[bytes], Mapping[str, Any]]) -> Feed:
     """Returns a feed that checks that accepted records round-trip through storage, JSON and XML."""
 
     def feed(data: bytes) -> None:
@@ -32,11 +41,11 @@ def _carried(read: Callable[[bytes], Mapping[str, Any]]) -> Feed:
         record = to_eureka(stored)
         assert json.loads(JSON.instance(record)) == record
         again = to_eureka(from_eureka(record))
-        assert all(again[name] == record[name] for name in _PLACES), (record, again)
+        assert all(again[name] == record[name] for name in _PRESERVED_FIELDS), (record, again)
         text = XML.instance(record)
         ElementTree.fromstring(text)
-        told = from_eureka(read_xml(text))
-        assert (told.name.of, told.ports) == (stored.name.of, stored.ports)
+        parsed = from_eureka(read_xml(text))
+        assert (parsed.name.of, parsed.ports) == (stored.name.of, stored.ports)
 
     return feed
 
@@ -75,8 +84,8 @@ def _json_seeds() -> list[bytes]:
 
 
 def _xml_seeds() -> list[bytes]:
-    made = [XML.instance(to_eureka(from_eureka(record))) for record in _RECORDS]
-    return [*made, b'<?xml version="1.0" encoding="UTF-8"?>\n' + made[0]]
+    records = [XML.instance(to_eureka(from_eureka(record))) for record in _RECORDS]
+    return [*records, b'<?xml version="1.0" encoding="UTF-8"?>\n' + records[0]]
 
 
 _JSON_WORDS = (
@@ -90,6 +99,20 @@ _XML_WORDS = (
 )
 
 TARGETS = (
-    Target("eureka json", plain(_carried(read_json)), (Invalid,), _json_seeds, _JSON_WORDS, cost=2),
-    Target("eureka xml", plain(_carried(read_xml)), (Invalid,), _xml_seeds, _XML_WORDS, cost=2),
+    Target(
+        "eureka json",
+        stateless(_round_trip(read_json)),
+        (ValidationError,),
+        _json_seeds,
+        _JSON_WORDS,
+        cost=2,
+    ),
+    Target(
+        "eureka xml",
+        stateless(_round_trip(read_xml)),
+        (ValidationError,),
+        _xml_seeds,
+        _XML_WORDS,
+        cost=2,
+    ),
 )

@@ -13,50 +13,50 @@ from hpack import Decoder, Encoder
 from hpack.exceptions import HPACKError
 
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.call import Call, MethodTable, Outlet
+from kvstore.doors.grpc.call import Call, MethodTable, StreamWriter
 from kvstore.doors.grpc.http2 import frames
 from kvstore.doors.grpc.http2.deadlines import Deadlines
 from kvstore.doors.grpc.http2.dispatch import Dispatcher
 from kvstore.doors.grpc.http2.errors import Http2Error
 from kvstore.doors.grpc.http2.headers import HeaderDecoder
-from kvstore.doors.grpc.http2.peer import Shared
+from kvstore.doors.grpc.http2.peer import ServerState
 from kvstore.doors.http.app import make_app
 from kvstore.doors.http.health import HealthChecks
 from kvstore.doors.http.server import HttpServer
 from kvstore.errors import EMPTY_KEY
-from tests.fuzz.registry import Feed, Refused, Target
+from tests.fuzz.registry import Feed, RejectedError, Target
 from tests.fuzz.sockets import FakeSocket, settle
-from tests.support.http2_world import World
+from tests.support.http2_world import Http2Harness
 from tests.unit.doors.grpc.http2.raw import PATH, frame, message, request_headers
-from tests.unit.doors.grpc.http2.server import Methods, Reflection
+from tests.unit.doors.grpc.http2.server import EchoSession, Methods
 from tests.unit.doors.test_http import FakeNode
 
 __all__ = ("TARGETS",)
 
-_PIECES = 400
+_MAX_FRAGMENTS = 400
 """Maximum number of fragments per input. Shorter inputs are sent byte by byte."""
 
 
-def _torn(data: bytes) -> list[bytes]:
-    step = len(data) // _PIECES + 1
+def _fragments(data: bytes) -> list[bytes]:
+    step = len(data) // _MAX_FRAGMENTS + 1
     return [data[at : at + step] for at in range(0, len(data), step)]
 
 
-class _CarefulReflection(Reflection):
+class _SafeReflection(EchoSession):
     def received(self, payload: bytes) -> None:
         if payload == b"crash":
             raise EMPTY_KEY
         super().received(payload)
 
 
-class _Careful(Methods):
+class _SafeMethods(Methods):
     """Methods that never crash, so that any logged exception is a bug in the server."""
 
     def build(self) -> MethodTable:
         table = MethodTable()
         table.unary(PATH + "Echo", lambda call: call.payload)
         table.unary(PATH + "Large", lambda call: bytes(1000 * len(call.payload)))
-        table.unary(PATH + "Keep", self.kept.append)
+        table.unary(PATH + "Keep", self.held_calls.append)
         table.unary(PATH + "Sleep", self._sleep)
         table.unary(PATH + "Fail", self._fail)
         table.stream(PATH + "Count", self._each)
@@ -67,8 +67,8 @@ class _Careful(Methods):
         for number in range(len(call.payload)):
             yield b"%04d" % number + bytes(996)
 
-    def _reflect(self, outlet: Outlet) -> Any:
-        self.sessions.append(_CarefulReflection(outlet))
+    def _reflect(self, writer: StreamWriter) -> Any:
+        self.sessions.append(_SafeReflection(writer))
         return self.sessions[-1]
 
 
@@ -79,18 +79,18 @@ class _Careful(Methods):
 def _http2() -> Iterator[Feed]:
     with asyncio.Runner() as runner:
 
-        async def once(pieces: list[bytes]) -> int:
-            world = World(_Careful())
-            for piece in pieces:
-                await world.feed(piece)
+        async def once(chunks: list[bytes]) -> int:
+            world = Http2Harness(_SafeMethods())
+            for chunk in chunks:
+                await world.feed(chunk)
             await world.end()
             return world.goaways
 
         def feed(data: bytes) -> None:
             refused = runner.run(once([data]))
-            assert runner.run(once(_torn(data))) == refused
+            assert runner.run(once(_fragments(data))) == refused
             if refused:
-                raise Refused("GOAWAY")
+                raise RejectedError("GOAWAY")
 
         yield feed
 
@@ -166,7 +166,7 @@ def _hpack_seeds() -> list[bytes]:
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3}) ")
 
 
-class _Doors:
+class _Servers:
     """The servers behind the client port and the HTTP port."""
 
     async def start(self, *, with_http1: bool) -> None:
@@ -177,29 +177,29 @@ class _Doors:
         self.http = await self._server.prepare()
         loop = asyncio.get_running_loop()
         deadlines = Deadlines(loop.time, loop.call_later)
-        dispatcher = Dispatcher(_Careful().build(), 2000, deadlines)
-        self._shared = Shared(dispatcher, 100, 0.0, 1.0, self.http if with_http1 else None)
+        dispatcher = Dispatcher(_SafeMethods().build(), 2000, deadlines)
+        self._shared = ServerState(dispatcher, 100, 0.0, 1.0, self.http if with_http1 else None)
 
     def client_port(self) -> Any:
         return self._shared.connect()
 
     async def stop(self) -> None:
-        for peer in list(self._shared.peers):
+        for peer in list(self._shared.sockets):
             peer.abort()
         await self._server.stop()
 
 
-def _http1(connect: Callable[[_Doors], Any], *, with_http1: bool = True) -> Any:
+def _http1(connect: Callable[[_Servers], Any], *, with_http1: bool = True) -> Any:
     @contextmanager
     def opened() -> Iterator[Feed]:
         with asyncio.Runner() as runner:
-            doors = _Doors()
-            runner.run(doors.start(with_http1=with_http1))
+            servers = _Servers()
+            runner.run(servers.start(with_http1=with_http1))
 
-            async def once(pieces: list[bytes]) -> str:
-                sock = FakeSocket(connect(doors))
-                for piece in pieces:
-                    sock.feed(piece)
+            async def once(chunks: list[bytes]) -> str:
+                sock = FakeSocket(connect(servers))
+                for chunk in chunks:
+                    sock.feed(chunk)
                     await settle(1)
                 await settle(12)
                 found = _STATUS.match(sock.written)
@@ -212,16 +212,16 @@ def _http1(connect: Callable[[_Doors], Any], *, with_http1: bool = True) -> Any:
             def feed(data: bytes) -> None:
                 # aiohttp rejects a valid request if garbage follows in the same chunk, so the two
                 # statuses may differ. Neither may be an internal error.
-                for pieces in ([data], _torn(data)):
-                    status = runner.run(once(pieces))
+                for chunks in ([data], _fragments(data)):
+                    status = runner.run(once(chunks))
                     assert not status.startswith("5") or status in ("503", "505"), status
                 if not status.startswith("2"):
-                    raise Refused(status)
+                    raise RejectedError(status)
 
             try:
                 yield feed
             finally:
-                runner.run(doors.stop())
+                runner.run(servers.stop())
 
     return opened
 
@@ -266,7 +266,7 @@ _HTTP1_WORDS = (
 )
 
 
-def _said(error: Exception) -> str:
+def _label(error: Exception) -> str:
     return str(error)
 
 
@@ -274,10 +274,10 @@ TARGETS = (
     Target(
         "http2 connection",
         _http2,
-        (Refused,),
+        (RejectedError,),
         _http2_seeds,
         _HTTP2_WORDS,
-        label=_said,
+        label=_label,
         cost=20,
     ),
     Target(
@@ -304,30 +304,30 @@ TARGETS = (
     ),
     Target(
         "client port",
-        _http1(_Doors.client_port),
-        (Refused,),
+        _http1(_Servers.client_port),
+        (RejectedError,),
         lambda: [*_http1_seeds(), *_http2_seeds()],
         (*_HTTP1_WORDS, *_HTTP2_WORDS[:8]),
-        label=_said,
+        label=_label,
         cost=20,
     ),
     Target(
         "client port without HTTP/1",
-        _http1(_Doors.client_port, with_http1=False),
-        (Refused,),
+        _http1(_Servers.client_port, with_http1=False),
+        (RejectedError,),
         lambda: [*_http1_seeds()[:3], *_http2_seeds()[:2]],
         _HTTP1_WORDS,
-        label=_said,
+        label=_label,
         cost=40,
         accepts=False,
     ),
     Target(
         "http endpoints",
-        _http1(lambda doors: doors.http()),
-        (Refused,),
+        _http1(lambda servers: servers.http()),
+        (RejectedError,),
         _http1_seeds,
         _HTTP1_WORDS,
-        label=_said,
+        label=_label,
         cost=20,
     ),
 )

@@ -8,76 +8,81 @@ from typing import Any
 
 import msgpack
 
-from kvstore.base.documents import BadDocument
+from kvstore.base.documents import DocumentError
 from kvstore.errors import EtcdError
-from kvstore.mesh.plans.book import Book
+from kvstore.mesh.plans.book import PlanIndex
 from kvstore.mesh.plans.file import read_callers
 from kvstore.mesh.plans.ledger import Ledger
 from kvstore.mesh.plans.names import client_key, plan_key, quota_key, usage_key
 from kvstore.mesh.plans.records import ApiKey, Client, Limit, encode_client
 from kvstore.mesh.plans.usage import add, counted
-from tests.fuzz.registry import Refused, Target, plain
+from tests.fuzz.registry import RejectedError, Target, stateless
 
 __all__ = ("TARGETS",)
 
 _KEY = b"kvstore-key"
 
 
-def _book() -> Book:
+def _plan_cache() -> PlanIndex:
     from kvstore.security.tokens import digest_of
 
     alice = Client("alice", "free", (ApiKey(digest_of(_KEY.decode()), 0),))
-    book = Book()
+    book = PlanIndex()
     book.put(plan_key("free"), b'{"services":["a"]}')
     book.put(client_key("alice"), encode_client(alice))
     return book
 
 
 def _check(data: bytes) -> None:
-    from kvstore.doors.quotas.gate import Gate
+    from kvstore.doors.quotas.gate import Authorizer
     from kvstore.pb.authorization_pb2 import CheckResponse
 
     node: Any = SimpleNamespace(clock=lambda: 1.0, wall_ms=lambda: 1)
-    gate = Gate(node, _book(), lambda _account: None)
+    gate = Authorizer(node, _plan_cache(), lambda _account: None)
     call: Any = SimpleNamespace(payload=data)
-    answer = gate.check(call)
-    assert isinstance(answer, bytes)
-    if CheckResponse.FromString(answer).HasField("denied_response"):
-        raise Refused("denied")
+    response = gate.check(call)
+    assert isinstance(response, bytes)
+    if CheckResponse.FromString(response).HasField("denied_response"):
+        raise RejectedError("denied")
 
 
-def _questions() -> list[bytes]:
-    from tests.unit.doors.quotas.offices import question
+def _check_requests() -> list[bytes]:
+    from tests.unit.doors.quotas.offices import check_request
 
     key = _KEY.decode()
-    return [question(None), question(key), question(key, service="default/a"), question("x")]
+    return [
+        check_request(None),
+        check_request(key),
+        check_request(key, service="default/a"),
+        check_request("x"),
+    ]
 
 
 def _grants(data: bytes) -> None:
-    from kvstore.doors.quotas.granting import read_question
+    from kvstore.doors.quotas.granting import decode_request
 
     try:
-        question = msgpack.unpackb(data)
+        request = msgpack.unpackb(data)
     except Exception as error:
-        raise Refused("no msgpack") from error
-    wanted, returned = read_question(question)
+        raise RejectedError("no msgpack") from error
+    requested, returned = decode_request(request)
     ledger = Ledger(3)
     for client, starts, calls in returned:
         ledger.give_back(client, starts, calls)
-    for client, calls in wanted:
+    for client, calls in requested:
         assert ledger.grant(client, (Limit(60_000, 100),), calls, 5).calls <= 100
 
 
 def _stored(data: bytes) -> None:
     """Feeds the input as the stored value of plans, clients and usage counters."""
-    book = Book()
+    book = PlanIndex()
     for key in (plan_key("gold"), client_key("alice"), client_key("bob")):
         book.put(key, data)
         book.put(key + data[:20], data)
     Ledger(3, lambda _client: data).grant("alice", (Limit(60_000, 100),), 1, 5)
     list(counted(usage_key("2026-01-31", "alice"), add(data, 3, 1, 1), by_hour=True))
     if not (book.plans or book.clients):
-        raise Refused("unreadable")
+        raise RejectedError("unreadable")
 
 
 def _file(data: bytes) -> None:
@@ -99,21 +104,21 @@ clients:
 TARGETS = (
     Target(
         "gateway authorization check",
-        plain(_check),
-        (EtcdError, Refused),
-        _questions,
+        stateless(_check),
+        (EtcdError, RejectedError),
+        _check_requests,
         words=(b"x-api-key", _KEY, b"service", b"default/a"),
     ),
     Target(
         "quota grant request",
-        plain(_grants),
-        (EtcdError, Refused),
+        stateless(_grants),
+        (EtcdError, RejectedError),
         lambda: [msgpack.packb([[["alice", 3]], [["alice", [[60_000, 0]], 2]]])],
     ),
     Target(
         "stored plans, keys and quotas",
-        plain(_stored),
-        (Refused,),
+        stateless(_stored),
+        (RejectedError,),
         lambda: [
             b'{"per_minute":1000,"services":["default/payment"]}',
             b'{"per_hour":9,"per_service":{"default/payment":{"per_month":5}}}',
@@ -124,8 +129,8 @@ TARGETS = (
     ),
     Target(
         "file of plans and keys",
-        plain(_file),
-        (BadDocument,),
+        stateless(_file),
+        (DocumentError,),
         lambda: [_CALLERS],
         words=(b"per_hour: ", b"quotas: ", b"env: ", b"<<: ", b"{}", b"[]"),
     ),

@@ -30,19 +30,19 @@ from kvstore.pb import (
 )
 from kvstore.security.certificates import make_request, new_key
 from kvstore.security.settings import LoginConfig
-from kvstore.security.vault import Vault
-from kvstore.store.machine.auth.changes import Change, change_payload
-from tests.fuzz.protobuf import WORDS, mender
+from kvstore.security.vault import SecretCipher
+from kvstore.store.machine.auth.changes import AuthChange, change_payload
+from tests.fuzz.protobuf import WORDS, repairer
 from tests.fuzz.registry import Feed, Target
 from tests.fuzz.sockets import settle
 from tests.unit.doors.grpc.local_node import CLUSTER_ID, MEMBER_ID, LocalNode
 
 __all__ = ("TARGETS", "nested", "request_class", "requests", "serve")
 
-Patience = Callable[[], Coroutine[Any, Any, None]]
+Timeout = Callable[[], Coroutine[Any, Any, None]]
 _FRESH_EVERY = 400
 """Number of inputs after which the node is replaced, because it accumulates keys and leases."""
-_ANSWER_BYTES_MAX = 8 * 1024**2
+_RESPONSE_BYTES_MAX = 8 * 1024**2
 _LEASE = 7
 _UNREADABLE = ("grpc: error unmarshalling request", "grpc: failed to unmarshal")
 """etcd's messages for undecodable requests. No other response may have the code INTERNAL."""
@@ -62,7 +62,7 @@ class _Call(Call):
             self.ended.set_result(None)
 
 
-class _Outlet:
+class _StreamWriter:
     """A stream writer that records only how the stream finished."""
 
     metadata: Mapping[str, str | bytes] = {}
@@ -83,17 +83,17 @@ class _Outlet:
         self.error = self.error or error
 
 
-async def serve(method: Method, data: bytes, patience: Patience) -> None:
-    """Runs one RPC until it finishes, or cancels it when `patience` returns.
+async def serve(method: Method, data: bytes, timeout: Timeout) -> None:
+    """Runs one RPC until it finishes, or cancels it when `timeout` returns.
 
     Raises the EtcdError that the client would receive. INTERNAL indicates a bug in the handler, so
     it is allowed only for undecodable requests.
     """
     try:
         if isinstance(method, UnaryMethod):
-            await _unary(method, data, patience)
+            await _unary(method, data, timeout)
         elif isinstance(method, StreamMethod):
-            await _stream(method, data, patience)
+            await _stream(method, data, timeout)
         else:
             assert isinstance(method, BidiMethod), method
             await _session(method, data)
@@ -103,36 +103,36 @@ async def serve(method: Method, data: bytes, patience: Patience) -> None:
         raise
 
 
-async def _unary(method: UnaryMethod, data: bytes, patience: Patience) -> None:
+async def _unary(method: UnaryMethod, data: bytes, timeout: Timeout) -> None:
     call = _Call(data)
-    answer = method.handler(call)
-    if asyncio.iscoroutine(answer):
-        task = asyncio.ensure_future(answer)
-        await _until(task, patience)
+    response = method.handler(call)
+    if asyncio.iscoroutine(response):
+        task = asyncio.ensure_future(response)
+        await _until(task, timeout)
         if not task.done():
             # The RPC is blocked, for example on a held lock or an election. Cancel it.
             task.cancel()
             await asyncio.wait((task,))
         if not task.cancelled():
-            answer = task.result()
-    elif answer is None:
-        await _until(call.ended, patience)
+            response = task.result()
+    elif response is None:
+        await _until(call.ended, timeout)
     if isinstance(call.outcome, EtcdError):
         raise call.outcome
     call.cancel()
 
 
-async def _until(task: asyncio.Future[Any], patience: Patience) -> None:
+async def _until(task: asyncio.Future[Any], timeout: Timeout) -> None:
     """Waits until the task finishes or the timeout expires."""
-    waiting = asyncio.ensure_future(patience())
+    waiting = asyncio.ensure_future(timeout())
     await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
 
 
-async def _stream(method: StreamMethod, data: bytes, patience: Patience) -> None:
+async def _stream(method: StreamMethod, data: bytes, timeout: Timeout) -> None:
     messages = method.handler(_Call(data))
-    task = asyncio.ensure_future(_drawn(messages))
-    await _until(task, patience)
+    task = asyncio.ensure_future(_drain(messages))
+    await _until(task, timeout)
     if not task.done():
         task.cancel()
         await asyncio.wait((task,))
@@ -140,19 +140,19 @@ async def _stream(method: StreamMethod, data: bytes, patience: Patience) -> None
         task.result()
 
 
-async def _drawn(messages: Any) -> None:
+async def _drain(messages: Any) -> None:
     size = 0
     async for message in messages:
         size += len(message)
-        assert size <= _ANSWER_BYTES_MAX
+        assert size <= _RESPONSE_BYTES_MAX
 
 
 async def _session(method: BidiMethod, data: bytes) -> None:
-    outlet = _Outlet()
-    session = method.handler(outlet)
+    writer = _StreamWriter()
+    session = method.handler(writer)
     try:
         for _ in range(2):
-            if session.accepting and not outlet.finished:
+            if session.accepting and not writer.finished:
                 session.received(data)
             for _ in range(3):
                 await settle(1)
@@ -162,8 +162,8 @@ async def _session(method: BidiMethod, data: bytes) -> None:
     finally:
         session.closed()
         await settle(1)
-    if outlet.error is not None:
-        raise outlet.error
+    if writer.error is not None:
+        raise writer.error
 
 
 def _open(path: str) -> Any:
@@ -176,9 +176,9 @@ def _open(path: str) -> Any:
             taken = 0
 
             async def fresh() -> tuple[LocalNode, MethodTable]:
-                made = LocalNode()
-                _populate(made, vault)
-                return made, build_api(made, None, LoginConfig(bcrypt_cost=4), vault).table
+                new_node = LocalNode()
+                _populate(new_node, vault)
+                return new_node, build_api(new_node, None, LoginConfig(bcrypt_cost=4), vault).table
 
             def feed(data: bytes) -> None:
                 nonlocal node, table, taken
@@ -194,42 +194,42 @@ def _open(path: str) -> Any:
     return opened
 
 
-async def _vault(directory: Path) -> Vault:
+async def _vault(directory: Path) -> SecretCipher:
     keys = directory / "keys"
     keys.write_bytes(b64encode(bytes(32)))
-    vault = Vault(str(keys))
+    vault = SecretCipher(str(keys))
     await vault.open()
     return vault
 
 
-def _populate(node: LocalNode, vault: Vault) -> None:
+def _populate(node: LocalNode, vault: SecretCipher) -> None:
     """Creates keys, a lease and some history for requests to refer to."""
 
     def write(kind: int, request: Any) -> None:
-        node.write(kind, request.SerializeToString(), lambda _answer, error: _no(error))
+        node.write(kind, request.SerializeToString(), lambda _answer, error: _assert_ok(error))
 
     write(5, rpc_pb2.LeaseGrantRequest(ID=_LEASE, TTL=1000))
     for number in range(30):
         write(1, rpc_pb2.PutRequest(key=b"k%d" % number, value=b"v" * number, lease=_LEASE))
     write(1, rpc_pb2.PutRequest(key=b"e/7", value=b"leader", lease=_LEASE))
-    for name, text in ((b"s", vault.seal(PREFIX + b"s", b"text")), (b"none", b"kvs1")):
+    for name, text in ((b"s", vault.encrypt(PREFIX + b"s", b"text")), (b"none", b"kvs1")):
         write(1, rpc_pb2.PutRequest(key=PREFIX + name, value=text))
     write(2, rpc_pb2.DeleteRangeRequest(key=b"k1", range_end=b"k2"))
     for change, request in (
-        (Change.USER_ADD, rpc_pb2.AuthUserAddRequest(name="al")),
-        (Change.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="r")),
-        (Change.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user="al", role="r")),
+        (AuthChange.USER_ADD, rpc_pb2.AuthUserAddRequest(name="al")),
+        (AuthChange.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="r")),
+        (AuthChange.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user="al", role="r")),
         (
-            Change.ROLE_GRANT_PERMISSION,
+            AuthChange.ROLE_GRANT_PERMISSION,
             rpc_pb2.AuthRoleGrantPermissionRequest(name="r", perm={"key": b"k"}),
         ),
     ):
         payload = change_payload(change, request.SerializeToString())
-        node.write(21, payload, lambda _answer, error: _no(error))
+        node.write(21, payload, lambda _answer, error: _assert_ok(error))
     write(4, rpc_pb2.CompactionRequest(revision=5))
 
 
-def _no(error: EtcdError | None) -> None:
+def _assert_ok(error: EtcdError | None) -> None:
     assert error is None, error
 
 
@@ -274,7 +274,7 @@ def requests() -> dict[str, Sequence[Any]]:
     leader = v3election_pb2.LeaderKey(name=b"e", key=b"e/7", rev=3, lease=_LEASE)
     kv, lease, cluster = "/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Cluster/"
     maintenance, election = "/etcdserverpb.Maintenance/", "/v3electionpb.Election/"
-    question = reflection_pb2.ServerReflectionRequest
+    reflection_request = reflection_pb2.ServerReflectionRequest
     ranges = (
         _Range(key=b"k", range_end=b"l", limit=5, sort_order=2, sort_target=3),  # type: ignore[arg-type]
         _Range(key=b"\0", range_end=b"\0", keys_only=True, revision=20, min_mod_revision=3),
@@ -374,11 +374,11 @@ def requests() -> dict[str, Sequence[Any]]:
         "/grpc.health.v1.Health/Watch": (health_pb2.HealthCheckRequest(service="etcd"),),
         **{
             f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo": (
-                question(list_services="*"),
-                question(file_by_filename="rpc.proto"),
-                question(file_containing_symbol="etcdserverpb.KV", host="h"),
-                question(all_extension_numbers_of_type="etcdserverpb.PutRequest"),
-                question(),
+                reflection_request(list_services="*"),
+                reflection_request(file_by_filename="rpc.proto"),
+                reflection_request(file_containing_symbol="etcdserverpb.KV", host="h"),
+                reflection_request(all_extension_numbers_of_type="etcdserverpb.PutRequest"),
+                reflection_request(),
             )
             for version in ("v1", "v1alpha")
         },
@@ -407,8 +407,8 @@ _COSTS = {"/etcdserverpb.KV/Txn": 1, "/etcdserverpb.KV/Range": 1, "/etcdserverpb
 
 
 def _target(method: Method, requests: Mapping[str, Sequence[Any]]) -> Target:
-    given = requests.get(method.path, (b"",))
-    seeds = [each if isinstance(each, bytes) else each.SerializeToString() for each in given]
+    examples = requests.get(method.path, (b"",))
+    seeds = [each if isinstance(each, bytes) else each.SerializeToString() for each in examples]
     return Target(
         f"grpc {method.path}",
         _open(method.path),
@@ -416,7 +416,7 @@ def _target(method: Method, requests: Mapping[str, Sequence[Any]]) -> Target:
         lambda: seeds,
         _WORDS,
         label=lambda error: error.code.name if isinstance(error, EtcdError) else "?",
-        mend=mender(request_class(method)),
+        repair=repairer(request_class(method)),
         memory_mib=64,
         cost=_COSTS.get(method.path, 2),
         accepts=not method.path.startswith(_NEVER_ACCEPT),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.agent.issuers.discovery import Unknown, place_of_keys, public_keys
-from tests.fuzz.registry import Target, plain
+from kvstore.agent.issuers.discovery import KeyFetchError, jwks_uri_of, public_keys
+from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)
 
@@ -14,15 +14,15 @@ _KEYS = b'{"keys": [{"kty": "RSA", "n": "AQAB", "e": "AQAB"}, {"kty": "oct", "k"
 TARGETS = (
     Target(
         "issuer discovery document",
-        plain(lambda data: place_of_keys(_ISSUER, data)),
-        (Unknown,),
+        stateless(lambda data: jwks_uri_of(_ISSUER, data)),
+        (KeyFetchError,),
         lambda: [_CONFIGURATION],
         (b'"issuer"', b'"jwks_uri"', b"https://", b"http://", b"null"),
     ),
     Target(
         "issuer JWKS",
-        plain(lambda data: public_keys("https://a.b/keys", data)),
-        (Unknown,),
+        stateless(lambda data: public_keys("https://a.b/keys", data)),
+        (KeyFetchError,),
         lambda: [_KEYS],
         (b'"keys"', b'"kty"', b'"EC"', b"[", b"null"),
     ),

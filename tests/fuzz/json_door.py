@@ -7,11 +7,11 @@ import json
 from google.protobuf import json_format
 
 from kvstore.doors.json.reading import read
-from kvstore.doors.json.request import Splitter
-from kvstore.doors.json.writing import pieces, write
+from kvstore.doors.json.request import ObjectSplitter
+from kvstore.doors.json.writing import chunks, write
 from kvstore.errors import Code, EtcdError
 from kvstore.pb import rpc_pb2
-from tests.fuzz.registry import Target, plain
+from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)
 
@@ -28,16 +28,16 @@ _KINDS = (
 def _read(data: bytes) -> None:
     """Checks that accepted input round-trips, and that protobuf's parser agrees if it accepts it
     too."""
-    refusals = []
+    errors = []
     for kind in _KINDS:
         try:
             message = read(kind, data)
         except EtcdError as error:
             assert error.code is Code.INVALID_ARGUMENT, error
-            refusals.append(error)
+            errors.append(error)
             continue
         text = write(message)
-        assert "".join(pieces(kind, message.SerializeToString())) == text
+        assert "".join(chunks(kind, message.SerializeToString())) == text
         again = read(kind, text.encode())
         assert write(again) == text
         try:
@@ -45,18 +45,20 @@ def _read(data: bytes) -> None:
         except (json_format.ParseError, ValueError, RecursionError):
             continue
         assert theirs == message, (theirs, message)
-    if len(refusals) == len(_KINDS):
-        raise refusals[0]
+    if len(errors) == len(_KINDS):
+        raise errors[0]
 
 
-def _cut(data: bytes) -> None:
+def _split_stream(data: bytes) -> None:
     """Checks that a stream splits into the same objects regardless of fragmentation."""
-    whole = Splitter(1000)
+    whole = ObjectSplitter(1000)
     objects = list(whole.feed(data))
     whole.end()
-    torn = Splitter(1000)
-    assert [text for at in range(len(data)) for text in torn.feed(data[at : at + 1])] == objects
-    torn.end()
+    fragmented = ObjectSplitter(1000)
+    assert [
+        text for at in range(len(data)) for text in fragmented.feed(data[at : at + 1])
+    ] == objects
+    fragmented.end()
 
 
 _SEEDS = (
@@ -74,8 +76,8 @@ _SEEDS = (
 
 
 def _seeds() -> list[bytes]:
-    texts = [json.dumps(each).encode() for each in _SEEDS]
-    return [*texts, b" \n".join(texts[:3])]
+    encoded = [json.dumps(each).encode() for each in _SEEDS]
+    return [*encoded, b" \n".join(encoded[:3])]
 
 
 _WORDS = (
@@ -92,6 +94,6 @@ _WORDS = (
 
 
 TARGETS = (
-    Target("json requests", plain(_read), (EtcdError,), _seeds, _WORDS, cost=4),
-    Target("json streams", plain(_cut), (EtcdError,), _seeds, _WORDS[:12], cost=2),
+    Target("json requests", stateless(_read), (EtcdError,), _seeds, _WORDS, cost=4),
+    Target("json streams", stateless(_split_stream), (EtcdError,), _seeds, _WORDS[:12], cost=2),
 )

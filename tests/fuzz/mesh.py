@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 
 from kvstore.mesh.diff import diff
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain import explain
-from kvstore.mesh.explain.wording import subject_words
+from kvstore.mesh.explain.wording import describe_subject
 from kvstore.mesh.lint import check
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import decode, encode, read
-from kvstore.model.names import Invalid
-from tests.fuzz.registry import Refused, Target, plain
+from kvstore.model.names import ValidationError
+from tests.fuzz.registry import RejectedError, Target, stateless
 from tests.support.sample_mesh import SHOP
 
 __all__ = ("TARGETS", "WORDS")
@@ -29,13 +29,13 @@ def _feed_file(data: bytes) -> None:
         str(problem).encode()
     for advice in check(found.documents, ()):
         str(advice).encode()
-    world = World(Policies(found.documents), SHOP)
+    world = PushContext(Policies(found.documents), SHOP)
     for each in found.documents:
-        subject_words(each).encode()
+        describe_subject(each).encode()
         for finding in explain(world, "payment", each.name.namespace, "order.shop").findings:
             finding.text.encode()
-    if found.mistakes or not found.documents:
-        raise Refused("invalid")
+    if found.errors or not found.documents:
+        raise RejectedError("invalid")
 
 
 def _feed_stored(data: bytes) -> None:
@@ -146,8 +146,8 @@ _STORED = tuple(encode(each) for text in _FILES[:1] for each in read(text, "f").
 TARGETS = (
     Target(
         "mesh documents",
-        plain(_feed_file),
-        (Refused,),
+        stateless(_feed_file),
+        (RejectedError,),
         lambda: [text.encode() for text in _FILES],
         WORDS,
         time_s=5.0,  # PyYAML looks ahead 1,000 characters for each open bracket
@@ -156,8 +156,8 @@ TARGETS = (
     ),
     Target(
         "stored mesh resources",
-        plain(_feed_stored),
-        (Invalid,),
+        stateless(_feed_stored),
+        (ValidationError,),
         lambda: [*_STORED, json.dumps({"kind": "VirtualService"}).encode()],
         (*WORDS, b'"', b'":', b",", b'{"exact":"a"}', b"[]", b"{}"),
         cost=2,

@@ -13,26 +13,26 @@ from pathlib import Path
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from tests.fuzz.mesh import WORDS
-from tests.fuzz.registry import Refused, Target, plain
+from tests.fuzz.registry import RejectedError, Target, stateless
 
 __all__ = ("TARGETS",)
 
 _FIELDS = Path(__file__).parents[1] / "compat" / "every_field.yaml"
 
 
-def _feed_documents(data: bytes) -> None:
+def _feed_resources(data: bytes) -> None:
     """Generates all xDS resources that a sidecar, a gateway and a proxyless gRPC client can
     request."""
-    from kvstore.mesh.envoy.askers import asker_of_node
+    from kvstore.mesh.envoy.askers import client_of_node
     from kvstore.mesh.envoy.resources import ResourceType
     from kvstore.mesh.envoy.translation import Translation
-    from tests.support.sample_mesh import SHOP, grpc_program, sidecar
+    from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
 
     found = read(data, "f", Scope("shop"))
-    if found.mistakes or not found.documents:
-        raise Refused("invalid")
+    if found.errors or not found.documents:
+        raise RejectedError("invalid")
     policies = Policies(found.documents)
     translation = Translation(policies, SHOP)
     hosts = {
@@ -41,46 +41,46 @@ def _feed_documents(data: bytes) -> None:
         *(host for each in policies.service_entries for host in each.spec.hosts),
     }
     names = sorted(host.name for host in hosts if not host.is_pattern)[:8]
-    asker = sidecar(
+    client = sidecar(
         calls={name: f"127.0.0.{at}:8080" for at, name in enumerate(names, 1)},
         proxy="127.0.0.1:15001",
         inbound={"8080": {"listen": "10.0.0.1:8080", "to": "127.0.0.1:8080"}},
     )
-    gateway = asker_of_node("shop/gateway/1", {"kvstore": {"gateway": _GATEWAY}})
-    for each in (asker, gateway):
+    gateway = client_of_node("shop/gateway/1", {"kvstore": {"gateway": _GATEWAY}})
+    for each in (client, gateway):
         ahead = list(translation.own(each))
         done = set()
         while ahead:
             kind, name = ahead.pop()
             if (kind, name) not in done:
                 done.add((kind, name))
-                ahead += translation.answer(kind, name, each).refers_to
+                ahead += translation.build(kind, name, each).refers_to
     for name in names:
-        translation.answer(ResourceType.LISTENER, name, grpc_program())
+        translation.build(ResourceType.LISTENER, name, proxyless_client())
 
 
-def _feed_asker(data: bytes) -> None:
+def _feed_node(data: bytes) -> None:
     """Requests a resource name as every type, for a client with the given node metadata."""
-    from kvstore.mesh.envoy.askers import Dialect, asker_of_node
+    from kvstore.mesh.envoy.askers import Dialect, client_of_node
     from kvstore.mesh.envoy.resources import ResourceType
     from kvstore.mesh.envoy.translation import Translation
     from tests.support.sample_mesh import SHOP
 
     name, _, node = data.partition(b"\n")
     try:
-        told = json.loads(node)
+        metadata = json.loads(node)
     except (ValueError, RecursionError):
-        raise Refused("no JSON") from None
-    if not isinstance(told, dict):
-        raise Refused("no object")
+        raise RejectedError("no JSON") from None
+    if not isinstance(metadata, dict):
+        raise RejectedError("no object")
     text = name.decode(errors="replace")
     translation = Translation(Policies([]), SHOP)
     for dialect in Dialect:
-        asker = asker_of_node(text, {"kvstore": told}, dialect=dialect)
-        wanted = [text, *(each.name for each in translation.own(asker))]
+        client = client_of_node(text, {"kvstore": metadata}, dialect=dialect)
+        requested = [text, *(each.name for each in translation.own(client))]
         for kind in ResourceType:
-            for each in wanted[:8]:
-                translation.answer(kind, each, translation.sharing(kind, each, asker))
+            for each in requested[:8]:
+                translation.build(kind, each, translation.sharing(kind, each, client))
 
 
 _GATEWAY = {
@@ -115,8 +115,8 @@ TARGETS = (
     (
         Target(
             "mesh resource translation",
-            plain(_feed_documents),
-            (Refused,),
+            stateless(_feed_resources),
+            (RejectedError,),
             lambda: [each.encode() for each in _FIELDS.read_text().split("---\n")],
             WORDS,
             time_s=5.0,
@@ -125,8 +125,8 @@ TARGETS = (
         ),
         Target(
             "xDS node metadata",
-            plain(_feed_asker),
-            (Refused, Invalid),
+            stateless(_feed_node),
+            (RejectedError, ValidationError),
             lambda: [f"{name}\n{json.dumps(_NODE)}".encode() for name in _NAMES],
             (b"|", b":", b"/", b"*", b"[::1]", b"99999", b"\xff", b'"\\ud800"', b"null", b"1e999"),
             cost=10,

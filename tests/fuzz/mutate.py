@@ -49,13 +49,13 @@ class Mutator:
         prng: Prng,
         seeds: Sequence[bytes],
         words: Sequence[bytes] = (),
-        mend: _Change | None = None,
+        repair: _Change | None = None,
     ) -> None:
         assert seeds
         self._prng = prng
         self._seeds = list(seeds)
         self._words = [*words, *_VARINTS]
-        self._mend = mend
+        self._repair = repair
         self._changes: list[tuple[int, _Change]] = [
             (4, self._flip),
             (3, self._byte),
@@ -72,20 +72,20 @@ class Mutator:
     def inputs(self, count: int) -> Iterator[bytes]:
         """Yields `count` inputs: the seeds, then truncated and extended seeds, then random
         mutations."""
-        given = 0
+        produced = 0
         for data in self._planned():
-            if given == count:
+            if produced == count:
                 return
-            given += 1
+            produced += 1
             yield data
-        for _ in range(count - given):
-            yield self._mended(self._one())[:INPUT_BYTES_MAX]
+        for _ in range(count - produced):
+            yield self._repaired(self._one())[:INPUT_BYTES_MAX]
 
     def _planned(self) -> Iterator[bytes]:
         yield from self._seeds
         yield b""
         for seed in self._seeds[:8]:
-            yield self._mended(seed + b"\0")
+            yield self._repaired(seed + b"\0")
             yield seed + seed
             yield seed[:-1]
 
@@ -101,9 +101,9 @@ class Mutator:
             data = prng.weighted(self._changes)(data)[:INPUT_BYTES_MAX]
         return data
 
-    def _mended(self, data: bytes) -> bytes:
-        if self._mend is not None and self._prng.chance(3, 4):
-            return self._mend(data)
+    def _repaired(self, data: bytes) -> bytes:
+        if self._repair is not None and self._prng.chance(3, 4):
+            return self._repair(data)
         return data
 
     # Mutations
@@ -164,6 +164,6 @@ class Mutator:
         """Repeats one fragment many times, which produces deep nesting if it is an opening
         token."""
         start, end = self._range(data)
-        piece = self._prng.pick((data[start:end][:8], self._prng.pick(self._words)))
-        times = min(self._prng.pick(_REPEATS), INPUT_BYTES_MAX // (len(piece) + 1))
-        return data[:start] + piece * times + data[start:]
+        fragment = self._prng.pick((data[start:end][:8], self._prng.pick(self._words)))
+        times = min(self._prng.pick(_REPEATS), INPUT_BYTES_MAX // (len(fragment) + 1))
+        return data[:start] + fragment * times + data[start:]

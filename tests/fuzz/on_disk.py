@@ -18,16 +18,21 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import EtcdError
 from kvstore.store.machine import command
-from kvstore.store.machine.auth.asker import Asker, Proof, split, unpack
+from kvstore.store.machine.auth.asker import AuthMethod, Principal, split, unpack
 from kvstore.store.machine.auth.changes import apply_change
 from kvstore.store.machine.auth.state import AuthState, Role, Token, User
 from kvstore.store.machine.command import CommandError, CommandKind
 from kvstore.store.storage.backup import unwrap
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import SnapshotCorrupt, StoreCorrupt, WalCorrupt, WalMissing
+from kvstore.store.storage.errors import (
+    SnapshotCorruptError,
+    StoreCorruptError,
+    WalCorruptError,
+    WalMissingError,
+)
 from kvstore.store.storage.layout import StoreMark, StoreTrust
 from kvstore.store.storage.lmdb_store import LmdbStore
-from kvstore.store.storage.sealed import seal, table_seed
+from kvstore.store.storage.sealed import append_checksum, table_seed
 from kvstore.store.storage.snapshot import (
     SnapshotHeader,
     SnapshotWriter,
@@ -47,7 +52,7 @@ from kvstore.store.storage.wal_format import (
     segment_name,
 )
 from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState
-from tests.fuzz.registry import Feed, Refused, Target, plain
+from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.unit.store.storage.fake_disk import FakeDisk
 
 __all__ = ("TARGETS",)
@@ -104,30 +109,30 @@ def _feed_log(data: bytes) -> None:
     assert again.entries == recovered.entries
     assert again.hard_state == recovered.hard_state
     if recovered.torn is not None:
-        raise Refused("torn")
+        raise RejectedError("torn")
 
 
-def _mend_log(data: bytes) -> bytes:
+def _repair_log(data: bytes) -> bytes:
     """Recomputes all checksums in the parts of the input that still have the log's structure."""
-    return _mend_segment(data[:_SEGMENT_BYTES]) + _mend_segment(data[_SEGMENT_BYTES:])
+    return _repair_segment(data[:_SEGMENT_BYTES]) + _repair_segment(data[_SEGMENT_BYTES:])
 
 
-def _mend_segment(data: bytes) -> bytes:
+def _repair_segment(data: bytes) -> bytes:
     if not data.startswith(HEADER_MAGIC) or len(data) < HEADER_BYTES:
         return data
-    mended = bytearray(data)
+    repaired = bytearray(data)
     length = int.from_bytes(data[8:12], "big")
     seed = _crc(data[:12] + data[16 : 16 + length])
-    if not _claims_much(data[16 : 16 + length]):
-        mended[12:16] = seed.to_bytes(4, "big")
+    if not _declares_huge_segment(data[16 : 16 + length]):
+        repaired[12:16] = seed.to_bytes(4, "big")
     chain = 0
     for at in range(HEADER_BYTES, len(data) - HEAD.size, 512):
         if data[at : at + 4] == BATCH_MAGIC:
-            chain = _mend_batch(mended, at, seed, chain)
-    return bytes(mended)
+            chain = _repair_batch(repaired, at, seed, chain)
+    return bytes(repaired)
 
 
-def _claims_much(body: bytes) -> bool:
+def _declares_huge_segment(body: bytes) -> bool:
     """Returns whether a header declares a valid but huge segment, which opening would zero-fill."""
     try:
         size_bytes = msgpack.unpackb(body)[4]
@@ -136,19 +141,19 @@ def _claims_much(body: bytes) -> bool:
         return False
 
 
-def _mend_batch(mended: bytearray, at: int, seed: int, chain: int) -> int:
-    length = int.from_bytes(mended[at + 4 : at + 8], "big")
-    place, end = at + HEAD.size, min(at + HEAD.size + length, len(mended))
-    while end - place >= RECORD_OVERHEAD_BYTES:
-        crc_at = place + RECORD.size + int.from_bytes(mended[place : place + 4], "big")
+def _repair_batch(repaired: bytearray, at: int, seed: int, chain: int) -> int:
+    length = int.from_bytes(repaired[at + 4 : at + 8], "big")
+    offset, end = at + HEAD.size, min(at + HEAD.size + length, len(repaired))
+    while end - offset >= RECORD_OVERHEAD_BYTES:
+        crc_at = offset + RECORD.size + int.from_bytes(repaired[offset : offset + 4], "big")
         if crc_at + 4 > end:
             break
-        chain = _extend(chain, bytes(mended[place:crc_at]))
-        mended[crc_at : crc_at + 4] = chain.to_bytes(4, "big")
-        place = crc_at + 4
-    magic, length, zeros, position, synced, _, _ = HEAD.unpack_from(mended, at)
+        chain = _extend(chain, bytes(repaired[offset:crc_at]))
+        repaired[crc_at : crc_at + 4] = chain.to_bytes(4, "big")
+        offset = crc_at + 4
+    magic, length, zeros, position, synced, _, _ = HEAD.unpack_from(repaired, at)
     head = HEAD.pack(magic, length, zeros, position, synced, chain, 0)[:-4]
-    mended[at : at + HEAD.size] = head + _extend(seed, head).to_bytes(4, "big")
+    repaired[at : at + HEAD.size] = head + _extend(seed, head).to_bytes(4, "big")
     return chain
 
 
@@ -182,17 +187,17 @@ def _feed_snapshot(data: bytes) -> None:
         assert verify(disk, writer.finish()) == header
 
 
-def _mend_snapshot(data: bytes) -> bytes:
-    mended, at, chain = bytearray(data), 8, 0
+def _repair_snapshot(data: bytes) -> bytes:
+    repaired, at, chain = bytearray(data), 8, 0
     while at + _FRAME.size <= len(data):
         _, length, _ = _FRAME.unpack_from(data, at)
         end = at + _FRAME.size + length
         if end > len(data):
             break
         chain = _extend(_extend(chain, data[at : at + 5]), data[at + _FRAME.size : end])
-        mended[at + 5 : at + 9] = chain.to_bytes(4, "big")
+        repaired[at + 5 : at + 9] = chain.to_bytes(4, "big")
         at = end
-    return bytes(mended)
+    return bytes(repaired)
 
 
 def _wrapped(snapshot: bytes) -> bytes:
@@ -204,14 +209,14 @@ def _feed_backup(data: bytes) -> None:
     disk, path = FakeDisk(), _DIRECTORY / "backup"
     _put(disk, path, data)
     try:
-        kept, header = unwrap(disk, path, _DIRECTORY)
-        assert verify(disk, kept) == header
+        extracted, header = unwrap(disk, path, _DIRECTORY)
+        assert verify(disk, extracted) == header
     finally:
         assert not disk.exists(_DIRECTORY / "backup.part")
 
 
-def _mend_backup(data: bytes) -> bytes:
-    return _wrapped(_mend_snapshot(data[:-32]).rstrip(b"\0"))
+def _repair_backup(data: bytes) -> bytes:
+    return _wrapped(_repair_snapshot(data[:-32]).rstrip(b"\0"))
 
 
 # ---- Small files ----
@@ -222,15 +227,15 @@ def _feed_mark(data: bytes) -> None:
     _put(disk, path, data)
     trust = StoreMark(disk, path, "boot").read()
     if trust is StoreTrust.UNMARKED:
-        raise Refused(trust.name)
+        raise RejectedError(trust.name)
 
 
 def _mark_seeds() -> list[bytes]:
     bodies = (["clean", "boot"], ["in use", "boot"], ["in use", "other"], ["in use", ""])
-    return [_mend_mark(b"...." + msgpack.packb(body)) for body in bodies]
+    return [_repair_mark(b"...." + msgpack.packb(body)) for body in bodies]
 
 
-def _mend_mark(data: bytes) -> bytes:
+def _repair_mark(data: bytes) -> bytes:
     return _crc(data[4:]).to_bytes(4, "big") + data[4:]
 
 
@@ -266,8 +271,8 @@ def _stored_records() -> Iterator[Feed]:
             store.close()
 
 
-def _mend_record(data: bytes) -> bytes:
-    return seal(table_seed("keys"), b"k", data[:-4])
+def _repair_record(data: bytes) -> bytes:
+    return append_checksum(table_seed("keys"), b"k", data[:-4])
 
 
 @contextmanager
@@ -279,7 +284,7 @@ def _long_keys() -> Iterator[Feed]:
         def feed(data: bytes) -> None:
             keys = sorted({key for key in data.split(b"|") if key})
             if not keys:
-                raise Refused("no key")
+                raise RejectedError("no key")
             txn = store.write()
             for number, key in enumerate(keys):
                 txn.put("keys", key, b"%d" % number)
@@ -350,7 +355,9 @@ def _command_seeds() -> Sequence[bytes]:
     return (
         command.encode(CommandKind.PUT, 2**64 - 1, b"\n\1k\x12\1v"),
         command.encode(CommandKind.BATCH, 2, batch),
-        command.encode_as(Asker(Proof.LOGIN, "al", 7).packed, CommandKind.PUT, 3, b"\n\1k"),
+        command.encode_as(
+            Principal(AuthMethod.LOGIN, "al", 7).packed, CommandKind.PUT, 3, b"\n\1k"
+        ),
         command.encode(CommandKind.LOGIN, 4, command.login_payload("al", bytes(32), 7)),
         command.encode(CommandKind.AUTH_CHANGE, 5, b"\x06\n\2al\x12\1r"),
         command.encode(CommandKind.AUTH_CHANGE, 6, b"\x0c\x93\xa1u\xa2al\xc4\1x"),
@@ -382,63 +389,65 @@ MSGPACK_WORDS = (
 TARGETS = (
     Target(
         "write-ahead log",
-        plain(_feed_log),
-        (WalCorrupt, WalMissing, Refused),
+        stateless(_feed_log),
+        (WalCorruptError, WalMissingError, RejectedError),
         _log_seeds,
         (HEADER_MAGIC, BATCH_MAGIC, bytes(512), *MSGPACK_WORDS),
-        mend=_mend_log,
-        label=lambda error: str(error) if isinstance(error, Refused) else type(error).__name__,
+        repair=_repair_log,
+        label=lambda error: (
+            str(error) if isinstance(error, RejectedError) else type(error).__name__
+        ),
         memory_mib=8,
         cost=2,
     ),
     Target(
         "snapshot file",
-        plain(_feed_snapshot),
-        (SnapshotCorrupt,),
+        stateless(_feed_snapshot),
+        (SnapshotCorruptError,),
         _snapshot_seeds,
         (b"KVSNAP\r\n", b"\1\0\0\0", b"\2\0\0\0", b"\3\0\0\0", *MSGPACK_WORDS),
-        mend=_mend_snapshot,
+        repair=_repair_snapshot,
         memory_mib=8,
         cost=2,
     ),
     Target(
         "backup file",
-        plain(_feed_backup),
-        (SnapshotCorrupt,),
+        stateless(_feed_backup),
+        (SnapshotCorruptError,),
         lambda: [_wrapped(each) for each in _snapshot_seeds()],
         MSGPACK_WORDS,
-        mend=_mend_backup,
+        repair=_repair_backup,
         memory_mib=8,
         cost=2,
     ),
     Target(
         "store mark",
-        plain(_feed_mark),
-        (Refused,),
+        stateless(_feed_mark),
+        (RejectedError,),
         _mark_seeds,
         (b"clean", b"in use", *MSGPACK_WORDS),
-        mend=_mend_mark,
+        repair=_repair_mark,
     ),
     Target(
         "sealed record",
         _stored_records,
-        (StoreCorrupt,),
-        lambda: [_mend_record(payload + b"....") for payload in (b"", b"value", bytes(5000))],
-        mend=_mend_record,
+        (StoreCorruptError,),
+        lambda: [_repair_record(payload + b"....") for payload in (b"", b"value", bytes(5000))],
+        repair=_repair_record,
         cost=2,
     ),
     Target(
         "long keys",
         _long_keys,
-        (Refused,),
+        (RejectedError,),
         _long_key_seeds,
         (b"|", b"|k|", b"k" * 400, b"\0", b"\xff" * 400),
         cost=4,
     ),
-    Target("command", plain(_feed_command), (CommandError,), _command_seeds, MSGPACK_WORDS),
+    Target("command", stateless(_feed_command), (CommandError,), _command_seeds, MSGPACK_WORDS),
     Target(
         "membership change",
-        plain(_feed_conf_change),
+        stateless(_feed_conf_change),
         (ValueError,),
         lambda: [ConfChange(kind, 7, b"context").encode() for kind in ConfChangeKind],
     ),

@@ -25,7 +25,7 @@ from kvstore.server.flags import FLAGS_BY_NAME
 from kvstore.server.local_ports import LayoutError, choose_layout
 from kvstore.server.settings import UsageError, read_settings
 from kvstore.server.urls import BadUrlError, ListenUrl, check_advertised, parse_listen
-from tests.fuzz.registry import Feed, Refused, Target, plain
+from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 
 __all__ = ("TARGETS", "argv_of")
 
@@ -169,18 +169,18 @@ _YAML_WORDS = (
 
 def _feed_values(data: bytes) -> None:
     """Accepts the input if it is a valid boolean, integer or duration."""
-    text, refusals = _text(data), 0
+    text, rejections = _text(data), 0
     for parse in (parse_bool, parse_int, parse_duration):
         try:
             value = parse(text)
         except BadValueError:
-            refusals += 1
+            rejections += 1
         else:
             if parse is parse_duration:
                 parse_duration(format_duration(abs(value)))
     parse_list(text)
-    if refusals == 3:
-        raise Refused("no value")
+    if rejections == 3:
+        raise RejectedError("no value")
 
 
 def _feed_cli_duration(data: bytes) -> None:
@@ -189,23 +189,23 @@ def _feed_cli_duration(data: bytes) -> None:
     try:
         seconds = DURATION.convert(_text(data), None, None)
     except BadParameter as error:
-        raise Refused("no duration") from error
+        raise RejectedError("no duration") from error
     int(seconds * 1000)
 
 
 def _feed_urls(data: bytes) -> None:
     """Accepts the input if it is a valid listen URL or advertise URL."""
-    text, refusals = _text(data), 0
+    text, rejections = _text(data), 0
     for read in (parse_listen, check_advertised):
         try:
             found = read(text)
         except BadUrlError:
-            refusals += 1
+            rejections += 1
         else:
             if isinstance(found, ListenUrl):
                 assert found.is_unix or parse_listen(found.with_port(found.port).text)
-    if refusals == 2:
-        raise Refused("no URL")
+    if rejections == 2:
+        raise RejectedError("no URL")
 
 
 def _feed_endpoints(data: bytes) -> None:
@@ -228,8 +228,8 @@ _URLS = (
 )
 
 
-def _seeds(texts: Sequence[str]) -> list[bytes]:
-    return [text.encode() for text in texts]
+def _seeds(strings: Sequence[str]) -> list[bytes]:
+    return [text.encode() for text in strings]
 
 
 _FLAG_WORDS = tuple(f"\n--{name}=".encode() for name in FLAGS_BY_NAME)
@@ -237,7 +237,7 @@ _FLAG_WORDS = tuple(f"\n--{name}=".encode() for name in FLAGS_BY_NAME)
 TARGETS = (
     Target(
         "flags",
-        plain(_feed_flags),
+        stateless(_feed_flags),
         (UsageError,),
         lambda: _seeds(_FLAGS),
         (*_VALUE_WORDS, *_FLAG_WORDS),
@@ -245,7 +245,7 @@ TARGETS = (
     ),
     Target(
         "variables",
-        plain(_feed_variables),
+        stateless(_feed_variables),
         (UsageError,),
         lambda: [b"KVSTORE_NAME=a\nKVSTORE_HEARTBEAT_INTERVAL=10\nHOME=/", b"KVSTORE_ELECTON=1"],
         (*_VALUE_WORDS, b"\nKVSTORE_LOG_LEVEL=", b"\nKVSTORE_"),
@@ -263,7 +263,7 @@ TARGETS = (
     ),
     Target(
         "initial cluster",
-        plain(_initial_cluster),
+        stateless(_initial_cluster),
         (UsageError,),
         lambda: [b"a=http://10.0.0.1:2380", b"a=http://10.0.0.1:2380,b=http://h:1,b=http://h:2"],
         (*_VALUE_WORDS, b"a=http://10.0.0.1:2380"),
@@ -271,29 +271,29 @@ TARGETS = (
     ),
     Target(
         "values",
-        plain(_feed_values),
-        (Refused,),
+        stateless(_feed_values),
+        (RejectedError,),
         lambda: [b"true", b"F", b"-17", b"1h2m3.5s", b"100ms", b"0", b"a,b", b".5s"],
         _VALUE_WORDS,
     ),
     Target(
         "CLI durations",
-        plain(_feed_cli_duration),
-        (Refused,),
+        stateless(_feed_cli_duration),
+        (RejectedError,),
         lambda: [b"5s", b"1m30s", b"300ms", b"0", b"1.5h"],
         _VALUE_WORDS,
     ),
-    Target("URLs", plain(_feed_urls), (Refused,), lambda: list(_URLS), _VALUE_WORDS),
+    Target("URLs", stateless(_feed_urls), (RejectedError,), lambda: list(_URLS), _VALUE_WORDS),
     Target(
         "endpoints",
-        plain(_feed_endpoints),
+        stateless(_feed_endpoints),
         (ValueError,),
         lambda: [b"a:1,http://b:2,https://[::1]:3", b"unix:///x", b"host", b"::1"],
         _VALUE_WORDS,
     ),
     Target(
         "listen address",
-        plain(_feed_listen_address),
+        stateless(_feed_listen_address),
         (ListenError,),
         lambda: [b"127.0.0.1:2379", b"[::1]:0", b"host:1"],
         _VALUE_WORDS,

@@ -4,52 +4,52 @@ from __future__ import annotations
 
 import json
 
-from kvstore.doors.datacenters.reply import BadReply, Reply
-from kvstore.doors.dns.mirrors import read_found, read_instances
+from kvstore.doors.datacenters.reply import BadResponseError, ResponseParser
+from kvstore.doors.dns.mirrors import read_instances, read_query_result
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 from kvstore.model.written import label_of
-from tests.fuzz.registry import Target, plain
+from tests.fuzz.registry import Target, stateless
 from tests.support.fake_consul import FakeConsul
-from tests.unit.doors.datacenters.test_reply import WHOLE
-from tests.unit.doors.dns.shelf import Desk, Shelf
+from tests.unit.doors.datacenters.test_reply import RESPONSES
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness
 
 __all__ = ("TARGETS",)
 
 SERVICE = ServiceName("default", "payment")
-_PIECES = 400
-_QUESTIONS = ("A", "AAAA", "SRV", "TXT", "ANY")
+_MAX_FRAGMENTS = 400
+_RECORD_TYPES = ("A", "AAAA", "SRV", "TXT", "ANY")
 
 
 def _feed_reply(data: bytes) -> None:
     """Checks that the parsed response does not depend on fragmentation."""
-    whole = Reply()
+    whole = ResponseParser()
     body = whole.feed(data)
-    torn = Reply()
-    step = len(data) // _PIECES + 1
-    pieces = [torn.feed(data[at : at + step]) for at in range(0, len(data), step)]
-    assert (torn.head, torn.done, b"".join(pieces)) == (whole.head, whole.done, body)
-    whole.end()
+    fragmented = ResponseParser()
+    step = len(data) // _MAX_FRAGMENTS + 1
+    chunks = [fragmented.feed(data[at : at + step]) for at in range(0, len(data), step)]
+    assert (fragmented.head, fragmented.done, b"".join(chunks)) == (whole.head, whole.done, body)
+    whole.feed_eof()
 
 
 def _feed_instances(data: bytes) -> None:
     """Checks that all accepted instances can be served over DNS."""
-    _answer_with(list(read_instances(data, SERVICE))[-1])
+    _serve_dns(list(read_instances(data, SERVICE))[-1])
 
 
 def _feed_found(data: bytes) -> None:
-    found, instances = list(read_found(data, SERVICE))[-1]
+    found, instances = list(read_query_result(data, SERVICE))[-1]
     label_of(found.service)
-    _answer_with(instances)
+    _serve_dns(instances)
 
 
-def _answer_with(found: list[Instance]) -> None:
-    desk = Desk(Shelf())
+def _serve_dns(found: list[Instance]) -> None:
+    desk = ResponderHarness(FakeCatalog())
     entries = {each.name: each for each in found}
     for each in entries.values():
-        desk.shelf.put(each)
-    for kind in _QUESTIONS:
-        desk.ask("payment.service.consul", kind)
+        desk.catalog.put(each)
+    for kind in _RECORD_TYPES:
+        desk.query("payment.service.consul", kind)
 
 
 def _lists() -> list[bytes]:
@@ -73,9 +73,9 @@ def _objects() -> list[bytes]:
 TARGETS = (
     Target(
         "remote datacenter response",
-        plain(_feed_reply),
-        (BadReply,),
-        lambda: [data for data, _, _ in WHOLE.values()],
+        stateless(_feed_reply),
+        (BadResponseError,),
+        lambda: [data for data, _, _ in RESPONSES.values()],
         (
             b"\r\n",
             b"\r\n\r\n",
@@ -88,7 +88,7 @@ TARGETS = (
     ),
     Target(
         "remote datacenter instances",
-        plain(_feed_instances),
+        stateless(_feed_instances),
         (ValueError,),
         _lists,
         (b'"\\ud800"', b"[[[[", b"{}", b"null", b"1e999", b'"Service"', b"-1", b"65536", b","),
@@ -96,7 +96,7 @@ TARGETS = (
     ),
     Target(
         "prepared query response",
-        plain(_feed_found),
+        stateless(_feed_found),
         (ValueError,),
         _objects,
         (b'"Nodes":[', b'"Service":', b'{"TTL":"', b"[[[[", b"{}", b"null", b"1e999", b",", b":"),

@@ -7,11 +7,11 @@ from typing import Any
 
 from kvstore.doors.web.registration import read_instance
 from kvstore.doors.web.request import read_query
-from kvstore.doors.web.response import Problem
+from kvstore.doors.web.response import UiApiError
 from kvstore.doors.web.table import ROUTES
-from kvstore.model.instances import Invalid, decode, encode
+from kvstore.model.instances import ValidationError, decode, encode
 from kvstore.model.names import InstanceName
-from tests.fuzz.registry import Target, plain
+from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)
 
@@ -21,20 +21,20 @@ _BY_NAME = {route.name: route for route in ROUTES}
 
 def _register(data: bytes) -> None:
     """Checks that an accepted instance round-trips through storage."""
-    told = json.loads(data)
-    if not isinstance(told, dict):
-        raise Invalid("no object")
-    instance = read_instance(told, _NAME)
+    fields = json.loads(data)
+    if not isinstance(fields, dict):
+        raise ValidationError("no object")
+    instance = read_instance(fields, _NAME)
     assert decode(encode(instance), _NAME) == instance
 
 
-def _ask(data: bytes) -> None:
+def _parse_query(data: bytes) -> None:
     """Checks that each parsed query parameter has its declared type."""
     name, _, query = data.decode("latin-1").partition("?")
     route = _BY_NAME.get(name, _BY_NAME["keys"])
     kinds = {each.name: type(each.default) for each in route.params}
-    for given, value in read_query(query, route).items():
-        assert type(value) is kinds[given]
+    for parameter, value in read_query(query, route).items():
+        assert type(value) is kinds[parameter]
 
 
 _INSTANCES: tuple[dict[str, Any], ...] = (
@@ -71,10 +71,16 @@ _QUERY_WORDS = (
 TARGETS = (
     Target(
         "HTTP registration",
-        plain(_register),
-        (Invalid, Problem, ValueError, RecursionError),
+        stateless(_register),
+        (ValidationError, UiApiError, ValueError, RecursionError),
         lambda: [json.dumps(each).encode() for each in _INSTANCES],
         _INSTANCE_WORDS,
     ),
-    Target("HTTP query parameters", plain(_ask), (Problem,), lambda: _QUERIES, _QUERY_WORDS),
+    Target(
+        "HTTP query parameters",
+        stateless(_parse_query),
+        (UiApiError,),
+        lambda: _QUERIES,
+        _QUERY_WORDS,
+    ),
 )

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvstore.store.machine.wire import varint
 
-__all__ = ("WORDS", "mender", "unreadable")
+__all__ = ("WORDS", "repairer", "unreadable")
 
 _DEPTH_MAX: Final = 60
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
@@ -25,7 +25,7 @@ WORDS: Final = (
 )
 
 
-def mender(message: Any) -> Callable[[bytes], bytes]:
+def repairer(message: Any) -> Callable[[bytes], bytes]:
     """Returns a function that makes bytes decodable by the class `message`, with minimal
     changes."""
     return lambda data: b"".join(_fields(message.DESCRIPTOR, data, 0))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
-__all__ = ("Feed", "Open", "Refused", "Target", "plain")
+__all__ = ("Feed", "Open", "RejectedError", "Target", "stateless")
 
 Feed = Callable[[bytes], None]
 """Processes one input. Returns if it is accepted, and raises a declared error if it is rejected."""
@@ -15,7 +15,7 @@ Open = Callable[[], AbstractContextManager[Feed]]
 """Sets up a target's event loop, node or directory for one campaign."""
 
 
-class Refused(Exception):  # noqa: N818 - an outcome, not a failure
+class RejectedError(Exception):
     """A rejection by a target that returns an error response instead of raising."""
 
 
@@ -30,7 +30,7 @@ class Target:
     """Mostly well-formed inputs, from which the others are derived."""
     words: tuple[bytes, ...] = ()
     """Tokens of the format that random mutation is unlikely to produce."""
-    mend: Callable[[bytes], bytes] | None = None
+    repair: Callable[[bytes], bytes] | None = None
     """Repairs the checksums of a mutated input, so that it reaches the code after verification."""
     label: Callable[[Exception], str] = lambda error: type(error).__name__
     """Returns the category under which a rejection is counted."""
@@ -42,11 +42,11 @@ class Target:
     """Relative cost of an input. The number of inputs is divided by it."""
     accepts: bool = True
     """Whether the target is expected to accept some inputs."""
-    refuses: bool = True
+    rejects: bool = True
     """Whether the target is expected to reject some inputs."""
 
 
-def plain(function: Feed) -> Open:
+def stateless(function: Feed) -> Open:
     """Wraps a feed that needs no setup."""
 
     @contextmanager

@@ -79,7 +79,7 @@ class FakeSocket(asyncio.Transport):
         self.protocol = protocol
 
 
-async def settle(turns: int = 4) -> None:
+async def settle(iterations: int = 4) -> None:
     """Runs the event loop for a few iterations."""
-    for _ in range(turns):
+    for _ in range(iterations):
         await asyncio.sleep(0)

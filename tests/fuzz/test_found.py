@@ -18,7 +18,7 @@ from kvstore.base.values import BadValueError, format_duration, parse_duration, 
 from kvstore.cli.commands.txn import parse_compare, parse_operation
 from kvstore.cli.exits import CliError
 from kvstore.cli.options import DURATION
-from kvstore.cli.printers import FORMS, Printer
+from kvstore.cli.printers import FORMATS, Printer
 from kvstore.client import operations
 from kvstore.client.errors import KvError, Outcome
 from kvstore.client.recipes import claim, read_tree
@@ -28,8 +28,8 @@ from kvstore.doors.grpc import validation
 from kvstore.doors.grpc.address import ListenError, _split
 from kvstore.doors.grpc.call import Call
 from kvstore.doors.grpc.encoding import length_delimited
-from kvstore.doors.grpc.limits import TXN_AT_ONCE_BYTES, TXN_LEVELS_MAX
-from kvstore.doors.grpc.nesting import levels
+from kvstore.doors.grpc.limits import TXN_INLINE_BYTES, TXN_LEVELS_MAX
+from kvstore.doors.grpc.nesting import nesting_depth
 from kvstore.doors.grpc.services.registration import build_api
 from kvstore.errors import Code, EtcdError
 from kvstore.pb import rpc_pb2
@@ -41,19 +41,19 @@ from kvstore.store.machine import command
 from kvstore.store.machine.alarms import load_alarms
 from kvstore.store.machine.command import CommandError, CommandKind, encode
 from kvstore.store.machine.jobs import run
-from kvstore.store.machine.machine import Machine
+from kvstore.store.machine.machine import StateMachine
 from kvstore.store.node.member_calls import (
+    MALFORMED_RESPONSE,
     RENEW,
-    UNREADABLE_ANSWER,
-    LeaderCalls,
-    answer_call,
+    PeerRpcClient,
+    decode_response,
     integer_and_flag_of,
     integers_of,
-    read_answer,
+    serve_call,
 )
 from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import SnapshotCorrupt, WalCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError, WalCorruptError
 from kvstore.store.storage.layout import Layout, StoreMark, StoreTrust, boot_id
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.snapshot import verify
@@ -95,7 +95,7 @@ def test_malformed_wal_header_is_reported_as_corrupt(fields: object) -> None:
     body = msgpack.packb(fields)
     start = HEADER_MAGIC + len(body).to_bytes(4, "big")
     sector = start + google_crc32c.value(start + body).to_bytes(4, "big") + body
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         decode_header(Path("it.wal"), sector.ljust(HEADER_BYTES, b"\0"))
 
 
@@ -128,7 +128,7 @@ TRAILER = msgpack.packb([0, 0])
 )
 def test_malformed_snapshot_is_reported_as_corrupt(content: bytes) -> None:
     disk, path = file_of(content)
-    with pytest.raises(SnapshotCorrupt):
+    with pytest.raises(SnapshotCorruptError):
         verify(disk, path)
     disk, path = file_of(snapshot((1, HEADER), (3, TRAILER)))
     assert verify(disk, path).index == 7
@@ -169,18 +169,18 @@ def test_command_with_wrong_field_types_is_rejected(fields: object) -> None:
 )
 def test_malformed_peer_response_is_rejected(response: bytes) -> None:
     with pytest.raises(EtcdError) as raised:
-        read_answer(response)
-    assert raised.value == UNREADABLE_ANSWER
+        decode_response(response)
+    assert raised.value == MALFORMED_RESPONSE
 
 
 @pytest.mark.parametrize("payload", [7, [1, "x"], {}, [1, 2], None, [[1], True]])
 def test_malformed_peer_request_is_rejected(payload: object) -> None:
-    async def handler(asked: Any) -> Any:
-        integers_of(asked)
-        return integer_and_flag_of(asked)
+    async def handler(arguments: Any) -> Any:
+        integers_of(arguments)
+        return integer_and_flag_of(arguments)
 
     with pytest.raises(EtcdError, match="malformed peer request"):
-        read_answer(asyncio.run(answer_call(handler, msgpack.packb(payload))))
+        decode_response(asyncio.run(serve_call(handler, msgpack.packb(payload))))
 
 
 @pytest.mark.parametrize("ttls", [7, [], [1, 2], None])
@@ -188,19 +188,19 @@ def test_lease_renewal_fails_on_malformed_leader_response(ttls: object) -> None:
     outcomes: list[Any] = []
 
     async def renew() -> None:
-        async def answers(_question: bytes) -> bytes:
+        async def answers(_request: bytes) -> bytes:
             return bytes(msgpack.packb([True, ttls]))
 
-        own: Any = SimpleNamespace(member_id=1, answers={RENEW: answers})
+        own: Any = SimpleNamespace(member_id=1, rpc_handlers={RENEW: answers})
         transport: Any = None
-        calls = LeaderCalls(transport, own, lambda: 1, 1.0)
+        calls = PeerRpcClient(transport, own, lambda: 1, 1.0)
         calls.renew(7, lambda ttl, error: outcomes.append(error))
         async with asyncio.timeout(2):
             while not outcomes:  # noqa: ASYNC110 - what it waits for has no event
                 await asyncio.sleep(0)
 
     asyncio.run(renew())
-    assert outcomes == [UNREADABLE_ANSWER]
+    assert outcomes == [MALFORMED_RESPONSE]
 
 
 def test_check_reports_truncated_store(tmp_path: Path) -> None:
@@ -218,19 +218,19 @@ def test_check_reports_truncated_store(tmp_path: Path) -> None:
     for length in (size_bytes // 2, 4096 * 3, 4096, 100):
         layout.store.write_bytes(content[:length])
         report = check_data_dir(tmp_path)
-        damage = [each.message for each in report.findings if each.where == str(layout.store)]
+        damage = [each.message for each in report.problems if each.location == str(layout.store)]
         assert len(damage) == 1, length
         assert "corrupt page structure" in damage[0]
     layout.store.write_bytes(content)
     report = check_data_dir(tmp_path)
-    assert [each for each in report.findings if each.where == str(layout.store)] == []
+    assert [each for each in report.problems if each.location == str(layout.store)] == []
     assert "store: table keys, 2000 records, 0 corrupt" in report.notes
 
 
 @pytest.mark.parametrize("number", [1, 9, 2**31 - 1, -1])
 def test_unknown_alarm_type_is_stored(number: int) -> None:
-    store = MemoryStore(Machine.TABLES)
-    machine = Machine(store)
+    store = MemoryStore(StateMachine.TABLES)
+    machine = StateMachine(store)
     machine.bootstrap([], index=1, term=1)
     request = rpc_pb2.AlarmRequest(memberID=5)
     request.action = rpc_pb2.AlarmRequest.ACTIVATE
@@ -254,7 +254,7 @@ def test_client_handles_unknown_enum_values_and_empty_results(
     (alarm,) = operations.alarms().convert(alarms).alarms
     assert alarm.type is AlarmType.UNKNOWN
     txn = rpc_pb2.TxnResponse(responses=[rpc_pb2.ResponseOp()])
-    for form in FORMS:
+    for form in FORMATS:
         if form != "table":
             Printer(form).show("alarms", alarms)
             Printer(form).show("txn", txn)
@@ -359,19 +359,19 @@ def test_unexpected_lock_txn_response_has_unknown_outcome() -> None:
     no_key = rpc_pb2.TxnResponse()
     for _ in range(2):
         no_key.responses.add().response_range.count = 0
-    for answer in (empty, wrong, no_key):
-        program = claim("lock", 7)
-        step = program.send(None)
+    for response in (empty, wrong, no_key):
+        generator = claim("lock", 7)
+        step = generator.send(None)
         with pytest.raises(KvError) as raised:
-            program.send(step.convert(answer))  # type: ignore[union-attr]
+            generator.send(step.convert(response))  # type: ignore[union-attr]
         assert raised.value.outcome is Outcome.UNKNOWN
 
 
 def test_empty_page_with_more_flag_is_an_error() -> None:
-    program = read_tree(b"t/")
-    step = next(program)
+    generator = read_tree(b"t/")
+    step = next(generator)
     with pytest.raises(KvError) as raised:
-        program.send(step.convert(rpc_pb2.RangeResponse(more=True)))  # type: ignore[union-attr]
+        generator.send(step.convert(rpc_pb2.RangeResponse(more=True)))  # type: ignore[union-attr]
     assert raised.value.code is Code.INTERNAL
 
 
@@ -397,11 +397,11 @@ def test_transaction_nesting_is_limited() -> None:
 
 
 def test_nesting_depth_is_measured_without_decoding() -> None:
-    assert [levels(nested(depth)) for depth in (0, 1, 7, 1000)] == [0, 1, 7, 1000]
-    assert levels(nested(70) + b"\xff\xff") == 70
-    assert levels(length_delimited(4, nested(70))) == 0
+    assert [nesting_depth(nested(depth)) for depth in (0, 1, 7, 1000)] == [0, 1, 7, 1000]
+    assert nesting_depth(nested(70) + b"\xff\xff") == 70
+    assert nesting_depth(length_delimited(4, nested(70))) == 0
     other = length_delimited(9, nested(70)) + b"\x08\x05" + b"\x09" + bytes(8) + b"\x0d" + bytes(4)
-    assert levels(other + nested(2)) == 2
+    assert nesting_depth(other + nested(2)) == 2
 
 
 def test_response_to_deepest_transaction_is_decodable() -> None:
@@ -424,25 +424,25 @@ class BytesCall(Call):
         self.outcome = error or body
 
 
-def call_txn(payload: bytes, beside: list[int] | None = None) -> bytes:
-    """Returns the response to a transaction. `beside` counts the event loop iterations that it
+def call_txn(payload: bytes, iterations: list[int] | None = None) -> bytes:
+    """Returns the response to a transaction. `iterations` counts the event loop iterations that it
     takes."""
 
-    async def ask() -> bytes:
+    async def send() -> bytes:
         method: Any = build_api(LocalNode()).table.get("/etcdserverpb.KV/Txn")
         call = BytesCall(payload)
-        answer = method.handler(call)
-        if asyncio.iscoroutine(answer):
-            task = asyncio.ensure_future(answer)
+        response = method.handler(call)
+        if asyncio.iscoroutine(response):
+            task = asyncio.ensure_future(response)
             while not task.done():
-                if beside is not None:
-                    beside[0] += 1
+                if iterations is not None:
+                    iterations[0] += 1
                 await asyncio.sleep(0)
             return bytes(task.result())
         assert isinstance(call.outcome, bytes), call.outcome
         return call.outcome
 
-    return asyncio.run(ask())
+    return asyncio.run(send())
 
 
 def wide(levels_left: int, width: int, numbers: Iterator[int]) -> rpc_pb2.TxnRequest:
@@ -459,10 +459,10 @@ def wide(levels_left: int, width: int, numbers: Iterator[int]) -> rpc_pb2.TxnReq
 def test_large_transaction_yields_to_the_event_loop() -> None:
     request = wide(2, 20, iter(range(10**6)))
     payload = request.SerializeToString()
-    assert len(payload) > TXN_AT_ONCE_BYTES
-    turns = [0]
-    assert rpc_pb2.TxnResponse.FromString(call_txn(payload, turns)).succeeded
-    assert turns[0] > 2 * 20**3 / 1024
+    assert len(payload) > TXN_INLINE_BYTES
+    iterations = [0]
+    assert rpc_pb2.TxnResponse.FromString(call_txn(payload, iterations)).succeeded
+    assert iterations[0] > 2 * 20**3 / 1024
     request.success[-1].request_txn.success[-1].request_txn.success[-1].request_put.key = b"0"
     with pytest.raises(EtcdError, match="duplicate key"):
         call_txn(request.SerializeToString())

@@ -14,8 +14,8 @@ import subprocess
 
 import pytest
 
-from tests.fuzz.alone import alone
-from tests.fuzz.engine import Tally, campaign, memory
+from tests.fuzz.alone import isolated
+from tests.fuzz.engine import CampaignStats, campaign, memory
 from tests.fuzz.mutate import INPUT_BYTES_MAX, Mutator
 from tests.fuzz.registry import Target
 from tests.fuzz.targets import TARGETS
@@ -31,28 +31,28 @@ MEMORY_INPUTS = 60
 every_target = pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 
 
-def judge(tally: Tally) -> None:
+def check_campaign(stats: CampaignStats) -> None:
     """Records a campaign's counts and checks that it had both accepted and rejected inputs."""
-    target = tally.target
+    target = stats.target
     name = "fuzz-" + re.sub(r"[^\w.]+", "-", target.name)
-    numbers = {re.sub(r"\W+", "_", key): n for key, n in sorted(tally.outcomes.items())}
-    counts.record(name, inputs=tally.inputs, **numbers)
-    print(tally.line())
-    assert not target.accepts or tally.accepted, f"no input was accepted: {tally.line()}"
-    assert not target.refuses or tally.accepted < tally.inputs, (
-        f"no input was rejected: {tally.line()}"
+    numbers = {re.sub(r"\W+", "_", key): n for key, n in sorted(stats.outcomes.items())}
+    counts.record(name, inputs=stats.inputs, **numbers)
+    print(stats.line())
+    assert not target.accepts or stats.accepted, f"no input was accepted: {stats.line()}"
+    assert not target.rejects or stats.accepted < stats.inputs, (
+        f"no input was rejected: {stats.line()}"
     )
 
 
 @every_target
 def test_short_campaign(target: Target) -> None:
-    judge(campaign(target, SMOKE_INPUTS, seed=SEED))
+    check_campaign(campaign(target, SMOKE_INPUTS, seed=SEED))
 
 
 @pytest.mark.nightly
 @every_target
 def test_long_campaign(target: Target) -> None:
-    judge(campaign(target, LONG_INPUTS * target.cost, seed=SEED))
+    check_campaign(campaign(target, LONG_INPUTS * target.cost, seed=SEED))
 
 
 @pytest.mark.sim
@@ -75,15 +75,15 @@ def test_inputs_are_determined_by_the_seed() -> None:
 def test_fuzzing_blocks_network_and_subprocesses() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(0.05)
-        place = server.getsockname()
-        with alone():
+        address = server.getsockname()
+        with isolated():
             with socket.socket() as caller, pytest.raises(ConnectionRefusedError):
-                caller.connect(place)
+                caller.connect(address)
             with pytest.raises(socket.gaierror):
                 socket.getaddrinfo("localhost", 80)
             with pytest.raises(FileNotFoundError):
                 subprocess.run(["true"], check=False)
         with pytest.raises(TimeoutError):
             server.accept()
-        with socket.create_connection(place):
+        with socket.create_connection(address):
             server.accept()[0].close()

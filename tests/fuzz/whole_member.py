@@ -24,20 +24,22 @@ from kvstore.store.node.node import Node
 from tests.fuzz.grpc_methods import TARGETS as METHODS
 from tests.fuzz.grpc_methods import requests, serve
 from tests.fuzz.protobuf import WORDS
-from tests.fuzz.registry import Feed, Refused, Target
+from tests.fuzz.registry import Feed, RejectedError, Target
 from tests.unit.store.node.nodes import Nodes
 
 __all__ = ("TARGETS",)
 
-_WITHOUT = ("MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Defragment")
+_EXCLUDED_METHODS = ("MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Defragment")
 """Methods that would break a single-member cluster or take too long."""
 _PATHS = tuple(
-    path for path in (target.name.split()[1] for target in METHODS) if not path.endswith(_WITHOUT)
+    path
+    for path in (target.name.split()[1] for target in METHODS)
+    if not path.endswith(_EXCLUDED_METHODS)
 )
-_LOOK_EVERY = 25
-_PATIENCE_S = 0.03
+_CHECK_EVERY = 25
+_TIMEOUT_S = 0.03
 """How long to wait for a lock, campaign or watch. All other RPCs must finish on their own."""
-_WAITS = ("Lock", "Campaign", "Observe", "Watch", "Leader")
+_BLOCKING_METHODS = ("Lock", "Campaign", "Observe", "Watch", "Leader")
 
 
 @asynccontextmanager
@@ -50,7 +52,7 @@ async def _member(directory: Path) -> AsyncIterator[Node]:
         await nodes.stop_all()
 
 
-class _Watched:
+class _MonitoredMember:
     """The member under test, with checks that must pass after any request."""
 
     def __init__(self, node: Node) -> None:
@@ -61,7 +63,7 @@ class _Watched:
         for collector in (NodeCollector(node), HealthCollector(self._metrics)):
             self._metrics.registry.register(collector)
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Checks status, health and metrics, then clears alarms because they block all writes."""
         status = self.table.get("/etcdserverpb.Maintenance/Status")
         assert status is not None
@@ -85,27 +87,27 @@ def _whole_member() -> Iterator[Feed]:
     with TemporaryDirectory() as directory, asyncio.Runner() as runner:
         member = _member(Path(directory))
         node = runner.run(member.__aenter__())
-        watched, taken = _Watched(node), 0
+        watched, taken = _MonitoredMember(node), 0
 
         async def once(data: bytes) -> None:
             method = watched.table.get(_PATHS[data[0] % len(_PATHS)])
             assert method is not None
-            patience_s = _PATIENCE_S if method.name in _WAITS else 10
+            timeout_s = _TIMEOUT_S if method.name in _BLOCKING_METHODS else 10
             async with asyncio.timeout(5):
-                await serve(method, data[1:], lambda: asyncio.sleep(patience_s))
+                await serve(method, data[1:], lambda: asyncio.sleep(timeout_s))
 
         def feed(data: bytes) -> None:
             nonlocal taken
             if not data:
-                raise Refused("empty")
+                raise RejectedError("empty")
             taken += 1
-            if taken % _LOOK_EVERY == 0:
-                runner.run(watched.look())
+            if taken % _CHECK_EVERY == 0:
+                runner.run(watched.check())
             runner.run(once(data))
 
         try:
             yield feed
-            runner.run(watched.look())
+            runner.run(watched.check())
         finally:
             runner.run(member.__aexit__(None, None, None))
 
@@ -114,33 +116,33 @@ def _seeds() -> list[bytes]:
     alarm = rpc_pb2.AlarmRequest(memberID=5)
     alarm.action = rpc_pb2.AlarmRequest.ACTIVATE
     alarm.alarm = 9  # type: ignore[assignment]
-    given: dict[str, Any] = {**requests(), "/etcdserverpb.Maintenance/Alarm": [alarm]}
+    examples: dict[str, Any] = {**requests(), "/etcdserverpb.Maintenance/Alarm": [alarm]}
     return [
         bytes((number,)) + (each if isinstance(each, bytes) else each.SerializeToString())
         for number, path in enumerate(_PATHS)
-        for each in given.get(path, (b"",))
+        for each in examples.get(path, (b"",))
     ]
 
 
-_MENDERS = {target.name.split()[1]: target.mend for target in METHODS}
+_REPAIRERS = {target.name.split()[1]: target.repair for target in METHODS}
 
 
-def _mend(data: bytes) -> bytes:
+def _repair(data: bytes) -> bytes:
     if not data:
         return data
-    mend = _MENDERS[_PATHS[data[0] % len(_PATHS)]]
-    assert mend is not None
-    return data[:1] + mend(data[1:])
+    repair = _REPAIRERS[_PATHS[data[0] % len(_PATHS)]]
+    assert repair is not None
+    return data[:1] + repair(data[1:])
 
 
 TARGETS = (
     Target(
         "whole member",
         _whole_member,
-        (EtcdError, Refused),
+        (EtcdError, RejectedError),
         _seeds,
         WORDS,
-        mend=_mend,
+        repair=_repair,
         label=lambda error: error.code.name if isinstance(error, EtcdError) else "empty",
         memory_mib=64,
         cost=10,

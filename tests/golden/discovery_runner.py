@@ -22,11 +22,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.doors.xds.delta import DeltaDialogue, DeltaRequest
-from kvstore.doors.xds.dialogue import WILD_KINDS, Dialogue
-from kvstore.doors.xds.whole import WholeDialogue, WholeRequest
+from kvstore.doors.xds.delta import DeltaRequest, DeltaSession
+from kvstore.doors.xds.dialogue import WILDCARD_TYPES, XdsSession
+from kvstore.doors.xds.whole import SotwRequest, SotwSession
 from kvstore.mesh.envoy.resources import Reference, ResourceType
-from tests.support.discovery_model import NOTHING, Made
+from tests.support.discovery_model import NOTHING, ModelResource
 
 KINDS = dict(zip(("cluster", "endpoints", "listener", "routes"), ResourceType, strict=True))
 WORDS = {kind: word for word, kind in KINDS.items()}
@@ -53,34 +53,36 @@ class Script:
     """The interpreter of one script, with one xDS client and its resources."""
 
     def __init__(self) -> None:
-        self._made: dict[Reference, Made] = {}
-        self._wanted: dict[Reference, Made] = {}
+        self._resources: dict[Reference, ModelResource] = {}
+        self._pending: dict[Reference, ModelResource] = {}
         self._own: list[Reference] = []
         self._names: dict[ResourceType, list[str]] = {kind: [] for kind in ResourceType}
-        self._whole = False
-        self._dialogue: Dialogue = DeltaDialogue(self._look, lambda: self._own, lambda _gone: None)
+        self._is_sotw = False
+        self._session: XdsSession = DeltaSession(
+            self._lookup, lambda: self._own, lambda _gone: None
+        )
 
-    def _look(self, of: Reference) -> Made | None:
-        return None if of in self._wanted else self._made.get(of, NOTHING)
+    def _lookup(self, of: Reference) -> ModelResource | None:
+        return None if of in self._pending else self._resources.get(of, NOTHING)
 
     def execute(self, command: str) -> Iterator[str]:
         """Runs one command and yields the responses that the client receives."""
         word, *rest = command.split()
         getattr(self, f"_{word}")(*rest)
-        while (push := self._dialogue.next()) is not None:
+        while (push := self._session.next()) is not None:
             found = [f"{name}@{self._version(push.kind, name)}" for name in sorted(push.names)]
-            gone = ["gone:", *sorted(push.removed)] if push.removed else []
-            yield " ".join(("> " + WORDS[push.kind], f"#{push.nonce}", *found, *gone))
+            removed = ["gone:", *sorted(push.removed)] if push.removed else []
+            yield " ".join(("> " + WORDS[push.kind], f"#{push.nonce}", *found, *removed))
 
     def _version(self, kind: ResourceType, name: str) -> str:
-        return self._made[Reference(kind, name)].version
+        return self._resources[Reference(kind, name)].version
 
     # ---- Commands ----
 
-    def _client(self, way: str) -> None:
-        self._whole = way == "whole"
-        kind = WholeDialogue if self._whole else DeltaDialogue
-        self._dialogue = kind(self._look, lambda: self._own, lambda _gone: None)
+    def _client(self, variant: str) -> None:
+        self._is_sotw = variant == "whole"
+        kind = SotwSession if self._is_sotw else DeltaSession
+        self._session = kind(self._lookup, lambda: self._own, lambda _gone: None)
 
     def _steady(self) -> None:
         for command in _STEADY.strip().splitlines():
@@ -89,7 +91,7 @@ class Script:
 
     def _mean(self, *names: str) -> None:
         self._own = [Reference(ResourceType.LISTENER, name) for name in names]
-        self._dialogue.show_own()
+        self._session.refresh_listeners()
 
     def _put(self, kind: str, name: str, *refers_to: str) -> None:
         self._want(kind, name, *refers_to)
@@ -97,53 +99,55 @@ class Script:
 
     def _want(self, kind: str, name: str, *refers_to: str) -> None:
         of = Reference(KINDS[kind], name)
-        version = int(self._made.get(of, NOTHING).version or 0) + 1
+        version = int(self._resources.get(of, NOTHING).version or 0) + 1
         pairs = (each.split(":") for each in refers_to)
-        self._wanted[of] = Made(str(version), tuple(Reference(KINDS[to], n) for to, n in pairs))
+        self._pending[of] = ModelResource(
+            str(version), tuple(Reference(KINDS[to], n) for to, n in pairs)
+        )
 
     def _make(self, kind: str, name: str) -> None:
         of = Reference(KINDS[kind], name)
-        self._made[of] = self._wanted.pop(of)
-        self._dialogue.show(of)
+        self._resources[of] = self._pending.pop(of)
+        self._session.on_resource(of)
 
     def _drop(self, kind: str, name: str) -> None:
         of = Reference(KINDS[kind], name)
-        self._made[of] = NOTHING
-        self._dialogue.show(of)
+        self._resources[of] = NOTHING
+        self._session.on_resource(of)
 
     def _ask(self, kind: str, *names: str) -> None:
-        if self._whole:
+        if self._is_sotw:
             self._names[KINDS[kind]] = list(names)
-            self._say(kind)
+            self._send_ack(kind)
             return
         known = dict(each.split("@") for each in names if "@" in each)
-        is_wild = KINDS[kind] in WILD_KINDS
-        asked = [each for each in names if each[0] != "-" and not (is_wild and "@" in each)]
-        more = [each.partition("@")[0] for each in asked]
+        is_wild = KINDS[kind] in WILDCARD_TYPES
+        requested = [each for each in names if each[0] != "-" and not (is_wild and "@" in each)]
+        more = [each.partition("@")[0] for each in requested]
         less = [each[1:] for each in names if each[0] == "-"]
-        self._tell(DeltaRequest(KINDS[kind], more, less, known))
+        self._send(DeltaRequest(KINDS[kind], more, less, known))
 
     def _ack(self, kind: str) -> None:
-        self._say(kind)
+        self._send_ack(kind)
 
     def _nack(self, kind: str, *error: str) -> None:
-        self._say(kind, " ".join(error))
+        self._send_ack(kind, " ".join(error))
 
-    def _say(self, kind: str, error: str | None = None) -> None:
+    def _send_ack(self, kind: str, error: str | None = None) -> None:
         of = KINDS[kind]
-        nonce = self._dialogue.lanes[of].nonce
-        if self._whole:
-            self._tell(WholeRequest(of, self._names[of], nonce, error))
+        nonce = self._session.states[of].nonce
+        if self._is_sotw:
+            self._send(SotwRequest(of, self._names[of], nonce, error))
         else:
-            self._tell(DeltaRequest(of, nonce=nonce, error=error))
+            self._send(DeltaRequest(of, nonce=nonce, error=error))
 
     def _late(self, kind: str, *names: str) -> None:
         """Sends a request with a stale nonce."""
-        self._tell(WholeRequest(KINDS[kind], names, "0"))
+        self._send(SotwRequest(KINDS[kind], names, "0"))
 
     def _blank(self, kind: str, *names: str) -> None:
         self._names[KINDS[kind]] = list(names)
-        self._tell(WholeRequest(KINDS[kind], names))
+        self._send(SotwRequest(KINDS[kind], names))
 
-    def _tell(self, request: Any) -> None:
-        self._dialogue.ask(request)  # type: ignore[attr-defined]
+    def _send(self, request: Any) -> None:
+        self._session.handle_request(request)  # type: ignore[attr-defined]

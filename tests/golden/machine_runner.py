@@ -65,13 +65,13 @@ from kvstore.store.machine import (
     ABSENT,
     ANY_REVISION,
     PUT,
+    ApplyResult,
     BatchAction,
     BatchItem,
     CommandKind,
     ConfContext,
-    MachineConfig,
     Member,
-    Result,
+    StateMachineConfig,
     batch_payload,
     cost_bytes,
     expiry_payload,
@@ -79,8 +79,8 @@ from kvstore.store.machine import (
     read_outcomes,
     run,
 )
-from kvstore.store.machine.auth.asker import MEMBER, Asker, Proof
-from kvstore.store.machine.auth.changes import Change, change_payload
+from kvstore.store.machine.auth.asker import MEMBER, AuthMethod, Principal
+from kvstore.store.machine.auth.changes import AuthChange, change_payload
 from kvstore.store.machine.command import login_payload
 from kvstore.store.machine.compaction import keep_hash
 from kvstore.store.storage.store import Store
@@ -147,7 +147,7 @@ def _pair(kv: KeyValue) -> str:
 def _split(words: list[str]) -> tuple[list[str], dict[str, Any]]:
     """Splits words into positional arguments and options."""
     options: dict[str, Any] = {}
-    plain = []
+    positional = []
     for word in words:
         name, equals, value = word.partition("=")
         if word in _FLAGS:
@@ -155,25 +155,25 @@ def _split(words: list[str]) -> tuple[list[str], dict[str, Any]]:
         elif equals and re.fullmatch(r"[a-z_]+", name) and name not in ("",):
             options[name] = value
         else:
-            plain.append(word)
-    return plain, options
+            positional.append(word)
+    return positional, options
 
 
 def _request(words: list[str], lines: list[str]) -> Any:
     """Builds the protobuf request for a write or range command."""
     name, *rest = words
-    plain, options = _split(rest)
+    positional, options = _split(rest)
     if name in ("txn", "read_txn"):
         return _txn(lines)
     if name == "put":
         options = {key: int(value) for key, value in options.items()}
-        value = _bytes(plain[1]) if len(plain) > 1 else b""
-        return PutRequest(key=_bytes(plain[0]), value=value, **options)
+        value = _bytes(positional[1]) if len(positional) > 1 else b""
+        return PutRequest(key=_bytes(positional[0]), value=value, **options)
     if name == "compact":
-        encoded = CompactionRequest(revision=int(plain[0])).SerializeToString()
-        return CompactionRequest.FromString(keep_hash(encoded) if "keep" in plain else encoded)
-    key = _bytes(plain[0])
-    end = _bytes(plain[1]) if len(plain) > 1 else b""
+        encoded = CompactionRequest(revision=int(positional[0])).SerializeToString()
+        return CompactionRequest.FromString(keep_hash(encoded) if "keep" in positional else encoded)
+    key = _bytes(positional[0])
+    end = _bytes(positional[1]) if len(positional) > 1 else b""
     if name == "delete":
         return DeleteRangeRequest(key=key, range_end=end, **options)
     assert name == "range", f"unknown command {name}"
@@ -259,7 +259,7 @@ class Script:
     """The interpreter of one trace."""
 
     def __init__(self, store: Store) -> None:
-        self.bench = Bench(store, MachineConfig())
+        self.bench = Bench(store, StateMachineConfig())
 
     def play(self, text: str) -> Iterator[str]:
         """Yields the lines of the trace with the actual output of each command."""
@@ -307,12 +307,12 @@ class Script:
         yield from self._outcome(request, result)
         yield from self._events()
 
-    def _outcome(self, request: Any, result: Result) -> Iterator[str]:
+    def _outcome(self, request: Any, result: ApplyResult) -> Iterator[str]:
         if result.error is not None:
             yield f"rev {result.revision} error {result.error.code.name} {result.error.message}"
             return
         yield f"rev {result.revision}"
-        yield from _answer(request, result.body)
+        yield from _format_response(request, result.body)
 
     def _events(self) -> Iterator[str]:
         assert self.bench.last is not None
@@ -322,8 +322,8 @@ class Script:
         try:
             with self.bench.machine.view() as view:
                 if view.auth.enabled:
-                    view.permit_range(self.bench.asker, request)
-                yield from _answer(request, run(view.range(request)).body)
+                    view.permit_range(self.bench.principal, request)
+                yield from _format_response(request, run(view.range(request)).body)
         except EtcdError as error:
             yield f"error {error.code.name} {error.message}"
 
@@ -331,7 +331,7 @@ class Script:
         request = _txn(below)
         try:
             with self.bench.machine.view() as view:
-                yield from _answer(request, run(view.read_txn(request)))
+                yield from _format_response(request, run(view.read_txn(request)))
         except EtcdError as error:
             yield f"error {error.code.name} {error.message}"
 
@@ -343,11 +343,14 @@ class Script:
     def _do_hash(self, revision: str = "0") -> Iterator[str]:
         try:
             with self.bench.machine.view() as view:
-                answer = run(view.hash_kv(int(revision)))
+                response = run(view.hash_kv(int(revision)))
         except EtcdError as error:
             yield f"error {error.code.name} {error.message}"
         else:
-            yield f"{answer.hash:08x} at {answer.hash_revision} compact {answer.compact_revision}"
+            yield (
+                f"{response.hash:08x} at {response.hash_revision} compact "
+                f"{response.compact_revision}"
+            )
 
     def _do_changes(self, start: str, stop: str) -> Iterator[str]:
         with self.bench.machine.view() as view:
@@ -364,8 +367,8 @@ class Script:
         txn = self.bench.store.read()
         for at, kv in txn.scan("revisions"):
             mark = " deleted" if len(at) > 16 else ""
-            place = f"{int.from_bytes(at[:8])}.{int.from_bytes(at[8:16])}"
-            yield f"{place} {_text(KeyValue.FromString(kv).key)}{mark}"
+            position = f"{int.from_bytes(at[:8])}.{int.from_bytes(at[8:16])}"
+            yield f"{position} {_text(KeyValue.FromString(kv).key)}{mark}"
         txn.close()
 
     def _do_restart(self) -> Iterator[str]:
@@ -382,9 +385,9 @@ class Script:
         yield from self._write(LeaseRevokeRequest(ID=int(number)))
 
     def _do_expire(self, term: str, *numbers: str) -> Iterator[str]:
-        plain, options = _split(list(numbers))
+        positional, options = _split(list(numbers))
         payload = expiry_payload(
-            int(term), [int(number) for number in plain], int(options.get("at", 0))
+            int(term), [int(number) for number in positional], int(options.get("at", 0))
         )
         yield from self._write(payload, CommandKind.LEASE_EXPIRE)
 
@@ -419,7 +422,7 @@ class Script:
         yield f"clock {self.bench.machine.clock_ms}"
 
     def _do_bounds(self, records: str, age_ms: str) -> Iterator[str]:
-        self.bench.config = MachineConfig(
+        self.bench.config = StateMachineConfig(
             journal_max_records=int(records), journal_max_age_ms=int(age_ms)
         )
         self.bench.reopen()
@@ -485,14 +488,16 @@ class Script:
 
     # Users
 
-    def _do_as(self, who: str, *words: str, below: list[str] | None = None) -> Iterator[str]:
-        name, _, at = who.partition("@")
+    def _do_as(self, principal: str, *words: str, below: list[str] | None = None) -> Iterator[str]:
+        name, _, at = principal.partition("@")
         at = at or str(self.bench.machine.auth.revision)
-        self.bench.asker = MEMBER if who == "member" else Asker(Proof.LOGIN, name, int(at))
+        self.bench.principal = (
+            MEMBER if principal == "member" else Principal(AuthMethod.LOGIN, name, int(at))
+        )
         yield from self._command(list(words), below or [])
-        self.bench.asker = None
+        self.bench.principal = None
 
-    def _auth(self, change: Change, request: Any) -> Iterator[str]:
+    def _auth(self, change: AuthChange, request: Any) -> Iterator[str]:
         if not isinstance(request, bytes):
             request = request.SerializeToString()
         result = self.bench.apply(change_payload(change, request), CommandKind.AUTH_CHANGE)
@@ -501,26 +506,26 @@ class Script:
         yield f"auth revision {auth.revision} {'on' if auth.enabled else 'off'}{error}"
 
     def _do_auth(self, action: str) -> Iterator[str]:
-        yield from self._auth(Change[action.upper()], rpc_pb2.AuthEnableRequest())
+        yield from self._auth(AuthChange[action.upper()], rpc_pb2.AuthEnableRequest())
 
     def _do_user(self, action: str, name: str, role: str = "") -> Iterator[str]:
         hashed = "JDJiJA=="
         change, request = {
             "add": (
-                Change.USER_ADD,
+                AuthChange.USER_ADD,
                 rpc_pb2.AuthUserAddRequest(name=name, hashedPassword=hashed),
             ),
-            "delete": (Change.USER_DELETE, rpc_pb2.AuthUserDeleteRequest(name=name)),
+            "delete": (AuthChange.USER_DELETE, rpc_pb2.AuthUserDeleteRequest(name=name)),
             "password": (
-                Change.USER_CHANGE_PASSWORD,
+                AuthChange.USER_CHANGE_PASSWORD,
                 rpc_pb2.AuthUserChangePasswordRequest(name=name, hashedPassword=hashed),
             ),
             "grant": (
-                Change.USER_GRANT_ROLE,
+                AuthChange.USER_GRANT_ROLE,
                 rpc_pb2.AuthUserGrantRoleRequest(user=name, role=role),
             ),
             "revoke": (
-                Change.USER_REVOKE_ROLE,
+                AuthChange.USER_REVOKE_ROLE,
                 rpc_pb2.AuthUserRevokeRoleRequest(name=name, role=role),
             ),
         }[action]
@@ -532,22 +537,22 @@ class Script:
             request.perm.permType = _PERMISSIONS[words[0]]
             request.perm.key = _bytes(words[1])
             request.perm.range_end = _bytes(words[2]) if len(words) > 2 else b""
-            yield from self._auth(Change.ROLE_GRANT_PERMISSION, request)
+            yield from self._auth(AuthChange.ROLE_GRANT_PERMISSION, request)
         elif action == "forbid":
             key, end = _bytes(words[0]), _bytes(words[1]) if len(words) > 1 else b""
             revoked = rpc_pb2.AuthRoleRevokePermissionRequest(role=name, key=key, range_end=end)
-            yield from self._auth(Change.ROLE_REVOKE_PERMISSION, revoked)
+            yield from self._auth(AuthChange.ROLE_REVOKE_PERMISSION, revoked)
         elif action == "add":
-            yield from self._auth(Change.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name=name))
+            yield from self._auth(AuthChange.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name=name))
         else:
-            yield from self._auth(Change.ROLE_DELETE, rpc_pb2.AuthRoleDeleteRequest(role=name))
+            yield from self._auth(AuthChange.ROLE_DELETE, rpc_pb2.AuthRoleDeleteRequest(role=name))
 
     def _do_token(self, action: str, name: str, user: str = "") -> Iterator[str]:
         if action == "create":
             packed = msgpack.packb([name, user, name.encode().ljust(32)])
-            yield from self._auth(Change.TOKEN_CREATE, packed)
+            yield from self._auth(AuthChange.TOKEN_CREATE, packed)
         else:
-            yield from self._auth(Change.TOKEN_REVOKE, msgpack.packb(name))
+            yield from self._auth(AuthChange.TOKEN_REVOKE, msgpack.packb(name))
 
     def _do_login(self, name: str, at: str = "") -> Iterator[str]:
         at = at or str(self.bench.machine.auth.revision)
@@ -583,36 +588,36 @@ class Script:
 
 def _changes(changes: Any) -> Iterator[str]:
     for change in changes:
-        place = f"event {change.revision}.{change.sub}"
+        position = f"event {change.revision}.{change.sub}"
         kv = KeyValue.FromString(change.kv)
         if change.kind == PUT:
             created = " created" if change.created else ""
-            yield f"{place} put {_pair(kv)}{created}"
+            yield f"{position} put {_pair(kv)}{created}"
         else:
             assert kv.mod_revision == change.revision, "a delete event must carry its revision"
-            yield f"{place} delete {_text(kv.key)}"
+            yield f"{position} delete {_text(kv.key)}"
 
 
-def _answer(request: Any, body: bytes) -> Iterator[str]:
+def _format_response(request: Any, body: bytes) -> Iterator[str]:
     match request:
         case RangeRequest():
-            answer = RangeResponse.FromString(body)
-            more = " more" if answer.more else ""
-            yield f"count {answer.count}{more}"
-            yield from (f"  {_pair(kv)}" for kv in answer.kvs)
+            response = RangeResponse.FromString(body)
+            more = " more" if response.more else ""
+            yield f"count {response.count}{more}"
+            yield from (f"  {_pair(kv)}" for kv in response.kvs)
         case PutRequest():
-            answer = PutResponse.FromString(body)
-            if answer.HasField("prev_kv"):
-                yield f"prev {_pair(answer.prev_kv)}"
+            response = PutResponse.FromString(body)
+            if response.HasField("prev_kv"):
+                yield f"prev {_pair(response.prev_kv)}"
         case DeleteRangeRequest():
-            answer = DeleteRangeResponse.FromString(body)
-            yield f"deleted {answer.deleted}"
-            yield from (f"prev {_pair(kv)}" for kv in answer.prev_kvs)
+            response = DeleteRangeResponse.FromString(body)
+            yield f"deleted {response.deleted}"
+            yield from (f"prev {_pair(kv)}" for kv in response.prev_kvs)
         case TxnRequest():
-            yield from _txn_answer(TxnResponse.FromString(body))
+            yield from _format_txn_response(TxnResponse.FromString(body))
         case LeaseGrantRequest():
-            answer = LeaseGrantResponse.FromString(body)
-            yield f"lease {answer.ID} ttl={answer.TTL}"
+            response = LeaseGrantResponse.FromString(body)
+            yield f"lease {response.ID} ttl={response.TTL}"
         case AlarmRequest():
             for alarm in AlarmResponse.FromString(body).alarms:
                 yield f"reported member {alarm.memberID} alarm {alarm.alarm}"
@@ -620,7 +625,7 @@ def _answer(request: Any, body: bytes) -> Iterator[str]:
             assert not body, f"unexpected response body: {body!r}"
 
 
-_ANSWERED = {
+_REQUEST_BY_RESPONSE = {
     "response_range": RangeRequest(),
     "response_put": PutRequest(),
     "response_delete_range": DeleteRangeRequest(),
@@ -628,12 +633,12 @@ _ANSWERED = {
 }
 
 
-def _txn_answer(answer: TxnResponse) -> Iterator[str]:
-    yield "succeeded" if answer.succeeded else "failed"
-    for response in answer.responses:
+def _format_txn_response(txn_response: TxnResponse) -> Iterator[str]:
+    yield "succeeded" if txn_response.succeeded else "failed"
+    for response in txn_response.responses:
         kind = response.WhichOneof("response")
         inner = getattr(response, kind)
         yield f"- {kind.removeprefix('response_')} rev {inner.header.revision}"
         inner.ClearField("header")
         body = inner.SerializeToString()
-        yield from (f"  {line}" for line in _answer(_ANSWERED[kind], body))
+        yield from (f"  {line}" for line in _format_response(_REQUEST_BY_RESPONSE[kind], body))

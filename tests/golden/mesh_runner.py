@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.mesh.envoy.askers import Asker
+from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.resources import Reference, Resource, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.model import AnyDocument
@@ -23,24 +23,26 @@ _MAPS = ("json_format", "typed_per_filter_config", "context_extensions", "polici
 SUFFIX = ".svc.cluster.local"
 
 
-def told(
+def render(
     documents: Iterable[AnyDocument],
     services: Mapping[ServiceName, Any],
-    askers: Mapping[str, Asker],
+    clients: Mapping[str, XdsClient],
     first: Mapping[str, Iterable[Reference]] | None = None,
 ) -> str:
     """Returns each proxy's resources as YAML. `first` names additional resources that a proxy
     requests."""
     documents = list(documents)
     found = {}
-    for name, asker in askers.items():
+    for name, client in clients.items():
         more = (first or {}).get(name, ())
-        usual = _everything(Translation(Policies([]), services), asker, more) if documents else {}
-        now = _everything(Translation(Policies(documents), services), asker, more)
+        defaults = (
+            _everything(Translation(Policies([]), services), client, more) if documents else {}
+        )
+        now = _everything(Translation(Policies(documents), services), client, more)
         cut = {}
         for key, (kind, value) in now.items():
-            plain = usual.get(key) or usual.get(_like(key)) or (kind, {})
-            if (left := _cut(value, plain[1])) not in (None, {}):
+            plain = defaults.get(key) or defaults.get(_like(key)) or (kind, {})
+            if (left := _difference(value, plain[1])) not in (None, {}):
                 cut[key] = left
         if cut:
             found[name] = cut
@@ -49,22 +51,22 @@ def told(
 
 
 def _everything(
-    translation: Translation, asker: Asker, more: Iterable[Reference]
+    translation: Translation, client: XdsClient, more: Iterable[Reference]
 ) -> dict[str, tuple[ResourceType, Any]]:
     """Returns all resources of a client by short name."""
     found: dict[str, tuple[ResourceType, Any]] = {}
-    ahead = [*translation.own(asker), *more]
-    while ahead:
-        kind, name = ahead.pop(0)
-        answer = translation.answer(kind, name, asker)
+    pending = [*translation.own(client), *more]
+    while pending:
+        kind, name = pending.pop(0)
+        result = translation.build(kind, name, client)
         short = f"{kind.name.lower()} {name}".replace(SUFFIX, "")
-        if answer.resource and short not in found:
-            found[short] = (kind, _plain(answer.resource))
-            ahead = [*answer.refers_to, *ahead]
+        if result.resource and short not in found:
+            found[short] = (kind, _to_yaml(result.resource))
+            pending = [*result.refers_to, *pending]
     return found
 
 
-def _plain(resource: Resource) -> Any:
+def _to_yaml(resource: Resource) -> Any:
     """Converts a resource to YAML types."""
     from envoy.config.cluster.v3.cluster_pb2 import Cluster
     from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
@@ -86,12 +88,12 @@ def _plain(resource: Resource) -> Any:
 def _endpoints(message: Any) -> Iterator[str]:
     """Formats each endpoint as one line with its address, priority and locality weight."""
     for group in message.endpoints:
-        place = f"{group.locality.region}/{group.locality.zone}"
+        locality = f"{group.locality.region}/{group.locality.zone}"
         for each in group.lb_endpoints:
             at = each.endpoint.address.socket_address
             weight = group.load_balancing_weight.value
             address = f"{at.address}:{at.port_value}"
-            yield f"{place} {address}, priority {group.priority}, weight {weight}"
+            yield f"{locality} {address}, priority {group.priority}, weight {weight}"
 
 
 def _tidy(value: Any) -> Any:
@@ -112,20 +114,24 @@ def _like(key: str) -> str:
     return known if len(parts) == 4 and parts[2] else f"{parts[0]}|8080||payment.shop"
 
 
-def _cut(value: Any, usual: Any) -> Any:
+def _difference(value: Any, defaults: Any) -> Any:
     """Returns the differences, or None if there are none."""
-    if value == usual:
+    if value == defaults:
         return None
-    if isinstance(value, dict) and isinstance(usual, dict):
-        kept = {key: _cut(each, usual.get(key)) for key, each in value.items()}
-        gone = dict.fromkeys(key for key in usual if key not in value and key != "name")
-        return {key: each for key, each in kept.items() if each is not None} | gone
-    if isinstance(value, list) and isinstance(usual, list) and _has_parts(value):
-        kept = [_cut(each, _alike(each, usual)) for each in value if each not in usual]
+    if isinstance(value, dict) and isinstance(defaults, dict):
+        changed = {key: _difference(each, defaults.get(key)) for key, each in value.items()}
+        removed = dict.fromkeys(key for key in defaults if key not in value and key != "name")
+        return {key: each for key, each in changed.items() if each is not None} | removed
+    if isinstance(value, list) and isinstance(defaults, list) and _has_parts(value):
+        changed = [
+            _difference(each, _alike(each, defaults)) for each in value if each not in defaults
+        ]
         names = {each.get("name") for each in value}
-        gone = [{"removed": each["name"]} for each in usual if each.get("name") not in names]
+        removed = [{"removed": each["name"]} for each in defaults if each.get("name") not in names]
         # Both chains of a listener have the same filters.
-        return [each for at, each in enumerate(kept) if each not in kept[:at]] + gone * (not kept)
+        return [each for at, each in enumerate(changed) if each not in changed[:at]] + removed * (
+            not changed
+        )
     return value
 
 

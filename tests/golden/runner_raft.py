@@ -265,10 +265,10 @@ class RaftScript:
         yield from ()
 
     def _do_learn(self, number: str, other: str) -> Iterator[str]:
-        asking, asked = self._node(number), self._node(other)
-        last = asking.last_index
-        index, term = asked.committed_within(last, asking.term_at(last) or 0)
-        asking.learn_commit(index, term)
+        requester, source = self._node(number), self._node(other)
+        last = requester.last_index
+        index, term = source.committed_within(last, requester.term_at(last) or 0)
+        requester.learn_commit(index, term)
         yield f"n{other} knows that {index}/{term} is committed"
 
     def _do_read(self, number: str, context: str) -> Iterator[str]:
@@ -296,8 +296,8 @@ class RaftScript:
     def _do_fetch(self, number: str) -> Iterator[str]:
         """Serves pending fetches with one entry each, so that the trace shows every step."""
         m = self._member(number)
-        wanted, m.to_fetch = m.to_fetch, []
-        for fetch in wanted:
+        fetches, m.to_fetch = m.to_fetch, []
+        for fetch in fetches:
             at = fetch.first - m.base[0] - 1
             m.node.fetched(fetch, m.entries[at : at + 1] if at >= 0 else [])
         yield from ()
@@ -379,18 +379,18 @@ class RaftScript:
         m.node.applied_to(m.applied)
         yield from ()
 
-    def _do_feed(self, number: str, most: str) -> Iterator[str]:
-        self._node(number).feed_learners(int(most))
+    def _do_feed(self, number: str, limit: str) -> Iterator[str]:
+        self._node(number).feed_learners(int(limit))
         yield from ()
 
     def _do_follow(self, number: str, other: str) -> Iterator[str]:
-        asking, asked = self._node(number), self._node(other)
-        found = asked.committed_behind(int(number), asking.commit_index, asking.term)
+        requester, source = self._node(number), self._node(other)
+        found = source.committed_behind(int(number), requester.commit_index, requester.term)
         if found is None:
             yield f"n{other} gives nothing"
         else:
             yield message_text(found)
-            asking.take_committed(found)
+            requester.take_committed(found)
 
     def _do_go(self, number: str) -> Iterator[str]:
         m = self._member(number)
@@ -443,8 +443,8 @@ class RaftScript:
         yield from ()
 
     def _remove(self, picked: list[Message]) -> None:
-        gone = set(map(id, picked))
-        self.wire = [message for message in self.wire if id(message) not in gone]
+        removed_ids = set(map(id, picked))
+        self.wire = [message for message in self.wire if id(message) not in removed_ids]
 
     def _do_cut(self, one: str, other: str) -> Iterator[str]:
         self.cuts.add(frozenset((int(one), int(other))))

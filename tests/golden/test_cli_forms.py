@@ -70,7 +70,7 @@ PERMISSIONS = [
         (7, b"x", b""),
     )
 ]
-ANSWERS: dict[str, tuple[Any, dict[str, Any]]] = {
+RESPONSES: dict[str, tuple[Any, dict[str, Any]]] = {
     "get": (RANGE, {}),
     "put": (PUT, {}),
     "del": (DELETE, {}),
@@ -128,12 +128,12 @@ ANSWERS: dict[str, tuple[Any, dict[str, Any]]] = {
 
 def execute(command: str) -> Iterator[str]:
     form, *hexed, kind = command.split()
-    answer, details = ANSWERS[kind]
+    response, details = RESPONSES[kind]
     out = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
     with contextlib.redirect_stdout(out):
         try:
             printer = Printer(form, hex=bool(hexed))
-            printer.show(kind, answer, **(details if form == "simple" else {}))
+            printer.show(kind, response, **(details if form == "simple" else {}))
         except CliError as error:
             yield f"rejected, exit {error.code}: {error.message}"
     raw = out.buffer.getvalue()  # type: ignore[attr-defined]  # it is the BytesIO from above
@@ -149,4 +149,4 @@ def test_output_formats(path: Path) -> None:
 def test_every_file_covers_every_response_kind() -> None:
     for path in FILES:
         text = path.read_text()
-        assert [kind for kind in ANSWERS if f" {kind}\n" not in text] == [], path
+        assert [kind for kind in RESPONSES if f" {kind}\n" not in text] == [], path

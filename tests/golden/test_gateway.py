@@ -16,16 +16,16 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.askers import asker_of_node
+from kvstore.mesh.envoy.askers import client_of_node
 from kvstore.mesh.envoy.gateway import key_in_url, keys
 from kvstore.mesh.names import Scope
 from kvstore.mesh.reading import read
-from tests.golden.mesh_runner import told
+from tests.golden.mesh_runner import render
 from tests.support import gateways
 from tests.support.sample_mesh import instance, services
 
 FILES = sorted((Path(__file__).parent / "gateway").glob("*.yaml"))
-TOLD = "\n# expected\n"
+SEPARATOR = "\n# expected\n"
 SECURE = {"at": "0.0.0.0:8443", "certificate": "/etc/own/cert.pem", "key": "/etc/own/key.pem"}
 SHOP = services(
     instance("payment", 1, "eu/a", "v1"),
@@ -41,12 +41,12 @@ def test_gateway_resources(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # tests/compat/test_gateway_keys.py runs this one.
     monkeypatch.setattr(key_in_url, "_SCRIPT", Template("(the script for keys in URLs)"))
     before = path.read_text()
-    documents, _, _ = before.partition(TOLD)
+    documents, _, _ = before.partition(SEPARATOR)
     found = read(documents, path.name, Scope("shop"))
     assert not found.problems, "\n".join(map(str, found.problems))
-    node = gateways.told("0.0.0.0:8080", *([SECURE] if found.documents else []))
-    asker = asker_of_node("shop/gateway/1", {"kvstore": node | {"reads_reports": True}})
-    after = documents + TOLD + told(found.documents, SHOP, {"gateway": asker})
+    node = gateways.gateway_metadata("0.0.0.0:8080", *([SECURE] if found.documents else []))
+    client = client_of_node("shop/gateway/1", {"kvstore": node | {"reads_reports": True}})
+    after = documents + SEPARATOR + render(found.documents, SHOP, {"gateway": client})
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         path.write_text(after)
         return

@@ -18,12 +18,12 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.names import Scope
 from kvstore.mesh.reading import read
-from tests.golden.mesh_runner import told
+from tests.golden.mesh_runner import render
 from tests.support.sample_mesh import SHOP, sidecar
 
 FILES = sorted((Path(__file__).parent / "mesh").glob("*.yaml"))
-TOLD = "\n# expected\n"
-ASKERS = {
+SEPARATOR = "\n# expected\n"
+CLIENTS = {
     "order": sidecar(
         "order",
         calls={
@@ -44,11 +44,11 @@ ONE_CALL = sidecar("order", calls={"payment": "127.1.0.1:8080"})
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_sidecar_resources(path: Path) -> None:
     before = path.read_text()
-    documents, _, _ = before.partition(TOLD)
+    documents, _, _ = before.partition(SEPARATOR)
     found = read(documents, path.name, Scope("shop"))
-    assert not found.mistakes, "\n".join(map(str, found.mistakes))
-    askers = ASKERS if found.documents else {"order": ONE_CALL}
-    after = documents + TOLD + told(found.documents, SHOP, askers)
+    assert not found.errors, "\n".join(map(str, found.errors))
+    clients = CLIENTS if found.documents else {"order": ONE_CALL}
+    after = documents + SEPARATOR + render(found.documents, SHOP, clients)
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         path.write_text(after)
         return

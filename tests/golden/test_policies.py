@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mesh.proxies import Proxy, Refused, Taken
+from kvstore.mesh.proxies import Proxy, RejectedResource, ResourceStatus
 from tests.golden.runner import check
 from tests.support.member_thread import MemberThread, member_thread
 
@@ -24,13 +24,13 @@ ROUTES = "outbound|8080|payment.default.svc.cluster.local"
 
 def proxies() -> list[Proxy]:
     """Returns two proxies that call payment. The second has rejected its latest routes."""
-    refused = Refused(
+    refused = RejectedResource(
         "routes", ROUTES, "route: unknown cluster", ("VirtualService default/payment",)
     )
     return [
         Proxy(
             f"default/order/order-{number}", "envoy 1.40.2", "10.0.0.1:1", "", 0, 9,
-            (Taken("routes", ROUTES, version, version == "b"),),
+            (ResourceStatus("routes", ROUTES, version, version == "b"),),
             (refused,) if version == "a" else (), (),
         )
         for number, version in enumerate("ba", 1)

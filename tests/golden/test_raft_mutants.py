@@ -120,7 +120,7 @@ def campaigns_during_an_installation() -> Patches:
     "node_with_a_stalled_disk_neither_campaigns_nor_grants_pre_votes",
     "failed_transfer_is_retried_with_the_next_target",
 )
-def takes_no_notice_of_a_disk_that_hangs() -> Patches:
+def ignores_a_stalled_disk() -> Patches:
     return [patch.object(State, "disk_hangs", False)]
 
 
@@ -135,7 +135,7 @@ def counts_confirmations_of_any_round() -> Patches:
 
 
 @mutant("paused_leader_read_fails_with_leader_change", "read_is_confirmed_by_a_quorum")
-def answers_reads_without_a_round() -> Patches:
+def serves_reads_without_a_quorum() -> Patches:
     original = reads._begin_round
 
     def begin(state: State) -> None:
@@ -152,7 +152,7 @@ def answers_reads_without_a_round() -> Patches:
     "vote_request_is_sent_only_after_own_vote_is_on_disk",
     "snapshot_is_acknowledged_only_after_it_is_installed",
 )
-def sends_promises_at_once() -> Patches:
+def sends_replies_before_persisting() -> Patches:
     def promise(self: State, message: Message, index: int = 0) -> None:
         self.now.append(message)
 
@@ -160,7 +160,7 @@ def sends_promises_at_once() -> Patches:
 
 
 @mutant("held_reply_of_an_older_term_is_never_sent")
-def releases_promises_of_an_older_term() -> Patches:
+def sends_held_replies_of_an_older_term() -> Patches:
     class Forgiving(int):
         def __eq__(self, other: object) -> bool:
             return True
@@ -176,7 +176,7 @@ def releases_promises_of_an_older_term() -> Patches:
 
 
 @mutant("leader_does_not_count_itself_before_its_write_ends")
-def leader_counts_itself_at_once() -> Patches:
+def leader_counts_itself_before_persisting() -> Patches:
     original = replication.flush_appends
 
     def flush(state: State) -> None:
@@ -187,7 +187,7 @@ def leader_counts_itself_at_once() -> Patches:
 
 
 @mutant("own_vote_counts_only_after_persist")
-def candidate_counts_itself_at_once() -> Patches:
+def candidate_counts_itself_before_persisting() -> Patches:
     original = State.become_candidate
 
     def become(self: State) -> None:
@@ -240,7 +240,7 @@ def votes_twice() -> Patches:
 
 
 @mutant("learner_grants_vote_requests")
-def learner_refuses_votes() -> Patches:
+def learner_ignores_vote_requests() -> Patches:
     original = election.handle_vote
 
     def handle(state: State, message: RequestVote) -> None:
@@ -255,7 +255,7 @@ def learner_refuses_votes() -> Patches:
     "vote_request_is_ignored_while_a_leader_is_active",
 )
 def ignores_the_leaders_lease() -> Patches:
-    return [patch.object(State, "hears_leader", lambda self: False)]
+    return [patch.object(State, "has_active_leader", lambda self: False)]
 
 
 @mutant(
@@ -263,13 +263,13 @@ def ignores_the_leaders_lease() -> Patches:
     "lower_term_pre_vote_is_rejected_with_the_term",
     "old_leader_learns_the_new_term_from_a_heartbeat_reply",
 )
-def is_silent_to_lower_terms() -> Patches:
-    return [patch.object(core, "_answer_lower_term", lambda state, message: None)]
+def ignores_lower_terms() -> Patches:
+    return [patch.object(core, "_reply_to_lower_term", lambda state, message: None)]
 
 
 @mutant("stale_acknowledgement_of_an_older_term_is_not_counted")
 def counts_acknowledgements_of_any_term() -> Patches:
-    original = core._answer_lower_term
+    original = core._reply_to_lower_term
 
     def answer(state: State, message: Message) -> None:
         leads = state.role is Role.LEADER and message.sender in state.progress
@@ -278,7 +278,7 @@ def counts_acknowledgements_of_any_term() -> Patches:
         else:
             original(state, message)
 
-    return [patch.object(core, "_answer_lower_term", answer)]
+    return [patch.object(core, "_reply_to_lower_term", answer)]
 
 
 @mutant("removed_node_cannot_disturb_the_rest")
@@ -301,7 +301,7 @@ def gives_no_useful_hint() -> Patches:
 
 
 @mutant("removed_leader_leads_until_the_others_know")
-def removed_leader_leaves_at_once() -> Patches:
+def removed_leader_steps_down_immediately() -> Patches:
     original = membership.switch_conf
 
     def switch(state: State, conf: Any) -> None:
@@ -346,17 +346,17 @@ def installs_while_entries_are_applied() -> Patches:
 
 
 @mutant("removing_a_slow_voter_commits_pending_entries")
-def forgets_to_look_again_after_a_removal() -> Patches:
+def skips_commit_check_after_a_removal() -> Patches:
     return [patch.object(membership, "commit_by_counting", lambda state: None)]
 
 
 @mutant("smaller_configuration_can_complete_a_read")
-def forgets_reads_after_a_removal() -> Patches:
+def skips_read_check_after_a_removal() -> Patches:
     return [patch.object(membership, "check_round", lambda state: None)]
 
 
 @mutant("transfer_is_aborted_after_an_election_timeout")
-def never_gives_a_transfer_up() -> Patches:
+def never_aborts_a_transfer() -> Patches:
     return [patch.object(timers, "give_up_late_transfer", lambda state: None)]
 
 
@@ -391,5 +391,5 @@ def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with ExitStack() as stack:
         for context in build():
             stack.enter_context(context)
-        unnoticed = [trace for trace in traces if not fails(trace)]
-    assert not unnoticed, f"{name} is not detected by {unnoticed}"
+        undetected = [trace for trace in traces if not fails(trace)]
+    assert not undetected, f"{name} is not detected by {undetected}"

@@ -15,7 +15,7 @@ import pytest
 from kvstore.cli.gotext import to_json
 from kvstore.cli.rows import ascii_table
 from kvstore.cli.services import shapes, views
-from kvstore.cli.services.columns import Cell, Look, columns, plain
+from kvstore.cli.services.columns import Cell, Style, columns, sanitize
 from kvstore.client.registry.values import Settings
 from kvstore.client.registry.values import to_json as instance_json
 from tests.golden.runner import check
@@ -23,35 +23,35 @@ from tests.support import sample_services as sample
 
 FILES = sorted((Path(__file__).parent / "services").glob("*.txt"))
 NOW = sample.NOW_MS
-VIEWS: dict[str, Callable[[], tuple[views.View, Iterable[str]]]] = {
-    "services": lambda: (views.services(sample.SERVICES), views.about_services(sample.SERVICES)),
+VIEWS: dict[str, Callable[[], tuple[views.TableView, Iterable[str]]]] = {
+    "services": lambda: (views.services(sample.SERVICES), views.service_notes(sample.SERVICES)),
     "instances": lambda: (
         views.instances(sample.INSTANCES, NOW),
-        views.about_instances(sample.PAYMENT, sample.INSTANCES),
+        views.instance_notes(sample.PAYMENT, sample.INSTANCES),
     ),
     "no_instances": lambda: (
-        views.instances(sample.NOBODY, NOW),
-        views.about_instances(sample.SHOP, sample.NOBODY),
+        views.instances(sample.NO_INSTANCES, NOW),
+        views.instance_notes(sample.SHOP, sample.NO_INSTANCES),
     ),
     "status": lambda: (views.details(sample.SET, NOW), ()),
-    "guards": lambda: (views.guards([(sample.PAYMENT, sample.GUARD)]), ()),
+    "guards": lambda: (views.self_preservation_table([(sample.PAYMENT, sample.GUARD)]), ()),
     "history": lambda: (views.events(sample.HISTORY, with_service=False), ()),
     "history_of_all": lambda: (views.events(sample.HISTORY, with_service=True), ()),
     "then": lambda: (views.past(sample.THEN, NOW), ()),
     "settings": lambda: (views.settings(sample.SETTINGS, stored=True), ()),
     "defaults": lambda: (views.settings(Settings(), stored=False), ()),
-    "acknowledged": lambda: (views.View((), []), views.acknowledged(sample.ACKNOWLEDGED)),
+    "acknowledged": lambda: (views.TableView((), []), views.acknowledged(sample.ACKNOWLEDGED)),
 }
 JSON: dict[str, Callable[[], Any]] = {
     "services": lambda: shapes.summaries(sample.SERVICES),
     "instances": lambda: shapes.instances(sample.INSTANCES),
-    "no_instances": lambda: shapes.instances(sample.NOBODY),
+    "no_instances": lambda: shapes.instances(sample.NO_INSTANCES),
     "status": lambda: instance_json(sample.SET),
     "watch": lambda: shapes.event(sample.UNHEALTHY),
     "snapshot": lambda: shapes.event(sample.REGISTERED, snapshot=True),
-    "guards": lambda: [shapes.guard(sample.PAYMENT, sample.GUARD)],
-    "history": lambda: shapes.history(sample.HISTORY, then=False),
-    "then": lambda: shapes.history(sample.THEN, then=True),
+    "guards": lambda: [shapes.self_preservation(sample.PAYMENT, sample.GUARD)],
+    "history": lambda: shapes.history(sample.HISTORY, point_in_time=False),
+    "then": lambda: shapes.history(sample.THEN, point_in_time=True),
     "explanation": lambda: shapes.explanation(sample.EXPLANATION),
     "deregistered": lambda: shapes.deregistered(sample.DEREGISTERED),
     "drained": lambda: shapes.drained(sample.DRAINED),
@@ -61,7 +61,7 @@ JSON: dict[str, Callable[[], Any]] = {
 
 def execute(command: str) -> Iterator[str]:
     form, *width, kind = command.split()
-    look = Look(colours=bool(width), width=int(width[0]) if width else 0)
+    style = Style(colors=bool(width), width=int(width[0]) if width else 0)
     if form == "json":
         # Indented for readable diffs; the real output is compact.
         value = JSON[kind]()
@@ -70,20 +70,20 @@ def execute(command: str) -> Iterator[str]:
             yield f"|{line}"
     elif kind == "explanation":
         for line in views.explanation(sample.EXPLANATION, NOW):
-            yield f"|{look.paint(plain(line.text), line.colour)}".replace("\x1b", "ESC")
+            yield f"|{style.colorize(sanitize(line.text), line.colour)}".replace("\x1b", "ESC")
     else:
-        yield from _table(form, kind, look)
+        yield from _table(form, kind, style)
 
 
-def _table(form: str, kind: str, look: Look) -> Iterator[str]:
-    view, remarks = VIEWS[kind]()
+def _table(form: str, kind: str, style: Style) -> Iterator[str]:
+    view, notes = VIEWS[kind]()
     if view.rows and form == "table":
-        rows = [[plain(c.text if isinstance(c, Cell) else c) for c in row] for row in view.rows]
+        rows = [[sanitize(c.text if isinstance(c, Cell) else c) for c in row] for row in view.rows]
         yield from (f"|{line}" for line in ascii_table(view.headings, rows))
     elif view.rows:
-        lines = columns(view.headings, view.rows, look)
+        lines = columns(view.headings, view.rows, style)
         yield from (f"|{line}".replace("\x1b", "ESC") for line in lines)
-    yield from (f"stderr|{remark}" for remark in remarks)
+    yield from (f"stderr|{remark}" for remark in notes)
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
@@ -92,6 +92,6 @@ def test_output_formats(path: Path) -> None:
 
 
 def test_files_cover_every_response_kind() -> None:
-    texts = {path.stem: path.read_text() for path in FILES}
-    assert [kind for kind in VIEWS if f"simple {kind}\n" not in texts["simple"]] == []
-    assert [kind for kind in JSON if f"json {kind}\n" not in texts["json"]] == []
+    contents = {path.stem: path.read_text() for path in FILES}
+    assert [kind for kind in VIEWS if f"simple {kind}\n" not in contents["simple"]] == []
+    assert [kind for kind in JSON if f"json {kind}\n" not in contents["json"]] == []

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.services.board import Board
+from kvstore.cli.services.board import TopModel
 from kvstore.cli.services.frame import Size, draw
-from kvstore.cli.services.sight import Sight, pressed, visible
+from kvstore.cli.services.sight import TopState, handle_key, visible
 from kvstore.client.registry.answers import RegistryHeader, Update
 from kvstore.client.registry.values import InstanceEvent, Reason, Status
 from tests.golden.runner import check
@@ -31,7 +31,7 @@ RECOVERED = replace(sample.DOWN, status=Status.UP, silent=False, routable=True)
 BACK = Reason("recovered", "heartbeats resumed")
 UPDATES = {
     "first": Update(
-        sample.HEADER, 38, is_snapshot=True, snapshot=(*sample.EVERYONE, *CART, BILLING)
+        sample.HEADER, 38, is_snapshot=True, snapshot=(*sample.ALL_INSTANCES, *CART, BILLING)
     ),
     "nothing": Update(sample.HEADER, 38, is_snapshot=True),
     "recovered": Update(
@@ -47,12 +47,12 @@ UPDATES = {
 }
 
 
-class Person:
+class Terminal:
     """A simulated terminal session."""
 
     def __init__(self) -> None:
-        self.board = Board()
-        self.sight = Sight()
+        self.board = TopModel()
+        self.state = TopState()
         self.size = Size(80, 20)
 
     def execute(self, command: str) -> Iterator[str]:
@@ -64,17 +64,17 @@ class Person:
                 self.board.apply(UPDATES[words[0]], NOW)
             case "keys":
                 for key in words:
-                    seen = visible(self.board.rows(), self.sight)
-                    self.sight = pressed(self.sight, {"slash": "/"}.get(key, key), seen)
+                    seen = visible(self.board.rows(), self.state)
+                    self.state = handle_key(self.state, {"slash": "/"}.get(key, key), seen)
             case "draw":
-                colours = bool(words)
-                picture = draw(self.board, self.sight, self.size, NOW, colours=colours)
-                assert len(picture) == self.size.height
-                yield from (f"|{line}".replace("\x1b", "ESC") for line in picture)
+                colors = bool(words)
+                frame = draw(self.board, self.state, self.size, NOW, colors=colors)
+                assert len(frame) == self.size.height
+                yield from (f"|{line}".replace("\x1b", "ESC") for line in frame)
             case _:
                 raise AssertionError(command)
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_frames(path: Path) -> None:
-    check(path, Person().execute)
+    check(path, Terminal().execute)

@@ -21,7 +21,7 @@ from tests.linear.history import (
     Txn,
 )
 
-SHOWN_MAX = 12
+TABLE_ROWS_MAX = 12
 
 
 class Verdict(Enum):
@@ -31,11 +31,11 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True)
-class Finding:
+class CheckResult:
     """A verdict, with a message and the operations that demonstrate it."""
 
     verdict: Verdict
-    sentence: str = ""
+    message: str = ""
     operations: tuple[Operation, ...] = ()
 
     @property
@@ -43,22 +43,24 @@ class Finding:
         return self.verdict is Verdict.LEGAL
 
     def __str__(self) -> str:
-        lines = [f"{self.verdict.value}: {self.sentence}" if self.sentence else self.verdict.value]
+        lines = [f"{self.verdict.value}: {self.message}" if self.message else self.verdict.value]
         if self.operations:
             lines.append(table(self.operations))
         return "\n".join(lines)
 
 
-def illegal(sentence: str, *operations: Operation | None) -> Finding:
-    return Finding(Verdict.ILLEGAL, sentence, tuple(one for one in operations if one is not None))
+def illegal(message: str, *operations: Operation | None) -> CheckResult:
+    return CheckResult(
+        Verdict.ILLEGAL, message, tuple(one for one in operations if one is not None)
+    )
 
 
-LEGAL = Finding(Verdict.LEGAL)
+LEGAL = CheckResult(Verdict.LEGAL)
 
 
-def table(operations: Iterable[Operation], limit: int = SHOWN_MAX) -> str:
+def table(operations: Iterable[Operation], limit: int = TABLE_ROWS_MAX) -> str:
     """Formats up to `limit` operations as a table."""
-    shown = list(operations)[:limit]
+    listed = list(operations)[:limit]
     rows = [("client", "call", "return", "request", "response")]
     rows += [
         (
@@ -66,9 +68,9 @@ def table(operations: Iterable[Operation], limit: int = SHOWN_MAX) -> str:
             str(op.call),
             "-" if op.ret is None else str(op.ret),
             request_text(op.request),
-            answer_text(op),
+            outcome_text(op),
         )
-        for op in shown
+        for op in listed
     ]
     return aligned(rows)
 
@@ -106,13 +108,13 @@ def request_text(request: Any) -> str:
         case Delete(key, end):
             return f"delete {_span(key, end)}"
         case Txn(compares, success, failure):
-            guards = " and ".join(
+            conditions = " and ".join(
                 f"{one.target}({text(one.key)}) {one.relation} "
                 + (text(one.operand) if isinstance(one.operand, bytes) else str(one.operand))
                 for one in compares
             )
             branches = ["; ".join(request_text(one) for one in ops) for ops in (success, failure)]
-            return f"if {guards or 'true'} then {{{branches[0]}}} else {{{branches[1]}}}"
+            return f"if {conditions or 'true'} then {{{branches[0]}}} else {{{branches[1]}}}"
         case Compact(revision):
             return f"compact {revision}"
         case LeaseGrant(lease_id, ttl_s):
@@ -142,7 +144,7 @@ def response_text(response: Any) -> str:
     return " ".join(words)
 
 
-def answer_text(op: Operation) -> str:
+def outcome_text(op: Operation) -> str:
     if op.response is None:
         return f"{op.outcome.value} {op.error}".rstrip()
     return response_text(op.response)

@@ -66,8 +66,8 @@ class Plan:
 
     order: list[Planned] = field(default_factory=list)
 
-    def carry_out(self) -> Recorded:
-        return carry_out(self.order)
+    def execute(self) -> Recorded:
+        return execute(self.order)
 
 
 Hook = Callable[[int, model.Store], model.Store]
@@ -77,7 +77,7 @@ def _unchanged(_: int, store: model.Store) -> model.Store:
     return store
 
 
-def carry_out(
+def execute(
     order: Sequence[Planned], before: Hook = _unchanged, after: Hook = _unchanged
 ) -> Recorded:
     """Executes a plan and returns its history and event log.
@@ -95,9 +95,9 @@ def carry_out(
         if planned.fate == "turned down":
             op.outcome, op.error = Outcome.REFUSED, "etcdserver: too many requests"
         elif planned.fate == "done" and planned.lag:
-            _answer(op, past[-1 - min(planned.lag, len(past) - 1)])
+            _apply(op, past[-1 - min(planned.lag, len(past) - 1)])
         elif planned.fate == "done":
-            store = _answer(op, store)
+            store = _apply(op, store)
         store = after(position, store)
         if op.client != SYSTEM:
             history.append(op)
@@ -105,14 +105,14 @@ def carry_out(
     return Recorded(history, model.log_of(store))
 
 
-def _answer(op: Operation, store: model.Store) -> model.Store:
+def _apply(op: Operation, store: model.Store) -> model.Store:
     """Applies an operation and records its response, unless the client never receives one."""
-    changed, answer = model.apply(store, op.request)
+    changed, result = model.apply(store, op.request)
     if op.ret is not None:
-        if isinstance(answer, model.Refusal):
-            op.outcome, op.error = Outcome.REFUSED, answer.error
+        if isinstance(result, model.Rejection):
+            op.outcome, op.error = Outcome.REFUSED, result.error
         else:
-            op.outcome, op.response = Outcome.OK, answer
+            op.outcome, op.response = Outcome.OK, result
     return changed
 
 

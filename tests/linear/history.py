@@ -157,7 +157,7 @@ class Event:
 
 
 # The event log: every revision that changed a key, in order, with all of its events.
-Witness = Sequence[tuple[int, tuple[Event, ...]]]
+RevisionLog = Sequence[tuple[int, tuple[Event, ...]]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,19 +15,19 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 
 from tests.linear import model, revision_check, wgl
-from tests.linear.finding import Finding, Verdict, table
-from tests.linear.history import Compact, Event, Operation, Outcome, WatchRecord, Witness
+from tests.linear.finding import CheckResult, Verdict, table
+from tests.linear.history import Compact, Event, Operation, Outcome, RevisionLog, WatchRecord
 from tests.linear.models import StoreModel
 from tests.linear.settle import settle
 from tests.linear.watch_check import EventLog, faults
 
-__all__ = ("Judgement", "judge")
+__all__ = ("RunReport", "check_run")
 
-_SHOWN_MAX = 10
+_PROBLEMS_MAX = 10
 
 
 @dataclass(slots=True)
-class Judgement:
+class RunReport:
     """The violations found in a run, and counts of what was checked."""
 
     problems: list[str] = field(default_factory=list)
@@ -43,45 +43,45 @@ class Judgement:
         return not self.problems
 
     def __str__(self) -> str:
-        shown = self.problems[:_SHOWN_MAX]
-        more = len(self.problems) - len(shown)
-        return "\n".join([*shown, f"… and {more} more"] if more > 0 else shown) or "no violations"
+        listed = self.problems[:_PROBLEMS_MAX]
+        more = len(self.problems) - len(listed)
+        return "\n".join([*listed, f"… and {more} more"] if more > 0 else listed) or "no violations"
 
-    def demand(self) -> None:
+    def assert_ok(self) -> None:
         """Raises AssertionError if there is a violation or the search was inconclusive."""
         if not self.legal:
             raise AssertionError(str(self))
         assert not self.undecided, "the search reached its state limit"
 
 
-def judge(
+def check_run(
     history: Sequence[Operation],
     watches: Sequence[WatchRecord] = (),
-    witness: Witness | None = None,
+    witness: RevisionLog | None = None,
     *,
     states_max: int = wgl.STATES_MAX,
-) -> Judgement:
+) -> RunReport:
     """Checks a run. `witness` is the store's complete event log.
 
     Without the log, the search must resolve unknown outcomes, no lease with keys may have expired,
     and watches cannot be checked.
     """
     assert witness is not None or not watches, "checking watches requires the event log"
-    judgement = Judgement(
+    report = RunReport(
         operations=len(history),
         unknown=sum(op.outcome is Outcome.UNKNOWN for op in history),
         watches=len(watches),
         events=sum(len(each.events) for record in watches for each in record.responses),
     )
-    problems = judgement.problems
-    problems += _unfit(history, witness)
+    problems = report.problems
+    problems += _violated_preconditions(history, witness)
     if problems:
-        return judgement
+        return report
     with revision_check.collector_paused():
         settled = list(history) if witness is None else settle(history, witness)
-        by_revision, store = revision_check.judged(settled)
+        by_revision, store = revision_check.check_and_replay(settled)
         by_search = wgl.check(StoreModel(), settled, states_max)
-    judgement.undecided = by_search.verdict is Verdict.INCONCLUSIVE
+    report.undecided = by_search.verdict is Verdict.INCONCLUSIVE
     if by_revision.verdict is Verdict.ILLEGAL or (witness is not None and not by_revision.legal):
         problems.append(f"by revisions: {by_revision}")
     if by_search.verdict is Verdict.ILLEGAL:
@@ -90,10 +90,10 @@ def judge(
         problems.append("the two checkers disagree")
     if witness is not None:
         if store is not None:
-            problems += islice(_log_differs(store, witness), _SHOWN_MAX + 1)
+            problems += islice(_log_differs(store, witness), _PROBLEMS_MAX + 1)
         log = EventLog(witness, _compactions(history))
-        problems += islice(faults(watches, log), _SHOWN_MAX + 1)
-    return judgement
+        problems += islice(faults(watches, log), _PROBLEMS_MAX + 1)
+    return report
 
 
 def _compactions(history: Sequence[Operation]) -> list[tuple[int, int]]:
@@ -105,33 +105,33 @@ def _compactions(history: Sequence[Operation]) -> list[tuple[int, int]]:
     ]
 
 
-def _disagree(one: Finding, other: Finding) -> bool:
+def _disagree(one: CheckResult, other: CheckResult) -> bool:
     decided = Verdict.INCONCLUSIVE not in (one.verdict, other.verdict)
     return decided and one.verdict is not other.verdict
 
 
-def _log_differs(store: model.Store, witness: Witness) -> list[str]:
+def _log_differs(store: model.Store, witness: RevisionLog) -> list[str]:
     """Returns the differences between the event log and the effects of the recorded writes.
 
     Previous values are ignored, because a log does not have to include them.
     """
-    made = {revision: _bare(events) for revision, events in model.log_of(store)}
-    logged = {revision: _bare(events) for revision, events in witness}
+    produced = {revision: _without_prev(events) for revision, events in model.log_of(store)}
+    logged = {revision: _without_prev(events) for revision, events in witness}
     return [
         (
             f"revision {revision} is {logged.get(revision, 'missing')} in the event log, but the "
-            f"requests produced {made.get(revision, 'nothing')}"
+            f"requests produced {produced.get(revision, 'nothing')}"
         )
-        for revision in sorted({*made, *logged})
-        if made.get(revision) != logged.get(revision)
+        for revision in sorted({*produced, *logged})
+        if produced.get(revision) != logged.get(revision)
     ]
 
 
-def _bare(events: Sequence[Event]) -> tuple[Event, ...]:
+def _without_prev(events: Sequence[Event]) -> tuple[Event, ...]:
     return tuple(replace(event, prev=None) for event in events)
 
 
-def _unfit(history: Sequence[Operation], witness: Witness | None) -> list[str]:
+def _violated_preconditions(history: Sequence[Operation], witness: RevisionLog | None) -> list[str]:
     """Returns the preconditions that the history violates."""
     expected = 2
     for revision, _ in witness or ():

@@ -44,7 +44,7 @@ NEVER_COMPACTED = -1
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class Rejection:
     """The result of a rejected request, which leaves the store unchanged."""
 
     error: str
@@ -127,7 +127,7 @@ def empty() -> Store:
     return Store(Commit({}))
 
 
-def apply(store: Store, request: Request) -> tuple[Store, Response | Refusal]:
+def apply(store: Store, request: Request) -> tuple[Store, Response | Rejection]:
     """Returns the new store and the response. The store is unchanged if the request has no
     effect."""
     return _APPLY[type(request)](store, request)
@@ -144,24 +144,24 @@ def log_of(store: Store) -> list[tuple[int, tuple[Event, ...]]]:
     return log[::-1]
 
 
-def agrees(expected: Response, given: Response) -> bool:
+def agrees(expected: Response, actual: Response) -> bool:
     """Returns whether two responses are equal, allowing nested responses to omit their revision."""
-    if expected == given:
+    if expected == actual:
         return True
-    if not expected.parts or len(expected.parts) != len(given.parts):
+    if not expected.parts or len(expected.parts) != len(actual.parts):
         return False
     return (
-        expected.revision == given.revision
-        and expected.succeeded == given.succeeded
+        expected.revision == actual.revision
+        and expected.succeeded == actual.succeeded
         and all(
-            agrees(_told(mine, theirs), theirs)
-            for mine, theirs in zip(expected.parts, given.parts, strict=True)
+            agrees(_match_revision(mine, theirs), theirs)
+            for mine, theirs in zip(expected.parts, actual.parts, strict=True)
         )
     )
 
 
-def _told(expected: Response, given: Response) -> Response:
-    if given.revision:
+def _match_revision(expected: Response, actual: Response) -> Response:
+    if actual.revision:
         return expected
     return Response(
         0, expected.kvs, expected.count, expected.deleted, expected.succeeded, expected.parts
@@ -187,7 +187,7 @@ def read(keys: Mapping[bytes, KV], request: Range, revision: int) -> Response:
     return Response(revision, found, count)
 
 
-class _Writing:
+class _WriteTxn:
     """The uncommitted changes of one request."""
 
     __slots__ = ("base", "changes", "keys")
@@ -228,40 +228,40 @@ class _Writing:
         return self.base.then(tuple(self.changes), self.keys)
 
 
-def _refusal(store: Store, request: Put | Range | Delete) -> Refusal | None:
+def _rejection(store: Store, request: Put | Range | Delete) -> Rejection | None:
     """Returns the error for a single operation in this state, or None if it is valid."""
     if isinstance(request, Range) and request.revision > 0:
         if request.revision > store.revision:
-            return Refusal(FUTURE)
+            return Rejection(FUTURE)
         if request.revision < store.compacted:
-            return Refusal(COMPACTED)
+            return Rejection(COMPACTED)
     if isinstance(request, Put) and request.lease and request.lease not in store.leases:
-        return Refusal(LEASE_NOT_FOUND)
+        return Rejection(LEASE_NOT_FOUND)
     return None
 
 
-def _range(store: Store, request: Range) -> tuple[Store, Response | Refusal]:
-    refusal = _refusal(store, request)
-    if refusal is not None:
-        return store, refusal
+def _range(store: Store, request: Range) -> tuple[Store, Response | Rejection]:
+    rejection = _rejection(store, request)
+    if rejection is not None:
+        return store, rejection
     head = store.head
-    shown = head.at(request.revision) if request.revision > 0 else head
-    return store, read(shown.keys, request, head.revision)
+    commit = head.at(request.revision) if request.revision > 0 else head
+    return store, read(commit.keys, request, head.revision)
 
 
-def _put(store: Store, request: Put) -> tuple[Store, Response | Refusal]:
-    refusal = _refusal(store, request)
-    if refusal is not None:
-        return store, refusal
-    writing = _Writing(store.head)
-    answer = writing.put(request)
-    return Store(writing.commit(), store.compacted, store.leases), answer
+def _put(store: Store, request: Put) -> tuple[Store, Response | Rejection]:
+    rejection = _rejection(store, request)
+    if rejection is not None:
+        return store, rejection
+    write_txn = _WriteTxn(store.head)
+    response = write_txn.put(request)
+    return Store(write_txn.commit(), store.compacted, store.leases), response
 
 
-def _delete(store: Store, request: Delete) -> tuple[Store, Response | Refusal]:
-    writing = _Writing(store.head)
-    answer = writing.delete_range(request)
-    return store._replace(head=writing.commit()), answer
+def _delete(store: Store, request: Delete) -> tuple[Store, Response | Rejection]:
+    write_txn = _WriteTxn(store.head)
+    response = write_txn.delete_range(request)
+    return store._replace(head=write_txn.commit()), response
 
 
 # ---- Transactions ----
@@ -287,8 +287,8 @@ def holds(keys: Mapping[bytes, KV], compare: Compare) -> bool:
     kv = keys.get(compare.key)
     if compare.target == "value":
         return kv is not None and _RELATIONS[compare.relation](kv.value, compare.operand)
-    figure = 0 if kv is None else getattr(kv, compare.target)
-    return _RELATIONS[compare.relation](figure, compare.operand)
+    number = 0 if kv is None else getattr(kv, compare.target)
+    return _RELATIONS[compare.relation](number, compare.operand)
 
 
 def _choose(keys: Mapping[bytes, KV], txn: Txn) -> _Choice:
@@ -298,51 +298,51 @@ def _choose(keys: Mapping[bytes, KV], txn: Txn) -> _Choice:
     return _Choice(succeeded, plan)
 
 
-def _first_refusal(store: Store, choice: _Choice) -> Refusal | None:
+def _first_rejection(store: Store, choice: _Choice) -> Rejection | None:
     for one in choice.plan:
         if isinstance(one, _Choice):
-            refusal = _first_refusal(store, one)
+            rejection = _first_rejection(store, one)
         else:
-            refusal = _refusal(store, one)
-        if refusal is not None:
-            return refusal
+            rejection = _rejection(store, one)
+        if rejection is not None:
+            return rejection
     return None
 
 
-def _carry_out(writing: _Writing, choice: _Choice) -> Response:
+def _execute(write_txn: _WriteTxn, choice: _Choice) -> Response:
     parts: list[Response] = []
     for one in choice.plan:
         if isinstance(one, _Choice):
-            parts.append(_carry_out(writing, one))
+            parts.append(_execute(write_txn, one))
         elif isinstance(one, Put):
-            parts.append(writing.put(one))
+            parts.append(write_txn.put(one))
         elif isinstance(one, Delete):
-            parts.append(writing.delete_range(one))
+            parts.append(write_txn.delete_range(one))
         elif one.revision > 0:  # a historical read does not see this transaction's changes
-            parts.append(read(writing.base.at(one.revision).keys, one, writing.revision))
+            parts.append(read(write_txn.base.at(one.revision).keys, one, write_txn.revision))
         else:
-            parts.append(read(writing.keys, one, writing.revision))
-    return Response(writing.revision, succeeded=choice.succeeded, parts=tuple(parts))
+            parts.append(read(write_txn.keys, one, write_txn.revision))
+    return Response(write_txn.revision, succeeded=choice.succeeded, parts=tuple(parts))
 
 
-def _txn(store: Store, request: Txn) -> tuple[Store, Response | Refusal]:
+def _txn(store: Store, request: Txn) -> tuple[Store, Response | Rejection]:
     choice = _choose(store.head.keys, request)
-    refusal = _first_refusal(store, choice)
-    if refusal is not None:
-        return store, refusal
-    writing = _Writing(store.head)
-    answer = _carry_out(writing, choice)
-    return store._replace(head=writing.commit()), answer
+    rejection = _first_rejection(store, choice)
+    if rejection is not None:
+        return store, rejection
+    write_txn = _WriteTxn(store.head)
+    response = _execute(write_txn, choice)
+    return store._replace(head=write_txn.commit()), response
 
 
 # ---- Compaction and leases ----
 
 
-def _compact(store: Store, request: Compact) -> tuple[Store, Response | Refusal]:
+def _compact(store: Store, request: Compact) -> tuple[Store, Response | Rejection]:
     if request.revision > store.revision:
-        return store, Refusal(FUTURE)
+        return store, Rejection(FUTURE)
     if request.revision <= store.compacted:
-        return store, Refusal(COMPACTED)
+        return store, Rejection(COMPACTED)
     return store._replace(compacted=request.revision), Response(store.revision)
 
 
@@ -351,24 +351,24 @@ def attached(keys: Mapping[bytes, KV], lease_id: int) -> list[bytes]:
     return sorted(name for name, kv in keys.items() if kv.lease == lease_id)
 
 
-def _lease_grant(store: Store, request: LeaseGrant) -> tuple[Store, Response | Refusal]:
+def _lease_grant(store: Store, request: LeaseGrant) -> tuple[Store, Response | Rejection]:
     # A lease without keys can expire unobserved, so only one with keys is known to exist.
     if request.lease_id in store.leases and attached(store.head.keys, request.lease_id):
-        return store, Refusal(LEASE_EXISTS)
+        return store, Rejection(LEASE_EXISTS)
     leases = store.leases | {request.lease_id}
     return store._replace(leases=leases), Response(store.revision)
 
 
-def _lease_revoke(store: Store, request: LeaseRevoke) -> tuple[Store, Response | Refusal]:
+def _lease_revoke(store: Store, request: LeaseRevoke) -> tuple[Store, Response | Rejection]:
     if request.lease_id not in store.leases:
-        return store, Refusal(LEASE_NOT_FOUND)
-    writing = _Writing(store.head)
-    writing.delete(attached(writing.keys, request.lease_id))
-    after = store._replace(head=writing.commit(), leases=store.leases - {request.lease_id})
+        return store, Rejection(LEASE_NOT_FOUND)
+    write_txn = _WriteTxn(store.head)
+    write_txn.delete(attached(write_txn.keys, request.lease_id))
+    after = store._replace(head=write_txn.commit(), leases=store.leases - {request.lease_id})
     return after, Response(after.revision)
 
 
-_APPLY: dict[type, Callable[[Store, Any], tuple[Store, Response | Refusal]]] = {
+_APPLY: dict[type, Callable[[Store, Any], tuple[Store, Response | Rejection]]] = {
     Range: _range,
     Put: _put,
     Delete: _delete,

@@ -10,13 +10,13 @@ from tests.linear import model
 from tests.linear.history import Compact, Operation, Outcome, Range, Response, Txn
 from tests.linear.wgl import Item, item
 
-JUDGED_ERRORS = (model.COMPACTED, model.FUTURE)
+VERIFIABLE_ERRORS = (model.COMPACTED, model.FUTURE)
 
 
 # ---- Store ----
 
 
-def judged_error(op: Operation) -> bool:
+def is_verifiable_error(op: Operation) -> bool:
     """Returns whether an operation failed with an error that the model can verify.
 
     Other errors (no leader, request too large, a lease that expired unobserved) are ignored.
@@ -24,7 +24,7 @@ def judged_error(op: Operation) -> bool:
     return (
         op.outcome is Outcome.REFUSED
         and isinstance(op.request, Range | Compact)
-        and op.error in JUDGED_ERRORS
+        and op.error in VERIFIABLE_ERRORS
     )
 
 
@@ -50,52 +50,52 @@ class StoreModel:
         return model.empty()
 
     def step(self, state: model.Store, op: Operation) -> model.Store | None:
-        after, answer = model.apply(state, op.request)
-        if isinstance(answer, model.Refusal):
-            return state if op.outcome is Outcome.REFUSED and answer.error == op.error else None
+        after, result = model.apply(state, op.request)
+        if isinstance(result, model.Rejection):
+            return state if op.outcome is Outcome.REFUSED and result.error == op.error else None
         if op.outcome is Outcome.UNKNOWN:
             return after if after != state else None
-        if op.outcome is Outcome.OK and model.agrees(answer, op.response):
+        if op.outcome is Outcome.OK and model.agrees(result, op.response):
             return after
         return None
 
     def parts(self, history: Sequence[Operation]) -> list[list[Item]]:
         """Returns a single partition, because revisions are shared by all keys."""
-        births = _births(history)
+        creation_times = _creation_times(history)
         items: list[Item] = []
         for op in history:
             if op.outcome is Outcome.UNKNOWN:
                 relevant = not reads_only(op.request)
             else:
-                relevant = op.outcome is Outcome.OK or judged_error(op)
+                relevant = op.outcome is Outcome.OK or is_verifiable_error(op)
             if not relevant:
                 continue
             if may_be_stale(op.request):
-                items.append(Item(_earliest(op, births), op.ret, op))
+                items.append(Item(_earliest(op, creation_times), op.ret, op))
             else:
                 items.append(item(op))
         return [items]
 
 
-def _births(history: Sequence[Operation]) -> dict[int, int]:
+def _creation_times(history: Sequence[Operation]) -> dict[int, int]:
     """Maps each revision to the earliest call time of a successful write that could have created
     it."""
-    births: dict[int, int] = {}
+    creation_times: dict[int, int] = {}
     for op in history:
         if op.outcome is Outcome.OK and not reads_only(op.request):
             revision = op.response.revision
-            births[revision] = min(op.call, births.get(revision, op.call))
-    return births
+            creation_times[revision] = min(op.call, creation_times.get(revision, op.call))
+    return creation_times
 
 
-def _earliest(op: Operation, births: dict[int, int]) -> float:
+def _earliest(op: Operation, creation_times: dict[int, int]) -> float:
     """Returns the earliest time at which a serializable read can take effect.
 
     A read cannot precede the write that created its revision. Every valid order satisfies this, so
     the limit only shortens the search.
     """
     if op.outcome is Outcome.OK and isinstance(op.response, Response):
-        return min(op.call, births.get(op.response.revision, -inf))
+        return min(op.call, creation_times.get(op.response.revision, -inf))
     return -inf
 
 
@@ -138,10 +138,10 @@ class RegisterModel:
         return state if op.response == (state[0] if state else None) else None
 
     def parts(self, history: Sequence[Operation]) -> list[list[Item]]:
-        return [[item(op) for op in history if _tells(op, Read)]]
+        return [[item(op) for op in history if _is_relevant(op, Read)]]
 
 
-def _tells(op: Operation, reading: type) -> bool:
+def _is_relevant(op: Operation, reading: type) -> bool:
     """Returns whether an operation may have had an effect or has a response to verify."""
     if op.outcome is Outcome.UNKNOWN:
         return not isinstance(op.request, reading)
@@ -187,7 +187,7 @@ class TextMapModel:
     def parts(self, history: Sequence[Operation]) -> list[list[Item]]:
         groups: dict[str, list[Item]] = {}
         for op in history:
-            if _tells(op, Get):
+            if _is_relevant(op, Get):
                 groups.setdefault(op.request.key, []).append(item(op))
         return list(groups.values())
 

@@ -11,19 +11,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from tests.linear import model
-from tests.linear.generate import Plan, Planned, Recorded, carry_out
+from tests.linear.generate import Plan, Planned, Recorded, execute
 from tests.linear.history import Delete, Operation, Outcome, Put, Range, Response, Txn
 from tests.linear.models import may_be_stale
 from tests.linear.revision_check import writes
 from tests.sim.prng import Prng
 
-Planter = Callable[[Plan, Prng], Iterator[Recorded]]
+Injector = Callable[[Plan, Prng], Iterator[Recorded]]
 
 
-def plant(kind: str, plan: Plan, prng: Prng) -> Recorded:
+def inject(kind: str, plan: Plan, prng: Prng) -> Recorded:
     """Returns the run with one fault of this kind. Raises LookupError if no position is
     suitable."""
-    found = next(PLANTERS[kind](plan, prng), None)
+    found = next(INJECTORS[kind](plan, prng), None)
     if found is None:
         raise LookupError(f"cannot inject a {kind} into this run")
     return found
@@ -37,20 +37,20 @@ def _writer(op: Operation) -> bool:
     return _ok(op) and writes(op.request, op.response)
 
 
-def _positions(plan: Plan, prng: Prng, wanted: Callable[[Planned], bool]) -> list[int]:
+def _positions(plan: Plan, prng: Prng, predicate: Callable[[Planned], bool]) -> list[int]:
     """Returns the shuffled positions of matching operations that take effect and get a response."""
-    fitting = [
+    matching = [
         position
         for position, planned in enumerate(plan.order)
-        if planned.fate == "done" and planned.op.ret is not None and wanted(planned)
+        if planned.fate == "done" and planned.op.ret is not None and predicate(planned)
     ]
-    return prng.shuffled(fitting)
+    return prng.shuffled(matching)
 
 
 def _of(recorded: Recorded, planned: Planned) -> Operation:
     """Returns the recorded operation for a planned one, identified by client and call time."""
-    wanted = (planned.op.client, planned.op.call)
-    return next(op for op in recorded.history if (op.client, op.call) == wanted)
+    identity = (planned.op.client, planned.op.call)
+    return next(op for op in recorded.history if (op.client, op.call) == identity)
 
 
 def _is_put(planned: Planned) -> bool:
@@ -67,7 +67,7 @@ def stale_read(plan: Plan, prng: Prng) -> Iterator[Recorded]:
     With the old header, this is illegal because a client saw a later revision before the read was
     sent. With the current header, it is illegal because the keys differ at that revision.
     """
-    legal = plan.carry_out()
+    legal = plan.execute()
     states = _states(plan)
     for position in _positions(plan, prng, lambda one: isinstance(one.op.request, Range)):
         op = _of(legal, plan.order[position])
@@ -78,13 +78,13 @@ def stale_read(plan: Plan, prng: Prng) -> Iterator[Recorded]:
             _, old = model.apply(states[now - back], op.request)
             assert isinstance(old, Response)
             if prng.chance(1, 2):
-                if any(_told_before(one, op, old.revision) for one in legal.history):
-                    yield _with_answer(legal, op, old)
+                if any(_observed_before(one, op, old.revision) for one in legal.history):
+                    yield _with_response(legal, op, old)
             elif (old.kvs, old.count) != (op.response.kvs, op.response.count):
-                yield _with_answer(legal, op, replace(old, revision=now))
+                yield _with_response(legal, op, replace(old, revision=now))
 
 
-def _told_before(one: Operation, op: Operation, revision: int) -> bool:
+def _observed_before(one: Operation, op: Operation, revision: int) -> bool:
     return (
         _ok(one)
         and one.ret is not None
@@ -101,12 +101,12 @@ def _states(plan: Plan) -> dict[int, model.Store]:
         states[store.revision] = store
         return store
 
-    carry_out(plan.order, after=keep)
+    execute(plan.order, after=keep)
     return {revision: store._replace(compacted=-1) for revision, store in states.items()}
 
 
-def _with_answer(recorded: Recorded, op: Operation, answer: Response) -> Recorded:
-    changed = replace(op, response=answer)
+def _with_response(recorded: Recorded, op: Operation, response: Response) -> Recorded:
+    changed = replace(op, response=response)
     return Recorded([changed if one is op else one for one in recorded.history], recorded.witness)
 
 
@@ -116,17 +116,17 @@ def lost_write(plan: Plan, prng: Prng) -> Iterator[Recorded]:
     This is illegal because the next write is acknowledged with the same revision.
     """
     for position in _positions(plan, prng, _may_write):
-        kept: list[model.Store] = []
+        saved: list[model.Store] = []
 
         def before(at: int, store: model.Store, position: int = position) -> model.Store:
             if at == position:
-                kept.append(store)  # noqa: B023 — used within this turn of the loop
+                saved.append(store)  # noqa: B023 — used within this turn of the loop
             return store
 
         def after(at: int, store: model.Store, position: int = position) -> model.Store:
-            return kept[-1] if at == position else store  # noqa: B023 — as above
+            return saved[-1] if at == position else store  # noqa: B023 — as above
 
-        recorded = carry_out(plan.order, before, after)
+        recorded = execute(plan.order, before, after)
         lost = _of(recorded, plan.order[position])
         if _writer(lost) and any(
             op is not lost and _writer(op) and op.response.revision == lost.response.revision
@@ -143,22 +143,22 @@ def double_apply(plan: Plan, prng: Prng) -> Iterator[Recorded]:
     """
     for position in _positions(plan, prng, _is_put):
         again = position + prng.below(8)
-        made: list[int] = []
+        revisions: list[int] = []
 
         def after(
             at: int, store: model.Store, position: int = position, again: int = again
         ) -> model.Store:
             if at != again:
                 return store
-            store, answer = model.apply(store, plan.order[position].op.request)
-            if isinstance(answer, Response):
-                made.append(answer.revision)  # noqa: B023 — used within this turn of the loop
+            store, response = model.apply(store, plan.order[position].op.request)
+            if isinstance(response, Response):
+                revisions.append(response.revision)  # noqa: B023 — used within this turn of the loop
             return store
 
-        recorded = carry_out(plan.order, after=after)
-        if not made or not _ok(_of(recorded, plan.order[position])):
+        recorded = execute(plan.order, after=after)
+        if not revisions or not _ok(_of(recorded, plan.order[position])):
             continue
-        if any(_ok(op) and op.response.revision >= made[0] for op in recorded.history):
+        if any(_ok(op) and op.response.revision >= revisions[0] for op in recorded.history):
             yield recorded
 
 
@@ -181,7 +181,7 @@ def swapped_order(plan: Plan, prng: Prng) -> Iterator[Recorded]:
                 continue
             order = [*plan.order]
             order.insert(earlier, order.pop(later))
-            recorded = carry_out(order)
+            recorded = execute(order)
             ops = [_of(recorded, plan.order[earlier]), _of(recorded, plan.order[later])]
             if all(map(_writer, ops)) and ops[1].response.revision < ops[0].response.revision:
                 yield recorded
@@ -199,24 +199,24 @@ def revision_gap(plan: Plan, prng: Prng) -> Iterator[Recorded]:
                 return store
             return store._replace(head=store.head.then((), store.head.keys))
 
-        recorded = carry_out(plan.order, before)
+        recorded = execute(plan.order, before)
         if _writer(_of(recorded, plan.order[position])):
             yield recorded
 
 
 def phantom(plan: Plan, prng: Prng) -> Iterator[Recorded]:
     """Makes a read return a value that was never written."""
-    legal = plan.carry_out()
+    legal = plan.execute()
     for position in _positions(plan, prng, lambda one: isinstance(one.op.request, Range)):
         op = _of(legal, plan.order[position])
         if _ok(op) and op.response.kvs:
             kvs = list(op.response.kvs)
-            place = prng.below(len(kvs))
-            kvs[place] = replace(kvs[place], value=b"never written")
-            yield _with_answer(legal, op, replace(op.response, kvs=tuple(kvs)))
+            index = prng.below(len(kvs))
+            kvs[index] = replace(kvs[index], value=b"never written")
+            yield _with_response(legal, op, replace(op.response, kvs=tuple(kvs)))
 
 
-PLANTERS: dict[str, Planter] = {
+INJECTORS: dict[str, Injector] = {
     "stale read": stale_read,
     "lost write": lost_write,
     "double apply": double_apply,

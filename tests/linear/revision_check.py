@@ -27,7 +27,7 @@ from itertools import pairwise
 from math import inf
 
 from tests.linear import model
-from tests.linear.finding import LEGAL, Finding, Verdict, answer_text, illegal
+from tests.linear.finding import LEGAL, CheckResult, Verdict, illegal, outcome_text
 from tests.linear.history import (
     Compact,
     Delete,
@@ -40,22 +40,22 @@ from tests.linear.history import (
     Response,
     Txn,
 )
-from tests.linear.models import judged_error, may_be_stale, reads_only
+from tests.linear.models import is_verifiable_error, may_be_stale, reads_only
 
 
-def check(history: Sequence[Operation]) -> Finding:
+def check(history: Sequence[Operation]) -> CheckResult:
     """Checks a history that began on an empty store."""
-    return judged(history)[0]
+    return check_and_replay(history)[0]
 
 
-def judged(history: Sequence[Operation]) -> tuple[Finding, model.Store | None]:
+def check_and_replay(history: Sequence[Operation]) -> tuple[CheckResult, model.Store | None]:
     """Returns the result of the check and, if the history is legal, the final store."""
     chain = _Chain(history)
     with collector_paused():
         try:
-            chain.judge()
-        except _BrokenError as broken:
-            return broken.finding, None
+            chain.check()
+        except _ViolationError as broken:
+            return broken.result, None
     return LEGAL, chain.states[-1]
 
 
@@ -74,17 +74,17 @@ def writes(request: object, response: Response) -> bool:
     return False
 
 
-class _BrokenError(Exception):
+class _ViolationError(Exception):
     """Aborts the check with a result."""
 
-    def __init__(self, finding: Finding) -> None:
-        super().__init__(finding.sentence)
-        self.finding = finding
+    def __init__(self, result: CheckResult) -> None:
+        super().__init__(result.message)
+        self.result = result
 
 
-def _demand(condition: bool, sentence: str, *operations: Operation | None) -> None:
+def _require(condition: bool, message: str, *operations: Operation | None) -> None:
     if not condition:
-        raise _BrokenError(illegal(sentence, *operations))
+        raise _ViolationError(illegal(message, *operations))
 
 
 @contextmanager
@@ -101,7 +101,7 @@ def collector_paused() -> Iterator[None]:
 
 
 @dataclass(slots=True)
-class _Place:
+class _Constraint:
     """The ordering constraints of an operation that is not a link of the chain.
 
     It takes effect after link `after` (-1 for none), before link `before` (None for none) and no
@@ -125,14 +125,16 @@ class _Chain:
     states: list[model.Store] = field(default_factory=list)  # indexed by revision - 1
     compactions: list[tuple[int, int]] = field(default_factory=list)  # (value, link), ascending
 
-    def judge(self) -> None:
-        self.answered = [op for op in self.history if op.outcome is Outcome.OK]
+    def check(self) -> None:
+        self.succeeded = [op for op in self.history if op.outcome is Outcome.OK]
         self.unknown = [op for op in self.history if op.outcome is Outcome.UNKNOWN]
-        self.errors = [op for op in self.history if judged_error(op)]
+        self.errors = [op for op in self.history if is_verifiable_error(op)]
         self._collect()
         self._replay()
         self._link()
-        self._keep_time([*self._places(), *self._error_places(), *self._lease_places()])
+        self._check_real_time(
+            [*self._read_constraints(), *self._error_constraints(), *self._lease_constraints()]
+        )
 
     # ---- Steps 1 and 2: replay ----
 
@@ -141,18 +143,18 @@ class _Chain:
         self.writers: dict[int, Operation] = {}
         self.others: list[Operation] = []
         self.revocations: dict[int, list[Operation]] = {}
-        for op in self.answered:
+        for op in self.succeeded:
             revision = op.response.revision
-            _demand(revision >= 1, f"a response has invalid revision {revision}", op)
+            _require(revision >= 1, f"a response has invalid revision {revision}", op)
             if isinstance(op.request, LeaseRevoke):
                 self.revocations.setdefault(revision, []).append(op)
             elif writes(op.request, op.response):
                 twin = self.writers.setdefault(revision, op)
-                _demand(twin is op, f"two writes returned revision {revision}", twin, op)
-                _demand(revision > 1, "a write returned the revision of the empty store", op)
+                _require(twin is op, f"two writes returned revision {revision}", twin, op)
+                _require(revision > 1, "a write returned the revision of the empty store", op)
             else:
                 self.others.append(op)
-        self.last = max((op.response.revision for op in self.answered), default=1)
+        self.last = max((op.response.revision for op in self.succeeded), default=1)
 
     def _replay(self) -> None:
         requests = [op.request for op in self.history if op.outcome is not Outcome.REFUSED]
@@ -164,14 +166,14 @@ class _Chain:
             if op is None:
                 self._gap(revision)
                 return
-            state, answer = model.apply(state, op.request)
-            self._same(op, answer, f"at revision {revision}")
-            _demand(
+            state, result = model.apply(state, op.request)
+            self._same(op, result, f"at revision {revision}")
+            _require(
                 state.revision == revision,
                 f"revision {revision} belongs to a request that changed nothing",
                 op,
             )
-            # `_lease_places` checks lease lifetimes separately.
+            # `_lease_constraints` checks lease lifetimes separately.
             state = state._replace(leases=granted)
             self.states.append(state)
             self.writers[revision] = op
@@ -179,9 +181,9 @@ class _Chain:
             self.others += revocations
         for op in self.others:
             state = self.states[op.response.revision - 1]
-            after, answer = model.apply(state, op.request)
-            self._same(op, answer, f"in the state of revision {state.revision}")
-            _demand(after.head is state.head, "a write did not increment the revision", op)
+            after, result = model.apply(state, op.request)
+            self._same(op, result, f"in the state of revision {state.revision}")
+            _require(after.head is state.head, "a write did not increment the revision", op)
 
     def _revocation(self, revision: int, state: model.Store) -> Operation | None:
         """Returns the lease revocation that deleted keys at this revision, if any."""
@@ -193,27 +195,27 @@ class _Chain:
         return None
 
     def _gap(self, revision: int) -> None:
-        seen = next(op for op in self.answered if op.response.revision >= revision)
+        seen = next(op for op in self.succeeded if op.response.revision >= revision)
         if any(_could_write(op.request) for op in self.unknown):
             reason = (
                 f"no acknowledged write created revision {revision}; one with an unknown outcome "
                 "may have"
             )
-            raise _BrokenError(Finding(Verdict.INCONCLUSIVE, reason, (seen,)))
+            raise _ViolationError(CheckResult(Verdict.INCONCLUSIVE, reason, (seen,)))
         before = self.writers.get(revision - 1)
         after = self.writers.get(revision + 1)
-        _demand(False, f"no write created revision {revision}", before, after, seen)
+        _require(False, f"no write created revision {revision}", before, after, seen)
 
-    def _same(self, op: Operation, answer: Response | model.Refusal, where: str) -> None:
-        if isinstance(answer, model.Refusal):
-            _demand(False, f"{where} the request should have failed: {answer.error}", op)
+    def _same(self, op: Operation, result: Response | model.Rejection, where: str) -> None:
+        if isinstance(result, model.Rejection):
+            _require(False, f"{where} the request should have failed: {result.error}", op)
             return
-        if not model.agrees(answer, op.response):
-            expected = Operation(op.client, op.call, op.request, op.ret, Outcome.OK, answer)
+        if not model.agrees(result, op.response):
+            expected = Operation(op.client, op.call, op.request, op.ret, Outcome.OK, result)
             writer = self.writers.get(op.response.revision)
-            _demand(
+            _require(
                 False,
-                f"{where} the expected response is {answer_text(expected)}",
+                f"{where} the expected response is {outcome_text(expected)}",
                 writer if writer is not op else None,
                 op,
             )
@@ -226,7 +228,7 @@ class _Chain:
         compacts = [op for op in self.others if isinstance(op.request, Compact)]
         compacts.sort(key=lambda op: (op.response.revision, op.request.revision))
         for earlier, later in pairwise(compacts):
-            _demand(
+            _require(
                 earlier.request.revision < later.request.revision,
                 "a compaction succeeded at or below an already compacted revision",
                 earlier,
@@ -249,7 +251,7 @@ class _Chain:
         first = bisect_right(self.compactions, (revision, inf))
         return self.compactions[first][1] if first < len(self.compactions) else None
 
-    def _places(self) -> Iterator[_Place]:
+    def _read_constraints(self) -> Iterator[_Constraint]:
         """Yields the constraints of reads and no-op writes, which lie between two writes.
 
         A historical read must also precede the compaction that would have made it fail.
@@ -262,10 +264,10 @@ class _Chain:
             limits = [self.link_of_revision.get(revision + 1)]
             limits.append(self._limit_by_compaction(op, after))
             if may_be_stale(op.request):
-                yield _Place(op, after, None, -inf, pushes=False)
+                yield _Constraint(op, after, None, -inf, pushes=False)
                 continue
             known = [limit for limit in limits if limit is not None]
-            yield _Place(op, after, min(known, default=None), op.call)
+            yield _Constraint(op, after, min(known, default=None), op.call)
         for link, op in enumerate(self.links):
             self._limit_by_compaction(op, link)
 
@@ -273,7 +275,7 @@ class _Chain:
         oldest = _oldest_read(op.request, op.response)
         link = None if oldest is None else self._first_compaction_above(oldest)
         if link is not None:
-            _demand(
+            _require(
                 position < link,
                 f"revision {oldest} was read after it was compacted",
                 self.links[link],
@@ -281,25 +283,27 @@ class _Chain:
             )
         return link
 
-    def _error_places(self) -> Iterator[_Place]:
+    def _error_constraints(self) -> Iterator[_Constraint]:
         for op in self.errors:
             stale = may_be_stale(op.request)
             floor = -inf if stale else op.call
-            asked = op.request.revision
+            requested = op.request.revision
             if op.error == model.FUTURE:
-                before = None if stale else self.link_of_revision.get(asked)
-                _demand(asked > 1, "the first revision was rejected as a future revision", op)
-                yield _Place(op, -1, before, floor, pushes=not stale)
+                before = None if stale else self.link_of_revision.get(requested)
+                _require(requested > 1, "the first revision was rejected as a future revision", op)
+                yield _Constraint(op, -1, before, floor, pushes=not stale)
                 continue
             # A read fails below the compaction revision. A compaction also fails at that revision.
-            above = asked - isinstance(op.request, Compact)
+            above = requested - isinstance(op.request, Compact)
             link = self._first_compaction_above(above)
             possible = self._unknown_compaction(above, op)
             if link is not None and not possible:
-                yield _Place(op, link, None, floor, pushes=not stale)
+                yield _Constraint(op, link, None, floor, pushes=not stale)
             else:
-                _demand(
-                    possible, f"revision {asked} was reported as compacted without a compaction", op
+                _require(
+                    possible,
+                    f"revision {requested} was reported as compacted without a compaction",
+                    op,
                 )
 
     def _unknown_compaction(self, above: int, op: Operation) -> bool:
@@ -310,7 +314,7 @@ class _Chain:
             for one in self.unknown
         )
 
-    def _lease_places(self) -> Iterator[_Place]:
+    def _lease_constraints(self) -> Iterator[_Constraint]:
         """Yields the constraints that a lease is granted before its first use and revoked once
         after its last.
 
@@ -329,59 +333,61 @@ class _Chain:
             yield self._between(ops[0], uses.get(lease_id, [None])[0])
             yield from (self._between(op, None) for op in ops[1:])
         ends: dict[int, Operation] = {}
-        for op in self.answered:
+        for op in self.succeeded:
             if isinstance(op.request, LeaseRevoke):
                 lease_id = op.request.lease_id
-                _demand(lease_id in grants, f"lease {lease_id} was never granted", op)
+                _require(lease_id in grants, f"lease {lease_id} was never granted", op)
                 if len(grants[lease_id]) == 1:
                     twin = ends.setdefault(lease_id, op)
-                    _demand(twin is op, f"lease {lease_id} was revoked twice", twin, op)
+                    _require(twin is op, f"lease {lease_id} was revoked twice", twin, op)
                     last = uses.get(lease_id, [-1])[-1]
-                    yield from self._revocation_place(op, grants[lease_id][0], last)
+                    yield from self._revocation_constraint(op, grants[lease_id][0], last)
 
-    def _revocation_place(self, op: Operation, grant: Operation, last: int) -> Iterator[_Place]:
+    def _revocation_constraint(
+        self, op: Operation, grant: Operation, last: int
+    ) -> Iterator[_Constraint]:
         """Yields the constraint that a revocation follows the lease's grant and its last use."""
         lease_id = op.request.lease_id
         too_late = f"lease {lease_id} was used after it was revoked"
         own = self.link_of_revision.get(op.response.revision, -1)
         if self.writers.get(op.response.revision) is op:
-            _demand(last < own, too_late, op, self.links[last])
+            _require(last < own, too_late, op, self.links[last])
             return
-        place = self._between(op, None)
-        place.floor = max(place.floor, grant.call)
+        constraint = self._between(op, None)
+        constraint.floor = max(constraint.floor, grant.call)
         if grant.outcome is Outcome.OK:
             earlier = grant.response.revision <= op.response.revision
-            _demand(earlier, f"lease {lease_id} was revoked before it was granted", grant, op)
-        if last > place.after:
-            used_in_time = place.before is None or last < place.before
-            _demand(used_in_time, too_late, op, self.links[last])
-            place.after = last
-        yield place
+            _require(earlier, f"lease {lease_id} was revoked before it was granted", grant, op)
+        if last > constraint.after:
+            used_in_time = constraint.before is None or last < constraint.before
+            _require(used_in_time, too_late, op, self.links[last])
+            constraint.after = last
+        yield constraint
 
-    def _between(self, op: Operation, before: int | None) -> _Place:
+    def _between(self, op: Operation, before: int | None) -> _Constraint:
         """Returns the constraints of an operation that created no revision and precedes link
         `before`."""
         if op.outcome is Outcome.UNKNOWN:
-            return _Place(op, -1, before, op.call)
+            return _Constraint(op, -1, before, op.call)
         revision = op.response.revision
         after = self.link_of_revision.get(revision, -1)
         following = self.link_of_revision.get(revision + 1)
         if before is not None:
-            _demand(after < before, "a lease was used before it was granted", op)
+            _require(after < before, "a lease was used before it was granted", op)
             following = before if following is None else min(before, following)
-        return _Place(op, after, following, op.call)
+        return _Constraint(op, after, following, op.call)
 
     # ---- Step 3: real time ----
 
-    def _keep_time(self, places: Sequence[_Place]) -> None:
+    def _check_real_time(self, constraints: Sequence[_Constraint]) -> None:
         """Computes the earliest time of each link. `cause` is the operation that determines that
         time.
 
         A constraint is evaluated right after its preceding link, so that it can delay later links.
         """
-        by_after: dict[int, list[_Place]] = {}
-        for place in places:
-            by_after.setdefault(place.after, []).append(place)
+        by_after: dict[int, list[_Constraint]] = {}
+        for constraint in constraints:
+            by_after.setdefault(constraint.after, []).append(constraint)
         held: dict[int, tuple[float, Operation]] = {}
         moment, cause = -inf, None
         for link in range(-1, len(self.links)):
@@ -392,20 +398,22 @@ class _Chain:
                 if op.call > moment:
                     moment, cause = op.call, op
                 _in_time(op, moment, cause)
-            for place in by_after.get(link, ()):
+            for constraint in by_after.get(link, ()):
                 earliest, because = (
-                    (moment, cause) if moment >= place.floor else (place.floor, place.op)
+                    (moment, cause)
+                    if moment >= constraint.floor
+                    else (constraint.floor, constraint.op)
                 )
-                _in_time(place.op, earliest, because)
-                if not place.pushes or place.before is None or because is None:
+                _in_time(constraint.op, earliest, because)
+                if not constraint.pushes or constraint.before is None or because is None:
                     continue
-                if place.before not in held or held[place.before][0] < earliest:
-                    held[place.before] = (earliest, because)
+                if constraint.before not in held or held[constraint.before][0] < earliest:
+                    held[constraint.before] = (earliest, because)
 
 
 def _in_time(op: Operation, earliest: float, cause: Operation | None) -> None:
     if op.ret is not None and earliest > op.ret:
-        _demand(
+        _require(
             False,
             "the second operation precedes the first by revision, but was called after the first "
             "returned",

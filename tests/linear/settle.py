@@ -22,8 +22,8 @@ from tests.linear.history import (
     Outcome,
     Put,
     Request,
+    RevisionLog,
     Txn,
-    Witness,
 )
 from tests.linear.models import reads_only
 from tests.linear.revision_check import writes
@@ -31,7 +31,7 @@ from tests.linear.revision_check import writes
 SYSTEM = -1  # the client ID used for lease expiries
 
 
-def settle(history: Sequence[Operation], witness: Witness) -> list[Operation]:
+def settle(history: Sequence[Operation], witness: RevisionLog) -> list[Operation]:
     """Returns a copy of the history in which unknown writes are completed or removed.
 
     A completed write gets the model's response and returns when a client first observed its
@@ -39,11 +39,11 @@ def settle(history: Sequence[Operation], witness: Witness) -> list[Operation]:
     without a trace deleted no keys and is removed. Expiries of leases with keys are added as
     revocations by `SYSTEM`.
     """
-    return _Settling(history, witness).run()
+    return _OutcomeResolver(history, witness).run()
 
 
-class _Settling:
-    def __init__(self, history: Sequence[Operation], witness: Witness) -> None:
+class _OutcomeResolver:
+    def __init__(self, history: Sequence[Operation], witness: RevisionLog) -> None:
         self.history = history
         self.witness = witness
         unknown = [op for op in history if op.outcome is Outcome.UNKNOWN]
@@ -74,10 +74,10 @@ class _Settling:
             self._find_candidates(revision, state, events, after)
         for revision in self.candidates:
             self._assign(revision, set())
-        done = [self._answered(op, revision) for revision, op in self.system.items()]
-        done += [self._answered(self.open[at], revision) for at, revision in self.author.items()]
-        kept = [op for op in self.history if op.outcome is not Outcome.UNKNOWN]
-        return [*kept, *done, *self.traceless]
+        done = [self._completed(op, revision) for revision, op in self.system.items()]
+        done += [self._completed(self.open[at], revision) for at, revision in self.author.items()]
+        resolved = [op for op in self.history if op.outcome is not Outcome.UNKNOWN]
+        return [*resolved, *done, *self.traceless]
 
     def _unclaimed(self) -> Iterator[tuple[int, model.Store, Sequence[Event], model.Store]]:
         """Yields the revisions that no acknowledged request created, with the store before and
@@ -89,11 +89,11 @@ class _Settling:
             if state.revision != revision - 1:
                 return  # a separate check reports gaps in the log
             after = _advanced(state, events)
-            if revision not in self.claimed and not self._revoked_by_answer(revision, after, state):
+            if revision not in self.claimed and not self._revoked_by_client(revision, after, state):
                 yield revision, state, events, after
             state = after
 
-    def _revoked_by_answer(self, revision: int, after: model.Store, state: model.Store) -> bool:
+    def _revoked_by_client(self, revision: int, after: model.Store, state: model.Store) -> bool:
         """Returns whether an acknowledged revocation created this revision.
 
         A revocation also returns the current revision if it deleted nothing, so one that was called
@@ -124,17 +124,17 @@ class _Settling:
                 at for at in in_time if self.open[at].request == revocation
             ]
             if not self.candidates[revision]:
-                self.system[revision] = Operation(SYSTEM, self._birth(revision), revocation)
+                self.system[revision] = Operation(SYSTEM, self._earliest_time(revision), revocation)
             return
         self.candidates[revision] = [
             at
             for at in in_time
             if _may_write(self.open[at].request, events)
-            and not self._ends_a_living_lease(self.open[at].request, revision)
+            and not self._revokes_active_lease(self.open[at].request, revision)
             and _effect(state, self.open[at].request) == after.head.changes
         ]
 
-    def _ends_a_living_lease(self, request: Request, revision: int) -> bool:
+    def _revokes_active_lease(self, request: Request, revision: int) -> bool:
         """Returns whether the request revokes a lease that still exists at this revision or
         later."""
         return (
@@ -160,11 +160,11 @@ class _Settling:
                     return True
         return False
 
-    def _answered(self, op: Operation, revision: int) -> Operation:
-        _, answer = model.apply(self.before[revision], op.request)
+    def _completed(self, op: Operation, revision: int) -> Operation:
+        _, response = model.apply(self.before[revision], op.request)
         deadline = self._deadline(revision)
         ret = None if deadline == inf else int(deadline)
-        return replace(op, outcome=Outcome.OK, response=answer, ret=ret)
+        return replace(op, outcome=Outcome.OK, response=response, ret=ret)
 
     def _last_uses_of_leases(self) -> dict[int, int]:
         """Maps each lease to the last revision at which a key was attached or a client revoked
@@ -185,7 +185,7 @@ class _Settling:
         """Returns the time at which a client first observed this revision or a later one."""
         return self.latest[min(revision, len(self.latest) - 1)]
 
-    def _birth(self, revision: int) -> int:
+    def _earliest_time(self, revision: int) -> int:
         """Returns the earliest time of this revision: after the writes of all earlier ones were
         called."""
         return self.earliest[min(revision, len(self.earliest)) - 1]
@@ -202,10 +202,10 @@ def _claimed(history: Sequence[Operation]) -> frozenset[int]:
 def _latest_returns(history: Sequence[Operation]) -> list[float]:
     """Returns, by revision, the earliest return time of a response with that revision or a later
     one."""
-    answered = [op for op in history if op.outcome is Outcome.OK and op.ret is not None]
-    last = max((op.response.revision for op in answered), default=1)
+    succeeded = [op for op in history if op.outcome is Outcome.OK and op.ret is not None]
+    last = max((op.response.revision for op in succeeded), default=1)
     latest = [inf] * (last + 2)
-    for op in answered:
+    for op in succeeded:
         assert op.ret is not None
         latest[op.response.revision] = min(latest[op.response.revision], op.ret)
     for revision in range(last, -1, -1):
@@ -220,10 +220,10 @@ def _earliest_calls(history: Sequence[Operation]) -> list[int]:
     Defaults to the first call time of the history.
     """
     first = min((op.call for op in history), default=0)
-    answered = [op for op in history if op.outcome is Outcome.OK]
-    last = max((op.response.revision for op in answered), default=1)
+    succeeded = [op for op in history if op.outcome is Outcome.OK]
+    last = max((op.response.revision for op in succeeded), default=1)
     earliest = [first] * (last + 1)
-    for op in answered:
+    for op in succeeded:
         if writes(op.request, op.response):
             revision = op.response.revision
             earliest[revision] = max(earliest[revision], op.call)

@@ -33,7 +33,7 @@ def history_of(seed: int, operations: int) -> list[Operation]:
         pause_max=prng.pick([2, 10]),
         wait_max=prng.pick([5, 40]),
     )
-    recorded = generate.plan(prng.fork("run"), profile).carry_out()
+    recorded = generate.plan(prng.fork("run"), profile).execute()
     settled = settle(recorded.history, recorded.witness)
     return [op for op in settled if op.outcome is not Outcome.UNKNOWN]
 
@@ -41,12 +41,12 @@ def history_of(seed: int, operations: int) -> list[Operation]:
 # ---- Mutation ----
 
 
-def spoil(history: list[Operation], prng: Prng) -> None:
+def mutate(history: list[Operation], prng: Prng) -> None:
     """Makes one small random change, which may leave the history legal."""
-    answered = [i for i, op in enumerate(history) if op.outcome is Outcome.OK]
-    if not answered:
+    succeeded = [i for i, op in enumerate(history) if op.outcome is Outcome.OK]
+    if not succeeded:
         return
-    at = prng.pick(answered)
+    at = prng.pick(succeeded)
     op = history[at]
     change = prng.below(6)
     if change == 0:
@@ -61,7 +61,7 @@ def spoil(history: list[Operation], prng: Prng) -> None:
         revision = max(1, op.response.revision + prng.pick([-1, 1]))
         history[at] = replace(op, response=replace(op.response, revision=revision))
     elif change == 4:
-        other = prng.pick(answered)
+        other = prng.pick(succeeded)
         history[at] = replace(op, response=history[other].response)
     else:
         del history[at]
@@ -78,7 +78,7 @@ def test_checkers_agree(seed: int, operations: int, changes: int) -> None:
     history = history_of(seed, operations)
     prng = Prng(seed).fork("spoil")
     for _ in range(changes):
-        spoil(history, prng)
+        mutate(history, prng)
     by_revision, by_search = verdicts(history)
     assert by_revision is by_search
     if not changes:
@@ -87,18 +87,18 @@ def test_checkers_agree(seed: int, operations: int, changes: int) -> None:
 
 @pytest.mark.nightly
 def test_checkers_agree_on_many_histories() -> None:
-    legal = spoilt = 0
+    legal = illegal = 0
     for seed in range(3000):
         history = history_of(seed, 5 + seed % 20)
         prng = Prng(seed).fork("spoil")
         for _ in range(seed % 4):
-            spoil(history, prng)
+            mutate(history, prng)
         by_revision, by_search = verdicts(history)
         assert by_revision is by_search, f"seed {seed}"
         legal += by_search is Verdict.LEGAL
-        spoilt += by_search is Verdict.ILLEGAL
-    counts.record("linear", histories=legal + spoilt, agreed_legal=legal, agreed_illegal=spoilt)
-    assert min(legal, spoilt) > 750
+        illegal += by_search is Verdict.ILLEGAL
+    counts.record("linear", histories=legal + illegal, agreed_legal=legal, agreed_illegal=illegal)
+    assert min(legal, illegal) > 750
 
 
 # ---- Brute force ----
@@ -136,9 +136,9 @@ def test_search_agrees_with_brute_force(seed: int, operations: int, changes: int
     profile = Profile(
         clients=3, operations=operations, keys=1, unknown=300, expiring=0, pause_max=2
     )
-    history = generate.plan(prng.fork("run"), profile).carry_out().history
+    history = generate.plan(prng.fork("run"), profile).execute().history
     for _ in range(changes):
-        spoil(history, prng)
+        mutate(history, prng)
     model = StoreModel()
     (items,) = model.parts(history)
     found = wgl.check(model, history).verdict is Verdict.LEGAL
@@ -149,7 +149,7 @@ def test_mutation_produces_both_verdicts() -> None:
     seen = set()
     for seed in range(40):
         history = history_of(seed, 15)
-        spoil(history, Prng(seed))
+        mutate(history, Prng(seed))
         seen.add(verdicts(history)[1])
     assert seen == {Verdict.LEGAL, Verdict.ILLEGAL}
 

@@ -20,8 +20,8 @@ from tests.linear.history import (
     WatchRecord,
     WatchResponse,
 )
-from tests.linear.judge import judge
-from tests.linear.planted import plant
+from tests.linear.judge import check_run
+from tests.linear.planted import inject
 from tests.sim.prng import Prng
 
 FIRST = KV(b"a", b"1", 2, 2, 1)
@@ -36,44 +36,46 @@ def history() -> list[Operation]:
 
 
 def test_legal_run_passes() -> None:
-    judgement = judge([Operation(3, 5, Put(b"z", b"")), *history()], [], LOG)
-    judgement.demand()
-    assert (judgement.legal, str(judgement)) == (True, "no violations")
-    assert (judgement.operations, judgement.unknown, judgement.watches) == (3, 1, 0)
+    report = check_run([Operation(3, 5, Put(b"z", b"")), *history()], [], LOG)
+    report.assert_ok()
+    assert (report.legal, str(report)) == (True, "no violations")
+    assert (report.operations, report.unknown, report.watches) == (3, 1, 0)
 
 
 def test_two_requests_in_flight_are_reported() -> None:
     ops = history()
     ops[1].client, ops[1].call = 1, 15
-    assert "a client had two requests in flight" in str(judge(ops, [], LOG))
+    assert "a client had two requests in flight" in str(check_run(ops, [], LOG))
 
 
 def test_client_may_continue_after_an_unknown_outcome() -> None:
     ops = [Operation(2, 5, Range(b"a")), *history()]
-    assert judge(ops, [], LOG).legal
+    assert check_run(ops, [], LOG).legal
 
 
 def test_incomplete_record_is_reported() -> None:
     last = Operation(3, 50, Range(b"a"), 60, Outcome.REFUSED, error="no leader")
-    assert "nothing was recorded" in str(judge([], [], []))
-    assert "nothing succeeded" in str(judge([last], [], []))
+    assert "nothing was recorded" in str(check_run([], [], []))
+    assert "nothing succeeded" in str(check_run([last], [], []))
     # A complete log reveals the final state. Without one, the last request must succeed.
-    assert judge([*history(), last], [], LOG).legal
-    assert "the last operation did not succeed" in str(judge([*history(), last]))
-    assert judge(history()).legal
+    assert check_run([*history(), last], [], LOG).legal
+    assert "the last operation did not succeed" in str(check_run([*history(), last]))
+    assert check_run(history()).legal
 
 
 def test_search_resolves_unknown_outcomes_without_a_log() -> None:
-    unheard = [Operation(5, 1, Put(b"a", b"1")), history()[1]]
-    judge(unheard).demand()
+    unacknowledged = [Operation(5, 1, Put(b"a", b"1")), history()[1]]
+    check_run(unacknowledged).assert_ok()
     stale = Operation(3, 50, Range(b"a"), 60, Outcome.OK, Response(1))
-    assert "by search: illegal" in str(judge([*unheard, stale]))
+    assert "by search: illegal" in str(check_run([*unacknowledged, stale]))
 
 
 def test_rejected_write_that_took_effect_is_illegal() -> None:
     refused = replace(history()[0], outcome=Outcome.REFUSED, error="no leader", response=None)
-    judge([replace(refused, outcome=Outcome.UNKNOWN, ret=None), history()[1]], [], LOG).demand()
-    assert not judge([refused, history()[1]], [], LOG).legal
+    check_run(
+        [replace(refused, outcome=Outcome.UNKNOWN, ret=None), history()[1]], [], LOG
+    ).assert_ok()
+    assert not check_run([refused, history()[1]], [], LOG).legal
 
 
 @pytest.mark.parametrize(
@@ -88,22 +90,22 @@ def test_rejected_write_that_took_effect_is_illegal() -> None:
 def test_log_that_differs_from_responses_is_reported(
     log: list[tuple[int, tuple[Event, ...]]], words: str
 ) -> None:
-    assert words in str(judge(history(), [], log))
+    assert words in str(check_run(history(), [], log))
 
 
 def test_log_may_omit_previous_values() -> None:
-    recorded = generate.plan(Prng(3)).carry_out()
+    recorded = generate.plan(Prng(3)).execute()
     bare = [
         (revision, tuple(replace(event, prev=None) for event in events))
         for revision, events in recorded.witness
     ]
-    judge(recorded.history, [], bare).demand()
+    check_run(recorded.history, [], bare).assert_ok()
 
 
 def test_watch_violation_names_the_guarantee() -> None:
     record = WatchRecord(7, b"a", TO_THE_END, 2, responses=[WatchResponse(0, 2, progress=True)])
     problem = "progress notification 2 arrived before the put of a at revision 2"
-    assert judge(history(), [record], LOG).problems == [
+    assert check_run(history(), [record], LOG).problems == [
         f"bookmarkable: client 7, watch of a from 2: {problem}"
     ]
 
@@ -127,20 +129,20 @@ def test_counterexample_is_a_short_table() -> None:
     ops = history()
     ops.append(Operation(1, 50, Range(b"a"), 60, Outcome.OK, Response(1)))
     ops.append(Operation(1, 70, Range(b"a"), 80, Outcome.OK, Response(2, (FIRST,), 1)))
-    judgement = judge(ops, [], LOG)
-    assert str(judgement) == EXAMPLE
+    report = check_run(ops, [], LOG)
+    assert str(report) == EXAMPLE
     with pytest.raises(AssertionError, match="by search"):
-        judgement.demand()
+        report.assert_ok()
 
 
 def test_inconclusive_search_fails() -> None:
-    judgement = judge(history(), [], LOG, states_max=1)
-    assert judgement.undecided
+    report = check_run(history(), [], LOG, states_max=1)
+    assert report.undecided
     with pytest.raises(AssertionError, match="state limit"):
-        judgement.demand()
+        report.assert_ok()
 
 
 def test_disagreement_between_checkers_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    recorded = plant("phantom", generate.plan(Prng(1)), Prng(1))
+    recorded = inject("phantom", generate.plan(Prng(1)), Prng(1))
     monkeypatch.setattr(wgl, "check", lambda *_: LEGAL)
-    assert "the two checkers disagree" in judge(recorded.history, [], recorded.witness).problems
+    assert "the two checkers disagree" in check_run(recorded.history, [], recorded.witness).problems

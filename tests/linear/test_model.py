@@ -25,7 +25,7 @@ from tests.linear.model import (
     FUTURE,
     LEASE_EXISTS,
     LEASE_NOT_FOUND,
-    Refusal,
+    Rejection,
     Store,
     agrees,
     apply,
@@ -39,74 +39,74 @@ A = KV(b"a", b"1", 2, 2, 1)
 def after(*requests: Request) -> Store:
     store = empty()
     for request in requests:
-        store, answer = apply(store, request)
-        assert isinstance(answer, Response), answer
+        store, response = apply(store, request)
+        assert isinstance(response, Response), response
     return store
 
 
-def answer(store: Store, request: Request) -> Response | Refusal:
+def result_of(store: Store, request: Request) -> Response | Rejection:
     return apply(store, request)[1]
 
 
 def test_empty_store_has_revision_1_and_first_write_has_2() -> None:
-    assert answer(empty(), Range(b"a")) == Response(1)
-    assert answer(empty(), Put(b"a", b"1")) == Response(2)
+    assert result_of(empty(), Range(b"a")) == Response(1)
+    assert result_of(empty(), Put(b"a", b"1")) == Response(2)
 
 
 def test_versions_count_the_puts_of_one_generation() -> None:
     store = after(Put(b"a", b"1"), Put(b"a", b"2"))
-    assert answer(store, Range(b"a")) == Response(3, (KV(b"a", b"2", 2, 3, 2),), 1)
+    assert result_of(store, Range(b"a")) == Response(3, (KV(b"a", b"2", 2, 3, 2),), 1)
     store = after(Put(b"a", b"1"), Delete(b"a"), Put(b"a", b"2"))
-    assert answer(store, Range(b"a")) == Response(4, (KV(b"a", b"2", 4, 4, 1),), 1)
+    assert result_of(store, Range(b"a")) == Response(4, (KV(b"a", b"2", 4, 4, 1),), 1)
 
 
 def test_no_op_creates_no_revision() -> None:
     store = after(Put(b"a", b"1"))
     for request in (Delete(b"x"), Txn((Compare(b"a", "version", "=", 9),), (Put(b"a", b""),))):
-        changed, given = apply(store, request)
+        changed, actual = apply(store, request)
         assert changed == store
-        assert isinstance(given, Response)
-        assert given.revision == 2
+        assert isinstance(actual, Response)
+        assert actual.revision == 2
 
 
 def test_range_end_is_exclusive_and_count_ignores_limit() -> None:
     store = after(Put(b"a", b""), Put(b"b", b""), Put(b"c", b""))
-    found = answer(store, Range(b"a", b"c", limit=1))
+    found = result_of(store, Range(b"a", b"c", limit=1))
     assert isinstance(found, Response)
     assert ([kv.key for kv in found.kvs], found.count) == ([b"a"], 2)
-    assert answer(store, Range(b"b", TO_THE_END, count_only=True)) == Response(4, (), 2)
-    assert answer(store, Range(b"c", b"a")) == Response(4)
+    assert result_of(store, Range(b"b", TO_THE_END, count_only=True)) == Response(4, (), 2)
+    assert result_of(store, Range(b"c", b"a")) == Response(4)
 
 
 def test_historical_read_has_the_current_header() -> None:
     store = after(Put(b"a", b"1"), Put(b"a", b"2"), Delete(b"a"))
-    assert answer(store, Range(b"a", revision=2)) == Response(4, (A,), 1)
-    assert answer(store, Range(b"a", revision=4)) == Response(4)
-    assert answer(store, Range(b"a", revision=5)) == Refusal(FUTURE)
+    assert result_of(store, Range(b"a", revision=2)) == Response(4, (A,), 1)
+    assert result_of(store, Range(b"a", revision=4)) == Response(4)
+    assert result_of(store, Range(b"a", revision=5)) == Rejection(FUTURE)
 
 
 def test_every_historical_revision_is_readable() -> None:
     store = after(*(Put(b"a", b"%d" % i) for i in range(100)))
     for revision in range(2, 102):
-        found = answer(store, Range(b"a", revision=revision))
+        found = result_of(store, Range(b"a", revision=revision))
         assert isinstance(found, Response)
         assert found.kvs[0].mod == revision
 
 
 def test_compaction() -> None:
     store = after(Put(b"a", b"1"), Put(b"a", b"2"), Put(b"a", b"3"), Compact(3))
-    assert answer(store, Range(b"a", revision=2)) == Refusal(COMPACTED)
-    assert answer(store, Range(b"a", revision=3)) == Response(4, (KV(b"a", b"2", 2, 3, 2),), 1)
-    assert answer(store, Compact(3)) == Refusal(COMPACTED)
-    assert answer(store, Compact(5)) == Refusal(FUTURE)
-    assert answer(store, Compact(4)) == Response(4)
-    assert answer(empty(), Compact(0)) == Response(1)
+    assert result_of(store, Range(b"a", revision=2)) == Rejection(COMPACTED)
+    assert result_of(store, Range(b"a", revision=3)) == Response(4, (KV(b"a", b"2", 2, 3, 2),), 1)
+    assert result_of(store, Compact(3)) == Rejection(COMPACTED)
+    assert result_of(store, Compact(5)) == Rejection(FUTURE)
+    assert result_of(store, Compact(4)) == Response(4)
+    assert result_of(empty(), Compact(0)) == Response(1)
 
 
 def test_txn_operations_see_earlier_ones_and_share_a_revision() -> None:
     txn = Txn((), (Range(b"a"), Put(b"a", b"1"), Range(b"a"), Put(b"b", b"2"), Delete(b"a")))
-    store, given = apply(empty(), txn)
-    assert given == Response(
+    store, actual = apply(empty(), txn)
+    assert actual == Response(
         2,
         succeeded=True,
         parts=(Response(1), Response(2), Response(2, (A,), 1), Response(2), Response(2, deleted=1)),
@@ -116,9 +116,9 @@ def test_txn_operations_see_earlier_ones_and_share_a_revision() -> None:
 
 def test_historical_read_in_txn_does_not_see_its_writes() -> None:
     store = after(Put(b"a", b"0"))
-    _, given = apply(store, Txn((), (Put(b"a", b"1"), Range(b"a", revision=2))))
-    assert isinstance(given, Response)
-    assert given.parts[1].kvs == (KV(b"a", b"0", 2, 2, 1),)
+    _, actual = apply(store, Txn((), (Put(b"a", b"1"), Range(b"a", revision=2))))
+    assert isinstance(actual, Response)
+    assert actual.parts[1].kvs == (KV(b"a", b"0", 2, 2, 1),)
 
 
 def test_nested_compares_see_the_state_before_the_txn() -> None:
@@ -143,8 +143,8 @@ def test_nested_compares_see_the_state_before_the_txn() -> None:
     ],
 )
 def test_compares(compare: Compare, expected: bool) -> None:
-    given = answer(after(Put(b"a", b"1")), Txn((compare,)))
-    assert given == Response(2, succeeded=expected)
+    actual = result_of(after(Put(b"a", b"1")), Txn((compare,)))
+    assert actual == Response(2, succeeded=expected)
 
 
 @pytest.mark.parametrize(
@@ -158,28 +158,28 @@ def test_compares(compare: Compare, expected: bool) -> None:
 )
 def test_invalid_operation_in_chosen_branch_rejects_the_txn(bad: Put | Range, error: str) -> None:
     store = after(Put(b"a", b"1"), Compact(2))
-    changed, given = apply(store, Txn((), (Put(b"c", b""), bad)))
-    assert (changed, given) == (store, Refusal(error))
-    _, given = apply(store, Txn((), (Put(b"c", b""),), (bad,)))
-    assert isinstance(given, Response)
+    changed, actual = apply(store, Txn((), (Put(b"c", b""), bad)))
+    assert (changed, actual) == (store, Rejection(error))
+    _, actual = apply(store, Txn((), (Put(b"c", b""),), (bad,)))
+    assert isinstance(actual, Response)
 
 
 def test_lease_revocation_deletes_its_keys_in_one_revision() -> None:
     store = after(LeaseGrant(7, 5), Put(b"b", b"", 7), Put(b"a", b"", 7), Put(b"c", b"", 7))
     store, _ = apply(store, Put(b"c", b"kept"))
-    store, given = apply(store, LeaseRevoke(7))
-    assert given == Response(6)
+    store, actual = apply(store, LeaseRevoke(7))
+    assert actual == Response(6)
     assert [event.kv for event in store.head.events()] == [deleted(b"a", 6), deleted(b"b", 6)]
-    assert answer(store, LeaseRevoke(7)) == Refusal(LEASE_NOT_FOUND)
-    assert answer(store, Put(b"a", b"", 7)) == Refusal(LEASE_NOT_FOUND)
+    assert result_of(store, LeaseRevoke(7)) == Rejection(LEASE_NOT_FOUND)
+    assert result_of(store, Put(b"a", b"", 7)) == Rejection(LEASE_NOT_FOUND)
 
 
 def test_a_lease_is_granted_again_only_without_keys() -> None:
     store = after(LeaseGrant(7, 5), Put(b"a", b"", 7))
-    assert answer(store, LeaseGrant(7, 5)) == Refusal(LEASE_EXISTS)
+    assert result_of(store, LeaseGrant(7, 5)) == Rejection(LEASE_EXISTS)
     # A lease without keys may have expired unobserved.
-    assert answer(after(LeaseGrant(7, 5)), LeaseGrant(7, 5)) == Response(1)
-    assert answer(after(LeaseGrant(7, 5)), LeaseRevoke(7)) == Response(1)
+    assert result_of(after(LeaseGrant(7, 5)), LeaseGrant(7, 5)) == Response(1)
+    assert result_of(after(LeaseGrant(7, 5)), LeaseRevoke(7)) == Response(1)
 
 
 def test_log_contains_all_watch_events() -> None:

@@ -10,9 +10,9 @@ import pytest
 from tests.linear import generate, revision_check, wgl
 from tests.linear.finding import Verdict
 from tests.linear.generate import Profile, Recorded
-from tests.linear.judge import judge
+from tests.linear.judge import check_run
 from tests.linear.models import StoreModel
-from tests.linear.planted import PLANTERS, plant
+from tests.linear.planted import INJECTORS, inject
 from tests.linear.settle import settle
 from tests.sim import counts
 from tests.sim.prng import Prng
@@ -46,23 +46,23 @@ def verdicts(recorded: Recorded) -> tuple[Verdict, Verdict]:
 def accept_clean(seeds: range) -> None:
     wrong = []
     for seed in seeds:
-        recorded = run_of(seed).carry_out()
-        judgement = judge(recorded.history, (), recorded.witness)
-        if not judgement.legal or judgement.undecided:
-            wrong.append(f"seed {seed}: {judgement}")
+        recorded = run_of(seed).execute()
+        report = check_run(recorded.history, (), recorded.witness)
+        if not report.legal or report.undecided:
+            wrong.append(f"seed {seed}: {report}")
     counts.record("linear", histories=len(seeds), clean_histories=len(seeds))
     assert not wrong, wrong[0]
 
 
-def catch_planted(kind: str, wanted: int) -> None:
+def detect_injected(kind: str, count: int) -> None:
     missed: list[str] = []
     caught = seed = 0
-    while caught + len(missed) < wanted:
+    while caught + len(missed) < count:
         seed += 1
-        assert seed < 2 * wanted, f"too few runs allow injecting a {kind}"
+        assert seed < 2 * count, f"too few runs allow injecting a {kind}"
         prng = Prng(seed).fork(kind)
         try:
-            recorded = plant(kind, run_of(seed), prng)
+            recorded = inject(kind, run_of(seed), prng)
         except LookupError:
             continue
         found = verdicts(recorded)
@@ -70,7 +70,7 @@ def catch_planted(kind: str, wanted: int) -> None:
             caught += 1
         else:
             missed.append(f"seed {seed}: {found}")
-    counts.record("linear", histories=wanted, planted_faults=wanted, caught_by_both=caught)
+    counts.record("linear", histories=count, planted_faults=count, caught_by_both=caught)
     assert missed == []
 
 
@@ -78,9 +78,9 @@ def test_clean_histories_are_accepted() -> None:
     accept_clean(range(SMOKE))
 
 
-@pytest.mark.parametrize("kind", PLANTERS)
+@pytest.mark.parametrize("kind", INJECTORS)
 def test_injected_faults_are_detected(kind: str) -> None:
-    catch_planted(kind, SMOKE)
+    detect_injected(kind, SMOKE)
 
 
 @pytest.mark.nightly
@@ -89,15 +89,15 @@ def test_many_clean_histories_are_accepted() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("kind", PLANTERS)
+@pytest.mark.parametrize("kind", INJECTORS)
 def test_many_injected_faults_are_detected(kind: str) -> None:
-    catch_planted(kind, CAMPAIGN)
+    detect_injected(kind, CAMPAIGN)
 
 
 def test_generator_produces_every_outcome_for_every_request_type() -> None:
     seen: Counter[tuple[str, str]] = Counter()
     for seed in range(100):
-        for op in run_of(seed).carry_out().history:
+        for op in run_of(seed).execute().history:
             seen[type(op.request).__name__, op.outcome.value] += 1
     kinds = ("Put", "Range", "Delete", "Txn", "Compact", "LeaseGrant", "LeaseRevoke")
     rare = {
@@ -110,15 +110,15 @@ def test_generator_produces_every_outcome_for_every_request_type() -> None:
 
 
 def test_the_same_seed_gives_the_same_history() -> None:
-    assert run_of(7).carry_out() == run_of(7).carry_out()
-    assert run_of(7).carry_out() != run_of(8).carry_out()
+    assert run_of(7).execute() == run_of(7).execute()
+    assert run_of(7).execute() != run_of(8).execute()
 
 
 def test_only_the_search_is_conclusive_without_a_log() -> None:
     undecided = 0
     for seed in range(SMOKE):
-        lasting = replace(profile(seed), expiring=0)  # expiries are visible only in the log
-        recorded = generate.plan(Prng(seed), lasting).carry_out()
+        no_expiry = replace(profile(seed), expiring=0)  # expiries are visible only in the log
+        recorded = generate.plan(Prng(seed), no_expiry).execute()
         assert wgl.check(StoreModel(), recorded.history).legal
         by_revision = revision_check.check(recorded.history).verdict
         assert by_revision is not Verdict.ILLEGAL
@@ -128,12 +128,12 @@ def test_only_the_search_is_conclusive_without_a_log() -> None:
 
 def test_long_history_is_checked() -> None:
     long = Profile(clients=10, operations=2000, keys=8, unknown=30)
-    recorded = generate.plan(Prng(1), long).carry_out()
+    recorded = generate.plan(Prng(1), long).execute()
     assert verdicts(recorded) == (Verdict.LEGAL, Verdict.LEGAL)
 
 
 def test_search_stops_at_its_state_limit() -> None:
-    recorded = run_of(1).carry_out()
+    recorded = run_of(1).execute()
     settled = settle(recorded.history, recorded.witness)
     finding = wgl.check(StoreModel(), settled, states_max=5)
     assert finding.verdict is Verdict.INCONCLUSIVE

@@ -26,37 +26,37 @@ def disagreements(
     return wrong
 
 
-def judge_registers(names: slice) -> None:
+def check_registers(names: slice) -> None:
     verdicts = dict(list(published.register_verdicts().items())[names])
     counts.record("linear", histories=len(verdicts), published_histories=len(verdicts))
     assert disagreements(verdicts, published.register_history, RegisterModel()) == []
 
 
-def judge_texts(names: slice) -> None:
+def check_string_maps(names: slice) -> None:
     verdicts = dict(list(published.text_verdicts().items())[names])
     counts.record("linear", histories=len(verdicts), published_histories=len(verdicts))
     assert disagreements(verdicts, published.text_history, TextMapModel()) == []
 
 
 def test_all_published_verdicts_are_present() -> None:
-    registers, texts = published.register_verdicts(), published.text_verdicts()
+    registers, string_maps = published.register_verdicts(), published.text_verdicts()
     assert (len(registers), sum(registers.values())) == (102, 23)
-    assert (len(texts), sum(texts.values())) == (6, 3)
+    assert (len(string_maps), sum(string_maps.values())) == (6, 3)
 
 
 def test_sample_histories_match_published_verdicts() -> None:
-    judge_registers(slice(10, 40))
-    judge_texts(slice(4))
+    check_registers(slice(10, 40))
+    check_string_maps(slice(4))
 
 
 @pytest.mark.nightly
 def test_register_histories_match_published_verdicts() -> None:
-    judge_registers(slice(None))
+    check_registers(slice(None))
 
 
 @pytest.mark.nightly
 def test_key_value_histories_match_published_verdicts() -> None:
-    judge_texts(slice(None))
+    check_string_maps(slice(None))
 
 
 @pytest.mark.parametrize(("name", "count"), [("etcd_000.log", 85), ("c01-ok.txt", 58)])

@@ -20,14 +20,14 @@ from tests.linear.history import (
     Range,
     Request,
     Response,
+    RevisionLog,
     Txn,
-    Witness,
 )
 from tests.linear.settle import SYSTEM, settle
 from tests.sim.prng import Prng
 
 
-def log_of(*requests: Request) -> Witness:
+def log_of(*requests: Request) -> RevisionLog:
     store = model.empty()
     for request in requests:
         store, _ = model.apply(store, request)
@@ -157,7 +157,7 @@ def test_a_lease_that_is_used_later_has_not_expired() -> None:
 
 
 def test_unrequested_revision_remains_a_gap() -> None:
-    stray: Witness = [(2, (Event("put", KV(b"a", b"?", 2, 2, 1)),))]
+    stray: RevisionLog = [(2, (Event("put", KV(b"a", b"?", 2, 2, 1)),))]
     seen = ok(5, 6, Range(b"x"), Response(2))
     settled = settle([unknown(1, PUT_A), seen], stray)
     assert settled == [seen]
@@ -168,7 +168,7 @@ def test_resolved_random_histories_reproduce_the_event_log() -> None:
     for seed in range(60):
         profile = Profile(unknown=300, expiring=50)
         plan = generate.plan(Prng(seed), profile)
-        recorded = plan.carry_out()
-        store = revision_check.judged(settle(recorded.history, recorded.witness))[1]
+        recorded = plan.execute()
+        store = revision_check.check_and_replay(settle(recorded.history, recorded.witness))[1]
         assert store is not None
         assert model.log_of(store) == recorded.witness

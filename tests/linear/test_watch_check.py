@@ -21,7 +21,7 @@ from tests.linear.history import (
     WatchResponse,
     deleted,
 )
-from tests.linear.judge import judge
+from tests.linear.judge import check_run
 from tests.linear.watch_check import CHECKS, EventLog, faults
 from tests.sim.prng import Prng
 
@@ -155,24 +155,24 @@ def test_compaction_may_cancel_only_a_lagging_watch() -> None:
 
 
 def test_run_check_reports_log_gaps_and_empty_histories() -> None:
-    recorded = plan(Prng(7)).carry_out()
-    assert judge(recorded.history, [], recorded.witness).legal
+    recorded = plan(Prng(7)).execute()
+    assert check_run(recorded.history, [], recorded.witness).legal
     holed = [pair for pair in recorded.witness if pair[0] != 3]
-    assert "the event log has revision 4" in str(judge(recorded.history, [], holed))
-    assert "nothing was recorded" in str(judge([], [], []))
+    assert "the event log has revision 4" in str(check_run(recorded.history, [], holed))
+    assert "nothing was recorded" in str(check_run([], [], []))
 
 
 def put(client: int, call: int, ret: int | None, revision: int) -> Operation:
     outcome = Outcome.OK if ret is not None else Outcome.UNKNOWN
-    answer = Response(revision) if ret is not None else None
-    return Operation(client, call, Put(b"a", b"%d" % revision), ret, outcome, answer)
+    response = Response(revision) if ret is not None else None
+    return Operation(client, call, Put(b"a", b"%d" % revision), ret, outcome, response)
 
 
 def test_run_check_reports_violated_preconditions() -> None:
     log = [(2, (Event("put", KV(b"a", b"2", 2, 2, 1)),))]
     twice = [put(1, 0, 10, 2), Operation(1, 5, Range(b"a"), 12, Outcome.OK, Response(2))]
-    assert "two requests in flight" in str(judge(twice, [], log))
-    assert "nothing succeeded" in str(judge([put(1, 0, None, 2)], [], log))
+    assert "two requests in flight" in str(check_run(twice, [], log))
+    assert "nothing succeeded" in str(check_run([put(1, 0, None, 2)], [], log))
 
 
 def test_run_check_reports_both_checkers_and_watches() -> None:
@@ -180,7 +180,7 @@ def test_run_check_reports_both_checkers_and_watches() -> None:
     stale = Operation(2, 20, Range(b"a"), 30, Outcome.OK, Response(1))
     last = Operation(2, 40, Range(b"b"), 50, Outcome.OK, Response(2))
     watch = WatchRecord(1, b"a", None, 2, responses=[WatchResponse(1, 2, progress=True)])
-    judgement = judge([put(1, 0, 10, 2), stale, last], [watch], log)
-    assert [problem.split(":")[0] for problem in judgement.problems] == [
+    report = check_run([put(1, 0, 10, 2), stale, last], [watch], log)
+    assert [problem.split(":")[0] for problem in report.problems] == [
         "by revisions", "by search", "bookmarkable",
     ]  # fmt: skip

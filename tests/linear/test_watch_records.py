@@ -14,13 +14,13 @@ from tests.linear.history import (
     KV,
     TO_THE_END,
     Event,
+    RevisionLog,
     WatchRecord,
     WatchResponse,
-    Witness,
     covers,
     deleted,
 )
-from tests.linear.judge import judge
+from tests.linear.judge import check_run
 from tests.linear.watch_check import CHECKS, EventLog, faults
 from tests.sim.prng import Prng
 
@@ -28,7 +28,7 @@ A2 = KV(b"a", b"1", 2, 2, 1)
 B3 = KV(b"b", b"1", 3, 3, 1)
 A4, C4 = KV(b"a", b"2", 2, 4, 2), KV(b"c", b"1", 4, 4, 1)
 A6 = KV(b"a", b"3", 6, 6, 1)
-LOG: Witness = [
+LOG: RevisionLog = [
     (2, (Event("put", A2),)),
     (3, (Event("put", B3),)),
     (4, (Event("put", A4, A2), Event("put", C4))),
@@ -57,12 +57,12 @@ def record(*responses: WatchResponse, start: int = 2, **options: object) -> Watc
 def caught(one: WatchRecord, compacted: int = 0) -> set[str]:
     """Returns the names of the guarantees that the record violates."""
     log = EventLog(LOG, [(0, compacted)])
-    return {sentence.split(":")[0] for sentence in faults([one], log)}
+    return {message.split(":")[0] for message in faults([one], log)}
 
 
 ALL = [live(revision) for revision in EVENTS]
 
-TRUE_RECORDS = {
+VALID_RECORDS = {
     "everything": record(*ALL, mark(6)),
     "all history in one response": record(
         WatchResponse(1, 6, tuple(event for _, events in LOG for event in events))
@@ -87,9 +87,9 @@ TRUE_RECORDS = {
 }
 
 
-@pytest.mark.parametrize("name", TRUE_RECORDS)
+@pytest.mark.parametrize("name", VALID_RECORDS)
 def test_valid_record_passes(name: str) -> None:
-    assert caught(TRUE_RECORDS[name]) == set()
+    assert caught(VALID_RECORDS[name]) == set()
 
 
 def test_previous_value_may_be_missing_after_compaction() -> None:
@@ -99,7 +99,7 @@ def test_previous_value_may_be_missing_after_compaction() -> None:
     assert caught(one, compacted=3) == {"prev_kv"}
 
 
-PLANTED: dict[str, tuple[str, WatchRecord]] = {
+VIOLATIONS: dict[str, tuple[str, WatchRecord]] = {
     "events out of order": ("ordered", record(live(3), live(2))),
     "header revision decreases": (
         "ordered",
@@ -160,26 +160,26 @@ PLANTED: dict[str, tuple[str, WatchRecord]] = {
 }
 
 
-@pytest.mark.parametrize("name", PLANTED)
+@pytest.mark.parametrize("name", VIOLATIONS)
 def test_injected_violation_is_detected(name: str) -> None:
-    promise, one = PLANTED[name]
-    assert promise in caught(one)
+    guarantee, one = VIOLATIONS[name]
+    assert guarantee in caught(one)
 
 
 def test_every_check_has_an_injected_violation() -> None:
-    assert {promise for promise, _ in PLANTED.values()} == set(CHECKS)
+    assert {guarantee for guarantee, _ in VIOLATIONS.values()} == set(CHECKS)
 
 
 # ---- Random runs ----
 
 
-def watched(witness: Witness, prng: Prng) -> WatchRecord:
+def watched(witness: RevisionLog, prng: Prng) -> WatchRecord:
     """Returns a valid watch record with a random start, batched events and progress
     notifications."""
     prev_kv = prng.chance(1, 2)
-    wanted = frozenset(prng.pick([(), (), ("put",), ("delete",)]))
+    filters = frozenset(prng.pick([(), (), ("put",), ("delete",)]))
     start = prng.between(1, len(witness))
-    one = WatchRecord(1, b"k1", prng.pick([None, b"k3", TO_THE_END]), start, prev_kv, wanted)
+    one = WatchRecord(1, b"k1", prng.pick([None, b"k3", TO_THE_END]), start, prev_kv, filters)
     one.responses.append(WatchResponse(0, 1, created=True))
     position = max(0, start - 2)
     while position < len(witness):
@@ -189,7 +189,7 @@ def watched(witness: Witness, prng: Prng) -> WatchRecord:
             event if prev_kv else replace(event, prev=None)
             for _, events in batch
             for event in events
-            if event.kind not in wanted and covers(one.key, one.end, event.kv.key)
+            if event.kind not in filters and covers(one.key, one.end, event.kv.key)
         )
         last = batch[-1][0]
         if shown:
@@ -201,32 +201,32 @@ def watched(witness: Witness, prng: Prng) -> WatchRecord:
 
 def dropped_event(one: WatchRecord, prng: Prng) -> None:
     """Removes one event from any response but the last."""
-    places = [i for i, response in enumerate(one.responses) if response.events][:-1]
-    place = prng.pick(places)
-    events = list(one.responses[place].events)
+    indexes = [i for i, response in enumerate(one.responses) if response.events][:-1]
+    index = prng.pick(indexes)
+    events = list(one.responses[index].events)
     events.pop(prng.below(len(events)))
-    one.responses[place] = replace(one.responses[place], events=tuple(events))
+    one.responses[index] = replace(one.responses[index], events=tuple(events))
 
 
 def repeated_response(one: WatchRecord, prng: Prng) -> None:
-    places = [i for i, response in enumerate(one.responses) if response.events]
-    place = prng.pick(places)
-    one.responses.insert(place, one.responses[place])
+    indexes = [i for i, response in enumerate(one.responses) if response.events]
+    index = prng.pick(indexes)
+    one.responses.insert(index, one.responses[index])
 
 
 def swapped_responses(one: WatchRecord, prng: Prng) -> None:
-    places = [i for i, response in enumerate(one.responses) if response.events]
-    at = prng.below(len(places) - 1)
-    first, second = places[at], places[at + 1]
+    indexes = [i for i, response in enumerate(one.responses) if response.events]
+    at = prng.below(len(indexes) - 1)
+    first, second = indexes[at], indexes[at + 1]
     one.responses[first], one.responses[second] = one.responses[second], one.responses[first]
 
 
 @cache
 def random_run(seed: int) -> Recorded:
     """Returns a random run, after checking that a valid watch record of it is accepted."""
-    recorded = generate.plan(Prng(seed).fork("run")).carry_out()
+    recorded = generate.plan(Prng(seed).fork("run")).execute()
     one = watched(recorded.witness, Prng(seed))
-    assert judge(recorded.history, [one], recorded.witness).problems == []
+    assert check_run(recorded.history, [one], recorded.witness).problems == []
     return recorded
 
 
@@ -234,13 +234,13 @@ def random_run(seed: int) -> Recorded:
 def test_corrupted_record_of_a_random_run_is_detected(
     corrupt: Callable[[WatchRecord, Prng], None],
 ) -> None:
-    spoilt = 0
+    corrupted = 0
     for seed in range(60):
         prng, recorded = Prng(seed), random_run(seed)
         one = watched(recorded.witness, prng)
         if sum(bool(response.events) for response in one.responses) < 3:
             continue
-        spoilt += 1
+        corrupted += 1
         corrupt(one, prng)
         assert list(faults([one], EventLog(recorded.witness))) != []
-    assert spoilt > 25
+    assert corrupted > 25

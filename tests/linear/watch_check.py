@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from tests.linear.finding import text
-from tests.linear.history import KV, Event, WatchRecord, Witness, covers, deleted
+from tests.linear.history import KV, Event, RevisionLog, WatchRecord, covers, deleted
 
 __all__ = ("CHECKS", "EventLog", "faults")
 
@@ -27,7 +27,7 @@ class EventLog:
     happened.
     """
 
-    def __init__(self, witness: Witness, compactions: Sequence[tuple[int, int]] = ()) -> None:
+    def __init__(self, witness: RevisionLog, compactions: Sequence[tuple[int, int]] = ()) -> None:
         self.compactions = compactions
         self.revisions: list[int] = []
         self.events: list[tuple[Event, ...]] = []
@@ -96,7 +96,7 @@ def _start(record: WatchRecord) -> int | None:
     return None if created is None else created.revision + 1
 
 
-def _wanted(record: WatchRecord, event: Event) -> bool:
+def _matches(record: WatchRecord, event: Event) -> bool:
     return covers(record.key, record.end, event.kv.key) and event.kind not in record.filters
 
 
@@ -146,25 +146,25 @@ def atomic(record: WatchRecord, _: EventLog) -> Iterator[str]:
 def reliable(record: WatchRecord, log: EventLog) -> Iterator[str]:
     """Checks that the delivered events match the log, with no gaps between the first and the
     last."""
-    given = list(_events(record))
+    delivered = list(_events(record))
     batches = _batches(record)
-    if not given:
+    if not delivered:
         return
-    last = max(event.kv.mod for event in given)
-    came = {(event.kv.mod, event.kv.key) for event in given}
+    last = max(event.kv.mod for event in delivered)
+    received = {(event.kv.mod, event.kv.key) for event in delivered}
     # If the stream stopped between fragments, the rest of that revision is not required.
-    owed_to = last if batches[-1].whole else last - 1
-    for event in log.between(min(event.kv.mod for event in given), owed_to):
-        if _wanted(record, event) and (event.kv.mod, event.kv.key) not in came:
+    required_to = last if batches[-1].whole else last - 1
+    for event in log.between(min(event.kv.mod for event in delivered), required_to):
+        if _matches(record, event) and (event.kv.mod, event.kv.key) not in received:
             yield f"the {_name(event)} is missing, but later events arrived"
-    for event in given:
-        truth = log.find(event)
-        if truth is None:
+    for event in delivered:
+        logged = log.find(event)
+        if logged is None:
             yield f"the {_name(event)} is not in the event log"
-        elif (truth.kind, truth.kv) != (event.kind, event.kv):
+        elif (logged.kind, logged.kv) != (event.kind, event.kv):
             yield (
-                f"the {_name(event)} arrived as {event.kind} {event.kv}, expected {truth.kind} "
-                f"{truth.kv}"
+                f"the {_name(event)} arrived as {event.kind} {event.kv}, expected {logged.kind} "
+                f"{logged.kv}"
             )
 
 
@@ -176,23 +176,23 @@ def resumable(record: WatchRecord, log: EventLog) -> Iterator[str]:
     start = _start(record)
     if start is None:
         return
-    given = list(_events(record))
-    for event in given:
+    delivered = list(_events(record))
+    for event in delivered:
         if event.kv.mod < start:
             yield f"the {_name(event)} precedes the start revision {start}"
-    if given:
-        first = min(event.kv.mod for event in given)
-        missed = next((e for e in log.between(start, first - 1) if _wanted(record, e)), None)
+    if delivered:
+        first = min(event.kv.mod for event in delivered)
+        missed = next((e for e in log.between(start, first - 1) if _matches(record, e)), None)
         if missed is not None:
             yield f"the watch started at {start}, but the {_name(missed)} is missing"
     ended = next((each for each in record.responses if each.compact_revision), None)
     if ended is not None:
-        owed = [event.kv.mod + 1 for event in given] + [mark + 1 for mark in _marks(record)]
-        come_to = max([start, *owed])
-        if ended.compact_revision <= come_to:
+        owed = [event.kv.mod + 1 for event in delivered] + [mark + 1 for mark in _marks(record)]
+        reached = max([start, *owed])
+        if ended.compact_revision <= reached:
             yield (
                 f"the watch was canceled by compaction at {ended.compact_revision}, but had "
-                f"reached {come_to}"
+                f"reached {reached}"
             )
 
 
@@ -205,11 +205,11 @@ def _marks(record: WatchRecord) -> Iterator[int]:
 def bookmarkable(record: WatchRecord, log: EventLog) -> Iterator[str]:
     """Checks that a progress notification follows all events up to its revision."""
     start = _start(record)
-    came: set[tuple[int, bytes]] = set()
+    received: set[tuple[int, bytes]] = set()
     mark = checked = 0
     for response in record.responses:
         for event in response.events:
-            came.add((event.kv.mod, event.kv.key))
+            received.add((event.kv.mod, event.kv.key))
             if event.kv.mod <= mark:
                 yield f"the {_name(event)} arrived after progress notification {mark}"
         if not response.progress:
@@ -218,7 +218,7 @@ def bookmarkable(record: WatchRecord, log: EventLog) -> Iterator[str]:
         if mark < record.start_revision or (start is not None and mark < start - 1):
             yield f"progress notification {mark} precedes the start revision {start}"
         for event in log.between(max(start or mark + 1, checked + 1), mark):
-            if _wanted(record, event) and (event.kv.mod, event.kv.key) not in came:
+            if _matches(record, event) and (event.kv.mod, event.kv.key) not in received:
                 yield f"progress notification {mark} arrived before the {_name(event)}"
         checked = mark
 
@@ -230,10 +230,10 @@ def prev_kv(record: WatchRecord, log: EventLog) -> Iterator[str]:
     """
     for response in record.responses:
         for event in response.events:
-            truth = log.find(event)
-            if truth is None:
+            logged = log.find(event)
+            if logged is None:
                 continue
-            expected = truth.prev if record.prev_kv else None
+            expected = logged.prev if record.prev_kv else None
             gone = event.prev is None and log.compacted(response.at) >= event.kv.mod
             if event.prev != expected and not gone:
                 yield f"the {_name(event)} has previous value {event.prev}, expected {expected}"
@@ -242,14 +242,14 @@ def prev_kv(record: WatchRecord, log: EventLog) -> Iterator[str]:
 def is_create(record: WatchRecord, log: EventLog) -> Iterator[str]:
     """Checks that a put is marked as a creation if and only if the key did not exist."""
     for event in _events(record):
-        truth = log.find(event)
-        if truth is None:
+        logged = log.find(event)
+        if logged is None:
             continue
         if event.kind == "delete":
             if event.kv != deleted(event.kv.key, event.kv.mod):
                 yield f"the {_name(event)} has more than a key and a revision: {event.kv}"
             continue
-        created = truth.prev is None
+        created = logged.prev is None
         if (event.kv.create == event.kv.mod) != created or (event.kv.version == 1) != created:
             what = "created" if created else "changed"
             yield (
@@ -261,7 +261,7 @@ def is_create(record: WatchRecord, log: EventLog) -> Iterator[str]:
 def filters(record: WatchRecord, _: EventLog) -> Iterator[str]:
     """Checks that all events are in the watched range and not of a filtered type."""
     for event in _events(record):
-        if not _wanted(record, event):
+        if not _matches(record, event):
             yield f"the {_name(event)} does not match the watch's range or filters"
 
 
@@ -286,8 +286,8 @@ def faults(records: Sequence[WatchRecord], log: EventLog) -> Iterator[str]:
     """Yields a message for every violation in every record, prefixed with the guarantee's name."""
     for record in records:
         for name, check in CHECKS.items():
-            for sentence in check(record, log):
+            for message in check(record, log):
                 yield (
                     f"{name}: client {record.client}, watch of {text(record.key)} "
-                    f"from {record.start_revision}: {sentence}"
+                    f"from {record.start_revision}: {message}"
                 )

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from tests.linear.finding import LEGAL, Finding, Verdict, illegal
+from tests.linear.finding import LEGAL, CheckResult, Verdict, illegal
 from tests.linear.history import Operation, Outcome
 
 STATES_MAX = 500_000
@@ -65,10 +65,12 @@ class Model(Protocol[State]):
         ...
 
 
-def check(model: Model[Any], history: Sequence[Operation], states_max: int = STATES_MAX) -> Finding:
+def check(
+    model: Model[Any], history: Sequence[Operation], states_max: int = STATES_MAX
+) -> CheckResult:
     """Checks a history. Returns the first illegal partition's result, or otherwise an inconclusive
     one."""
-    undecided: Finding | None = None
+    undecided: CheckResult | None = None
     for part in model.parts(history):
         finding = _Search(model, part, states_max).run()
         if finding.verdict is Verdict.ILLEGAL:
@@ -126,7 +128,7 @@ class _Search:
             last = node
         self.next[last] = 0
 
-    def run(self) -> Finding:
+    def run(self) -> CheckResult:
         state = self.model.initial()
         low = done = maybe = 0
         seen: set[tuple[int, int, int, Hashable]] = {(0, 0, 0, state)}
@@ -199,7 +201,7 @@ class _Search:
         last = tuple(one.item for one in self.placed[-CONTEXT:])
         self.deepest = _Deepest(placed, required, last, stuck)
 
-    def _explain(self) -> Finding:
+    def _explain(self) -> CheckResult:
         assert self.deepest is not None
         shown = [self.items[index].op for index in (*self.deepest.last, self.deepest.stuck)]
         return illegal(
@@ -208,8 +210,10 @@ class _Search:
             *shown,
         )
 
-    def _undecided(self, states: int) -> Finding:
-        return Finding(Verdict.INCONCLUSIVE, f"the search reached its limit of {states - 1} states")
+    def _undecided(self, states: int) -> CheckResult:
+        return CheckResult(
+            Verdict.INCONCLUSIVE, f"the search reached its limit of {states - 1} states"
+        )
 
 
 def _optional(one: Item) -> bool:

@@ -26,7 +26,7 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.machine import CommandKind, Machine, View, encode, run
+from kvstore.store.machine import CommandKind, StateMachine, StateView, encode, run
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
@@ -43,7 +43,7 @@ HASH: Final = "the hash that members compare"
 STATE_HASH: Final = "hash of the whole state"
 NOTICED: Final = "noticed"
 
-_PATIENCE_S: Final = 10
+_CPU_LIMIT_S: Final = 10
 """A CPU time limit: an infinite loop exhausts it, but waiting for other processes does not."""
 _COMPACTED: Final = 300
 _KEYS: Final = 250
@@ -71,8 +71,8 @@ def build(directory: Path) -> None:
     """Creates the data directory of a cleanly stopped member, with records in every table."""
     config = _config(directory)
     files = MemberFiles.lock(config, OsHost())
-    files.begin()
-    machine = Machine(files.open_store(), files.machine_config)
+    files.begin_bootstrap()
+    machine = StateMachine(files.open_store(), files.machine_config)
     machine.bootstrap([Member(_MEMBER, "a")], index=1, term=1)
     files.write_snapshot(_CLUSTER)
     wal = files.create_log(WalIdentity(_CLUSTER, _MEMBER), (1, 1), HardState(1, _MEMBER, 1))
@@ -121,7 +121,7 @@ def _key(number: int) -> bytes:
     return b"key %03d" % number + (b" long" * 120 if number % 25 == 0 else b"")
 
 
-def read_all(machine: Machine) -> Reading:
+def read_all(machine: StateMachine) -> Reading:
     """Performs all kinds of client reads at several revisions and computes the member hashes.
 
     The reads are independent. One that fails on corruption is recorded as NOTICED.
@@ -138,7 +138,7 @@ def read_all(machine: Machine) -> Reading:
     return json.loads(json.dumps(reading))  # type: ignore[no-any-return]
 
 
-def _readings(machine: Machine) -> Iterator[tuple[str, Callable[[View], Any]]]:
+def _readings(machine: StateMachine) -> Iterator[tuple[str, Callable[[StateView], Any]]]:
     for number in range(_KEYS):
         for key in (_key(number), _key(number) + b"/txn"):
             for revision in (0, _COMPACTED + 100):
@@ -171,12 +171,12 @@ def _read(directory: Path) -> Reading:
     files = MemberFiles.lock(_config(directory), OsHost())
     assert files.store_trusted()
     try:
-        machine = Machine(files.open_store(), files.machine_config)
+        machine = StateMachine(files.open_store(), files.machine_config)
     except StorageError as error:
         return {"outcome": "refused", "why": f"{type(error).__name__}: {error}"}
     reading = read_all(machine)
     if NOTICED in reading.values():
-        files.condemn_store()
+        files.quarantine_store()
     return {"outcome": "read", "reading": reading}
 
 
@@ -192,20 +192,20 @@ def _restart(directory: Path) -> Reading:
     return {"outcome": "read", "reading": read_all(machine), "applied again": left}
 
 
-def _in_a_child(order: dict[str, str]) -> Reading:
+def _in_a_child(command: dict[str, str]) -> Reading:
     """Runs a command in a child process, which may crash."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
         os.close(reading)
-        signal.setitimer(signal.ITIMER_PROF, _PATIENCE_S)
+        signal.setitimer(signal.ITIMER_PROF, _CPU_LIMIT_S)
         try:
-            do = {"read": _read, "restart": _restart}[order["do"]]
-            answer = do(Path(order["directory"]))
+            do = {"read": _read, "restart": _restart}[command["do"]]
+            result = do(Path(command["directory"]))
         except BaseException as error:
-            answer = {"outcome": "failed", "why": f"{type(error).__name__}: {error}"}
+            result = {"outcome": "failed", "why": f"{type(error).__name__}: {error}"}
         with os.fdopen(writing, "w") as pipe:
-            json.dump(answer, pipe)
+            json.dump(result, pipe)
         os._exit(0)
     os.close(writing)
     with os.fdopen(reading) as pipe:

@@ -18,18 +18,18 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import Machine, run
+from kvstore.store.machine import StateMachine, run
 from kvstore.store.machine.command import CommandKind, encode
 from kvstore.store.node.host import OsHost
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.types import Entry, EntryKind
-from tests.sim.solo import Solo, solo_config
+from tests.sim.solo import SoloMember, solo_config
 
-PATIENCE_S = 20
+TIMEOUT_S = 20
 
 
-def state_of(machine: Machine) -> str:
+def state_of(machine: StateMachine) -> str:
     """Returns two digests: HashKV, which members compare, and one of all readable data."""
     digest = hashlib.blake2b(digest_size=16)
     everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
@@ -46,7 +46,7 @@ def state_of(machine: Machine) -> str:
     return f"{hash_kv.hash:x} {digest.hexdigest()}"
 
 
-def write_more(machine: Machine) -> None:
+def write_more(machine: StateMachine) -> None:
     """Writes enough to reuse free pages, split pages and free others."""
     for number in range(40):
         key = b"key/%03d" % (number * 7 % 120)
@@ -59,8 +59,8 @@ def write_more(machine: Machine) -> None:
 
 
 def read(path: str) -> str:
-    store = LmdbStore(Path(path), Machine.TABLES)
-    machine = Machine(store)
+    store = LmdbStore(Path(path), StateMachine.TABLES)
+    machine = StateMachine(store)
     before = state_of(machine)
     write_more(machine)
     after = state_of(machine)
@@ -69,11 +69,11 @@ def read(path: str) -> str:
 
 
 def start(directory: str) -> str:
-    member = Solo(OsHost(), solo_config(Path(directory)), lambda entry: None)
+    member = SoloMember(OsHost(), solo_config(Path(directory)), lambda entry: None)
     member.lead()
-    answer = state_of(member.machine)
+    result = state_of(member.machine)
     member.stop()
-    return answer
+    return result
 
 
 COMMANDS: dict[str, Callable[[str], str]] = {"read": read, "start": start}
@@ -84,25 +84,25 @@ def in_a_fork(command: str, path: str) -> str:
     child = os.fork()
     if child == 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        signal.alarm(PATIENCE_S)
+        signal.alarm(TIMEOUT_S)
         try:
-            answer = f"done {COMMANDS[command](path)}"
+            result = f"done {COMMANDS[command](path)}"
         except StorageError as error:
-            answer = f"refused {error}"
+            result = f"refused {error}"
         except BaseException as error:
-            answer = f"raised {error!r}"
-        os.write(writing, answer.replace("\n", " ").encode()[:4000])
+            result = f"raised {error!r}"
+        os.write(writing, result.replace("\n", " ").encode()[:4000])
         os._exit(0)
     os.close(writing)
-    answer = b""
+    result = b""
     while piece := os.read(reading, 4096):
-        answer += piece
+        result += piece
     os.close(reading)
     _, status = os.waitpid(child, 0)
     if os.WIFSIGNALED(status):
         number = os.WTERMSIG(status)
         return "hung" if number == signal.SIGALRM else f"died {signal.Signals(number).name}"
-    return answer.decode(errors="replace")
+    return result.decode(errors="replace")
 
 
 def main() -> None:

@@ -26,18 +26,18 @@ from kvstore.client import AsyncClient, AsyncWatch, Client, Watch, WatchResponse
 from tests.support.quiet import within_s
 
 HANGS_AFTER_S = round(within_s(8))
-WAYS: dict[str, Callable[[], None]] = {}
-KEPT: list[Any] = []
+SCENARIOS: dict[str, Callable[[], None]] = {}
+RETAINED: list[Any] = []
 """Objects that stay referenced until the interpreter exits."""
 
 
-def way(body: Callable[[], None]) -> Callable[[], None]:
-    WAYS[body.__name__] = body
+def scenario(body: Callable[[], None]) -> Callable[[], None]:
+    SCENARIOS[body.__name__] = body
     return body
 
 
 def keep(*what: Any) -> Any:
-    KEPT.extend(what)
+    RETAINED.extend(what)
     return what[0]
 
 
@@ -56,53 +56,53 @@ def watching(of: Client) -> Watch:
 # Clean and unclean shutdowns.
 
 
-@way
+@scenario
 def closes_all() -> None:
     with client() as mine, watching(mine):
         pass
 
 
-@way
+@scenario
 def closes_the_watch() -> None:
     keep(watching(keep(client()))).cancel()
 
 
-@way
+@scenario
 def closes_the_client() -> None:
     mine = keep(client())
     keep(watching(mine))
     mine.close()
 
 
-@way
+@scenario
 def closes_nothing() -> None:
     keep(watching(keep(client())))
 
 
-@way
+@scenario
 def forgets_everything() -> None:
     watching(client())
 
 
-@way
+@scenario
 def raises() -> None:
     watching(client())
     raise RuntimeError("intentional failure")
 
 
-@way
+@scenario
 def calls_exit() -> None:
     keep(watching(keep(client())))
     sys.exit(3)
 
 
-@way
+@scenario
 def iterates_in_a_thread() -> None:
     watch = watching(keep(client()))
     threading.Thread(target=lambda: list(watch), daemon=True).start()
 
 
-@way
+@scenario
 def works_in_threads() -> None:
     mine = keep(client())
     watch, seen = watching(mine), threading.Event()
@@ -131,12 +131,12 @@ def resumed_never(open_one: Callable[[Client], AbstractContextManager[Any]]) -> 
     next(keep(generator()))
 
 
-@way
+@scenario
 def leaves_a_watch_to_the_end() -> None:
     resumed_never(watching)
 
 
-@way
+@scenario
 def raises_out_of_a_loop() -> None:
     def changes() -> Iterator[WatchResponse]:
         with client() as mine, mine.watch("exit/", prefix=True) as watch:
@@ -148,44 +148,44 @@ def raises_out_of_a_loop() -> None:
         raise RuntimeError("intentional failure")
 
 
-@way
+@scenario
 def leaves_a_lease_to_the_end() -> None:
     resumed_never(lambda mine: mine.lease(5))
 
 
-@way
+@scenario
 def leaves_a_lock_to_the_end() -> None:
     resumed_never(lambda mine: mine.lock(f"exit/{os.getpid()}"))
 
 
-@way
+@scenario
 def leaves_a_tree_to_the_end() -> None:
     resumed_never(lambda mine: mine.tree_cache("exit/"))
 
 
-@way
+@scenario
 def leaves_a_registration_to_the_end() -> None:
     resumed_never(lambda mine: mine.registry.register("exit", port=1, address="127.0.0.1"))
 
 
-@way
+@scenario
 def leaves_a_resolver_to_the_end() -> None:
     resumed_never(lambda mine: mine.registry.resolver("exit").wait_ready(5))
 
 
-@way
+@scenario
 def leaves_a_registry_watch_to_the_end() -> None:
     resumed_never(lambda mine: mine.registry.watch("exit"))
 
 
-@way
+@scenario
 def observes_an_election() -> None:
     mine = keep(client())
     mine.election(f"exit/{os.getpid()}").campaign("me")
     next(keep(mine.election(f"exit/{os.getpid()}").observe()))
 
 
-@way
+@scenario
 def leaves_streams_of_heartbeats() -> None:
     mine = keep(client())
     streams = [keep(mine.registry.heartbeat_stream([[1]] * 3)) for _ in range(8)]
@@ -196,7 +196,7 @@ def leaves_streams_of_heartbeats() -> None:
         thread.join()
 
 
-@way
+@scenario
 def breaks_a_snapshot_off() -> None:
     class Full(io.BytesIO):
         def write(self, data: Any) -> int:
@@ -220,12 +220,12 @@ class Owner:
         self.client.close()
 
 
-@way
+@scenario
 def closes_in_a_finalizer() -> None:
     keep(Owner())
 
 
-@way
+@scenario
 def writes_in_a_finalizer() -> None:
     """Without client threads, a call from a finalizer works like any other."""
 
@@ -252,7 +252,7 @@ async def awaited() -> tuple[AsyncClient, AsyncWatch]:
     return keep(mine, watch), watch
 
 
-@way
+@scenario
 def awaits_and_closes_the_watch() -> None:
     async def main() -> None:
         _mine, watch = await awaited()
@@ -261,12 +261,12 @@ def awaits_and_closes_the_watch() -> None:
     asyncio.run(main())
 
 
-@way
+@scenario
 def awaits_and_closes_nothing() -> None:
     asyncio.run(awaited())
 
 
-@way
+@scenario
 def awaits_in_a_thread() -> None:
     begun = threading.Event()
 
@@ -296,14 +296,14 @@ def fork(times: int) -> bool:
     return False
 
 
-def ordered() -> Callable[[], None] | None:
+def next_scenario() -> Callable[[], None] | None:
     """Returns the scenario to run in a child, or None in the parent at the end of the input."""
-    for order in sys.stdin:
-        name, times = order.split()
+    for line in sys.stdin:
+        name, times = line.split()
         if fork(int(times)):
-            return WAYS[name]
+            return SCENARIOS[name]
     return None
 
 
-if __name__ == "__main__" and (body := ordered()) is not None:
+if __name__ == "__main__" and (body := next_scenario()) is not None:
     body()

@@ -28,7 +28,7 @@ from typing import Any
 from kvstore.base import faults
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, Machine
+from kvstore.store.machine import CommandKind, StateMachine
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.recovery import recover
@@ -41,11 +41,11 @@ from tests.unit.store.node.nodes import get, until
 
 KEYS = 24
 VALUE_BYTES = 1500
-TOGETHER = 6
+CONCURRENCY = 6
 """Number of concurrent writes."""
 
 
-def tell(*words: Any) -> None:
+def emit(*words: Any) -> None:
     """Writes one line unbuffered, because the next step may kill the process."""
     os.write(1, json.dumps(words).encode() + b"\n")
 
@@ -75,7 +75,7 @@ def urls_of(directory: Path) -> dict[str, str]:
     return {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
 
 
-def lonely(directory: Path) -> Node:
+def single_node(directory: Path) -> Node:
     return Node(config(directory, "a", {"a": "http://a:2380"}), network=NoNetwork())
 
 
@@ -87,19 +87,19 @@ class Traffic:
 
     def __init__(self, node: Node, seed: int) -> None:
         self._node = node
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._seed = seed
         self._serial = 0
 
     async def burst(self, count: int) -> None:
-        for _ in range(0, count, TOGETHER):
-            await asyncio.gather(*(self._one() for _ in range(TOGETHER)))
+        for _ in range(0, count, CONCURRENCY):
+            await asyncio.gather(*(self._one() for _ in range(CONCURRENCY)))
 
     async def _one(self) -> None:
-        chance = self._chance
+        rng = self._rng
         self._serial += 1
         name = f"{self._seed}-{self._serial}"
-        kind = chance.random()
+        kind = rng.random()
         if kind < 0.75:
             effects: dict[str, str | None] = {self._key(): self._value(name)}
             [(key, value)] = effects.items()
@@ -117,18 +117,18 @@ class Traffic:
                 for key, value in effects.items()
             ]
             work = CommandKind.TXN, rpc_pb2.TxnRequest(success=puts)
-        tell(
+        emit(
             "ask", name, {key: value and value.partition(" ")[0] for key, value in effects.items()}
         )
         try:
             result = await self._node.submit(work[0], work[1].SerializeToString())
         except EtcdError as error:
-            tell("failed", name, error.message)
+            emit("failed", name, error.message)
         else:
-            tell("ack", name, result.revision)
+            emit("ack", name, result.revision)
 
     def _key(self) -> str:
-        return f"k{self._chance.randrange(KEYS):02}"
+        return f"k{self._rng.randrange(KEYS):02}"
 
     @staticmethod
     def _value(name: str) -> str:
@@ -150,20 +150,20 @@ async def compact(node: Node, revision: int) -> None:
 
 async def live(directory: Path, seed: int) -> None:
     """Runs a short member lifecycle: writes, snapshots, compaction, defragmentation, shutdown."""
-    node = lonely(directory)
+    node = single_node(directory)
     try:
         await node.start()
     except StorageError as error:
-        tell("did not start", type(error).__name__, str(error))
+        emit("did not start", type(error).__name__, str(error))
         return
-    await unless_it_ends(node, lead_a_life(node, seed))
+    await run_until_stopped(node, run_workload(node, seed))
     try:
         await node.stop()
     except StorageError as error:
-        tell("did not stop cleanly", type(error).__name__, str(error))
+        emit("did not stop cleanly", type(error).__name__, str(error))
 
 
-async def lead_a_life(node: Node, seed: int) -> None:
+async def run_workload(node: Node, seed: int) -> None:
     await until(lambda: node.is_leader)
     traffic = Traffic(node, seed)
     for _ in range(3):
@@ -179,7 +179,7 @@ async def attempt(work: Awaitable[Any]) -> None:
     try:
         await work
     except (StorageError, EtcdError) as error:
-        tell("refused", type(error).__name__, str(error))
+        emit("refused", type(error).__name__, str(error))
 
 
 async def join(directory: Path, seed: int) -> None:
@@ -200,7 +200,7 @@ async def join(directory: Path, seed: int) -> None:
 
 
 async def settle(directory: Path, seed: int) -> None:
-    node = lonely(directory)
+    node = single_node(directory)
     await node.start()
     await until(lambda: node.is_leader)
     await report(node, "settled", seed)
@@ -226,7 +226,7 @@ async def settle_both(directory: Path, seed: int) -> None:
     await until(lambda: first.leader_id)
     await report(first, "settled", seed)
     if len(nodes) == 2:
-        tell("both", await until(lambda: hashes_at_one_index(*nodes)))
+        emit("both", await until(lambda: hashes_at_one_index(*nodes)))
     await asyncio.gather(*(node.stop() for node in nodes))
 
 
@@ -240,15 +240,15 @@ async def report(node: Node, word: str, seed: int) -> None:
     revision = node.revision
     put = rpc_pb2.PutRequest(key=b"last", value=b"%d" % seed)
     await node.submit(CommandKind.PUT, put.SerializeToString())
-    tell(word, {"pairs": pairs, "revision": revision, "hashes": await hashes(node)})
+    emit(word, {"pairs": pairs, "revision": revision, "hashes": await hashes(node)})
 
 
 async def hashes(node: Node) -> list[int]:
     """Returns the history and state hashes, with the applied index at which they were taken."""
     while True:
         index = node.machine.applied_index
-        answer = await node.hash_kv(0)
-        taken = [answer.hash, answer.compact_revision, await node.hash(), node.revision, index]
+        result = await node.hash_kv(0)
+        taken = [result.hash, result.compact_revision, await node.hash(), node.revision, index]
         if node.machine.applied_index == index:
             return taken
 
@@ -271,12 +271,12 @@ def replay(directory: Path, index: int) -> None:
         del entries[:7]
         while not batch.step():
             pass
-    tell("replayed", machine_hashes(machine))
+    emit("replayed", machine_hashes(machine))
     wal.close()
     files.close()
 
 
-def machine_hashes(machine: Machine) -> list[int]:
+def machine_hashes(machine: StateMachine) -> list[int]:
     view = machine.view()
 
     def finish(job: Any) -> Any:
@@ -286,20 +286,20 @@ def machine_hashes(machine: Machine) -> list[int]:
         except StopIteration as stop:
             return stop.value
 
-    answer = finish(view.hash_kv(0))
+    result = finish(view.hash_kv(0))
     state = finish(view.hash())
     view.close()
-    return [answer.hash, answer.compact_revision, state, machine.revision, machine.applied_index]
+    return [result.hash, result.compact_revision, state, machine.revision, machine.applied_index]
 
 
-async def unless_it_ends(node: Node, work: Awaitable[None]) -> None:
+async def run_until_stopped(node: Node, work: Awaitable[None]) -> None:
     """Runs `work` until it finishes or the member stops, and reports the reason for a stop."""
     working = asyncio.ensure_future(work)
     ending = asyncio.ensure_future(node.wait_stopped())
     await asyncio.wait((working, ending), return_when=asyncio.FIRST_COMPLETED)
     if ending.done():
         reason = ending.result()
-        tell("stopped itself", reason.kind.name, reason.message)
+        emit("stopped itself", reason.kind.name, reason.message)
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
         return
@@ -330,7 +330,7 @@ def run(job: dict[str, Any]) -> None:
     else:
         faults.install(lambda name: None)  # only counts the fault points reached
     asyncio.run(JOBS[job["job"]](directory, job.get("seed", 0)))
-    tell("passed", {name: count for name, count in faults.passed.items() if count})
+    emit("passed", {name: count for name, count in faults.passed.items() if count})
 
 
 def main() -> None:
@@ -342,11 +342,11 @@ def main() -> None:
                 run(json.loads(line))
                 code = 0
             except BaseException:
-                tell("error", traceback.format_exc())
+                emit("error", traceback.format_exc())
             finally:
                 os._exit(code)
         _, status = os.waitpid(child, 0)
-        tell("ended", os.waitstatus_to_exitcode(status))
+        emit("ended", os.waitstatus_to_exitcode(status))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from kvstore.base.faults import EXIT_CODE
 from kvstore.store.storage.check import check_data_dir
 from tests.support.builds import ROOT, environment
 
-__all__ = ("Forker", "History", "Outcome", "Referee", "forker")
+__all__ = ("Forker", "History", "Outcome", "RecoveryChecker", "forker")
 
 Pairs = dict[str, tuple[str, int]]
 """Key to (value, mod revision)."""
@@ -27,7 +27,7 @@ class Outcome:
     """A job's exit code and output."""
 
     code: int
-    said: list[list[Any]]
+    output: list[list[Any]]
     stderr: str = ""
 
     @property
@@ -36,8 +36,8 @@ class Outcome:
 
     def word(self, name: str) -> Any:
         """Returns the last value reported under `name`, and fails if there is none."""
-        found = [words[1] for words in self.said if words[0] == name]
-        assert found, (self.code, self.said[-3:])
+        found = [words[1] for words in self.output if words[0] == name]
+        assert found, (self.code, self.output[-3:])
         return found[-1]
 
 
@@ -61,13 +61,13 @@ class Forker:
         order = {"job": job, "directory": str(directory), "faults": faults, "seed": seed}
         stdin.write(json.dumps(order).encode() + b"\n")
         stdin.flush()
-        said = []
+        output = []
         for line in stdout:
             words = json.loads(line)
             if words[0] == "ended":
-                return Outcome(words[1], said)
-            said.append(words)
-        raise AssertionError(f"the fork server exited: {said[-3:]}")
+                return Outcome(words[1], output)
+            output.append(words)
+        raise AssertionError(f"the fork server exited: {output[-3:]}")
 
     def close(self) -> None:
         assert self._process.stdin is not None
@@ -79,41 +79,41 @@ class Forker:
 
 @contextlib.contextmanager
 def forker() -> Iterator[Forker]:
-    made = Forker()
+    server = Forker()
     try:
-        yield made
+        yield server
     finally:
-        made.close()
+        server.close()
 
 
 @dataclass
 class History:
     """The requested and acknowledged writes across all runs on a directory."""
 
-    asked: dict[str, dict[str, str | None]] = field(default_factory=dict)
+    requested: dict[str, dict[str, str | None]] = field(default_factory=dict)
     """Effects by request: key to unique value, or None for a deletion."""
     acked: dict[str, int] = field(default_factory=dict)
     """Acknowledged revision by request."""
 
     def copy(self) -> History:
-        return History(dict(self.asked), dict(self.acked))
+        return History(dict(self.requested), dict(self.acked))
 
-    def add(self, said: list[list[Any]]) -> None:
-        for words in said:
+    def add(self, output: list[list[Any]]) -> None:
+        for words in output:
             if words[0] == "ask":
-                self.asked[words[1]] = words[2]
+                self.requested[words[1]] = words[2]
             elif words[0] == "ack":
                 self.acked[words[1]] = words[2]
 
-    def judge(self, pairs: Pairs, revision: int) -> None:
+    def verify(self, pairs: Pairs, revision: int) -> None:
         """Asserts that the store holds the latest acknowledged writes and nothing unrequested."""
         assert revision >= max(self.acked.values(), default=0), "the revision decreased"
         by_value = {
-            value: name for name, effects in self.asked.items() for value in effects.values()
+            value: name for name, effects in self.requested.items() for value in effects.values()
         }
         latest: dict[str, tuple[int, str | None]] = {}
         open_deletes = set()
-        for name, effects in self.asked.items():
+        for name, effects in self.requested.items():
             for key, value in effects.items():
                 if name in self.acked:
                     latest[key] = max(
@@ -124,28 +124,28 @@ class History:
         for key in latest.keys() | pairs.keys():
             if key == "last":
                 continue
-            told_at, told = latest.get(key, (0, None))
+            acked_at, acked_value = latest.get(key, (0, None))
             value, found_at = pairs.get(key, (None, 0))
             if value is None:
-                assert told is None or key in open_deletes, (
-                    f"{key} is missing, but {told} was acknowledged"
+                assert acked_value is None or key in open_deletes, (
+                    f"{key} is missing, but {acked_value} was acknowledged"
                 )
                 continue
             name = by_value.get(value)
             assert name is not None, f"{key} holds {value}, which was never written"
-            assert self.asked[name].get(key) == value, f"{value} was not written to {key}"
+            assert self.requested[name].get(key) == value, f"{value} was not written to {key}"
             if name in self.acked:
                 assert found_at == self.acked[name], f"{key}: {value} moved to {found_at}"
-                assert value == told, (
-                    f"{key} holds {value}, but {told} was acknowledged later, at {told_at}"
+                assert value == acked_value, (
+                    f"{key} holds {value}, but {acked_value} was acknowledged later, at {acked_at}"
                 )
             else:
-                assert found_at > told_at, (
-                    f"{key}: {value} at {found_at} is not newer than {told_at}"
+                assert found_at > acked_at, (
+                    f"{key}: {value} at {found_at} is not newer than {acked_at}"
                 )
 
 
-class Referee:
+class RecoveryChecker:
     """Checks the files of crashed members, restarts them and verifies their state."""
 
     def __init__(self, jobs: Forker) -> None:
@@ -155,7 +155,7 @@ class Referee:
         """Asserts that the offline check passes, if the data directory exists yet."""
         if (data_dir / "member").exists():
             report = check_data_dir(data_dir)
-            assert report.clean, report.findings
+            assert report.clean, report.problems
 
     def settle(self, directory: Path, history: History, seed: int, job: str = "settle") -> None:
         """Restarts the members, verifies them against the history, stops them and replays their
@@ -164,10 +164,10 @@ class Referee:
         for data_dir in members:
             self.clean(data_dir)
         outcome = self._jobs.run(job, directory, seed=seed)
-        assert outcome.code == 0, outcome.said[-3:]
+        assert outcome.code == 0, outcome.output[-3:]
         settled = outcome.word("settled")
         pairs = {key: (value, revision) for key, (value, revision) in settled["pairs"].items()}
-        history.judge(pairs, settled["revision"])
+        history.verify(pairs, settled["revision"])
         for data_dir in members:
             if not (data_dir / "member" / "wal").exists():
                 continue
@@ -177,5 +177,5 @@ class Referee:
             hashes = settled["hashes"]
             replayed = self._jobs.run("replay", data_dir, seed=hashes[-1])
             assert replayed.word("replayed") == hashes, data_dir.name
-        for one, other in (words[1] for words in outcome.said if words[0] == "both"):
+        for one, other in (words[1] for words in outcome.output if words[0] == "both"):
             assert one == other, "the members differ"

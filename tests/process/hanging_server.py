@@ -37,9 +37,9 @@ def hang() -> None:
 
     OsFile.datasync = datasync  # type: ignore[method-assign]
     MemberLoop._tick = ticks  # type: ignore[method-assign]
-    if patience := int(os.environ.get("PATIENCE", "0")):
-        watchdog.LOOP_PATIENCE_LOOKS = patience  # type: ignore[misc]
-        watchdog.END_PATIENCE_LOOKS = patience  # type: ignore[misc]
+    if max_checks := int(os.environ.get("PATIENCE", "0")):
+        watchdog.LOOP_TIMEOUT_CHECKS = max_checks  # type: ignore[misc]
+        watchdog.SHUTDOWN_TIMEOUT_CHECKS = max_checks  # type: ignore[misc]
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ class Watcher:
     """An acknowledging subscriber that records a service's events with their arrival times."""
 
     def __init__(self, client: Client, service: str, subscriber: str = "") -> None:
-        self.heard: list[tuple[float, InstanceEvent]] = []
+        self.received: list[tuple[float, InstanceEvent]] = []
         self._watch = client.registry.watch(service, selection=ALL, subscriber=subscriber)
         self._thread = threading.Thread(target=self._read)
         self._thread.start()
@@ -72,18 +72,18 @@ class Watcher:
     def _read(self) -> None:
         for update in self._watch:
             now = time.time()
-            self.heard += [(now, event) for event in update.events]
+            self.received += [(now, event) for event in update.events]
 
     def events(self) -> list[str]:
-        return [event.event for _, event in self.heard]
+        return [event.event for _, event in self.received]
 
     def when(self, event: str) -> float:
         until(lambda: event in self.events(), f"{event} among {self.events()}")
-        return next(at for at, each in self.heard if each.event == event)
+        return next(at for at, each in self.received if each.event == event)
 
     def reason(self, event: str) -> str:
         self.when(event)
-        return next(each.reason.text for _, each in self.heard if each.event == event)
+        return next(each.reason.text for _, each in self.received if each.event == event)
 
     def close(self) -> None:
         self._watch.cancel()
@@ -147,7 +147,7 @@ def test_registers_becomes_up_and_deregisters_before_forwarding_sigterm(
     instance = await_status(client, "payment", Status.UP)
     watcher.when("registered")
     assert watcher.events()[:1] == ["registered"]
-    assert watcher.heard[0][1].instance.status is Status.STARTING
+    assert watcher.received[0][1].instance.status is Status.STARTING
     assert (instance.id, instance.address, instance.ports) == (
         "payment-1",
         "127.0.0.1",
@@ -161,11 +161,13 @@ def test_registers_becomes_up_and_deregisters_before_forwarding_sigterm(
         until(resolver.instances, "the resolver has the instance")
         gone: list[float] = []
         resolver.on_change(lambda _: gone.append(time.time()))
-        asked = time.time()
+        signaled_at = time.time()
         code = agent.stop()
-    assert time.time() - asked < 60, "the drain finishes early once all subscribers acknowledge"
+    assert time.time() - signaled_at < 60, (
+        "the drain finishes early once all subscribers acknowledge"
+    )
     assert code == 5, "the application's exit code"
-    assert asked < gone[0] < notes(path)["SIGTERM"], (
+    assert signaled_at < gone[0] < notes(path)["SIGTERM"], (
         "subscribers are notified before the application gets the signal"
     )
     assert watcher.reason("deregistered") == "stopped by SIGTERM"
@@ -184,12 +186,12 @@ def test_drain_runs_in_full_for_a_watcher_that_cannot_acknowledge(
     instance = await_status(client, "shell", Status.UP)
     assert (instance.address, instance.port) == ("10.9.8.7", 9000)
     until(lambda: "started" in notes(path), "the application is running")
-    asked = time.time()
+    signaled_at = time.time()
     agent.send(signal.SIGINT)
     watcher.when("deregistered")
     assert agent.process.poll() is None, "the instance is deregistered before the agent exits"
     assert agent.wait() == 130, "sh was terminated by the forwarded SIGINT"
-    assert time.time() - asked >= 3.0, "a watch without a subscriber ID cannot acknowledge"
+    assert time.time() - signaled_at >= 3.0, "a watch without a subscriber ID cannot acknowledge"
     assert agent.output() == "hello from the shell\n"
     assert '"msg": "received SIGINT; deregistering"' in agent.log()
 
@@ -226,13 +228,13 @@ def test_exited_application_is_deregistered_immediately(
 ) -> None:
     watcher = watching("short")
 
-    def ended(way: str) -> Agent:
+    def ended(exit_command: str) -> Agent:
         """Returns an agent whose application ran the given exit command after registration."""
-        told = tmp_path / way.partition(" ")[0]
-        script = f"while ! test -e {told}; do sleep 0.05; done; {way}"
+        trigger = tmp_path / exit_command.partition(" ")[0]
+        script = f"while ! test -e {trigger}; do sleep 0.05; done; {exit_command}"
         agent = run("--service=short", "--port=9003", "--", "sh", "-c", script)
         await_status(client, "short", Status.UP)
-        told.touch()
+        trigger.touch()
         return agent
 
     assert ended("exit 3").wait() == 3
@@ -282,8 +284,8 @@ def test_check_that_never_passes_reports_the_reason(
         "the reason is reported",
     )
     assert results(client, "lost")["http"] is Status.STARTING
-    told = client.registry.explain("lost", "lost-1")
-    assert told.verdict.endswith("it is STARTING (check: http: STARTING HTTP 404 Not Found)")
+    explanation = client.registry.explain("lost", "lost-1")
+    assert explanation.verdict.endswith("it is STARTING (check: http: STARTING HTTP 404 Not Found)")
     assert "lost-1 is STARTING: check http: HTTP 404 Not Found" in agent.log()
     (tmp_path / "notes.state").write_text("200")
     await_status(client, "lost", Status.UP)
@@ -343,7 +345,7 @@ def test_killed_agent_goes_down_after_ttl_and_expires_after_grace(
     watcher = watching("crash")
     times = (f"--ttl={ttl_s}s", f"--grace={grace_s}s")
     for round_ in range(3):
-        watcher.heard.clear()
+        watcher.received.clear()
         began = time.time()
         agent = run("--service=crash", f"--port={9100 + round_}", *times, "--", "sleep", "60")
         await_status(client, "crash", Status.UP)
@@ -381,9 +383,9 @@ def test_agent_survives_a_cluster_outage(
     await_status(client, "steady", Status.UP)
     server.kill()
     try:
-        asked = time.monotonic()
+        signaled_at = time.monotonic()
         assert agent.stop() == 4, "the application stops cleanly even without a cluster"
-        assert time.monotonic() - asked < within_s(9)
+        assert time.monotonic() - signaled_at < within_s(9)
         assert "cannot deregister" in agent.log()
         assert "SIGTERM" in notes(path)
     finally:

@@ -63,8 +63,8 @@ def statuses(client: Client, service: str) -> list[Status]:
 
 def history(client: Client, service: str) -> list[tuple[str, str]]:
     """Returns the service's events and their reasons, oldest first."""
-    told = client.registry.history(service).events
-    return [(each.event.event, each.event.reason.text) for each in told]
+    events = client.registry.history(service).events
+    return [(each.event.event, each.event.reason.text) for each in events]
 
 
 @pytest.mark.usefixtures("agent")
@@ -80,8 +80,8 @@ def test_container_lifecycle(engine: FakeEngine, client: Client) -> None:
     assert (one.target, one.tags, one.status) == ("10.0.0.5:8081", ("blue",), Status.UP)
     assert one.metadata == {"container": "shop-pay-1"}
 
-    engine.tell(ids[0], "kill", signal="1")  # SIGHUP only reloads the configuration
-    engine.tell(ids[0], "kill", signal="15")
+    engine.emit(ids[0], "kill", signal="1")  # SIGHUP only reloads the configuration
+    engine.emit(ids[0], "kill", signal="15")
     until(lambda: Status.DRAINING in statuses(client, "pay"), "the first replica is draining")
     engine.die(ids[0], 143)
     until(lambda: statuses(client, "pay") == [Status.UP], "the first replica is deregistered")
@@ -126,12 +126,12 @@ def test_invalid_labels_are_logged_once(
     engine: FakeEngine, client: Client, agent: ContainersAgent
 ) -> None:
     id_ = engine.run("odd", {"kvstore.service": "odd", "kvstore.port": "http"})
-    sentence = "container odd: invalid label kvstore.port: invalid port 'http'"
-    until(lambda: sentence in agent.log(), "the error is logged")
-    engine.tell(id_, "rename")
+    message = "container odd: invalid label kvstore.port: invalid port 'http'"
+    until(lambda: message in agent.log(), "the error is logged")
+    engine.emit(id_, "rename")
     engine.run("even", {"kvstore.service": "even", "kvstore.port": "80"})
     until(lambda: found(client, "even"), "other containers are still registered")
-    assert agent.log().count(sentence) == 1
+    assert agent.log().count(message) == 1
 
 
 def test_instances_survive_engine_restart_and_agent_kill(

@@ -32,14 +32,14 @@ class Service(http.server.ThreadingHTTPServer):
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.asked: list[float] = []
+        self.request_times: list[float] = []
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
     server: Service
 
     def do_GET(self) -> None:
-        self.server.asked.append(time.monotonic())
+        self.server.request_times.append(time.monotonic())
         self.send_response(self.server.status)
         self.end_headers()
 
@@ -49,11 +49,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def service() -> Iterator[Service]:
-    with Service() as made:
-        thread = threading.Thread(target=made.serve_forever)
+    with Service() as server:
+        thread = threading.Thread(target=server.serve_forever)
         thread.start()
-        yield made
-        made.shutdown()
+        yield server
+        server.shutdown()
         thread.join()
 
 
@@ -70,7 +70,7 @@ def test_checks_fail_over_when_the_checking_member_dies(
             )
             keys = client.get_prefix(CHECKERS_PREFIX).kvs
             members = {checker_of_key(each.key): each.value.decode() for each in keys}
-            wanted = Instance(
+            requested = Instance(
                 service="legacy",
                 id="legacy-1",
                 address="127.0.0.1",
@@ -78,19 +78,19 @@ def test_checks_fail_over_when_the_checking_member_dies(
                 ttl_s=TTL_S,
                 checks=(Check(HttpCheck("/"), interval_s=1.0, unhealthy_after=2),),
             )
-            client.registry.register_instance(wanted)
-            until(lambda: len(service.asked) >= 2, "the instance is being checked")
+            client.registry.register_instance(requested)
+            until(lambda: len(service.request_times) >= 2, "the instance is being checked")
             name = InstanceName("default", "legacy", "legacy-1")
             owner = members[responsible(name, members)]
             (victim,) = [each for each in cluster.servers if each.name == owner]
             victim.kill()
             killed = time.monotonic()
             until(
-                lambda: service.asked[-1] > killed + 1.5,
+                lambda: service.request_times[-1] > killed + 1.5,
                 "another member takes over",
                 timeout_s=30.0,
             )
-            first = next(at for at in service.asked if at > killed + 0.1)
+            first = next(at for at in service.request_times if at > killed + 0.1)
             with capsys.disabled():
                 print(f"\n  killed the checking member: next check after {first - killed:.1f} s")
             (instance,) = client.registry.get_instances("legacy", selection=ALL)
@@ -115,22 +115,24 @@ def test_checks_fail_over_when_the_checking_member_dies(
 
 def test_checks_are_rejected_unless_agentless_checks_are_enabled(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
-        wanted = Instance(service="a", address="h", ports={"x": 1}, checks=(Check(HttpCheck("/")),))
+        requested = Instance(
+            service="a", address="h", ports={"x": 1}, checks=(Check(HttpCheck("/")),)
+        )
         with pytest.raises(KvError, match="--enable-agentless-checks"):
-            client.registry.register_instance(wanted)
+            client.registry.register_instance(requested)
         assert not client.registry.get_instances("a", selection=ALL).instances
 
 
 def test_checks_only_reach_allowed_networks(tmp_path: Path, service: Service) -> None:
     extra = ("--enable-agentless-checks", "--check-allow-cidr=10.0.0.0/8")
     with make_cluster(tmp_path, extra=extra) as cluster, Client(cluster.endpoints) as client:
-        wanted = Instance(
+        requested = Instance(
             service="legacy",
             address="127.0.0.1",
             ports={"http": service.server_port},
             checks=(Check(HttpCheck("/"), interval_s=1.0, unhealthy_after=1),),
         )
-        client.registry.register_instance(wanted)
+        client.registry.register_instance(requested)
 
         def found() -> bool:
             (instance,) = client.registry.get_instances("legacy", selection=ALL)
@@ -138,4 +140,4 @@ def test_checks_only_reach_allowed_networks(tmp_path: Path, service: Service) ->
             return instance.status is Status.DOWN and outside in instance.reason.text
 
         until(found, "the denial is recorded")
-        assert not service.asked
+        assert not service.request_times

@@ -26,7 +26,7 @@ from tests.support.attacks import (
     h2_frame,
     open_files,
     rss_mib,
-    throw,
+    send_raw,
 )
 from tests.support.quiet import QUIET, until, within_s
 from tests.support.rpc import Rpc
@@ -37,7 +37,7 @@ from tests.unit.doors.grpc.client import Client, op_delete, op_put, op_range, op
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 BYSTANDER_P99_S = within_s(0.5)
-SILENCE_S = within_s(5)
+TIMEOUT_S = within_s(5)
 """Allows for two busy cores. On an idle host it takes a few milliseconds."""
 MEMORY_MIB = 150
 """Maximum memory growth that may remain after abusive traffic."""
@@ -68,7 +68,7 @@ def rpc(server: Server) -> Iterator[Rpc]:
         assert caller.get("still") == b"alive"
 
 
-def refused(error: EtcdError, call: Any, *arguments: Any, **fields: Any) -> None:
+def assert_rejected(error: EtcdError, call: Any, *arguments: Any, **fields: Any) -> None:
     with pytest.raises(grpc.RpcError) as raised:
         call(*arguments, **fields)
     got = (raised.value.code().value[0], raised.value.details())
@@ -80,22 +80,24 @@ def refused(error: EtcdError, call: Any, *arguments: Any, **fields: Any) -> None
 
 def test_invalid_requests_return_etcd_errors(rpc: Rpc) -> None:
     client = Client(rpc.channel)
-    refused(errors.EMPTY_KEY, client.put, b"")
-    refused(errors.EMPTY_KEY, client.range, b"")
-    refused(errors.EMPTY_KEY, client.delete, b"")
-    refused(errors.EMPTY_KEY, client.txn, success=[op_txn(success=[op_put(b"")])])
-    refused(errors.EMPTY_KEY, client.txn, compare=[rpc_pb2.Compare()])
-    refused(errors.KEY_NOT_FOUND, client.txn, success=[rpc_pb2.RequestOp()])
-    refused(errors.KEY_NOT_FOUND, client.txn, success=[op_put(b"absent", ignore_value=True)])
-    refused(errors.LEASE_NOT_FOUND, client.put, b"k", lease=12345)
-    refused(errors.LEASE_NOT_FOUND, client.txn, success=[op_put(b"k", lease=12345)])
-    refused(errors.LEASE_NOT_FOUND, client.put, b"k", lease=-1)
-    refused(errors.LEASE_NOT_FOUND, client.revoke, 12345)
-    refused(errors.LEASE_TTL_TOO_LARGE, client.grant, 9_000_000_001)
+    assert_rejected(errors.EMPTY_KEY, client.put, b"")
+    assert_rejected(errors.EMPTY_KEY, client.range, b"")
+    assert_rejected(errors.EMPTY_KEY, client.delete, b"")
+    assert_rejected(errors.EMPTY_KEY, client.txn, success=[op_txn(success=[op_put(b"")])])
+    assert_rejected(errors.EMPTY_KEY, client.txn, compare=[rpc_pb2.Compare()])
+    assert_rejected(errors.KEY_NOT_FOUND, client.txn, success=[rpc_pb2.RequestOp()])
+    assert_rejected(
+        errors.KEY_NOT_FOUND, client.txn, success=[op_put(b"absent", ignore_value=True)]
+    )
+    assert_rejected(errors.LEASE_NOT_FOUND, client.put, b"k", lease=12345)
+    assert_rejected(errors.LEASE_NOT_FOUND, client.txn, success=[op_put(b"k", lease=12345)])
+    assert_rejected(errors.LEASE_NOT_FOUND, client.put, b"k", lease=-1)
+    assert_rejected(errors.LEASE_NOT_FOUND, client.revoke, 12345)
+    assert_rejected(errors.LEASE_TTL_TOO_LARGE, client.grant, 9_000_000_001)
     lease = client.grant(60).ID
-    refused(errors.LEASE_EXISTS, client.grant, 60, lease)
-    refused(errors.INVALID_SORT_OPTION, client.range, b"k", sort_order=7)
-    refused(errors.INVALID_SORT_OPTION, client.range, b"k", sort_target=-1)
+    assert_rejected(errors.LEASE_EXISTS, client.grant, 60, lease)
+    assert_rejected(errors.INVALID_SORT_OPTION, client.range, b"k", sort_order=7)
+    assert_rejected(errors.INVALID_SORT_OPTION, client.range, b"k", sort_target=-1)
 
 
 def test_invalid_revisions_return_etcd_errors(rpc: Rpc) -> None:
@@ -103,33 +105,35 @@ def test_invalid_revisions_return_etcd_errors(rpc: Rpc) -> None:
     first = client.put(b"rev", b"1").header.revision
     now = client.put(b"rev", b"2").header.revision
     for future in (now + 1, 2**63 - 1):
-        refused(errors.FUTURE_REVISION, client.range, b"rev", revision=future)
-        refused(errors.FUTURE_REVISION, client.txn, success=[op_range(b"rev", revision=future)])
-        refused(errors.FUTURE_REVISION, client.compact, future)
-        refused(errors.FUTURE_REVISION, client.maintenance, "HashKV", revision=future)
+        assert_rejected(errors.FUTURE_REVISION, client.range, b"rev", revision=future)
+        assert_rejected(
+            errors.FUTURE_REVISION, client.txn, success=[op_range(b"rev", revision=future)]
+        )
+        assert_rejected(errors.FUTURE_REVISION, client.compact, future)
+        assert_rejected(errors.FUTURE_REVISION, client.maintenance, "HashKV", revision=future)
     client.compact(now)
-    refused(errors.COMPACTED, client.range, b"rev", revision=first)
-    refused(errors.COMPACTED, client.txn, success=[op_range(b"rev", revision=first)])
-    refused(errors.COMPACTED, client.compact, now)
-    refused(errors.COMPACTED, client.compact, -5)
-    refused(errors.COMPACTED, client.maintenance, "HashKV", revision=first)
+    assert_rejected(errors.COMPACTED, client.range, b"rev", revision=first)
+    assert_rejected(errors.COMPACTED, client.txn, success=[op_range(b"rev", revision=first)])
+    assert_rejected(errors.COMPACTED, client.compact, now)
+    assert_rejected(errors.COMPACTED, client.compact, -5)
+    assert_rejected(errors.COMPACTED, client.maintenance, "HashKV", revision=first)
     assert client.range(b"rev", revision=-9).kvs[0].value == b"2"
 
 
 def test_invalid_transactions_return_etcd_errors(rpc: Rpc) -> None:
     client = Client(rpc.channel)
     puts = [op_put(b"t%d" % i) for i in range(129)]
-    refused(errors.TOO_MANY_OPS, client.txn, success=puts)
-    refused(errors.TOO_MANY_OPS, client.txn, failure=puts)
-    refused(errors.TOO_MANY_OPS, client.txn, compare=[rpc_pb2.Compare(key=b"k")] * 129)
+    assert_rejected(errors.TOO_MANY_OPS, client.txn, success=puts)
+    assert_rejected(errors.TOO_MANY_OPS, client.txn, failure=puts)
+    assert_rejected(errors.TOO_MANY_OPS, client.txn, compare=[rpc_pb2.Compare(key=b"k")] * 129)
     client.txn(success=puts[:128])
     # A nested transaction gets the remainder of its parent's 128 operations.
     nested = op_txn(success=puts[100:128])
     client.txn(success=[*puts[:99], nested])
-    refused(errors.TOO_MANY_OPS, client.txn, success=[*puts[:100], nested])
-    refused(errors.DUPLICATE_KEY, client.txn, success=[op_put(b"a"), op_put(b"a")])
-    refused(errors.DUPLICATE_KEY, client.txn, success=[op_put(b"b"), op_delete(b"a", b"c")])
-    refused(
+    assert_rejected(errors.TOO_MANY_OPS, client.txn, success=[*puts[:100], nested])
+    assert_rejected(errors.DUPLICATE_KEY, client.txn, success=[op_put(b"a"), op_put(b"a")])
+    assert_rejected(errors.DUPLICATE_KEY, client.txn, success=[op_put(b"b"), op_delete(b"a", b"c")])
+    assert_rejected(
         errors.DUPLICATE_KEY, client.txn, success=[op_put(b"a"), op_txn(failure=[op_put(b"a")])]
     )
     client.txn(success=[op_txn([], [op_put(b"a")], [op_put(b"a")])])
@@ -137,21 +141,25 @@ def test_invalid_transactions_return_etcd_errors(rpc: Rpc) -> None:
 
 def test_invalid_membership_and_maintenance_requests_return_etcd_errors(rpc: Rpc) -> None:
     client = Client(rpc.channel)
-    refused(errors.MEMBER_NOT_FOUND, client.cluster, "MemberRemove", ID=7)
-    refused(errors.MEMBER_NOT_FOUND, client.cluster, "MemberPromote", ID=7)
-    refused(errors.MEMBER_NOT_FOUND, client.cluster, "MemberUpdate", ID=7, peerURLs=["http://h:1"])
+    assert_rejected(errors.MEMBER_NOT_FOUND, client.cluster, "MemberRemove", ID=7)
+    assert_rejected(errors.MEMBER_NOT_FOUND, client.cluster, "MemberPromote", ID=7)
+    assert_rejected(
+        errors.MEMBER_NOT_FOUND, client.cluster, "MemberUpdate", ID=7, peerURLs=["http://h:1"]
+    )
     for bad in ([], ["nonsense"], ["http://host"], ["ftp://host:1"], ["http://host:1/path"]):
-        refused(errors.MEMBER_BAD_URLS, client.cluster, "MemberAdd", peerURLs=bad)
-    refused(errors.BAD_LEADER_TRANSFEREE, client.maintenance, "MoveLeader", targetID=7)
+        assert_rejected(errors.MEMBER_BAD_URLS, client.cluster, "MemberAdd", peerURLs=bad)
+    assert_rejected(errors.BAD_LEADER_TRANSFEREE, client.maintenance, "MoveLeader", targetID=7)
 
 
 def test_request_size_limit(rpc: Rpc) -> None:
     client = Client(rpc.channel)
     client.put(b"big", bytes(1_572_864 - 200))
-    refused(errors.REQUEST_TOO_LARGE, client.put, b"big", bytes(1_572_864))
-    refused(errors.REQUEST_TOO_LARGE, client.put, bytes(1_572_864))
+    assert_rejected(errors.REQUEST_TOO_LARGE, client.put, b"big", bytes(1_572_864))
+    assert_rejected(errors.REQUEST_TOO_LARGE, client.put, bytes(1_572_864))
     half = bytes(800_000)
-    refused(errors.REQUEST_TOO_LARGE, client.txn, success=[op_put(b"x", half), op_put(b"y", half)])
+    assert_rejected(
+        errors.REQUEST_TOO_LARGE, client.txn, success=[op_put(b"x", half), op_put(b"y", half)]
+    )
     with pytest.raises(grpc.RpcError) as raised:
         client.put(b"big", bytes(4 * 1024**2))
     assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -235,28 +243,28 @@ def unary_methods() -> list[tuple[str, Any]]:
 def test_malformed_messages_to_every_unary_method(rpc: Rpc) -> None:
     methods = unary_methods()
     assert len(methods) > 40, methods
-    chance = random.Random(7)
-    refusals = 0
+    rng = random.Random(7)
+    rejections = 0
     for path, _ in methods:
         call = rpc.channel.unary_unary(path)
         # An invalid wire type (7), a length past the end, and an unterminated varint.
         for data in (b"\x0f", b"\x0a\xff\x01x", b"\x08" + b"\xff" * 11):
             with pytest.raises(grpc.RpcError) as raised:
-                call(data, timeout=SILENCE_S)
+                call(data, timeout=TIMEOUT_S)
             assert raised.value.code() in (
                 grpc.StatusCode.INTERNAL,
                 grpc.StatusCode.UNIMPLEMENTED,
             ), (path, raised.value)
             assert "internal error in" not in (raised.value.details() or ""), (path, data)
         for _ in range(10):
-            refusals += tried(call, path, chance.randbytes(chance.randrange(1, 64)))
-    assert refusals > 100
+            rejections += is_rejected(call, path, rng.randbytes(rng.randrange(1, 64)))
+    assert rejections > 100
 
 
-def tried(call: Any, path: str, data: bytes) -> bool:
+def is_rejected(call: Any, path: str, data: bytes) -> bool:
     """Sends the data and returns whether it was rejected. Fails on a handler crash or timeout."""
     try:
-        call(data, timeout=SILENCE_S)
+        call(data, timeout=TIMEOUT_S)
     except grpc.RpcError as error:
         details = error.details() or ""
         assert "internal error" not in details, (path, data.hex(), details)
@@ -271,50 +279,50 @@ CHANGES_CLUSTER = ("MemberAdd", "AuthEnable", "Downgrade")
 
 def test_messages_with_random_fields(rpc: Rpc) -> None:
     """Sends well-formed messages with extreme values, with and without a flipped bit."""
-    chance = random.Random(11)
+    rng = random.Random(11)
     for path, kind in unary_methods():
         if kind is None or path.endswith((*WAIT_FOREVER, *CHANGES_CLUSTER)):
             continue
         call = rpc.channel.unary_unary(path)
         for _ in range(6):
-            data = bytearray(absurd(kind(), chance).SerializeToString())
-            tried(call, path, bytes(data))
+            data = bytearray(fill_randomly(kind(), rng).SerializeToString())
+            is_rejected(call, path, bytes(data))
             if data:
-                data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
-                tried(call, path, bytes(data))
+                data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+                is_rejected(call, path, bytes(data))
 
 
 NUMBERS = (0, 1, -1, 2, 3, 127, 128, 2**31 - 1, -(2**31), 2**63 - 1, -(2**63))
 
 
-def absurd(message: Any, chance: random.Random, depth: int = 0) -> Any:
+def fill_randomly(message: Any, rng: random.Random, depth: int = 0) -> Any:
     """Fills about two thirds of the fields."""
     for field in message.DESCRIPTOR.fields:
-        if chance.random() < 0.35:
+        if rng.random() < 0.35:
             continue
         many = field.is_repeated if hasattr(field, "is_repeated") else field.label == 3
-        for _ in range(chance.randrange(3) if many else 1):
+        for _ in range(rng.randrange(3) if many else 1):
             if field.cpp_type == field.CPPTYPE_MESSAGE:
                 if depth < 3:
                     inner = getattr(message, field.name)
                     inner = inner.add() if many else inner
                     inner.SetInParent()
-                    absurd(inner, chance, depth + 1)
+                    fill_randomly(inner, rng, depth + 1)
                 continue
             value: Any
             if field.type == field.TYPE_BYTES:
-                value = chance.choice((b"", b"\0", b"\xff" * 3, chance.randbytes(700)))
+                value = rng.choice((b"", b"\0", b"\xff" * 3, rng.randbytes(700)))
             elif field.cpp_type == field.CPPTYPE_STRING:
-                value = chance.choice(("", "\0", "é" * 9, "x" * 700))
+                value = rng.choice(("", "\0", "é" * 9, "x" * 700))
             elif field.cpp_type == field.CPPTYPE_BOOL:
                 value = True
             elif field.cpp_type == field.CPPTYPE_ENUM:
-                value = chance.choice((0, 1, 2, 3, 99, -1))
+                value = rng.choice((0, 1, 2, 3, 99, -1))
             elif field.cpp_type in (field.CPPTYPE_DOUBLE, field.CPPTYPE_FLOAT):
-                value = chance.choice((0.0, float("nan"), -1e300))
+                value = rng.choice((0.0, float("nan"), -1e300))
             else:
                 bits = 32 if field.cpp_type in (field.CPPTYPE_INT32, field.CPPTYPE_UINT32) else 64
-                value = chance.choice(NUMBERS) % 2**bits
+                value = rng.choice(NUMBERS) % 2**bits
                 signed = field.cpp_type in (field.CPPTYPE_INT32, field.CPPTYPE_INT64)
                 if signed and value >= 2 ** (bits - 1):
                     value -= 2**bits
@@ -330,11 +338,11 @@ def test_malformed_messages_on_streams(rpc: Rpc) -> None:
         call = rpc.channel.stream_stream(path)
         for data in (b"\x0f", garbage(9, 100)):
             with pytest.raises(grpc.RpcError) as raised:
-                list(call(iter([data]), timeout=SILENCE_S))
+                list(call(iter([data]), timeout=TIMEOUT_S))
             assert raised.value.code() is grpc.StatusCode.INTERNAL
     for path in ("/etcdserverpb.Maintenance/Snapshot", "/v3electionpb.Election/Observe"):
         with pytest.raises(grpc.RpcError) as raised:
-            list(rpc.channel.unary_stream(path)(b"\x0f", timeout=SILENCE_S))
+            list(rpc.channel.unary_stream(path)(b"\x0f", timeout=TIMEOUT_S))
         assert raised.value.code() is grpc.StatusCode.INTERNAL
 
 
@@ -342,7 +350,7 @@ def test_unknown_methods_are_unimplemented(rpc: Rpc) -> None:
     for path in ("/etcdserverpb.KV/Nothing", "/no.such.Service/Method", "/", "/x", "//", "/a/b/c"):
         for call in (rpc.channel.unary_unary(path), rpc.channel.unary_stream(path)):
             with pytest.raises(grpc.RpcError) as raised:
-                list(call(b"", timeout=SILENCE_S))
+                list(call(b"", timeout=TIMEOUT_S))
             assert raised.value.code() is grpc.StatusCode.UNIMPLEMENTED, (path, raised.value)
 
 
@@ -357,24 +365,24 @@ def test_unusual_metadata_is_tolerated(rpc: Rpc) -> None:
         [(f"x-{i}", "y") for i in range(50)],
         [("bin-bin", bytes(range(256)))],
     ):
-        put(request, metadata=metadata, timeout=SILENCE_S)
+        put(request, metadata=metadata, timeout=TIMEOUT_S)
 
 
 # Protocol violations
 
 
-def endure(server: Server, port: int) -> None:
+def assert_survives_garbage(server: Server, port: int) -> None:
     """Sends all invalid openings to a port, keeps the connections open, and checks a bystander."""
     memory, files = rss_mib(server), open_files(server)
     held = []
     with Bystander(server.endpoint) as bystander:
         for data in OPENINGS.values():
-            held += [throw(port, data) for _ in range(4)]
+            held += [send_raw(port, data) for _ in range(4)]
         for seed in range(20):
-            held.append(throw(port, PREFACE + SETTINGS + garbage(100 + seed, 500)))
+            held.append(send_raw(port, PREFACE + SETTINGS + garbage(100 + seed, 500)))
         time.sleep(0.5)
     assert not bystander.failures
-    assert bystander.held_up_s() < BYSTANDER_P99_S
+    assert bystander.worst_p99_s() < BYSTANDER_P99_S
     for sock in held:
         if sock is not None:
             sock.close()
@@ -383,15 +391,15 @@ def endure(server: Server, port: int) -> None:
 
 
 def test_garbage_on_the_client_port(server: Server, rpc: Rpc) -> None:
-    endure(server, server.client_port)
+    assert_survives_garbage(server, server.client_port)
 
 
 def test_garbage_on_the_peer_port(server: Server, rpc: Rpc) -> None:
-    endure(server, server.peer_port)
+    assert_survives_garbage(server, server.peer_port)
 
 
 def test_garbage_on_the_http_port(server: Server, rpc: Rpc) -> None:
-    endure(server, server.http_port)
+    assert_survives_garbage(server, server.http_port)
     assert server.healthy()
 
 
@@ -400,8 +408,8 @@ def test_a_thousand_half_open_connections(server: Server, rpc: Rpc) -> None:
     try:
         for number in range(300):
             for port in (server.client_port, server.peer_port):
-                held += [throw(port, PREFACE if number % 2 else b"")]
-        with Rpc(server.endpoint, timeout_s=SILENCE_S) as another:
+                held += [send_raw(port, PREFACE if number % 2 else b"")]
+        with Rpc(server.endpoint, timeout_s=TIMEOUT_S) as another:
             another.put("late", "comer")
     finally:
         for sock in held:
@@ -420,12 +428,12 @@ def test_rapid_resets_do_not_affect_other_clients(server: Server, rpc: Rpc) -> N
         frames += h2_frame(1, 4, stream, block) + h2_frame(3, 0, stream, b"\0\0\0\x08")
     memory = rss_mib(server)
     with Bystander(server.endpoint) as bystander:
-        sock = throw(server.client_port, bytes(frames))
+        sock = send_raw(server.client_port, bytes(frames))
         time.sleep(1)
         if sock is not None:
             sock.close()
     assert not bystander.failures
-    assert bystander.held_up_s() < BYSTANDER_P99_S
+    assert bystander.worst_p99_s() < BYSTANDER_P99_S
     assert rss_mib(server) < memory + MEMORY_MIB
 
 
@@ -443,17 +451,17 @@ def test_oversized_messages_do_not_affect_other_clients(
         began = time.monotonic()
         for _ in range(3):
             with pytest.raises(grpc.RpcError) as raised:
-                channel.unary_unary("/etcdserverpb.KV/Put")(body, timeout=SILENCE_S)
+                channel.unary_unary("/etcdserverpb.KV/Put")(body, timeout=TIMEOUT_S)
             assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED, raised.value
         print(f"{size_mib} MiB three times: {time.monotonic() - began:.2f} s")
         # The same on a stream.
         watch = channel.stream_stream("/etcdserverpb.Watch/Watch")
         with pytest.raises(grpc.RpcError) as raised:
-            list(watch(iter([body]), timeout=SILENCE_S))
+            list(watch(iter([body]), timeout=TIMEOUT_S))
         assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED, raised.value
         time.sleep(0.5)
     assert not bystander.failures
-    held_up_s = bystander.held_up_s()
+    held_up_s = bystander.worst_p99_s()
     print(
         f"the bystander was held up for {held_up_s:.3f} s, memory {rss_mib(server) - memory:+.0f}"
     )
@@ -468,11 +476,11 @@ def test_stalled_messages_do_not_affect_other_clients(server: Server, rpc: Rpc) 
     block += b"\x0f\x10\x10application/grpc"
     start = PREFACE + SETTINGS + h2_frame(1, 4, 1, block)
     start += h2_frame(0, 0, 1, b"\0\x7f\xff\xff\xff" + bytes(10_000))
-    held = [throw(server.client_port, start) for _ in range(100)]
+    held = [send_raw(server.client_port, start) for _ in range(100)]
     with Bystander(server.endpoint) as bystander:
         time.sleep(1)
     assert not bystander.failures
-    assert bystander.held_up_s() < BYSTANDER_P99_S
+    assert bystander.worst_p99_s() < BYSTANDER_P99_S
     for sock in held:
         if isinstance(sock, socket.socket):
             sock.close()

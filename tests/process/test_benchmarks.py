@@ -10,7 +10,7 @@ from benchmarks.loads import Timing, run_load
 from benchmarks.operations.growth import growth
 from benchmarks.operations.sizes import Sizes
 from benchmarks.operations.upkeep import backup, compaction, page
-from benchmarks.protection import Protection
+from benchmarks.protection import Security
 from benchmarks.rows import LOADS, Row
 from benchmarks.sides import Kind, Side
 from benchmarks.specials import run_special
@@ -24,7 +24,7 @@ def test_every_load_on_one_member(tmp_path: Path) -> None:
     loads = [load for load in LOADS if load != "range-follower"]
     with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side:
         for load in loads:
-            with side.turn():
+            with side.active():
                 run = run_load(side, Row(load, nodes=1, inflight=16), TIMING, seed=1)
             assert run.void == [], load
             assert run.value > 0, load
@@ -34,15 +34,15 @@ def test_follower_reads_and_large_values(tmp_path: Path) -> None:
     rows = [Row("range-follower", inflight=16), Row("put", inflight=16, value_bytes=16 * 1024)]
     with Side.running(Kind("three", KVSTORE), tmp_path, 3) as side:
         for row in rows:
-            with side.turn():
+            with side.active():
                 assert run_load(side, row, TIMING, seed=1).void == [], row.name
 
 
 def test_loads_with_tls_and_authentication(tmp_path: Path) -> None:
-    protection = Protection(tmp_path / "authority", tls=True, users=True)
+    protection = Security(tmp_path / "authority", tls=True, users=True)
     with Side.running(Kind("safe", KVSTORE), tmp_path, 1, protection=protection) as side:
         for row in (Row("put", 1, 16, 16 * 1024), Row("range-1000", 1, 4)):
-            with side.turn():
+            with side.active():
                 assert run_load(side, row, TIMING, seed=1).void == [], row.name
 
 
@@ -50,7 +50,7 @@ def test_special_loads(tmp_path: Path) -> None:
     timing = Timing(seconds=0.3, warmup_s=0.1, lease_ttl_s=2)
     with Side.running(Kind("kvstore", KVSTORE), tmp_path, 1) as side:
         for load in ("put-keys", "snapshot-p99", "leases"):
-            with side.turn():
+            with side.active():
                 run = run_special(side, Row(load, nodes=1, keys=2000), timing, seed=1)
             assert run.void == [], load
             assert run.value == 0 if load == "leases" else run.value > 0
@@ -60,8 +60,8 @@ def test_special_loads(tmp_path: Path) -> None:
 
 
 def test_maintenance_benchmarks_on_one_member(tmp_path: Path) -> None:
-    sizes = Sizes(data_mb=1, value_bytes=100, rate=50, patience_s=60, keys=2000, updates=3)
-    with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.turn():
+    sizes = Sizes(data_mb=1, value_bytes=100, rate=50, timeout_s=60, keys=2000, updates=3)
+    with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.active():
         before = side.revision()
         assert compaction(side, sizes)["p99 ms of puts during"] > 0
         assert side.revision() - before > 2000 * 7 // 100, "the keys were not rewritten"
@@ -71,8 +71,8 @@ def test_maintenance_benchmarks_on_one_member(tmp_path: Path) -> None:
 
 
 def test_growth_benchmark_at_two_sizes(tmp_path: Path) -> None:
-    sizes = Sizes(data_mb=1, value_bytes=100, rate=50, patience_s=60, keys=3000)
-    with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.turn():
+    sizes = Sizes(data_mb=1, value_bytes=100, rate=50, timeout_s=60, keys=3000)
+    with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.active():
         found = growth(side, sizes)
         assert len(found) == 8
         assert found["page, ms"] > 0
@@ -82,7 +82,7 @@ def test_growth_benchmark_at_two_sizes(tmp_path: Path) -> None:
 
 def test_unexpected_revision_count_voids_the_run(tmp_path: Path) -> None:
     """The benchmark detects unexpected writes from the change in the revision."""
-    with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.turn():
+    with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.active():
         run = run_load(side, Row("txn", nodes=1, inflight=1, keys=100), TIMING, seed=1)
         assert run.void == []
         before = side.revision()

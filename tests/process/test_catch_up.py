@@ -26,7 +26,7 @@ MISSED = int(os.environ.get("KVSTORE_MISSED_WRITES", "2000"))
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + MISSED // 500)]
 
 
-async def put_surely(put: Any, request: bytes) -> None:
+async def put_with_retry(put: Any, request: bytes) -> None:
     """Retries on UNAVAILABLE, because a busy host can briefly lose its leader."""
     for _ in range(10):
         try:
@@ -47,7 +47,7 @@ async def put_many(endpoint: str, count: int, *, in_flight: int = 128) -> None:
         async def worker() -> None:
             for number in numbers:
                 request = rpc_pb2.PutRequest(key=b"missed/%07d" % number, value=b"v" * 64)
-                await put_surely(put, request.SerializeToString())
+                await put_with_retry(put, request.SerializeToString())
 
         await asyncio.gather(*(worker() for _ in range(in_flight)))
 
@@ -64,8 +64,8 @@ def test_member_that_missed_many_writes_catches_up(tmp_path: Path) -> None:
         hashes = settled_hashes(cluster)
         assert len(set(hashes)) == 1, hashes
         with Rpc(late.endpoint) as rpc:
-            answer = rpc.range("missed/", "missed0", count_only=True, serializable=True)
-        assert answer.count == MISSED
+            response = rpc.range("missed/", "missed0", count_only=True, serializable=True)
+        assert response.count == MISSED
         print(f"\ncaught up with {MISSED} missed writes in {time.monotonic() - began:.1f} s")
 
 
@@ -119,8 +119,8 @@ def test_learner_serves_all_requests_when_enabled(tmp_path: Path) -> None:
             instance = Instance(service="s", id="i", address="h", ports={"p": 1}, ttl_s=600)
             client.registry.register_instance(instance)
             assert [each.id for each in client.registry.get_instances("s")] == ["i"]
-        with urllib.request.urlopen(f"{learner.http}/readyz") as answer:
-            assert answer.read() == b"ok\n"
+        with urllib.request.urlopen(f"{learner.http}/readyz") as response:
+            assert response.read() == b"ok\n"
 
 
 def test_learner_logs_ready_after_catching_up(tmp_path: Path) -> None:
@@ -133,8 +133,8 @@ def test_learner_logs_ready_after_catching_up(tmp_path: Path) -> None:
         learner = add_learner(cluster)
         with Rpc(learner.endpoint) as rpc:
             assert rpc.range("k", serializable=True).header.revision == revision
-        with urllib.request.urlopen(f"{learner.http}/readyz?exclude=non_learner") as answer:
-            assert answer.read() == b"ok\n"
+        with urllib.request.urlopen(f"{learner.http}/readyz?exclude=non_learner") as response:
+            assert response.read() == b"ok\n"
         with pytest.raises(urllib.error.HTTPError, match="503") as refused:
             urllib.request.urlopen(f"{learner.http}/readyz")
         assert b"[-]non_learner failed: not supported for learner\n" in refused.value.read()

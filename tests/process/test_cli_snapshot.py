@@ -30,8 +30,8 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
             kvstore(where, "put", f"key{number}", f"value{number}")
         kvstore(where, "put", "leased", "x", f"--lease={lease}")
         path = directory / "backup.db"
-        said = kvstore(where, "snapshot", "save", str(path))
-        assert said == f"Snapshot saved at {path}\n"
+        output = kvstore(where, "snapshot", "save", str(path))
+        assert output == f"Snapshot saved at {path}\n"
     return path
 
 
@@ -112,15 +112,15 @@ def test_watches_before_a_bumped_revision_are_compacted(backup: Path, tmp_path: 
 
 @pytest.mark.parametrize("given", ["--bump-revision=5", "--mark-compacted"])
 def test_bump_revision_and_mark_compacted_require_each_other(given: str, backup: Path) -> None:
-    said = kvstore("snapshot", "restore", str(backup), given, code=128)
-    assert "--bump-revision and --mark-compacted must be set together" in said
+    output = kvstore("snapshot", "restore", str(backup), given, code=128)
+    assert "--bump-revision and --mark-compacted must be set together" in output
 
 
 def test_status_describes_the_backup(backup: Path) -> None:
     _, revision, keys, _ = kvstore("snapshot", "status", str(backup)).split(", ")
     assert (revision, keys) == ("11", "10")
-    told = json.loads(kvstore("snapshot", "status", str(backup), "-w", "json"))
-    assert told["engine"] == "bbolt"
+    status = json.loads(kvstore("snapshot", "status", str(backup), "-w", "json"))
+    assert status["engine"] == "bbolt"
 
 
 def test_corrupt_backup_is_rejected_and_leaves_no_files(backup: Path, tmp_path: Path) -> None:
@@ -130,15 +130,15 @@ def test_corrupt_backup_is_rejected_and_leaves_no_files(backup: Path, tmp_path: 
     damaged.write_bytes(data)
     target = tmp_path / "data"
     for argv in (("status", str(damaged)), ("restore", str(damaged), f"--data-dir={target}")):
-        said = kvstore("snapshot", *argv, code=1)
-        assert said.startswith(f"Error: {damaged} cannot be used: the SHA-256 does not match")
+        output = kvstore("snapshot", *argv, code=1)
+        assert output.startswith(f"Error: {damaged} cannot be used: the SHA-256 does not match")
     assert not target.exists()
 
 
 def test_nonempty_data_directory_is_rejected_and_unchanged(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "precious").write_text("data")
-    said = kvstore("snapshot", "restore", str(backup), f"--data-dir={tmp_path}", code=1)
-    assert "exists and is not empty" in said
+    output = kvstore("snapshot", "restore", str(backup), f"--data-dir={tmp_path}", code=1)
+    assert "exists and is not empty" in output
     assert (tmp_path / "precious").read_text() == "data"
 
 
@@ -216,8 +216,8 @@ def test_caches_reload_after_a_restore(tmp_path: Path) -> None:
                 restore_in_place(server, tmp_path / "backup")
                 server.start()
                 assert cache.wait_for(lambda cache: cache.get("cfg/b") is None, timeout=20)
-                anew = next(update for update in watch if update.is_snapshot)
-                assert [each.id for each in anew.snapshot] == ["a"]
+                reloaded = next(update for update in watch if update.is_snapshot)
+                assert [each.id for each in reloaded.snapshot] == ["a"]
                 until(lambda: len(resolver.instances()) == 1, timeout_s=20)
                 client.put("cfg/c", "made after the restore")
                 assert cache.wait_for(lambda cache: cache.get("cfg/c") is not None, timeout=20)
@@ -242,7 +242,7 @@ def test_stale_backup_to_stdout_is_valid_and_warns(tmp_path: Path) -> None:
     assert (tmp_path / "link").is_symlink()
     (tmp_path / "piped").write_bytes(piped.stdout)
     for name in ("redirected", "piped"):
-        said = kvstore(
+        output = kvstore(
             "snapshot", "restore", str(tmp_path / name), f"--data-dir={tmp_path}/{name}.d"
         )
-        assert said.startswith("Restored revision 2 ")
+        assert output.startswith("Restored revision 2 ")

@@ -69,13 +69,13 @@ def test_errors(cluster: Cluster) -> None:
         with pytest.raises(LeaseNotFoundError) as caught:
             await client.put("k", "v", lease=77)
         assert caught.value.outcome is Outcome.NOT_APPLIED
-        async with AsyncClient(f"127.0.0.1:{free_ports(1)[0]}") as nobody:
+        async with AsyncClient(f"127.0.0.1:{free_ports(1)[0]}") as unreachable:
             with pytest.raises(ConnectError):
-                await nobody.get("k", timeout=2)
+                await unreachable.get("k", timeout=2)
             with pytest.raises(ConnectError):
-                await nobody.watch("k", timeout=2)
+                await unreachable.watch("k", timeout=2)
         with pytest.raises(ClientClosedError):
-            await nobody.get("k")
+            await unreachable.get("k")
 
     run(cluster, body)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.client_cluster import Cluster, cluster_fixture
-from tests.process.exit_child import WAYS
+from tests.process.exit_child import SCENARIOS
 from tests.support.builds import ROOT
 from tests.support.quiet import QUIET
 
@@ -22,7 +22,7 @@ cluster = cluster_fixture(1)
 
 AT_NIGHT = bool(os.environ.get(QUIET))
 TIMES = 5 if AT_NIGHT else 1
-CHANCE = {"closes_the_watch": 40, "leaves_streams_of_heartbeats": 10} if AT_NIGHT else {}
+REPETITIONS = {"closes_the_watch": 40, "leaves_streams_of_heartbeats": 10} if AT_NIGHT else {}
 """Repetitions for scenarios that would hang only occasionally."""
 CODES = {"calls_exit": 3, "raises": 1, "raises_out_of_a_loop": 1, "writes_in_a_finalizer": 4}
 
@@ -35,7 +35,7 @@ def held(cluster: Cluster) -> set[object]:
 
 
 @dataclass
-class Program:
+class ScenarioRunner:
     """The `exit_child` process and the log of all its runs."""
 
     process: subprocess.Popen[str]
@@ -51,27 +51,27 @@ class Program:
 
 
 @pytest.fixture(scope="module")
-def program(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Program]:
+def program(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScenarioRunner]:
     log = tmp_path_factory.mktemp("runs") / "log"
     with (
-        log.open("wb") as said,
+        log.open("wb") as log_file,
         subprocess.Popen(
             [sys.executable, "-m", "tests.process.exit_child", cluster.endpoints[0]],
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=said,
+            stderr=log_file,
             text=True,
         ) as process,
     ):
-        yield Program(process, log)
+        yield ScenarioRunner(process, log)
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_process_exits(cluster: Cluster, program: Program, way: str) -> None:
+@pytest.mark.parametrize("way", SCENARIOS)
+def test_process_exits(cluster: Cluster, program: ScenarioRunner, way: str) -> None:
     leaves = way.startswith("leaves_")
     before = held(cluster) if leaves else set()
-    times = CHANCE.get(way, TIMES)
+    times = REPETITIONS.get(way, TIMES)
     codes = program.run(way, times)
     assert codes == [CODES.get(way, 0)] * times, program.log.read_text()[-8000:]
     if leaves:

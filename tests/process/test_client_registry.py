@@ -36,7 +36,7 @@ cluster = cluster_fixture(3)
 def test_deregistering_waits_for_subscribers_of_all_members(cluster: Cluster) -> None:
     # Must run before any member restarts: for 7 s afterward, it does not know its subscribers.
     clients = [Client(endpoint) for endpoint in cluster.endpoints]
-    slow, told = threading.Event(), threading.Event()
+    slow, notified = threading.Event(), threading.Event()
     try:
         resolvers = [each.registry.resolver("pay").wait_ready(within_s(5)) for each in clients]
         registration = clients[0].registry.register("pay", id="a", port=1)
@@ -47,10 +47,10 @@ def test_deregistering_waits_for_subscribers_of_all_members(cluster: Cluster) ->
         assert done.acknowledged.everyone
         assert done.acknowledged.acknowledged == len(clients)
         assert not any(each.instances() for each in resolvers)
-        resolvers[1].on_change(lambda change: told.set() or (slow.wait(60) and None))
+        resolvers[1].on_change(lambda change: notified.set() or (slow.wait(60) and None))
         registration = clients[0].registry.register("pay", id="b", port=1)
         # An instance that is added and removed before the resolver is notified causes no change.
-        assert told.wait(within_s(5))
+        assert notified.wait(within_s(5))
         done = registration.deregister(wait=4)
         assert done.acknowledged is not None
         assert not done.acknowledged.complete
@@ -127,12 +127,12 @@ def test_killed_instance_goes_down_and_then_expires(cluster: Cluster) -> None:
                 env=environment(),
                 check=False,
             )
-            told: list[tuple[str, Status, bool]] = []
-            while not told or not told[-1][2]:
+            events: list[tuple[str, Status, bool]] = []
+            while not events or not events[-1][2]:
                 update = watch.get(within_s(10))
                 assert isinstance(update, Update)
-                told += [(e.event, e.instance.status, e.left) for e in update.events]
-        assert told == [
+                events += [(e.event, e.instance.status, e.left) for e in update.events]
+        assert events == [
             ("registered", Status.UP, False),
             ("unhealthy", Status.DOWN, False),
             ("expired", Status.DOWN, True),
@@ -192,7 +192,7 @@ def test_asyncio(cluster: Cluster) -> None:
 
 def test_the_example_runs(cluster: Cluster) -> None:
     begun = time.monotonic()
-    shown = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "examples/client_side_discovery.py", ",".join(cluster.endpoints)],
         cwd=ROOT,
         env=environment(),
@@ -201,8 +201,8 @@ def test_the_example_runs(cluster: Cluster) -> None:
         timeout=100,
         check=False,
     )
-    assert shown.returncode == 0, shown.stderr
-    before, web_left, greeter_left, after = shown.stdout.splitlines()
+    assert result.returncode == 0, result.stderr
+    before, web_left, greeter_left, after = result.stdout.splitlines()
     assert len(re.findall(r"(web|greeter)-[123]: ", before)) == 6
     assert "acknowledged by 1 subscriber(s)" in web_left
     assert "acknowledged by 1 subscriber(s)" in greeter_left

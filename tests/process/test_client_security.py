@@ -42,8 +42,8 @@ def guarded(cluster: Cluster) -> Iterator[Cluster]:
 def test_token_is_fetched_on_demand_and_renewed_when_invalid(
     guarded: Cluster,
 ) -> None:
-    with Client(guarded.endpoints) as stranger, pytest.raises(UnauthenticatedError):
-        stranger.put("k", "v")
+    with Client(guarded.endpoints) as anonymous, pytest.raises(UnauthenticatedError):
+        anonymous.put("k", "v")
     with Client(guarded.endpoints, user="root", password="secret") as client:
         client.put("k", "v")
         with client.watch("k") as watch:

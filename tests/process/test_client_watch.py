@@ -104,10 +104,10 @@ def test_filters_and_single_keys(client: Client) -> None:
 
 
 def test_fragments_are_reassembled(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    pieces: list[bool] = []
+    fragments: list[bool] = []
 
     def feed(cursor: WatchCursor, message: Any) -> WatchResponse | None:
-        pieces.append(message.fragment)
+        fragments.append(message.fragment)
         return original(cursor, message)
 
     original = WatchCursor.feed
@@ -122,7 +122,7 @@ def test_fragments_are_reassembled(client: Client, monkeypatch: pytest.MonkeyPat
         response = watch.get(within_s(10))
     assert response is not None
     assert [e.kv.key.decode() for e in response.events] == keys
-    assert any(pieces)
+    assert any(fragments)
 
 
 def test_progress_on_request(client: Client) -> None:
@@ -157,8 +157,8 @@ def test_compaction_cancels_the_watch(client: Client) -> None:
 def test_rejected_watch_raises_the_cause(client: Client) -> None:
     with pytest.raises(WatchCanceled):
         client.watch("b", range_end="a", timeout=within_s(5))
-    with Client(f"127.0.0.1:{free_ports(1)[0]}") as nobody:
-        failure(lambda timeout_s: nobody.watch("k", timeout=timeout_s), ConnectError)
+    with Client(f"127.0.0.1:{free_ports(1)[0]}") as unreachable:
+        failure(lambda timeout_s: unreachable.watch("k", timeout=timeout_s), ConnectError)
 
 
 def test_cancel_wakes_a_reader(client: Client) -> None:

@@ -19,11 +19,11 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 @pytest.mark.nightly
 def test_company_benchmark_with_three_services(tmp_path: Path) -> None:
-    told = tmp_path / "results.json"
-    words = ["--scale=0.003", "--rounds=2", f"--directory={tmp_path}", f"--json={told}"]
-    words += ["--only", "drains", "policies", "deployment", "death"]
+    results_file = tmp_path / "results.json"
+    arguments = ["--scale=0.003", "--rounds=2", f"--directory={tmp_path}", f"--json={results_file}"]
+    arguments += ["--only", "drains", "policies", "deployment", "death"]
     run = subprocess.run(
-        [sys.executable, "-m", "benchmarks.company", *words],
+        [sys.executable, "-m", "benchmarks.company", *arguments],
         cwd=ROOT,
         env=environment(),
         capture_output=True,
@@ -32,12 +32,12 @@ def test_company_benchmark_with_three_services(tmp_path: Path) -> None:
         check=False,
     )
     # A missing result file is a failure. The timings do not matter here.
-    assert told.exists(), run.stdout + run.stderr
-    figures = json.loads(told.read_text())
-    assert figures["xDS clients"] == 6
-    assert figures["member failure: clients that fail over"] == 2
-    wanted = {"clients updated": 6, "inconsistent clusters": 0, "instances lost": 0}
-    found = {name: value for name, value in figures.items() if name.rpartition(": ")[2] in wanted}
+    assert results_file.exists(), run.stdout + run.stderr
+    results = json.loads(results_file.read_text())
+    assert results["xDS clients"] == 6
+    assert results["member failure: clients that fail over"] == 2
+    expected = {"clients updated": 6, "inconsistent clusters": 0, "instances lost": 0}
+    found = {name: value for name, value in results.items() if name.rpartition(": ")[2] in expected}
     assert len(found) == 6
     for name, value in found.items():
-        assert value == wanted[name.rpartition(": ")[2]], name
+        assert value == expected[name.rpartition(": ")[2]], name

@@ -17,7 +17,7 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from tests.support.battlefield import mounted, occupied
+from tests.support.battlefield import fill_disk, mounted
 from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
@@ -39,7 +39,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield directory
 
 
-def refusal(rpc: Rpc, key: str = "more") -> EtcdError | None:
+def put_error(rpc: Rpc, key: str = "more") -> EtcdError | None:
     try:
         rpc.put(key, "x")
     except grpc.RpcError as error:
@@ -47,7 +47,7 @@ def refusal(rpc: Rpc, key: str = "more") -> EtcdError | None:
     return None
 
 
-def answers(rpc: Rpc) -> bool:
+def responds(rpc: Rpc) -> bool:
     try:
         rpc.get("any")
     except grpc.RpcError:
@@ -74,23 +74,23 @@ def assert_clean(server: Server) -> None:
 def health(server: Server) -> str:
     """Returns the reason reported by /health, which is empty for a healthy member."""
     try:
-        with urllib.request.urlopen(f"{server.http}/health", timeout=5) as answer:
-            return str(json.load(answer)["reason"])
-    except urllib.error.HTTPError as answer:
-        return str(json.load(answer)["reason"])
+        with urllib.request.urlopen(f"{server.http}/health", timeout=5) as response:
+            return str(json.load(response)["reason"])
+    except urllib.error.HTTPError as response:
+        return str(json.load(response)["reason"])
 
 
 def test_writes_are_rejected_before_the_disk_is_full(small_disk: Path) -> None:
     with make_cluster(small_disk) as cluster, Rpc(cluster.servers[0].endpoint) as rpc:
         rpc.put("before", "1")
-        ballast = occupied(small_disk, (KEEP_FREE_MIB - 20) << 20)
-        until(lambda: refusal(rpc) == errors.DISK_SPACE_LOW, "writes are rejected")
+        ballast = fill_disk(small_disk, (KEEP_FREE_MIB - 20) << 20)
+        until(lambda: put_error(rpc) == errors.DISK_SPACE_LOW, "writes are rejected")
         assert health(cluster.servers[0]) == errors.DISK_SPACE_LOW.message
         assert alarms(rpc) == 0
         assert rpc.get("before") == b"1"
         rpc.delete("more")
         ballast.unlink()
-        until(lambda: refusal(rpc) is None)
+        until(lambda: put_error(rpc) is None)
         assert health(cluster.servers[0]) == ""
 
 
@@ -102,11 +102,11 @@ def test_cluster_continues_without_the_member_that_is_low_on_space(
     short.directory = small_disk
     with cluster, ExitStack() as stack:
         one, two, three = (stack.enter_context(Rpc(each.endpoint)) for each in cluster.servers)
-        ballast = occupied(small_disk, (KEEP_FREE_MIB - 20) << 20)
+        ballast = fill_disk(small_disk, (KEEP_FREE_MIB - 20) << 20)
         for number in range(50):
             one.put(f"k{number}", "x")
             time.sleep(0.04)
-        until(lambda: refusal(two) == errors.STANDS_ASIDE, "the member stops serving")
+        until(lambda: put_error(two) == errors.STANDS_ASIDE, "the member stops serving")
         assert list(two.status().errors) == [errors.STANDS_ASIDE.message]
         assert health(short) == errors.STANDS_ASIDE.message
         for number in range(50):
@@ -114,7 +114,7 @@ def test_cluster_continues_without_the_member_that_is_low_on_space(
         assert health(cluster.servers[0]) == health(cluster.servers[2]) == ""
         assert two.get("l49", serializable=True) is None
         ballast.unlink()
-        until(lambda: refusal(two) is None)
+        until(lambda: put_error(two) is None)
         assert two.get("l49") == b"x"
         assert health(short) == ""
         assert alarms(one) == 0
@@ -130,7 +130,7 @@ def test_suddenly_full_disk_loses_no_acknowledged_write(small_disk: Path) -> Non
                 rpc.put(f"k{number:05}", value)
                 acked[f"k{number:05}"] = value
             time.sleep(0.5)  # Let the last applied entries reach the store.
-            ballast = occupied(small_disk, 3 << 20)
+            ballast = fill_disk(small_disk, 3 << 20)
             # This usually fills the disk before the free space check, which runs every second.
             failed = None
             for number in range(50, 20_000):
@@ -169,7 +169,7 @@ def test_no_space_for_the_next_wal_segment(small_disk: Path) -> None:
         acked = []
         with Rpc(server.endpoint, timeout_s=5) as rpc:
             rpc.put("first", "1")
-            ballast = occupied(small_disk, 100 << 20)
+            ballast = fill_disk(small_disk, 100 << 20)
             for number in range(90):
                 try:
                     rpc.put(f"big/{number % 4}", client_value)
@@ -212,7 +212,7 @@ def test_quota_rejects_writes_until_space_is_reclaimed(tmp_path: Path) -> None:
         wait_for_alarm(rpc)
         for caller in callers:
             caller.get("q/0000")  # linearizable, so the member has seen the alarm
-            assert refusal(caller) == errors.NO_SPACE
+            assert put_error(caller) == errors.NO_SPACE
         for call in (
             lambda: client.grant(10),
             lambda: client.txn(success=[op_put(b"x", b"y")]),
@@ -253,17 +253,17 @@ def test_disarmed_alarm_is_raised_again_while_over_quota(tmp_path: Path) -> None
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
             for number in range(200):
-                if refusal_of_large(rpc, number):
+                if large_put_is_rejected(rpc, number):
                     break
             wait_for_alarm(rpc)
-            assert refusal(rpc) == errors.NO_SPACE
+            assert put_error(rpc) == errors.NO_SPACE
             disarm_all(rpc)
-            assert refusal_of_large(rpc, 999)
+            assert large_put_is_rejected(rpc, 999)
             wait_for_alarm(rpc)
             server.kill()
             server.start(wait=False)  # as in etcd, a member with an alarm is unhealthy
-            until(lambda: answers(rpc), "the member responds")
-            assert refusal(rpc) == errors.NO_SPACE, "the alarm survives a restart"
+            until(lambda: responds(rpc), "the member responds")
+            assert put_error(rpc) == errors.NO_SPACE, "the alarm survives a restart"
 
 
 def wait_for_alarm(rpc: Rpc) -> None:
@@ -271,7 +271,7 @@ def wait_for_alarm(rpc: Rpc) -> None:
     until(lambda: alarms(rpc), "an alarm")
 
 
-def refusal_of_large(rpc: Rpc, number: int) -> bool:
+def large_put_is_rejected(rpc: Rpc, number: int) -> bool:
     try:
         rpc.put(f"l/{number}", "x" * 100_000)
     except grpc.RpcError as error:

@@ -45,20 +45,20 @@ def value(address: str, status: str = "UP") -> str:
     return json.dumps({"address": address, "port": 8080, "status": status})
 
 
-def ask(port: int, name: str = NAME, kind: str = "A") -> dns.message.Message:
-    question = dns.message.make_query(name, kind)
-    return dns.query.udp(question, "127.0.0.1", timeout=within_s(5), port=port)
+def query(port: int, name: str = NAME, kind: str = "A") -> dns.message.Message:
+    message = dns.message.make_query(name, kind)
+    return dns.query.udp(message, "127.0.0.1", timeout=within_s(5), port=port)
 
 
 def addresses(port: int) -> set[str]:
-    return {each.address for found in ask(port).answer for each in found}
+    return {each.address for found in query(port).answer for each in found}
 
 
-def until(port: int, wanted: set[str], timeout_s: float = 10.0) -> float:
+def until(port: int, expected: set[str], timeout_s: float = 10.0) -> float:
     """Polls until DNS returns the given addresses, and returns the elapsed seconds."""
     began = time.monotonic()
-    while (found := addresses(port)) != wanted:
-        assert time.monotonic() - began < within_s(timeout_s), f"got {found}, expected {wanted}"
+    while (found := addresses(port)) != expected:
+        assert time.monotonic() - began < within_s(timeout_s), f"got {found}, expected {expected}"
         time.sleep(0.01)
     return time.monotonic() - began
 
@@ -66,10 +66,10 @@ def until(port: int, wanted: set[str], timeout_s: float = 10.0) -> float:
 def test_instances_written_through_the_etcd_api_are_served_and_counted(tmp_path: Path) -> None:
     cluster, (port,) = dns_cluster(tmp_path)
     with cluster, Rpc(cluster.servers[0].endpoint) as rpc:
-        assert ask(port).rcode() == dns.rcode.NXDOMAIN
+        assert query(port).rcode() == dns.rcode.NXDOMAIN
         rpc.put(KEY + "one", value("10.0.0.1"))
         assert addresses(port) == {"10.0.0.1"}, "visible immediately"
-        assert ask(port).answer[0].ttl == 7
+        assert query(port).answer[0].ttl == 7
         rpc.put(KEY + "one", value("10.0.0.1", "DRAINING"))
         assert addresses(port) == set()
         with urllib.request.urlopen(f"{cluster.servers[0].http}/metrics") as answer:
@@ -86,14 +86,14 @@ def test_deregistration_reports_dns_clients_only_for_queried_services(tmp_path: 
     cluster, (port,) = dns_cluster(tmp_path)
     with cluster, Client(cluster.endpoints) as client:
         for service in ("payment", "cart"):
-            wanted = Instance(service=service, id="one", address="10.0.0.1", ports={"main": 80})
-            client.registry.register_instance(wanted)
+            instance = Instance(service=service, id="one", address="10.0.0.1", ports={"main": 80})
+            client.registry.register_instance(instance)
         assert addresses(port) == {"10.0.0.1"}
-        told = [
+        summaries = [
             client.registry.deregister(service, "one", wait=2).acknowledged
             for service in ("payment", "cart")
         ]
-    assert [each and dict(each.cannot_acknowledge) for each in told] == [{"dns": 1}, {}]
+    assert [each and dict(each.cannot_acknowledge) for each in summaries] == [{"dns": 1}, {}]
 
 
 def test_dns_user_permissions_apply_when_authentication_is_enabled(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_dns_user_permissions_apply_when_authentication_is_enabled(tmp_path: Pat
 
     def codes() -> list[str]:
         names = (NAME, "vault.default.svc.kv.local")
-        return [dns.rcode.to_text(ask(port, name).rcode()) for name in names]
+        return [dns.rcode.to_text(query(port, name).rcode()) for name in names]
 
     with cluster:
         with Rpc(server.endpoint) as rpc:
@@ -144,7 +144,7 @@ def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path)
             server.kill()
         quiet.until(lambda: not rpc.status().leader, "the member has no leader")
         assert addresses(ports[0]) == {"10.0.0.19"}
-        assert ask(ports[0], "x.default.svc.kv.local").rcode() == dns.rcode.NXDOMAIN
+        assert query(ports[0], "x.default.svc.kv.local").rcode() == dns.rcode.NXDOMAIN
 
 
 ROUNDS = int(os.environ.get("KVSTORE_DNS_ROUNDS", "3"))
@@ -183,8 +183,8 @@ def test_registration_is_visible_in_dns_immediately(tmp_path: Path) -> None:
     with cluster, Client(cluster.endpoints) as client:
         with client.registry.register("payment", port=8080, address="10.0.0.1", ttl=9):
             assert addresses(port) == {"10.0.0.1"}
-            assert ask(port).answer[0].ttl == 3
-            (found,) = ask(port, "1.0.0.10.in-addr.arpa", "PTR").answer
+            assert query(port).answer[0].ttl == 3
+            (found,) = query(port, "1.0.0.10.in-addr.arpa", "PTR").answer
             assert str(found[0]).endswith(f".{NAME}.")
         assert addresses(port) == set()
 
@@ -213,9 +213,9 @@ def test_restarted_member_serves_dns_from_its_store(tmp_path: Path) -> None:
         server.kill()
         server.start()
         assert addresses(port) == {"10.0.0.1"}
-        assert ask(port, "1.0.0.10.in-addr.arpa", "PTR").answer
+        assert query(port, "1.0.0.10.in-addr.arpa", "PTR").answer
         other = replace(server, extra=("--dns-zone=corp.example", *server.extra))
         server.stop()
         with Cluster([other]):
-            assert ask(port).rcode() == dns.rcode.REFUSED
-            assert ask(port, "payment.default.svc.corp.example").answer
+            assert query(port).rcode() == dns.rcode.REFUSED
+            assert query(port, "payment.default.svc.corp.example").answer

@@ -36,11 +36,11 @@ NO_PORTS = {"listen-curve-preferences"}
 """`--listen-*` flags that do not open a port."""
 CLIENTS = 4
 """Concurrent clients per port and finite request."""
-ASKED_S = 4.0
+SEND_S = 4.0
 GROWTH_MIB = 700
 """Covers the request buffer budget, the bodies being parsed, and allocator overhead."""
 
-Question = Iterable[bytes]
+RawRequest = Iterable[bytes]
 
 
 def head(path: str, *lines: str, method: str = "POST") -> bytes:
@@ -59,15 +59,15 @@ class Endless:
         return chain((self._first,), repeat(self._again))
 
 
-def packed() -> bytes:
+def gzip_bomb() -> bytes:
     packer = zlib.compressobj(9, zlib.DEFLATED, 31)
     return b"".join(packer.compress(bytes(MIB)) for _ in range(200)) + packer.flush()
 
 
-def questions() -> Iterator[tuple[str, list[Question]]]:
+def abusive_requests() -> Iterator[tuple[str, list[RawRequest]]]:
     """Yields named groups of requests, with one request per path where that applies."""
     chunk = b"10000\r\n" + b" " * 65_536 + b"\r\n"
-    zipped = packed()
+    zipped = gzip_bomb()
     length = f"Content-Length: {4 * MIB}"
     call = b"".join(
         b"\0" + bytes((len(name),)) + name.encode() + bytes((len(value),)) + value.encode()
@@ -166,42 +166,42 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         assert "Traceback" not in server.log(), server.log()[-4000:]
 
 
-async def ask(port: int, question: Question) -> None:
+async def send(port: int, request: RawRequest) -> None:
     """Sends the request without reading, until the server disconnects or the time is up."""
     with contextlib.suppress(OSError, TimeoutError):
-        async with asyncio.timeout(ASKED_S):
+        async with asyncio.timeout(SEND_S):
             _, writer = await asyncio.open_connection("127.0.0.1", port)
             try:
                 writer.transport.pause_reading()  # type: ignore[attr-defined]
-                for piece in question:
-                    writer.write(piece)
+                for chunk in request:
+                    writer.write(chunk)
                     await writer.drain()
                     await asyncio.sleep(0.01)
-                await asyncio.sleep(ASKED_S)
+                await asyncio.sleep(SEND_S)
             finally:
                 writer.transport.abort()
 
 
-QUESTIONS = dict(questions())
+REQUESTS = dict(abusive_requests())
 
 
-@pytest.mark.parametrize("name", QUESTIONS)
+@pytest.mark.parametrize("name", REQUESTS)
 def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) -> None:
     async def everywhere() -> None:
-        asked = [
-            ask(port, question)
+        senders = [
+            send(port, request)
             for port in listeners(server)
-            for question in QUESTIONS[name]
-            for _ in range(1 if isinstance(question, Endless) else CLIENTS)
+            for request in REQUESTS[name]
+            for _ in range(1 if isinstance(request, Endless) else CLIENTS)
         ]
-        random.Random(name).shuffle(asked)
-        asking = asyncio.gather(*asked)
-        while not asking.done():
+        random.Random(name).shuffle(senders)
+        sending = asyncio.gather(*senders)
+        while not sending.done():
             held.append(anonymous_mib(server))
-            await asyncio.wait((asking,), timeout=0.3)
-        await asking
+            await asyncio.wait((sending,), timeout=0.3)
+        await sending
 
-    told = len(server.log())
+    log_offset = len(server.log())
     before = anonymous_mib(server)
     held: list[float] = []
     with Bystander(server.endpoint) as bystander:
@@ -209,7 +209,7 @@ def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) 
         asyncio.run(everywhere())
         grown = max(held) - before
     puts, gets = p99_s(bystander.puts), p99_s(bystander.gets)
-    turns = [int(each) for each in re.findall(r"blocked for (\d+) ms", server.log()[told:])]
+    turns = [int(each) for each in re.findall(r"blocked for (\d+) ms", server.log()[log_offset:])]
     print(
         f"{name}: {time.monotonic() - began:.1f} s, {grown:+.0f} MiB, others waited "
         f"{puts * 1000:.0f} ms (puts), {gets * 1000:.0f} ms (gets); longest event loop iteration: "
@@ -224,15 +224,15 @@ def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) 
 
 @pytest.mark.nightly
 def test_idle_connections_are_closed(server: Server) -> None:
-    async def stays(port: int, said: bytes) -> str:
+    async def stays_open(port: int, data: bytes) -> str:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(said)
+        writer.write(data)
         try:
             async with asyncio.timeout(IDLE_S + 10):
                 while await reader.read(65_536):
                     pass
         except TimeoutError:
-            return f"{port} after {said[:30]!r}"
+            return f"{port} after {data[:30]!r}"
         except ConnectionError:
             pass
         finally:
@@ -240,8 +240,8 @@ def test_idle_connections_are_closed(server: Server) -> None:
         return ""
 
     async def everywhere() -> list[str]:
-        said = [b"", b"GET / HT", b"\0", head("/v3/kv/put", "Content-Length: 99") + b"{"]
-        each = [stays(port, begun) for port in listeners(server) for begun in said]
+        data = [b"", b"GET / HT", b"\0", head("/v3/kv/put", "Content-Length: 99") + b"{"]
+        each = [stays_open(port, begun) for port in listeners(server) for begun in data]
         return [one for one in await asyncio.gather(*each) if one]
 
     assert asyncio.run(everywhere()) == []

@@ -24,8 +24,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.base import faults
-from tests.process.fault_rounds import Forker, History, Referee, forker
-from tests.support.power import another_boot, log_end, newest_segment, scramble_store, tear_log
+from tests.process.fault_rounds import Forker, History, RecoveryChecker, forker
+from tests.support.power import log_end, newest_segment, scramble_store, simulate_reboot, tear_log
 from tests.support.servers import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
@@ -47,7 +47,7 @@ def jobs() -> Iterator[Forker]:
 
 
 @dataclass
-class Past:
+class StartingState:
     """A starting data directory, its history, and how often a run on it reaches each fault
     point."""
 
@@ -61,7 +61,7 @@ class Past:
 
 
 Damage = Callable[[Path], None]
-Pasts = Callable[[Damage], Past]
+Pasts = Callable[[Damage], StartingState]
 
 
 def nothing(_: Path) -> None:
@@ -74,7 +74,7 @@ def lived(_: Path) -> None:
 
 def lost_power(data_dir: Path) -> None:
     """A power loss: the store cannot be trusted and is rebuilt."""
-    another_boot(data_dir)
+    simulate_reboot(data_dir)
     scramble_store(data_dir)
 
 
@@ -99,7 +99,7 @@ PASTS: dict[Damage, tuple[str | None, str]] = {
 run), and a fault point that the next start must reach."""
 
 
-def make_past(jobs: Forker, where: Path, damage: Damage) -> Past:
+def make_past(jobs: Forker, where: Path, damage: Damage) -> StartingState:
     """Builds a starting directory. Retries, because a lone hard state record cannot be torn."""
     ending, sign = PASTS[damage]
     directory, trial = where / damage.__name__, where / "trial"
@@ -108,36 +108,36 @@ def make_past(jobs: Forker, where: Path, damage: Damage) -> Past:
         history = History()
         if ending is not None:
             before = jobs.run("live", directory, faults=ending, seed=seed)
-            assert before.code == (faults.EXIT_CODE if ending else 0), before.said[-2:]
-            history.add(before.said)
+            assert before.code == (faults.EXIT_CODE if ending else 0), before.output[-2:]
+            history.add(before.output)
             damage(directory / "a")
         shutil.copytree(directory, trial)
         passed = jobs.run("live", trial, seed=2000)
-        assert passed.code == 0, passed.said[-2:]
+        assert passed.code == 0, passed.output[-2:]
         shutil.rmtree(trial)
         passages: dict[str, int] = passed.word("passed")
         if sign in passages:
-            return Past(directory, history, passages)
+            return StartingState(directory, history, passages)
         shutil.rmtree(directory)
     raise AssertionError(f"{damage.__name__} never reached {sign}")
 
 
-def rounds(past: Past, per_point: int, chance: random.Random) -> Iterator[tuple[str, int]]:
+def rounds(past: StartingState, per_point: int, rng: random.Random) -> Iterator[tuple[str, int]]:
     """Yields (fault point, hit number) pairs: the first hit and random later ones."""
     for name, count in past.passages.items():
         others = range(2, max(2, count))  # batching varies, so skip the last hit
-        chosen = chance.sample(others, min(per_point - 1, len(others)))
+        chosen = rng.sample(others, min(per_point - 1, len(others)))
         yield from ((name, passage) for passage in (1, *chosen))
 
 
-def kill_and_compare(jobs: Forker, past: Past, where: Path, armed: str, seed: int) -> bool:
+def kill_and_compare(jobs: Forker, past: StartingState, where: Path, armed: str, seed: int) -> bool:
     """Runs one round. Returns False if the point was not reached often enough."""
     directory = where / "round"
     history = past.copy(directory)
     died = jobs.run("live", directory, faults=armed, seed=seed)
-    assert died.killed or died.code == 0, (armed, died.said[-2:])
-    history.add(died.said)
-    Referee(jobs).settle(directory, history, seed)
+    assert died.killed or died.code == 0, (armed, died.output[-2:])
+    history.add(died.output)
+    RecoveryChecker(jobs).settle(directory, history, seed)
     shutil.rmtree(directory)
     return died.killed
 
@@ -156,11 +156,11 @@ def campaign(
     began = time.monotonic()
     kills: Counter[str] = Counter()
     seeds = itertools.count(1)
-    chance = random.Random(7)
+    rng = random.Random(7)
     for damage, each in per_point.items():
         past = make_past(jobs, where, damage)
         before = set(kills)
-        for name, passage in rounds(past, each, chance):
+        for name, passage in rounds(past, each, rng):
             if name not in points or (name in before and damage not in again):
                 continue
             armed = f"{name}=exit:{passage}"
@@ -172,7 +172,7 @@ def campaign(
     return +kills
 
 
-def lonely_points() -> set[str]:
+def single_member_points() -> set[str]:
     return {name for name in faults.POINTS if not name.startswith(BETWEEN_MEMBERS)}
 
 
@@ -194,7 +194,7 @@ def kinds(points: Collection[str]) -> set[str]:
 
 
 def test_a_kill_at_one_point_of_each_kind(jobs: Forker, tmp_path: Path) -> None:
-    assert kinds(ONE_OF_EACH_KIND) == kinds(lonely_points())
+    assert kinds(ONE_OF_EACH_KIND) == kinds(single_member_points())
     pasts = dict.fromkeys((lived, nothing, lost_power), 1)
     assert set(campaign(jobs, tmp_path, pasts, points=ONE_OF_EACH_KIND)) == ONE_OF_EACH_KIND
 
@@ -203,14 +203,14 @@ def test_a_kill_at_one_point_of_each_kind(jobs: Forker, tmp_path: Path) -> None:
 def test_kill_at_each_point_of_a_single_member(jobs: Forker, tmp_path: Path) -> None:
     pasts = dict.fromkeys((lived, nothing, lost_power, torn, cut_short), 1)
     kills = campaign(jobs, tmp_path, pasts, again=(nothing,))
-    assert set(kills) == lonely_points()
+    assert set(kills) == single_member_points()
 
 
 @pytest.mark.slow
 def test_kills_at_all_points_from_all_starting_conditions(jobs: Forker, tmp_path: Path) -> None:
     pasts = {nothing: 1, lived: 3, lost_power: 1, torn: 1, cut_short: 1}
     kills = campaign(jobs, tmp_path, pasts, again=PASTS)
-    assert set(kills) == lonely_points()
+    assert set(kills) == single_member_points()
     assert kills.total() >= 200
 
 
@@ -229,7 +229,7 @@ class Joining:
 
     def passages(self) -> dict[str, int]:
         outcome = self.jobs.run("join", self.begin(), seed=1)
-        assert outcome.code == 0, outcome.said[-2:]
+        assert outcome.code == 0, outcome.output[-2:]
         shutil.rmtree(self.where)
         counts: dict[str, int] = outcome.word("passed")
         return counts
@@ -237,16 +237,16 @@ class Joining:
     def round(self, armed: str, seed: int) -> bool:
         directory = self.begin()
         died = self.jobs.run("join", directory, faults=armed, seed=seed)
-        assert died.killed or died.code == 0, (armed, died.said[-2:])
+        assert died.killed or died.code == 0, (armed, died.output[-2:])
         history = History()
-        history.add(died.said)
-        Referee(self.jobs).settle(directory, history, seed, "settle both")
+        history.add(died.output)
+        RecoveryChecker(self.jobs).settle(directory, history, seed, "settle both")
         shutil.rmtree(directory)
         return died.killed
 
 
 def kills_while_joining(
-    jobs: Forker, where: Path, wanted: Callable[[str], bool], *, once: bool = False
+    jobs: Forker, where: Path, selected: Callable[[str], bool], *, once: bool = False
 ) -> set[str]:
     """Crashes both members while the second one receives a snapshot.
 
@@ -256,7 +256,7 @@ def kills_while_joining(
     joining = Joining(jobs, where)
     kills, killed = 0, set()
     for seed, (name, count) in enumerate(joining.passages().items(), start=50):
-        if not wanted(name):
+        if not selected(name):
             continue
         later = max(1, count * 2 // 3)
         for passage in {later} if once else {1, later}:
@@ -277,10 +277,10 @@ def kills_while_joining(
 
 
 def test_a_kill_at_one_point_of_each_kind_between_members(jobs: Forker, tmp_path: Path) -> None:
-    wanted = {"install.log_reset", "peer.received", "transfer.chunk_received", "wal.reset_begun"}
-    assert kinds(wanted) == kinds(set(faults.POINTS) - lonely_points())
-    killed = kills_while_joining(jobs, tmp_path / "join", wanted.__contains__, once=True)
-    assert killed == wanted
+    selected = {"install.log_reset", "peer.received", "transfer.chunk_received", "wal.reset_begun"}
+    assert kinds(selected) == kinds(set(faults.POINTS) - single_member_points())
+    killed = kills_while_joining(jobs, tmp_path / "join", selected.__contains__, once=True)
+    assert killed == selected
 
 
 @pytest.mark.nightly
@@ -301,7 +301,9 @@ def test_kills_at_all_points_while_a_member_joins(jobs: Forker, tmp_path: Path) 
 # ---- disk errors ----
 
 
-def what_became(jobs: Forker, past: Past, where: Path, armed: str) -> tuple[str, str, int]:
+def run_with_io_error(
+    jobs: Forker, past: StartingState, where: Path, armed: str
+) -> tuple[str, str, int]:
     """Runs with an injected I/O error and returns (outcome, error message, hits of the point).
 
     Also verifies that the next run, on a healthy disk, has every acknowledged write.
@@ -309,16 +311,16 @@ def what_became(jobs: Forker, past: Past, where: Path, armed: str) -> tuple[str,
     directory = where / "round"
     history = past.copy(directory)
     outcome = jobs.run("live", directory, faults=armed, seed=77)
-    assert outcome.code == 0, (armed, outcome.said[-2:])
-    words = [each for each in outcome.said if each[0] in (ENDED, REFUSED, UNSTARTED, UNSTOPPED)]
+    assert outcome.code == 0, (armed, outcome.output[-2:])
+    words = [each for each in outcome.output if each[0] in (ENDED, REFUSED, UNSTARTED, UNSTOPPED)]
     # A maintenance request may have been rejected before the member stopped.
     words.sort(key=lambda each: each[0] != ENDED)
-    end = next((at for at, each in enumerate(outcome.said) if each[0] == ENDED), None)
+    end = next((at for at, each in enumerate(outcome.output) if each[0] == ENDED), None)
     if end is not None:
-        late = [each for each in outcome.said[end:] if each[0] == "ack"]
+        late = [each for each in outcome.output[end:] if each[0] == "ack"]
         assert not late, "a write was acknowledged after the member stopped"
-    history.add(outcome.said)
-    Referee(jobs).settle(directory, history, 78)
+    history.add(outcome.output)
+    RecoveryChecker(jobs).settle(directory, history, 78)
     shutil.rmtree(directory)
     name = armed.partition("=")[0]
     return words[0][0], str(words[0][-1]), outcome.word("passed")[name]
@@ -356,9 +358,9 @@ EXPECTED: dict[str, tuple[Damage, str]] = {
 @pytest.fixture(scope="module")
 def pasts(jobs: Forker, tmp_path_factory: pytest.TempPathFactory) -> Pasts:
     where = tmp_path_factory.mktemp("pasts")
-    made: dict[Damage, Past] = {}
+    made: dict[Damage, StartingState] = {}
 
-    def past(damage: Damage) -> Past:
+    def past(damage: Damage) -> StartingState:
         if damage not in made:
             made[damage] = make_past(jobs, where, damage)
         return made[damage]
@@ -393,10 +395,10 @@ def test_reaction_to_an_io_error(
 ) -> None:
     """The operation fails only once, so a retry would falsely appear to succeed."""
     damage, expected = EXPECTED[name]
-    word, sentence, passed = what_became(jobs, pasts(damage), tmp_path, f"{name}={action}:1")
-    assert word == expected, sentence
-    assert os.strerror(errno.EIO if action == "eio" else errno.ENOSPC) in sentence
-    assert "restart the process" in sentence or "Free disk space" in sentence
-    assert "Replace this member" not in sentence
+    word, message, passed = run_with_io_error(jobs, pasts(damage), tmp_path, f"{name}={action}:1")
+    assert word == expected, message
+    assert os.strerror(errno.EIO if action == "eio" else errno.ENOSPC) in message
+    assert "restart the process" in message or "Free disk space" in message
+    assert "Replace this member" not in message
     if word != REFUSED:
         assert passed == 1, "the operation was retried"

@@ -19,7 +19,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.server.exits import ExitCode
 from kvstore.store.storage.check import check_data_dir
 from tests.process.fault_rounds import Forker, History, Pairs, forker
-from tests.support.power import another_boot, scramble_store, store_path
+from tests.support.power import scramble_store, simulate_reboot, store_path
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
 
@@ -36,7 +36,7 @@ class Traffic:
         self._history = history
         self._size_bytes = size_bytes
         self._lock = threading.Lock()
-        self._numbers = itertools.count(len(history.asked))
+        self._numbers = itertools.count(len(history.requested))
         self._stopping = threading.Event()
         self._threads = [threading.Thread(target=self._run) for _ in range(threads)]
 
@@ -56,12 +56,12 @@ class Traffic:
                 with self._lock:
                     name = str(next(self._numbers))
                     key = f"k{int(name) % 16:02}"
-                    self._history.asked[name] = {key: name}
+                    self._history.requested[name] = {key: name}
                 try:
-                    answer = rpc.put(key, f"{name} ".ljust(self._size_bytes, "v"))
+                    response = rpc.put(key, f"{name} ".ljust(self._size_bytes, "v"))
                 except grpc.RpcError:
                     return
-                self._history.acked[name] = answer.header.revision
+                self._history.acked[name] = response.header.revision
 
 
 def pairs_of(rpc: Rpc) -> Pairs:
@@ -71,15 +71,15 @@ def pairs_of(rpc: Rpc) -> Pairs:
 
 def assert_clean(server: Server) -> None:
     report = check_data_dir(server.data_dir)
-    assert report.clean, report.findings
+    assert report.clean, report.problems
 
 
 Hashed = tuple[int, int, int]
 
 
 def hash_of(rpc: Rpc) -> Hashed:
-    answer = rpc.hash_kv()
-    return answer.hash, answer.compact_revision, answer.header.revision
+    response = rpc.hash_kv()
+    return response.hash, response.compact_revision, response.header.revision
 
 
 @pytest.fixture(scope="module")
@@ -147,7 +147,7 @@ def kill_rounds(jobs: Forker, directory: Path, kills: list[tuple[str, Drive, int
             server.variables = {}
             server.start()
             with Rpc(server.endpoint, timeout_s=20) as rpc:
-                history.judge(pairs_of(rpc), rpc.status().header.revision)
+                history.verify(pairs_of(rpc), rpc.status().header.revision)
         with Rpc(server.endpoint, timeout_s=20) as rpc:
             hashed, applied = hash_of(rpc), rpc.status().raftAppliedIndex
         assert server.stop() == 0
@@ -199,7 +199,7 @@ def test_single_failed_sync_stops_the_server(jobs: Forker, tmp_path: Path, actio
         server.variables = {}
         server.start()
         with Rpc(server.endpoint) as rpc:
-            history.judge(pairs_of(rpc), rpc.status().header.revision)
+            history.verify(pairs_of(rpc), rpc.status().header.revision)
             rpc.put("after", "1")
             hashed, applied = hash_of(rpc), rpc.status().raftAppliedIndex
         assert server.stop() == 0
@@ -239,7 +239,7 @@ def test_a_store_of_a_gigabyte_is_rebuilt_after_a_power_loss(tmp_path: Path) -> 
         server.kill()
         plain_s = timed_start(server)
         server.kill()
-        another_boot(server.data_dir)
+        simulate_reboot(server.data_dir)
         scramble_store(server.data_dir)
         drop_caches()
         rebuilt_s = timed_start(server)

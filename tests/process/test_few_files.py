@@ -63,18 +63,18 @@ def stays(client: socket.socket) -> bool:
 
 
 def health(server: Server) -> dict[str, str]:
-    with urllib.request.urlopen(f"{server.http}/health", timeout=within_s(5)) as answer:
-        found: dict[str, str] = json.load(answer)
+    with urllib.request.urlopen(f"{server.http}/health", timeout=within_s(5)) as response:
+        found: dict[str, str] = json.load(response)
         return found
 
 
 def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None:
     client, peer, http, dns, consul = free_ports(5)
-    doors = {"dns": dns, "consul": consul}
+    listeners = {"dns": dns, "consul": consul}
     server = Server(
         argv=limited(150), name="n1", directory=tmp_path, client_port=client, peer_port=peer,
         http_port=http, cluster=f"n1=http://127.0.0.1:{peer}",
-        extra=tuple(f"--listen-{name}=127.0.0.1:{port}" for name, port in doors.items()),
+        extra=tuple(f"--listen-{name}=127.0.0.1:{port}" for name, port in listeners.items()),
     )  # fmt: skip
     try:
         server.start()
@@ -85,17 +85,17 @@ def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None
             rpc.call("KV", "Put", rpc_pb2.PutRequest(key=b"k"))  # establish the connection
             stayed, *_ = [opened.enter_context(idle(at, 150)) for at in (client, dns, consul, peer)]
             assert 20 < stayed < 100
-            told = health(server)
-            assert told["health"] == "true"
-            assert "TOO MANY OPEN FILES" in told["reason"]
+            status = health(server)
+            assert status["health"] == "true"
+            assert "TOO MANY OPEN FILES" in status["reason"]
             # Write more than one WAL segment.
             for number in range(70):
                 request = rpc_pb2.PutRequest(key=b"%d" % (number % 4), value=b"v" * 1_000_000)
                 rpc.call("KV", "Put", request)
             assert len(list((server.data_dir / "member/wal").glob("*.wal"))) > 1
             assert server.running
-        refusals = [line for line in server.log().splitlines() if "too many open files" in line]
-        assert 1 <= len(refusals) <= 4, "logged once per listener type, not per connection"
+        warnings = [line for line in server.log().splitlines() if "too many open files" in line]
+        assert 1 <= len(warnings) <= 4, "logged once per listener type, not per connection"
         with idle(client, 10) as stayed:
             assert stayed == 10
         assert health(server)["reason"] == ""

@@ -29,7 +29,7 @@ def server(directory: Path, *flags: str) -> Iterator[Rpc]:
         yield rpc
 
 
-def refused(call: Callable[[], object], error: errors.EtcdError) -> None:
+def assert_rejected(call: Callable[[], object], error: errors.EtcdError) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         call()
     assert caught.value.details() == error.message
@@ -46,7 +46,7 @@ def compacted(rpc: Rpc, revision: int) -> bool:
     try:
         rpc.range("k", revision=revision)
     except grpc.RpcError:
-        refused(lambda: rpc.range("k", revision=revision), errors.COMPACTED)
+        assert_rejected(lambda: rpc.range("k", revision=revision), errors.COMPACTED)
         return True
     return False
 
@@ -54,9 +54,9 @@ def compacted(rpc: Rpc, revision: int) -> bool:
 def test_request_limits(tmp_path: Path) -> None:
     with server(tmp_path, "--max-request-bytes=2000", "--max-txn-ops=200") as rpc:
         rpc.put("k", "v" * 1900)
-        refused(lambda: rpc.put("k", "v" * 2100), errors.REQUEST_TOO_LARGE)
+        assert_rejected(lambda: rpc.put("k", "v" * 2100), errors.REQUEST_TOO_LARGE)
         assert txn(rpc, 129).succeeded
-        refused(lambda: txn(rpc, 201), errors.TOO_MANY_OPS)
+        assert_rejected(lambda: txn(rpc, 201), errors.TOO_MANY_OPS)
 
 
 def test_a_large_request_reaches_every_member(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ def test_quota(tmp_path: Path, given: int, shown: int) -> None:
                 rpc.put(f"k{number}", bytes(MiB // 2))
 
         if given > 0:
-            refused(fill, errors.NO_SPACE)
+            assert_rejected(fill, errors.NO_SPACE)
             assert rpc.call("Maintenance", "Alarm", rpc_pb2.AlarmRequest()).alarms
         else:
             fill()
@@ -104,12 +104,12 @@ def test_idle_watch_receives_progress_notifications(tmp_path: Path) -> None:
             request_serializer=lambda message: message.SerializeToString(),
             response_deserializer=rpc_pb2.WatchResponse.FromString,
         )
-        answers = watch(iter([rpc_pb2.WatchRequest(create_request=create)]), timeout=10)
-        assert next(answers).created
+        responses = watch(iter([rpc_pb2.WatchRequest(create_request=create)]), timeout=10)
+        assert next(responses).created
         for _ in range(2):
-            told = next(answers)
-            assert (told.header.revision, list(told.events)) == (revision, [])
-        answers.cancel()
+            response = next(responses)
+            assert (response.header.revision, list(response.events)) == (revision, [])
+        responses.cancel()
 
 
 def test_force_new_cluster_recovers_from_one_of_three_members(tmp_path: Path) -> None:

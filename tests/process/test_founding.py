@@ -21,13 +21,13 @@ from tests.support.traffic import leader_of
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 
-def asked(server: Server, page: str) -> tuple[int, str]:
+def http_get(server: Server, page: str) -> tuple[int, str]:
     """Returns the status and body of an HTTP endpoint, or status 0 if it is unreachable."""
     try:
-        with urllib.request.urlopen(f"{server.http}/{page}", timeout=5) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as refused:
-        return refused.code, refused.read().decode()
+        with urllib.request.urlopen(f"{server.http}/{page}", timeout=5) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode()
     except OSError:
         return 0, ""
 
@@ -49,11 +49,11 @@ def test_waiting_initial_member_is_live_and_names_the_missing_peers(tmp_path: Pa
     first, second, third = cluster.servers
     try:
         first.start(wait=False)
-        until(lambda: asked(first, "livez") == (200, "ok\n"))
+        until(lambda: http_get(first, "livez") == (200, "ok\n"))
         reason = f"waiting for n2 ({second.peer_url}) and n3 ({third.peer_url})"
-        until(lambda: reason in asked(first, "readyz")[1], reason)
-        assert asked(first, "readyz")[0] == 503
-        assert '"health":"false"' in asked(first, "health")[1]
+        until(lambda: reason in http_get(first, "readyz")[1], reason)
+        assert http_get(first, "readyz")[0] == 503
+        assert '"health":"false"' in http_get(first, "health")[1]
         until(lambda: "(1 so far)" in first.log())
         began = time.monotonic()
         assert first.stop() == 0
@@ -68,7 +68,7 @@ def test_waiting_initial_member_is_live_and_names_the_missing_peers(tmp_path: Pa
         with Rpc(third.endpoint) as rpc:
             assert rpc.get("k") == b"v"
         until(lambda: all_have_run(cluster))
-        assert asked(third, "readyz") == (200, "ok\n")
+        assert http_get(third, "readyz") == (200, "ok\n")
     finally:
         cluster.close()
 
@@ -117,7 +117,7 @@ def test_leftover_force_new_cluster_flag_does_not_split_the_cluster(tmp_path: Pa
 def test_bootstrap_with_members_of_the_previous_version(
     tmp_path: Path, old: tuple[int, ...]
 ) -> None:
-    sources = commits.require(commits.BEFORE_FOUNDERS_ASK, tmp_path / "old")
+    sources = commits.require(commits.BEFORE_BOOTSTRAP_CHECK, tmp_path / "old")
     cluster = make_cluster(tmp_path, size=3)
     for number in old:
         cluster.servers[number].variables = {"PYTHONPATH": str(sources)}

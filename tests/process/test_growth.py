@@ -30,8 +30,8 @@ MOST: Final = {
 
 
 def test_ten_times_the_keys_do_not_cost_ten_times_as_much(tmp_path: Path) -> None:
-    sizes = Sizes(data_mb=0, value_bytes=100, rate=0, patience_s=600, keys=KEYS)
-    with Side.running(Kind("grown", KVSTORE), tmp_path, 1) as side, side.turn():
+    sizes = Sizes(data_mb=0, value_bytes=100, rate=0, timeout_s=600, keys=KEYS)
+    with Side.running(Kind("grown", KVSTORE), tmp_path, 1) as side, side.active():
         found = growth(side, sizes)
     print(found)
     assert {what for what, most in MOST.items() if found[what] > most} == set(), found

@@ -47,7 +47,7 @@ def hang(server: Server, what: str = "disk") -> Path:
     return path
 
 
-def refusal(rpc: Rpc, key: str = "more") -> EtcdError | None:
+def put_error(rpc: Rpc, key: str = "more") -> EtcdError | None:
     try:
         rpc.put(key, "x")
     except grpc.RpcError as error:
@@ -71,12 +71,12 @@ def leader_of(cluster: Cluster, rpc: Rpc) -> Server:
     return found[0]
 
 
-def page(server: Server, path: str) -> tuple[int, str]:
+def http_get(server: Server, path: str) -> tuple[int, str]:
     try:
-        with urllib.request.urlopen(f"{server.http}{path}", timeout=5) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as answer:
-        return answer.code, answer.read().decode()
+        with urllib.request.urlopen(f"{server.http}{path}", timeout=5) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as response:
+        return response.code, response.read().decode()
 
 
 def test_leadership_moves_while_the_leader_disk_hangs(tmp_path: Path) -> None:
@@ -95,19 +95,19 @@ def test_leadership_moves_while_the_leader_disk_hangs(tmp_path: Path) -> None:
         one.put("via another member", "x")
         until(lambda: leader_of(cluster, one) is not hung, "another member is the leader")
         print(f"new leader after {time.monotonic() - began:.1f} s")
-        until(lambda: refusal(rpc) == errors.DISK_HANGS, "the member rejects clients")
+        until(lambda: put_error(rpc) == errors.DISK_HANGS, "the member rejects clients")
         for number in range(20):
-            assert refusal(two, f"k{number}") is None
+            assert put_error(two, f"k{number}") is None
         # The member reports the problem, but stays live because a restart would not help.
         problem = errors.DISK_HANGS.message
         assert list(rpc.status().errors) == [problem]
-        assert json.loads(page(hung, "/health")[1])["reason"] == problem
-        assert page(hung, "/livez")[0] == 200
-        assert page(hung, "/readyz")[0] == 503
-        assert "\nkvstore_disk_hangs 1" in page(hung, "/metrics")[1]
+        assert json.loads(http_get(hung, "/health")[1])["reason"] == problem
+        assert http_get(hung, "/livez")[0] == 200
+        assert http_get(hung, "/readyz")[0] == 503
+        assert "\nkvstore_disk_hangs 1" in http_get(hung, "/metrics")[1]
         assert rpc.get("before", serializable=True) == b"x"
         hangs.unlink()
-        until(lambda: refusal(rpc) is None, "the member serves again")
+        until(lambda: put_error(rpc) is None, "the member serves again")
         assert rpc.get("k19") == b"x"
         assert leader_of(cluster, one) is not hung
 
@@ -139,7 +139,7 @@ def test_blocked_event_loop_terminates_the_process(tmp_path: Path) -> None:
         assert "the event loop is blocked" in hung.log()
         other = next(server for server in cluster.servers if server is not hung)
         with Rpc(other.endpoint) as rpc:
-            until(lambda: refusal(rpc) is None, "the remaining members accept writes")
+            until(lambda: put_error(rpc) is None, "the remaining members accept writes")
 
 
 def test_hung_startup_can_be_stopped(tmp_path: Path) -> None:
@@ -148,7 +148,9 @@ def test_hung_startup_can_be_stopped(tmp_path: Path) -> None:
     hang(server)
     server.start(wait=False)
     try:
-        until(lambda: "bootstrapping cluster" in server.log(), "the member starts creating its files")
+        until(
+            lambda: "bootstrapping cluster" in server.log(), "the member starts creating its files"
+        )
         assert server.stop() == ExitCode.DISK_FAILED
         assert "shutdown timed out" in server.log()
     finally:

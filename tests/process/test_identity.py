@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from kvstore.agent.identity import Identity, IdentityFiles
 from kvstore.client.aio import AsyncClient
 from kvstore.security.certificates import private_pem
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports, make_cluster
 from tests.support.tools import require
@@ -40,7 +40,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield found
 
 
-def obtained(endpoints: str, service: str, directory: Path) -> IdentityFiles:
+def obtain_identity(endpoints: str, service: str, directory: Path) -> IdentityFiles:
     """Obtains new identity files, as an agent does."""
 
     async def obtain() -> IdentityFiles:
@@ -62,12 +62,12 @@ def command(*argv: str) -> str:
 
 def context(files: IdentityFiles, *, server: bool) -> ssl.SSLContext:
     """Returns the TLS context of a service that communicates only within the mesh."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-    made.check_hostname = False  # the certificate has a SPIFFE ID, not a host name
-    made.verify_mode = ssl.CERT_REQUIRED
-    made.load_cert_chain(files.certificate, files.key)
-    made.load_verify_locations(files.authorities)
-    return made
+    tls_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    tls_context.check_hostname = False  # the certificate has a SPIFFE ID, not a host name
+    tls_context.verify_mode = ssl.CERT_REQUIRED
+    tls_context.load_cert_chain(files.certificate, files.key)
+    tls_context.load_verify_locations(files.authorities)
+    return tls_context
 
 
 def names(certificate: Any) -> Any:
@@ -93,7 +93,7 @@ def test_any_member_issues_service_certificates(cluster: Cluster, tmp_path: Path
     order = IdentityFiles(tmp_path / "order")
     to = f"--endpoints={second.endpoint}"
     command("mesh", "identity", "order", str(order.directory), "--namespace=shop", "--once", to)
-    cart = obtained(third.endpoint, "cart", tmp_path / "cart")
+    cart = obtain_identity(third.endpoint, "cart", tmp_path / "cart")
     assert order.authorities.read_text() == cart.authorities.read_text()
     words = ["verify", "-x509_strict", "-CAfile", order.authorities, order.certificate]
     subprocess.run([require("openssl"), *words, cart.certificate], check=True)
@@ -109,7 +109,7 @@ def test_any_member_issues_service_certificates(cluster: Cluster, tmp_path: Path
     )
     assert command("mesh", "ca", "show", "--pem", to) == order.authorities.read_text()
     first.kill()
-    renewed = obtained(cluster.endpoints, "order", tmp_path / "order")
+    renewed = obtain_identity(cluster.endpoints, "order", tmp_path / "order")
     first.start()
     assert shake_hands(renewed, cart) == seen
 
@@ -121,14 +121,14 @@ def test_envoy_reloads_certificates_without_a_restart(cluster: Cluster, tmp_path
     class Member:
         port = cluster.servers[0].client_port
 
-    order = obtained(cluster.endpoints, "order", tmp_path / "order")
-    cart = obtained(cluster.endpoints, "cart", tmp_path / "cart")
+    order = obtain_identity(cluster.endpoints, "order", tmp_path / "order")
+    cart = obtain_identity(cluster.endpoints, "cart", tmp_path / "cart")
     port, program = free_ports(2)
     inbound = {"8080": {"listen": f"127.0.0.1:{port}", "to": f"127.0.0.1:{program}"}}
-    told = {"identity": str(order.directory), "inbound": inbound}
-    envoy = Envoy(tmp_path, Member, told, node="shop/order/1")
+    metadata = {"identity": str(order.directory), "inbound": inbound}
+    envoy = Envoy(tmp_path, Member, metadata, node="shop/order/1")
 
-    def shown() -> int:
+    def presented_serial() -> int:
         """Returns the serial number of the certificate that Envoy presents."""
         with (
             socket.create_connection(("127.0.0.1", port), 5) as plain,
@@ -143,20 +143,20 @@ def test_envoy_reloads_certificates_without_a_restart(cluster: Cluster, tmp_path
 
     try:
         before = current()
-        assert shown() == before
-        obtained(cluster.endpoints, "order", order.directory)
+        assert presented_serial() == before
+        obtain_identity(cluster.endpoints, "order", order.directory)
         assert current() != before
-        until(lambda: shown() == current(), "Envoy presents the new certificate")
+        until(lambda: presented_serial() == current(), "Envoy presents the new certificate")
     finally:
         envoy.stop()
 
 
 def test_ca_key_is_never_stored_in_plaintext(cluster: Cluster, tmp_path: Path) -> None:
-    own = Authority(tmp_path / "own", "services")
+    own = CertificateAuthority(tmp_path / "own", "services")
     own.file.with_suffix(".key").write_bytes(private_pem(own._key))
     to = f"--endpoints={cluster.endpoints}"
-    said = command("mesh", "ca", "import", str(own.file), "--overlap=1h", to)
-    assert re.search(r"CN=services +from 20", said)
+    output = command("mesh", "ca", "import", str(own.file), "--overlap=1h", to)
+    assert re.search(r"CN=services +from 20", output)
     backup = tmp_path / "backup.db"
     command("snapshot", "save", str(backup), f"--endpoints={cluster.servers[0].endpoint}")
     for server in cluster.servers:

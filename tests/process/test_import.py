@@ -16,9 +16,9 @@ import aiohttp
 import pytest
 
 from kvstore.agent.importer.eureka import EurekaSource
-from kvstore.agent.importer.http_client import Access, Asking
+from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
 from kvstore.agent.importer.importer import Importer
-from kvstore.agent.importer.plan import Plan
+from kvstore.agent.importer.plan import ImportPlan
 from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
 from kvstore.server.daemon import READY_LINE
@@ -189,7 +189,7 @@ def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) ->
                     return {each.id for each in await found(here, "pay")} == {two.id, "x"}
 
                 await until(has_moved, "the imported copy of the third is removed")
-                consul.away = True
+                consul.unavailable = True
                 await consul.find("pay-2", "critical")
                 remark = (await process.stderr.readline()).decode()
                 assert "returned status 500" in remark
@@ -207,18 +207,18 @@ def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) ->
 
 def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
     async def go() -> None:
-        plans: list[Plan] = []
+        plans: list[ImportPlan] = []
         async with (
             FakeEureka("me:secret").running() as eureka,
             AsyncClient(cluster.endpoints) as here,
         ):
             eureka.register("10.0.0.1:shop:1", "SHOP", port=1)
             eureka.register("10.0.0.1:shop:2", "SHOP", port=2)
-            asking = Asking(f"{eureka.url}/eureka", Access(user="me:secret"))
+            poller = SourceClient(f"{eureka.url}/eureka", SourceCredentials(user="me:secret"))
             now = [0.0]
-            source = EurekaSource(asking, lambda: now[0], pause_s=0.01)
+            source = EurekaSource(poller, lambda: now[0], interval_s=0.01)
             importer = Importer(here, "eureka", lambda: 0)
-            task = asyncio.create_task(importer.follow(source, plans.append, pytest.fail))
+            task = asyncio.create_task(importer.sync(source, plans.append, pytest.fail))
             try:
                 await until(lambda: found(here, "shop"), "copies")
                 eureka.register("10.0.0.1:shop:1", "SHOP", status="OUT_OF_SERVICE", port=1)
@@ -233,13 +233,13 @@ def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
                     return await statuses(here, "shop") == [Status.UP]
 
                 await until(is_gone, "the removal is imported")
-                eureka.forget()
-                asked = len(eureka.asked)
+                eureka.restart()
+                request_count = len(eureka.requests)
 
-                async def was_asked() -> bool:
-                    return len(eureka.asked) > asked + 6
+                async def was_polled() -> bool:
+                    return len(eureka.requests) > request_count + 6
 
-                await until(was_asked, "the importer has polled the empty list")
+                await until(was_polled, "the importer has polled the empty list")
                 assert await statuses(here, "shop") == [Status.UP], (
                     "instances get a grace period to re-register"
                 )
@@ -252,7 +252,7 @@ def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
             finally:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
-                await asking.close()
+                await poller.close()
             _, err = await run(
                 cluster, "--from=eureka", eureka.url.replace("//", "//me:no@"), code=2
             )
@@ -279,21 +279,21 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
 
             async def register(port: int) -> None:
                 url = f"http://127.0.0.1:{port}/v1/agent"
-                async with http.put(f"{url}/service/register", json=body) as answer:
-                    assert answer.status == 200, await answer.text()
-                async with http.put(f"{url}/check/pass/service:w1") as answer:
-                    assert answer.status == 200, await answer.text()
+                async with http.put(f"{url}/service/register", json=body) as response:
+                    assert response.status == 200, await response.text()
+                async with http.put(f"{url}/check/pass/service:w1") as response:
+                    assert response.status == 200, await response.text()
 
-            async def shown(port: int) -> Any:
+            async def passing_ids(port: int) -> Any:
                 url = f"http://127.0.0.1:{port}/v1/health/service/Web_App?passing"
-                async with http.get(url) as answer:
-                    return [each["Service"]["ID"] for each in await answer.json()]
+                async with http.get(url) as response:
+                    return [each["Service"]["ID"] for each in await response.json()]
 
             await register(old_consul)
             source = ("--from=consul", f"127.0.0.1:{old_consul}")
             async with following(new, *source) as process:
                 await until(lambda: found(here, "web-app"), "the copy")
-                assert await shown(old_consul) == await shown(new_consul) == ["w1"]
+                assert await passing_ids(old_consul) == await passing_ids(new_consul) == ["w1"]
                 (copy,) = await found(here, "web-app")
                 await register(new_consul)
                 (own,) = await found(here, "web-app")

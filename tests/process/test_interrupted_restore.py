@@ -14,7 +14,7 @@ import pytest
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.host import OsHost
-from kvstore.store.storage.errors import WalMissing
+from kvstore.store.storage.errors import WalMissingError
 
 
 def interrupt(directory: Path, number: signal.Signals, *words: str) -> None:
@@ -44,7 +44,7 @@ def test_no_empty_cluster_starts_from_a_killed_restore(tmp_path: Path) -> None:
     )
     files = MemberFiles.lock(config, OsHost())
     try:
-        with pytest.raises(WalMissing):
+        with pytest.raises(WalMissingError):
             files.has_log()
     finally:
         files.close(clean=False)

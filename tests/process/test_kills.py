@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.support.power import another_boot, scramble_store, store_path
+from tests.support.power import scramble_store, simulate_reboot, store_path
 from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
@@ -48,13 +48,13 @@ def pairs(server: Server) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_single_member_survives_repeated_kills(tmp_path: Path) -> None:
-    chance = random.Random(3)
+    rng = random.Random(3)
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Writers(cluster, count=6) as writers:
             for number in range(KILLS):
                 writers.wait_success_after(time.monotonic())
-                time.sleep(chance.random() * 0.4)
+                time.sleep(rng.random() * 0.4)
                 server.kill()
                 if number % 5 == 0:
                     assert_clean(server)
@@ -112,7 +112,7 @@ def test_power_loss_rebuilds_the_store(tmp_path: Path, damage: Callable[[Server]
             before = rpc.hash_kv()
         server.kill()
         if damage is not delete_all:
-            another_boot(server.data_dir)
+            simulate_reboot(server.data_dir)
         damage(server)
         server.start()
         with Rpc(server.endpoint) as rpc:
@@ -133,16 +133,16 @@ def test_power_loss_after_snapshots_and_compaction(tmp_path: Path) -> None:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
             for number in range(75):
-                answer = rpc.put(f"k{number % 10}", bytes(1_000_000))
+                response = rpc.put(f"k{number % 10}", bytes(1_000_000))
             snapshots = server.data_dir / "member" / "snap"
             until(lambda: list(snapshots.glob("*.kvs")), "a snapshot")
-            compaction = rpc_pb2.CompactionRequest(revision=answer.header.revision - 5)
+            compaction = rpc_pb2.CompactionRequest(revision=response.header.revision - 5)
             rpc.call("KV", "Compact", compaction)
             for number in range(20):
                 rpc.put(f"s{number}", "small")
             before = rpc.hash_kv()
         server.kill()
-        another_boot(server.data_dir)
+        simulate_reboot(server.data_dir)
         scramble(server)
         server.start()
         with Rpc(server.endpoint) as rpc:

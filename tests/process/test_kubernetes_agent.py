@@ -106,12 +106,12 @@ async def until(holds: Callable[[], Any], what: str) -> None:
 
 async def found(client: AsyncClient, service: str) -> dict[str, Status]:
     try:
-        answer = await client.registry.get_instances(service, namespace="shop", selection=ALL)
+        response = await client.registry.get_instances(service, namespace="shop", selection=ALL)
     except Exception as error:
         if "namespace" in str(error):
             return {}
         raise
-    return {each.id: each.status for each in answer}
+    return {each.id: each.status for each in response}
 
 
 @on_loop
@@ -128,8 +128,8 @@ async def test_pods_are_registered_while_they_are_ready(cluster: Cluster) -> Non
         await api.put("endpointslices", "hidden-x", slice_of("hidden", pod("h", "10.1.0.9")))
         async with agent(cluster, api, "--register=shop", "--cluster=eu") as log:
 
-            async def has(**wanted: Status) -> bool:
-                ids = {name.replace("_", "-") + ".eu": each for name, each in wanted.items()}
+            async def has(**expected: Status) -> bool:
+                ids = {name.replace("_", "-") + ".eu": each for name, each in expected.items()}
                 return await found(client, "cart") == ids
 
             await until(lambda: has(cart_1=Status.UP), "one pod is ready")
@@ -144,13 +144,13 @@ async def test_pods_are_registered_while_they_are_ready(cluster: Cluster) -> Non
             await until(lambda: has(cart_1=Status.DRAINING, cart_2=Status.UP), "one drains")
 
             # An API server outage must not remove any instance.
-            api.away = True
-            await api.forget()
+            api.unavailable = True
+            await api.compact()
             await until(
                 lambda: "keeping all imported instances" in log.read_text(), "the outage is logged"
             )
             assert len(await found(client, "cart")) == 2
-            api.away = False
+            api.unavailable = False
             await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-2", "10.1.0.2")))
             await until(lambda: has(cart_2=Status.UP), "the agent has listed everything again")
         assert len(await found(client, "cart")) == 1, "instances remain after the agent exits"

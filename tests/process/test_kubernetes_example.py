@@ -15,7 +15,7 @@ import yaml
 
 from kvstore.cli.main import cli
 from tests.support.builds import ROOT, environment
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
 from tests.support.quiet import until
 from tests.support.servers import free_ports
@@ -25,21 +25,21 @@ pytestmark = pytest.mark.process
 PEERS = "kvstore-members.kvstore.svc"
 
 
-def documents(name: str) -> dict[str, Any]:
+def load_manifest(name: str) -> dict[str, Any]:
     """Returns the resources of an example manifest, by kind."""
     text = (ROOT / "examples" / "kubernetes" / name).read_text()
     return {each["kind"]: each for each in yaml.safe_load_all(text)}
 
 
 def test_the_members_start_and_pass_their_probes(tmp_path: Path) -> None:
-    told = documents("members.yaml")["StatefulSet"]
-    (container,) = told["spec"]["template"]["spec"]["containers"]
-    authority = Authority(tmp_path / "tls", "ca")
+    resource = load_manifest("members.yaml")["StatefulSet"]
+    (container,) = resource["spec"]["template"]["spec"]["containers"]
+    authority = CertificateAuthority(tmp_path / "tls", "ca")
     authority.file.rename(tmp_path / "tls" / "ca.crt")
     pair = authority.issue("kvstore", hosts=("localhost",))
     pair.cert.rename(tmp_path / "tls" / "tls.crt")
     pair.key.rename(tmp_path / "tls" / "tls.key")
-    pods = [f"kvstore-{number}" for number in range(told["spec"]["replicas"])]
+    pods = [f"kvstore-{number}" for number in range(resource["spec"]["replicas"])]
     ports = dict(
         zip(
             ((pod, port) for pod in pods for port in (2379, 2380, 2381)), free_ports(9), strict=True
@@ -58,8 +58,8 @@ def test_the_members_start_and_pass_their_probes(tmp_path: Path) -> None:
     def passes(pod: str, probe: str) -> bool:
         path = container[probe]["httpGet"]["path"]
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{ports[pod, 2381]}{path}") as answer:
-                return answer.status == 200
+            with urllib.request.urlopen(f"http://127.0.0.1:{ports[pod, 2381]}{path}") as response:
+                return response.status == 200
         except OSError:
             return False
 
@@ -79,12 +79,12 @@ def test_the_members_start_and_pass_their_probes(tmp_path: Path) -> None:
 
 
 def test_agent_command_line_is_valid() -> None:
-    told = documents("agent.yaml")["Deployment"]
-    (container,) = told["spec"]["template"]["spec"]["containers"]
+    resource = load_manifest("agent.yaml")["Deployment"]
+    (container,) = resource["spec"]["template"]["spec"]["containers"]
     context = click.Context(cli, **cli.context_settings)
     agent = cli.get_command(context, container["args"][0])
     assert isinstance(agent, click.Group)
     command = agent.get_command(click.Context(agent), container["args"][1])
     assert command is not None
-    given = command.make_context("kubernetes", container["args"][2:], parent=context).params
-    assert (given["register"], given["publish"]) == (("*",), ("default",))
+    params = command.make_context("kubernetes", container["args"][2:], parent=context).params
+    assert (params["register"], params["publish"]) == (("*",), ("default",))

@@ -121,9 +121,9 @@ def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
         # A member's exit is reported, and the others continue.
         os.kill(pids[0], signal.SIGKILL)
         assert running.process.stdout is not None
-        told = next(line for line in running.process.stdout if "has exited" in line)
-        assert "SIGKILL" in told
-        assert "2 of 3 members are running" in told
+        exit_line = next(line for line in running.process.stdout if "has exited" in line)
+        assert "SIGKILL" in exit_line
+        assert "2 of 3 members are running" in exit_line
         # Killing the supervisor terminates all members.
         running.process.kill()
         assert gone(pids, 20), "members outlive their supervisor"
@@ -138,7 +138,7 @@ def test_port_conflicts_are_reported(tmp_path: Path) -> None:
     assert f"port {base + 1} is in use" in output
     assert "Traceback" not in output
     with local(tmp_path / "b", f"--base-port={base}", "--nodes=1") as running:
-        for directory, flags, said in (
+        for directory, flags, pattern in (
             ("b", [], r"the cluster in .* has 1 members, not 3"),
             ("b", ["--nodes=1"], r"port \d+ is in use, but the cluster in .* needs it"),
             ("c", [f"--base-port={base}", "--nodes=1"], r"port \d+ is in use; stop"),
@@ -148,7 +148,7 @@ def test_port_conflicts_are_reported(tmp_path: Path) -> None:
             process = start(tmp_path / directory, *flags)
             output, _ = process.communicate(timeout=20)
             assert process.returncode not in (0, None), (directory, flags)
-            assert re.search(said, output), output
+            assert re.search(pattern, output), output
             assert "Traceback" not in output
         with Rpc(running.endpoints[0]) as rpc:
             rpc.put("still", "alive")
@@ -179,8 +179,8 @@ def test_with_tls_the_printed_commands_work(tmp_path: Path) -> None:
         words = shlex.split(put)
         ours = [sys.executable, "-m", "kvstore.cli.main", *words[1:]]
         assert subprocess.run(ours, cwd=ROOT, check=True, capture_output=True).stdout == b"OK\n"
-        asked = subprocess.run([require("curl"), *shlex.split(curl)[1:]], capture_output=True)
-        assert b'"health":"true"' in asked.stdout
+        result = subprocess.run([require("curl"), *shlex.split(curl)[1:]], capture_output=True)
+        assert b'"health":"true"' in result.stdout
 
 
 def test_services_get_identities(tmp_path: Path) -> None:

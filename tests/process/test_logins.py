@@ -65,8 +65,8 @@ def statuses(watch: RegistryWatch) -> list[Status]:
     update = watch.get(0.1)
     if update is None:
         return []
-    told = (*update.snapshot, *(each.instance for each in update.events if each.instance))
-    return [each.reported for each in told]
+    instances = (*update.snapshot, *(each.instance for each in update.events if each.instance))
+    return [each.reported for each in instances]
 
 
 def check_renewed(root: Client, lease_id: int) -> None:
@@ -183,9 +183,9 @@ def test_health_endpoints_require_an_allowed_host_but_no_user(cluster: Cluster) 
     for path in ("/health", "/livez", "/readyz", "/metrics", "/version"):
         for host, status in (("127.0.0.1", 200), ("evil.example", 421)):
             connection.request("GET", path, headers={"Host": host})
-            answer = connection.getresponse()
-            answer.read()
-            assert answer.status == status, (path, host)
+            response = connection.getresponse()
+            response.read()
+            assert response.status == status, (path, host)
     connection.close()
     # Browsers cannot send gRPC, so gRPC clients may use any host name.
     named = (("grpc.default_authority", "evil.example"),)

@@ -79,7 +79,7 @@ def on_a_disk(directory: Path, size: str, script: str) -> str:
 
 def test_remounted_disk_has_a_different_cache_id(tmp_path: Path) -> None:
     """The ID changes even though the path, the file and the boot are the same."""
-    said = on_a_disk(
+    output = on_a_disk(
         tmp_path,
         "6M",
         """
@@ -92,11 +92,11 @@ for _ in range(3):
 print(all(names), names[0] == names[1], len(set(names)))
 """,
     )
-    assert said == "True True 4\n"
+    assert output == "True True 4\n"
 
 
 def test_open_store_detects_failed_writeback(tmp_path: Path) -> None:
-    said = on_a_disk(
+    output = on_a_disk(
         tmp_path,
         "100M",
         """
@@ -111,11 +111,11 @@ for attempt in store.check_written, lambda: store.copy_to(Path("copy")):
         print(error)
 """,
     )
-    assert said.count("is corrupt in its on-disk pages: a write failed") == 2
+    assert output.count("is corrupt in its on-disk pages: a write failed") == 2
 
 
 def test_failed_writeback_after_a_kill_is_reported_once_at_the_next_start(tmp_path: Path) -> None:
-    said = on_a_disk(
+    output = on_a_disk(
         tmp_path,
         "100M",
         """
@@ -132,4 +132,4 @@ for _ in range(2):
         print("refused")
 """,
     )
-    assert said == "refused\nopened\n"
+    assert output == "refused\nopened\n"

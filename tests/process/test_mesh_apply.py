@@ -36,8 +36,8 @@ def begin(endpoint: str, *argv: str) -> subprocess.Popen[str]:
 
 
 def test_concurrent_applies_are_atomic(tmp_path: Path) -> None:
-    places = ("MESH_INTERNAL", "MESH_EXTERNAL")
-    folders = [folder(tmp_path / place, place) for place in places]
+    locations = ("MESH_INTERNAL", "MESH_EXTERNAL")
+    folders = [folder(tmp_path / location, location) for location in locations]
     with make_cluster(tmp_path / "data", size=3) as cluster:
         first, _, third = cluster.servers
         both = [
@@ -45,15 +45,17 @@ def test_concurrent_applies_are_atomic(tmp_path: Path) -> None:
             for server, path in zip((first, third), folders, strict=True)
         ]
         ended = [(*each.communicate(timeout=60), each.returncode) for each in both]
-        done = [place for place, (_, _, code) in zip(places, ended, strict=True) if not code]
-        for printed, said, code in ended:
+        done = [
+            location for location, (_, _, code) in zip(locations, ended, strict=True) if not code
+        ]
+        for printed, stderr, code in ended:
             if code == 0:
                 lines = printed.split("\n")
                 assert sum(each.startswith("ServiceEntry ") for each in lines) == DOCUMENTS
             else:
                 assert code == 1
-                assert "ServiceEntry default/e0" in said
-                assert "modified concurrently" in said
+                assert "ServiceEntry default/e0" in stderr
+                assert "modified concurrently" in stderr
         printed, _ = begin(third.endpoint, "get", "se", "-w", "json").communicate(timeout=60)
         found = [each["spec"]["location"] for each in json.loads(printed)["items"]]
         assert len(found) == DOCUMENTS

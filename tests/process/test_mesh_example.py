@@ -26,7 +26,7 @@ def test_a_canary_and_an_instance_that_fails(tmp_path: Path) -> None:
     try:
         find_envoy()
     except StartError as error:
-        pytest.skip(error.sentence)
+        pytest.skip(error.message)
     example = subprocess.run(
         [str(ROOT / "examples/mesh/run"), "--quick", f"--directory={tmp_path}"],
         env={**os.environ, "PYTHON": sys.executable},

@@ -23,23 +23,23 @@ from tests.support.writers import ELECTION_S, Writers
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
-PATIENT = (f"--election-timeout={1000 * ELECTION_S}",)
+LONG_ELECTION_TIMEOUT = (f"--election-timeout={1000 * ELECTION_S}",)
 
 
 def test_a_rolling_restart_fails_no_write(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, size=3, extra=PATIENT) as cluster:
+    with make_cluster(tmp_path, size=3, extra=LONG_ELECTION_TIMEOUT) as cluster:
         writers = Writers(cluster)
         with writers.running():
             leader = leader_of(cluster)
             for server in sorted(cluster.servers, key=lambda server: server is not leader):
                 assert server.stop() == 0
                 server.start()
-        writers.judge(cluster)
+        writers.verify(cluster)
 
 
 def test_moving_the_leader_fails_no_write(tmp_path: Path) -> None:
     with (
-        make_cluster(tmp_path, size=3, extra=PATIENT) as cluster,
+        make_cluster(tmp_path, size=3, extra=LONG_ELECTION_TIMEOUT) as cluster,
         Client(cluster.endpoints) as client,
     ):
         writers = Writers(cluster)
@@ -50,7 +50,7 @@ def test_moving_the_leader_fails_no_write(tmp_path: Path) -> None:
                     next(m.id for m in client.member_list().members if m.id != leader)
                 )
                 time.sleep(0.5)
-        writers.judge(cluster)
+        writers.verify(cluster)
 
 
 def test_leaderless_member_reports_unapplied_writes_at_shutdown(

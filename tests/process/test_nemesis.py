@@ -20,7 +20,7 @@ import pytest
 
 from tests.support import campaign
 from tests.support.battlefield import mounted
-from tests.support.damage import DAMAGES, REPLACEMENTS
+from tests.support.damage import CORRUPTIONS, REPLACEMENTS
 from tests.support.nemesis import BAD_LINKS, DISKS, KILLS, PARTITIONS, PAUSES, Fault
 
 pytestmark = [pytest.mark.process]
@@ -54,7 +54,7 @@ CAMPAIGNS = {
     "kill": (KILLS, 20),
     "pause": (PAUSES, 5),
     "partition": (PARTITIONS, 5),
-    "damage": (DAMAGES, 3),
+    "damage": (CORRUPTIONS, 3),
     "links": (BAD_LINKS, len(BAD_LINKS)),
     "replace": (REPLACEMENTS, len(REPLACEMENTS)),
 }
@@ -76,8 +76,8 @@ def test_full_disks(tmp_path: Path) -> None:
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("name", CAMPAIGNS)
 def test_campaign(tmp_path: Path, name: str) -> None:
-    faults, usual = CAMPAIGNS[name]
-    count = int(os.environ.get(f"KVSTORE_ROUNDS_{name.upper()}", usual))
+    faults, default = CAMPAIGNS[name]
+    count = int(os.environ.get(f"KVSTORE_ROUNDS_{name.upper()}", default))
     total = campaign.run(
         f"{name}.long",
         in_turn(faults, count),

@@ -56,7 +56,7 @@ def overloaded(server: Server, most_mib: int, *, puts_p99_s: float = 1.0) -> Ite
         yield
         most = anonymous_mib(server)
         for _ in range(5):
-            bystander.see_more(10, timeout_s=4)
+            bystander.wait_for_samples(10, timeout_s=4)
             most = max(most, anonymous_mib(server))
     puts, gets = p99_s(bystander.puts), p99_s(bystander.gets)
     print(
@@ -111,7 +111,7 @@ def test_ten_thousand_large_responses_without_a_flow_control_window(server: Serv
             raw.send(calls(RANGE, request, 1, 10_000))
             ends = statuses(raw, 9_800)
         assert set(ends) == {TOO_MANY}
-        raw.widen(0, 2**30)
+        raw.window_update(0, 2**30)
         raw.send(frames.settings(WIDE))  # open the window to drain the buffered responses
         while statuses(raw, 1) != Counter({"": 1}):
             pass
@@ -122,7 +122,7 @@ def test_requests_whose_responses_are_never_read(server: Server) -> None:
     """With all windows open the socket fills up, and the server must stop reading."""
     request = rpc_pb2.RangeRequest(key=b"big/0").SerializeToString()
     with Raw(f"127.0.0.1:{server.client_port}", WIDE) as raw:
-        raw.widen(0, 2**31 - 1 - 65_535)
+        raw.window_update(0, 2**31 - 1 - 65_535)
         raw.socket.settimeout(2)
         with overloaded(server, 450):
             sent = 0
@@ -148,8 +148,8 @@ def test_tiny_windows(server: Server) -> None:
             kind, _, stream_id, payload = raw.next(frames.RST_STREAM, frames.HEADERS)
             if kind == frames.DATA:
                 received[stream_id] += len(payload)
-                raw.widen(0, len(payload))
-                raw.widen(stream_id, 1)
+                raw.window_update(0, len(payload))
+                raw.window_update(stream_id, 1)
         assert received.total() > 1_000
         assert max(received.values()) <= 2 * min(received.values()) + 2, (
             "streams are served round-robin"
@@ -163,10 +163,10 @@ def test_a_thousand_watches_that_are_never_read(server: Server) -> None:
         block = encoded(WATCH)
         for number in range(1_000):
             # Distinct watch IDs prevent the responses from sharing bytes.
-            asked = create(b"watched", watch_id=number + 1)
+            watch_request = create(b"watched", watch_id=number + 1)
             raw.send(
                 frame(frames.HEADERS, frames.END_HEADERS, 2 * number + 1, block),
-                frame(frames.DATA, 0, 2 * number + 1, message(asked.SerializeToString())),
+                frame(frames.DATA, 0, 2 * number + 1, message(watch_request.SerializeToString())),
             )
         assert raw.is_alive()
         with overloaded(server, 450):

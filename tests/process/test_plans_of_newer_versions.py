@@ -10,14 +10,14 @@ import pytest
 from kvstore.client import Client, NotSupportedError, gateway
 from tests.support import commits
 from tests.support.servers import make_cluster
-from tests.unit.doors.quotas.offices import CHECK, answered, question
+from tests.unit.doors.quotas.offices import CHECK, check_request, decode_response
 
 pytestmark = pytest.mark.process
 
 
 @pytest.mark.nightly
 def test_older_member_does_not_exceed_the_quota(tmp_path: Path) -> None:
-    sources = commits.require(commits.BEFORE_FOUNDERS_ASK, tmp_path / "old")
+    sources = commits.require(commits.BEFORE_BOOTSTRAP_CHECK, tmp_path / "old")
     cluster = make_cluster(tmp_path, size=3)
     old, new, _ = cluster.servers
     old.variables = {"PYTHONPATH": str(sources)}
@@ -26,13 +26,13 @@ def test_older_member_does_not_exceed_the_quota(tmp_path: Path) -> None:
         """Returns the HTTP status of a check, or 503 if the member cannot decide."""
         with grpc.insecure_channel(endpoint) as channel:
             try:
-                asked = channel.unary_unary(CHECK)(
-                    question(key, service="default/payment"), timeout=9
+                response = channel.unary_unary(CHECK)(
+                    check_request(key, service="default/payment"), timeout=9
                 )
             except grpc.RpcError as error:
                 assert error.code() is grpc.StatusCode.UNAVAILABLE  # type: ignore[attr-defined]
                 return 503
-            return answered(asked).status
+            return decode_response(response).status
 
     with cluster, Client([new.endpoint]) as client, Client([old.endpoint]) as behind:
         key = ""

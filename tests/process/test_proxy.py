@@ -14,9 +14,9 @@ import pytest
 from kvstore.store.peers.wire import (
     VERSION,
     FrameError,
+    FrameKind,
     FrameReader,
     Hello,
-    Kind,
     frame,
     hello_frame,
 )
@@ -107,7 +107,7 @@ def ends(line: socket.socket) -> bool:
         return True
 
 
-PING = frame(Kind.PING, 1)
+PING = frame(FrameKind.PING, 1)
 
 
 def test_clean_links_pass_everything_both_ways(pair: Pair) -> None:
@@ -121,7 +121,7 @@ def test_clean_links_pass_everything_both_ways(pair: Pair) -> None:
 
 def test_swallow_drops_one_direction_and_keeps_the_connection(pair: Pair) -> None:
     with pair.dial() as line:
-        with pair.proxy.hurting():
+        with pair.proxy.injecting_faults():
             pair.proxy.set("a", "b", Rules(cut=Cut.SWALLOW))
             line.sendall(PING)
             until(lambda: pair.proxy.fired["swallowed"] == 1)
@@ -136,7 +136,7 @@ def test_swallow_drops_one_direction_and_keeps_the_connection(pair: Pair) -> Non
 
 def test_reverse_direction_is_blocked_independently(pair: Pair) -> None:
     with pair.dial() as line:
-        pair.proxy.set("a", "b", Rules(), answers=Rules(cut=Cut.SWALLOW))
+        pair.proxy.set("a", "b", Rules(), reverse=Rules(cut=Cut.SWALLOW))
         pair.b.connections[0].sendall(b"answer")
         until(lambda: pair.proxy.fired["swallowed"] == 1)
         line.sendall(PING)
@@ -145,7 +145,7 @@ def test_reverse_direction_is_blocked_independently(pair: Pair) -> None:
 
 def test_held_bytes_arrive_late(pair: Pair) -> None:
     with pair.dial() as line:
-        with pair.proxy.hurting():
+        with pair.proxy.injecting_faults():
             pair.proxy.set("a", "b", Rules(cut=Cut.HOLD))
             line.sendall(PING)
             until(lambda: pair.proxy.fired["held"] == 1)
@@ -170,7 +170,7 @@ def test_only_the_named_link_is_affected(pair: Pair) -> None:
         line.sendall(PING)
         until(lambda: frames(pair.b.got[0]) == HELLO_AND + 1)
     with socket.create_connection(("127.0.0.1", pair.port_b), timeout=5) as line:
-        line.sendall(frame(Kind.ASK_CLUSTER, "kvstore peer", VERSION))
+        line.sendall(frame(FrameKind.ASK_CLUSTER, "kvstore peer", VERSION))
         assert ends(line)
 
 

@@ -13,7 +13,7 @@ import pytest
 from kvstore.client import Client, gateway
 from tests.support.foreign import leader_of
 from tests.support.servers import make_cluster
-from tests.unit.doors.quotas.offices import CHECK, answered, question
+from tests.unit.doors.quotas.offices import CHECK, check_request, decode_response
 
 pytestmark = pytest.mark.process
 
@@ -21,32 +21,32 @@ MINUTE_S = 60
 PAUSE_S = 0.08
 
 
-class Asker(threading.Thread):
+class GatewayClient(threading.Thread):
     """Sends checks like a gateway: to one member, failing over to the next."""
 
     def __init__(self, endpoints: list[str], key: str, ended: threading.Event) -> None:
         super().__init__(daemon=True)
         self._endpoints = endpoints
-        self._question = question(key)
+        self._request = check_request(key)
         self._ended = ended
-        self.answers: Counter[tuple[int, int]] = Counter()
+        self.responses: Counter[tuple[int, int]] = Counter()
         """Response counts by (minute according to the response, status)."""
 
     def run(self) -> None:
         while not self._ended.is_set():
             with grpc.insecure_channel(self._endpoints[0]) as channel:
                 try:
-                    self._ask(channel)
+                    self._send_checks(channel)
                 except grpc.RpcError:
                     self._endpoints.append(self._endpoints.pop(0))
 
-    def _ask(self, channel: grpc.Channel) -> None:
+    def _send_checks(self, channel: grpc.Channel) -> None:
         call = channel.unary_unary(CHECK)
         while not self._ended.wait(PAUSE_S):
-            answer = answered(call(self._question, timeout=0.5))
-            reset_s = int(answer.headers.get("ratelimit-reset", 0))
+            response = decode_response(call(self._request, timeout=0.5))
+            reset_s = int(response.headers.get("ratelimit-reset", 0))
             # The member's minute may roll over a few milliseconds before the leader's.
-            self.answers[int((time.time() + reset_s + 1) / MINUTE_S), answer.status] += 1
+            self.responses[int((time.time() + reset_s + 1) / MINUTE_S), response.status] += 1
 
 
 @pytest.mark.nightly
@@ -57,18 +57,20 @@ def test_quota_of_a_thousand_per_minute_holds_when_the_leader_is_killed(tmp_path
         client.call(gateway.set_plan("gold", per_minute=1000))
         key = client.call(gateway.create_key("alice", "gold")).key
         endpoints = [each.endpoint for each in cluster.servers]
-        askers = [Asker([*endpoints[at:], *endpoints[:at]], key, ended) for at in range(3)]
+        gateway_clients = [
+            GatewayClient([*endpoints[at:], *endpoints[:at]], key, ended) for at in range(3)
+        ]
         first = int(time.time() / MINUTE_S) + 2
-        for asker in askers:
-            asker.start()
+        for gateway_client in gateway_clients:
+            gateway_client.start()
         # Skip the current partial minute, and kill the leader in the minute after the next.
         time.sleep((first + 0.2) * MINUTE_S - time.time())
         leader_of(cluster).kill()
         time.sleep((first + 1) * MINUTE_S - time.time())
         ended.set()
-        for asker in askers:
-            asker.join()
-    answers = sum((asker.answers for asker in askers), Counter())
-    print(sorted(answers.items()))
-    assert 990 <= answers[first, 200] <= 1000
-    assert 980 <= answers[first + 1, 200] <= 1020
+        for gateway_client in gateway_clients:
+            gateway_client.join()
+    responses = sum((gateway_client.responses for gateway_client in gateway_clients), Counter())
+    print(sorted(responses.items()))
+    assert 990 <= responses[first, 200] <= 1000
+    assert 980 <= responses[first + 1, 200] <= 1020

@@ -47,9 +47,9 @@ def stored(client: Client) -> list[Instance]:
     return list(client.registry.get_instances("db", selection=Selection(Health.ALL)))
 
 
-def register(client: Client, wanted: Instance) -> Owner:
-    owner = Owner.of(wanted)
-    result = client.registry.register_instance(wanted, owner=owner)
+def register(client: Client, requested: Instance) -> Owner:
+    owner = Owner.of(requested)
+    result = client.registry.register_instance(requested, owner=owner)
     return replace(owner, lease=result.instance.lease)
 
 

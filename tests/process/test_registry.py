@@ -58,8 +58,8 @@ class Registry:
     def status(self, service: str, id_: str) -> str:
         """Returns the name of an instance's status, or an empty string if it does not exist."""
         selection = pb.Selection(health=pb.Selection.ALL)
-        answer = self("GetInstances", service=named(service), selection=selection)
-        found = [each.status for each in answer.instances if each.name.id == id_]
+        response = self("GetInstances", service=named(service), selection=selection)
+        found = [each.status for each in response.instances if each.name.id == id_]
         return pb.Status.Name(found[0]) if found else ""
 
 
@@ -157,11 +157,11 @@ def test_deregistering_waits_for_subscribers_of_all_members(registries: list[Reg
     )
     for thread in threads:
         thread.join()
-    told = gone.acknowledged
-    assert not told.complete
-    assert told.acknowledged == 2
-    assert [each.id for each in told.laggards] == ["client-2"]
-    assert not told.cannot_acknowledge, "the service was never queried through DNS"
+    summary = gone.acknowledged
+    assert not summary.complete
+    assert summary.acknowledged == 2
+    assert [each.id for each in summary.laggards] == ["client-2"]
+    assert not summary.cannot_acknowledge, "the service was never queried through DNS"
     assert WAIT_S - 0.1 < time.monotonic() - began < WAIT_S + within_s(2)
     for watch in watches:
         watch.close()
@@ -179,27 +179,27 @@ def test_missed_heartbeats_are_detected_in_time_and_reported_by_every_member(
         before = time.monotonic()
         (ttl,) = registries[turn % 3]("Heartbeat", leases=[lease]).ttl_s
         assert ttl == 2
-    heard = time.monotonic()
+    heartbeat_at = time.monotonic()
     for watch in watches:
         at, down = watch.event(6)
         assert (down.event, down.reason.code) == ("unhealthy", "missed_heartbeat")
-        assert before + 2 <= at <= heard + 2 + LATE_S
+        assert before + 2 <= at <= heartbeat_at + 2 + LATE_S
         assert down.instance.status == pb.DOWN
     # A lease keepalive also counts as a heartbeat.
     stream = Client(registries[1].channel).keep_alive_stream()
     before = time.monotonic()
     stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
     assert stream.receive().TTL == 4
-    heard = time.monotonic()
+    heartbeat_at = time.monotonic()
     stream.cancel()
     for watch in watches:
         assert watch.event(5)[1].event == "recovered"
         at, down = watch.event(6)
         assert down.event == "unhealthy"
-        assert before + 2 <= at <= heard + 2 + LATE_S
+        assert before + 2 <= at <= heartbeat_at + 2 + LATE_S
         at, gone = watch.event(6)
         assert (gone.event, gone.left) == ("expired", True)
-        assert before + 4 <= at <= heard + 4 + LATE_S
+        assert before + 4 <= at <= heartbeat_at + 4 + LATE_S
         watch.close()
     assert list(registries[2]("Heartbeat", leases=[lease]).ttl_s) == [0]
     events = registries[2]("History", name=pb.InstanceName(service="silence")).events

@@ -33,7 +33,7 @@ INSTANCES = 3
 CALLERS = 4
 PAUSE_S = 0.02
 WATCHERS = 20
-KNOWN_P99_S = 0.1
+NOTIFY_P99_S = 0.1
 """Time from SIGTERM until the last watcher is notified, on an idle host."""
 TTL_S = 5
 """Time after its last heartbeat at which an instance is considered unresponsive."""
@@ -81,7 +81,7 @@ class Load:
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
         self._stopped = threading.Event()
-        self.answers: Counter[str] = Counter()
+        self.responses: Counter[str] = Counter()
         self.failures: list[BaseException] = []
         self._threads = [threading.Thread(target=self._run) for _ in range(CALLERS)]
 
@@ -89,7 +89,7 @@ class Load:
         while not self._stopped.is_set():
             try:
                 # Not marked idempotent, so it is retried only if it was certainly not sent.
-                self.answers[self._resolver.call(ask, timeout=10)] += 1
+                self.responses[self._resolver.call(fetch, timeout=10)] += 1
             except Exception as error:
                 self.failures.append(error)
             self._stopped.wait(PAUSE_S)
@@ -106,9 +106,9 @@ class Load:
                 thread.join()
 
 
-def ask(instance: Instance) -> str:
-    with urllib.request.urlopen(instance.url(), timeout=10) as answer:
-        body: bytes = answer.read()
+def fetch(instance: Instance) -> str:
+    with urllib.request.urlopen(instance.url(), timeout=10) as response:
+        body: bytes = response.read()
     return body.decode()
 
 
@@ -116,21 +116,21 @@ class Watchers:
     """Records when each of many resolvers is notified that an instance left."""
 
     def __init__(self, client: Client, service: str) -> None:
-        self._told: dict[str, list[float]] = {}
+        self._notified: dict[str, list[float]] = {}
         self._lock = threading.Lock()
         self._resolvers = [client.registry.resolver(service) for _ in range(WATCHERS)]
         for each in self._resolvers:
-            each.wait_ready(10).on_change(self._heard)
+            each.wait_ready(10).on_change(self._on_change)
 
-    def _heard(self, change: Change) -> None:
+    def _on_change(self, change: Change) -> None:
         now = time.monotonic()
         with self._lock:
             for instance in change.left:
-                self._told.setdefault(instance.id, []).append(now)
+                self._notified.setdefault(instance.id, []).append(now)
 
-    def last_told(self, id: str) -> float:
-        until(lambda: len(self._told.get(id, ())) == WATCHERS)
-        return max(self._told[id])
+    def last_notified(self, id: str) -> float:
+        until(lambda: len(self._notified.get(id, ())) == WATCHERS)
+        return max(self._notified[id])
 
 
 def roll(cluster: Cluster, service: str, restarts: int) -> float:
@@ -146,23 +146,23 @@ def roll(cluster: Cluster, service: str, restarts: int) -> float:
             watchers, load = Watchers(client, service), Load(resolver)
             known_s = []
             with load.running():
-                until(lambda: len(load.answers) == INSTANCES)
+                until(lambda: len(load.responses) == INSTANCES)
                 for restart in range(restarts):
                     slot = restart % INSTANCES
                     sent = fleet.stop(slot)
-                    known_s.append(watchers.last_told(ids[slot]) - sent)
+                    known_s.append(watchers.last_notified(ids[slot]) - sent)
                     ids[slot] = fleet.start(slot)
-                    until(lambda i=ids[slot]: load.answers[i], timeout_s=20)
+                    until(lambda i=ids[slot]: load.responses[i], timeout_s=20)
             known_s.sort()
             p99_s = known_s[math.ceil(len(known_s) * 0.99) - 1]
             print(
-                f"\n{restarts} restarts, {load.answers.total()} requests, {len(load.failures)} "
+                f"\n{restarts} restarts, {load.responses.total()} requests, {len(load.failures)} "
                 f"failed; {WATCHERS} watchers notified after "
                 f"{known_s[len(known_s) // 2] * 1000:.1f} ms (median), {p99_s * 1000:.1f} ms "
                 f"(p99), {known_s[-1] * 1000:.1f} ms (max)"
             )
             assert not load.failures, load.failures[0]
-            assert len(load.answers) == INSTANCES + restarts
+            assert len(load.responses) == INSTANCES + restarts
             return p99_s
     finally:
         fleet.kill()
@@ -176,4 +176,4 @@ def test_rolling_restarts(cluster: Cluster) -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_a_hundred_rolling_restarts(cluster: Cluster) -> None:
-    assert roll(cluster, "invoice", int(os.environ.get("KVSTORE_RESTARTS", "100"))) < KNOWN_P99_S
+    assert roll(cluster, "invoice", int(os.environ.get("KVSTORE_RESTARTS", "100"))) < NOTIFY_P99_S

@@ -20,7 +20,7 @@ from kvstore.client import Client, secrets
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.errors import KvError
 from kvstore.pb import rpc_pb2, tokens_pb2
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import Server, make_cluster
 from tests.unit.security.doorstep import client_context
 
@@ -29,16 +29,16 @@ pytestmark = pytest.mark.process
 _NAMED = b"CommonName of client sending a request against gateway will be ignored"
 
 
-class Doors:
+class SecuredServer:
     """A server and helpers to access it through each API."""
 
-    def __init__(self, server: Server, ca: Authority, keys: Path) -> None:
+    def __init__(self, server: Server, ca: CertificateAuthority, keys: Path) -> None:
         self.server = server
         self.ca = ca
         self.keys = keys
         self.root = ca.issue("root")
         self.nameless = ca.issue()
-        self.said: list[bytes] = []
+        self.outputs: list[bytes] = []
         """All output of the server and the commands."""
 
     def client(self, **identity: Any) -> Client:
@@ -50,7 +50,9 @@ class Doors:
         }
         return Client(f"https://{self.server.endpoint}", **files, **identity)
 
-    def json(self, path: str, body: str, own: Issued | None = None, **headers: str) -> Any:
+    def json(
+        self, path: str, body: str, own: IssuedCertificate | None = None, **headers: str
+    ) -> Any:
         """Calls the JSON API and returns (status, body)."""
         context = client_context(self.ca.file, own or self.nameless)
         connection = http.client.HTTPSConnection(
@@ -58,14 +60,14 @@ class Doors:
         )
         try:
             connection.request("POST", path, body, headers)
-            answer = connection.getresponse()
-            text = answer.read()
+            response = connection.getresponse()
+            text = response.read()
         finally:
             connection.close()
-        self.said.append(text)
-        return answer.status, text
+        self.outputs.append(text)
+        return response.status, text
 
-    def command(self, *argv: str, given: bytes = b"", own: Issued | None = None) -> Any:
+    def command(self, *argv: str, given: bytes = b"", own: IssuedCertificate | None = None) -> Any:
         """Runs a CLI command and returns (exit code, stdout)."""
         own = own or self.nameless
         done = subprocess.run(
@@ -79,7 +81,7 @@ class Doors:
             timeout=30,
             check=False,
         )
-        self.said.append(done.stderr)
+        self.outputs.append(done.stderr)
         return done.returncode, done.stdout
 
 
@@ -88,13 +90,13 @@ def auth(name: str, /, **fields: Any) -> Unary[Any]:
     short = name if name.startswith("Auth") else f"Auth{name}"
     method = Method(f"/etcdserverpb.Auth/{name}", getattr(rpc_pb2, f"{short}Response"))
     request = getattr(rpc_pb2, f"{short}Request")(**fields)
-    return Unary(method, request, Effect.WRITE, lambda answer: answer)
+    return Unary(method, request, Effect.WRITE, lambda response: response)
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredServer]:
     directory = tmp_path_factory.mktemp("secured")
-    ca = Authority(directory / "ca")
+    ca = CertificateAuthority(directory / "ca")
     own = ca.issue("server")
     keys = directory / "ca" / "secrets.keys"
     keys.touch(0o600)
@@ -109,7 +111,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
         *("--log-level=debug", "--bcrypt-cost=4"),
     )
     with cluster:
-        found = Doors(server, ca, keys)
+        found = SecuredServer(server, ca, keys)
         with found.client() as client:
             client.call(auth("UserAdd", name="root", password="word-of-root"))
             client.call(auth("UserGrantRole", user="root", role="root"))
@@ -118,7 +120,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
 
 
 def test_certificate_name_authenticates_grpc_and_is_rejected_by_the_json_api(
-    secured: Doors,
+    secured: SecuredServer,
 ) -> None:
     """As in etcd, a CommonName that would have no effect is rejected instead of ignored."""
     with secured.client(own=secured.root) as client:
@@ -135,7 +137,7 @@ def test_certificate_name_authenticates_grpc_and_is_rejected_by_the_json_api(
         assert (status, text[: len(_NAMED)]) == (400, _NAMED), path
 
 
-def test_secrets_are_stored_and_support_key_rotation(secured: Doors) -> None:
+def test_secrets_are_stored_and_support_key_rotation(secured: SecuredServer) -> None:
     root: dict[str, Any] = {"own": secured.root}
     assert secured.command("secret", "put", "db", given=b"word-of-db\n", **root) == (0, b"OK\n")
     assert secured.command("secret", "get", "db", **root) == (0, b"word-of-db\n")
@@ -151,8 +153,8 @@ def test_secrets_are_stored_and_support_key_rotation(secured: Doors) -> None:
         with secured.keys.open("a") as file:
             file.write(f"\n{first}\n")
         assert client.call(secrets.get("db")) == b"word-of-db\n"
-        code, said = secured.command("secret", "reseal", **root)
-        assert (code, said[:16]) == (0, b"2 re-encrypted; ")
+        code, output = secured.command("secret", "reseal", **root)
+        assert (code, output[:16]) == (0, b"2 re-encrypted; ")
         assert client.call(secrets.reseal()) == 0
         after = client.call(secrets.secrets())
         assert set(after) == {"db", "other"}
@@ -164,7 +166,7 @@ def test_secrets_are_stored_and_support_key_rotation(secured: Doors) -> None:
         assert secured.command("secret", "delete", "mine", **root) == (0, b"1\n")
 
 
-def test_no_secret_is_leaked(secured: Doors) -> None:
+def test_no_secret_is_leaked(secured: SecuredServer) -> None:
     """Checks logs, store files, HTTP endpoints, error messages and command output."""
     words = ["word-of-root", "word-of-al", "new-of-al", "word-of-db", "wrong-word", "junk-token"]
     server = secured.server
@@ -176,33 +178,33 @@ def test_no_secret_is_leaked(secured: Doors) -> None:
         client.call(secrets.put("db", "word-of-db"))
         create = Method("/kvstore.auth.v1.Tokens/Create", tokens_pb2.CreateTokenResponse)
         request = tokens_pb2.CreateTokenRequest(name="long-lived", user="root")
-        lasting = client.call(Unary(create, request, Effect.WRITE, lambda made: made.secret))
+        api_token = client.call(Unary(create, request, Effect.WRITE, lambda made: made.secret))
     body = '{"name":"root","password":"word-of-root"}'
     login = json.loads(secured.json("/v3/auth/authenticate", body)[1])["token"]
-    words += [lasting, login.split(".")[0]]
+    words += [api_token, login.split(".")[0]]
     added = '{"name":"json","password":"json-word"}'  # no options, which used to crash etcd
-    assert secured.json("/v3/auth/user/add", added, Authorization=lasting)[0] == 200
+    assert secured.json("/v3/auth/user/add", added, Authorization=api_token)[0] == 200
     words.append("json-word")
-    secured.said.clear()
+    secured.outputs.clear()
     for wrong in ('{"name":"root","password":"wrong-word"}', '{"name":"wrong-word"}', body[:-1]):
         assert secured.json("/v3/auth/authenticate", wrong)[0] == 400
-    for token in ("junk-token", "Bearer junk-token", lasting, login):
+    for token in ("junk-token", "Bearer junk-token", api_token, login):
         secured.json("/v3/kv/range", '{"key":"YQ=="}', Authorization=token)
     assert secured.command("defrag", "--user=root:word-of-root")[0] == 0
     assert secured.command("defrag", "--user=root", "--password=wrong-word")[0] != 0
     for page in ("/metrics", "/health", "/readyz?verbose"):
         connection = http.client.HTTPConnection("127.0.0.1", server.http_port, timeout=30)
         connection.request("GET", page, headers={"Authorization": login})
-        secured.said.append(connection.getresponse().read())
+        secured.outputs.append(connection.getresponse().read())
         connection.close()
     server.stop()
     files = [path for path in server.directory.rglob("*") if path.is_file()]
     assert server.log_path in files
     assert "failed login from " in server.log()
     assert " as user 'root'" in server.log()
-    told = b"".join([*secured.said, *(path.read_bytes() for path in files)])
+    everything = b"".join([*secured.outputs, *(path.read_bytes() for path in files)])
     key = secured.keys.read_text().splitlines()[0]
     for word in (*words, key):
         raw = word.encode()
         for form in (raw, base64.b64encode(raw).rstrip(b"="), raw.hex().encode()):
-            assert form not in told, word
+            assert form not in everything, word

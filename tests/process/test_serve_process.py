@@ -75,8 +75,8 @@ def test_server_serves_stops_and_resumes_with_its_data(tmp_path: Path) -> None:
                 put = channel.unary_unary("/etcdserverpb.KV/Put")
                 body = put(rpc_pb2.PutRequest(key=b"k").SerializeToString(), timeout=10)
                 assert rpc_pb2.PutResponse.FromString(body).header.revision == 2 + turn
-            with urllib.request.urlopen(f"http://127.0.0.1:{ports[2]}/readyz") as answer:
-                assert answer.read() == b"ok\n"
+            with urllib.request.urlopen(f"http://127.0.0.1:{ports[2]}/readyz") as response:
+                assert response.read() == b"ok\n"
             process.send_signal(signal.SIGTERM)
             output, _ = process.communicate(timeout=within_s(15))
         assert process.returncode == 0
@@ -109,7 +109,7 @@ def test_startup_errors_have_exit_codes_and_messages(tmp_path: Path) -> None:
     ports = free_ports(3)
     with server(tmp_path / "a", ports):
         client, peer, http = free_ports(3)
-        for directory, these, code, said in (
+        for directory, these, code, expected in (
             ("b", (ports[0], peer, http), 1, "--listen-client-urls"),
             ("b", (client, ports[1], http), 1, f"127.0.0.1:{ports[1]}"),
             ("b", (client, peer, ports[2]), 1, "--listen-client-http-urls"),
@@ -117,7 +117,7 @@ def test_startup_errors_have_exit_codes_and_messages(tmp_path: Path) -> None:
         ):
             process = kvstore(*serve_flags(tmp_path / directory, *these))
             output, _ = process.communicate(timeout=within_s(20))
-            assert (process.returncode, said in output) == (code, True), output
+            assert (process.returncode, expected in output) == (code, True), output
             assert "Traceback" not in output
 
 
@@ -227,8 +227,8 @@ def test_runs_under_the_systemd_unit_of_the_etcd_package(tmp_path: Path) -> None
         )
         try:
             assert manager.recv(1000) == b"READY=1\nSTATUS=serving clients as host"
-            with urllib.request.urlopen(f"{http}/health", timeout=5) as answer:
-                assert json.load(answer)["health"] == "true"
+            with urllib.request.urlopen(f"{http}/health", timeout=5) as response:
+                assert json.load(response)["health"] == "true"
             assert manager.recv(1000) == b"WATCHDOG=1"
             log.rename(tmp_path / "etcd.log.1")
             process.send_signal(signal.SIGHUP)
@@ -237,9 +237,9 @@ def test_runs_under_the_systemd_unit_of_the_etcd_package(tmp_path: Path) -> None
                 assert time.monotonic() < deadline
                 manager.recv(1000)
             process.send_signal(signal.SIGTERM)
-            while (said := manager.recv(1000)) == b"WATCHDOG=1":
+            while (expected := manager.recv(1000)) == b"WATCHDOG=1":
                 pass
-            assert said == b"STOPPING=1\nSTATUS=stopping with exit code 0"
+            assert expected == b"STOPPING=1\nSTATUS=stopping with exit code 0"
             assert process.wait(20) == 0
         finally:
             process.kill()

@@ -95,11 +95,11 @@ def stopped(process: subprocess.Popen[str]) -> tuple[str, str]:
 def test_service_lifecycle_from_registration_to_history(shell: Shell) -> None:
     shell.run("register", "pay", "--id=p-1", "--port=http=8080", "--port=grpc=9090", "--ttl=1h")
     (found,) = shell.json("get", "pay")
-    wanted = {"id": "p-1", "address": "127.0.0.1", "port": 8080, "status": "UP", "routable": True}
-    assert wanted.items() <= found.items()
+    expected = {"id": "p-1", "address": "127.0.0.1", "port": 8080, "status": "UP", "routable": True}
+    assert expected.items() <= found.items()
     assert found["ports"] == {"http": 8080, "grpc": 9090}
-    told = json.dumps(found)
-    again = shell.run("register", "pay", "--json=-", "-w", "json", given=told).stdout
+    output = json.dumps(found)
+    again = shell.run("register", "pay", "--json=-", "-w", "json", given=output).stdout
     assert json.loads(again) == found  # registering again is a no-op
 
     shell.run("status", "pay", "p-1", "out_of_service", "--reason=bad disk")
@@ -130,16 +130,16 @@ def test_watch_reports_missed_heartbeats_with_reasons(shell: Shell) -> None:
     watch = shell.begin("watch", "quiet", "-w", "json")
     assert watch.stdout is not None
     shell.run("register", "quiet", "--id=q-1", "--port=1", "--ttl=2s", "--grace=1s")
-    told = [json.loads(watch.stdout.readline()) for _ in range(3)]
-    assert [each["event"] for each in told] == ["registered", "unhealthy", "expired"]
-    assert [each["reason"]["code"] for each in told] == [
+    output = [json.loads(watch.stdout.readline()) for _ in range(3)]
+    assert [each["event"] for each in output] == ["registered", "unhealthy", "expired"]
+    assert [each["reason"]["code"] for each in output] == [
         "registered",
         "missed_heartbeat",
         "expired",
     ]
-    revisions = [each["revision"] for each in told]
+    revisions = [each["revision"] for each in output]
     assert revisions == sorted(set(revisions))
-    assert told[1]["instance"]["status"] == "DOWN"
+    assert output[1]["instance"]["status"] == "DOWN"
     assert stopped(watch) == ("", "")
 
 
@@ -212,15 +212,17 @@ def test_drain_and_undo_for_all_instances_of_a_host(shell: Shell) -> None:
 
 
 def test_on_change_runs_a_command_that_gets_the_signals(shell: Shell, tmp_path: Path) -> None:
-    told = tmp_path / "instances"
-    script = f"""cat > {told}.new; trap 'echo stopped; exit 9' TERM; trap 'echo hello' USR1
-        echo $KVSTORE_CHANGED: $FRONT_ADDRESSES; mv {told}.new {told}
+    output = tmp_path / "instances"
+    script = f"""cat > {output}.new; trap 'echo stopped; exit 9' TERM; trap 'echo hello' USR1
+        echo $KVSTORE_CHANGED: $FRONT_ADDRESSES; mv {output}.new {output}
         while test "$FRONT_ADDRESSES" = 127.0.0.1:90; do sleep 0.05; done"""
     shell.run("register", "front", "--id=f-1", "--port=80", "--ttl=1h")
     process = shell.begin("on-change", "front", "--quiet=10ms", "--", "sh", "-c", script)
-    until(told.exists, "the command runs at startup")
+    until(output.exists, "the command runs at startup")
     shell.run("register", "front", "--id=f-1", "--port=90", "--ttl=1h")
-    until(lambda: json.loads(told.read_text())[0]["port"] == 90, "the command runs after a change")
+    until(
+        lambda: json.loads(output.read_text())[0]["port"] == 90, "the command runs after a change"
+    )
     process.send_signal(signal.SIGUSR1)
     process.send_signal(signal.SIGTERM)
     out, _ = process.communicate(timeout=within_s(30))

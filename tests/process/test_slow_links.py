@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from kvstore.errors import TOO_MANY_REQUESTS
-from tests.support.battlefield import Field, until
+from tests.support.battlefield import FaultCluster, until
 from tests.support.proxy import Rules
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
@@ -22,7 +22,7 @@ LARGE_BYTES = 4_000_000
 FLAGS = ("--max-request-bytes=8000000",)
 
 
-def slow_down(field: Field, one: Server, other: Server, bytes_per_s: float) -> None:
+def slow_down(field: FaultCluster, one: Server, other: Server, bytes_per_s: float) -> None:
     """Throttles both directions of all connections between two members."""
     rules = Rules(bytes_per_s=bytes_per_s)
     field.proxy.set(one.name, other.name, rules, rules)
@@ -40,18 +40,18 @@ def applied(server: Server) -> int:
 
 
 def test_lagging_member_receives_an_entry_that_takes_ten_seconds(tmp_path: Path) -> None:
-    with Field(tmp_path, size=3, seed=1, flags=FLAGS) as field:
+    with FaultCluster(tmp_path, size=3, seed=1, flags=FLAGS) as field:
         leader, late, _ = field.by_rank()
         late.kill()
         with Rpc(leader.endpoint, timeout_s=20) as rpc:
             rpc.put("large", bytes(LARGE_BYTES))
-        before, wanted = term(leader), applied(leader)
+        before, target_index = term(leader), applied(leader)
         late_id = field.id_of(late.name)
         sent = f'etcd_network_peer_sent_bytes_total{{To="{late_id:x}"}}'
         sent_bytes = metric(leader.http, sent)
         slow_down(field, leader, late, LARGE_BYTES / 10)
         late.start(wait=False)
-        until(lambda: late.healthy() and applied(late) >= wanted, "the member catches up", 30)
+        until(lambda: late.healthy() and applied(late) >= target_index, "the member catches up", 30)
         assert metric(leader.http, sent) - sent_bytes < 1.2 * LARGE_BYTES, (
             "the entry was sent again"
         )
@@ -61,7 +61,7 @@ def test_lagging_member_receives_an_entry_that_takes_ten_seconds(tmp_path: Path)
 
 def test_write_throughput_matches_the_link_that_the_quorum_needs(tmp_path: Path) -> None:
     bytes_per_s, value, seconds = 1e6, bytes(200_000), 8
-    with Field(tmp_path, size=3, seed=2) as field:
+    with FaultCluster(tmp_path, size=3, seed=2) as field:
         leader, other, down = field.by_rank()
         down.kill()
         before = term(leader)

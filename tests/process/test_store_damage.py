@@ -62,7 +62,7 @@ class Campaign:
             text=True,
             cwd=ROOT,
         )
-        self.truth = self._ask("read", self._fresh())["reading"]
+        self.truth = self._run("read", self._fresh())["reading"]
         assert NOTICED not in self.truth.values()
         self.seen: Counter[str] = Counter()
         self.wrong: list[str] = []
@@ -80,25 +80,27 @@ class Campaign:
         content = bytearray(self.content)
         content[at] ^= 1 << bit
         (copy / self._store).write_bytes(content)
-        outcome = self._judge(self._ask("read", copy), f"{region.kind} {at - region.start}.{bit}")
+        outcome = self._classify(
+            self._run("read", copy), f"{region.kind} {at - region.start}.{bit}"
+        )
         self.seen[outcome] += 1
         if outcome == "harmless":
             return
         if not (outcome.startswith("noticed") or outcome == "refused at the start"):
             # Only the hash or a crash reveals this, so an operator moves the file away.
-            again = self._ask("restart", copy)
+            again = self._run("restart", copy)
             self.seen["and again at the next start"] += again["outcome"] in ("crashed", "hung")
             (copy / self._store).unlink(missing_ok=True)
-        repaired = self._ask("restart", copy)
+        repaired = self._run("restart", copy)
         assert repaired["outcome"] == "read", (region, at, bit, outcome, repaired)
         assert repaired["reading"] == self.truth
         self.seen["repaired"] += 1
 
-    def _judge(self, answer: dict[str, Any], where: str) -> str:
-        if answer["outcome"] != "read":
-            assert answer["outcome"] in ("refused", "crashed", "hung"), (where, answer)
-            return {"refused": "refused at the start"}.get(answer["outcome"], answer["outcome"])
-        reading = answer["reading"]
+    def _classify(self, result: dict[str, Any], where: str) -> str:
+        if result["outcome"] != "read":
+            assert result["outcome"] in ("refused", "crashed", "hung"), (where, result)
+            return {"refused": "refused at the start"}.get(result["outcome"], result["outcome"])
+        reading = result["reading"]
         differs = {name for name in self.truth if reading.get(name) != self.truth[name]}
         wrong = {name for name in differs if reading[name] != NOTICED} - {HASH, STATE_HASH}
         if not differs:
@@ -118,13 +120,13 @@ class Campaign:
         shutil.copytree(self._sound, self._copy)
         return self._copy
 
-    def _ask(self, what: str, directory: Path) -> dict[str, Any]:
+    def _run(self, what: str, directory: Path) -> dict[str, Any]:
         assert self._program.stdin is not None and self._program.stdout is not None
         order = {"do": what, "directory": str(directory)}
         self._program.stdin.write(json.dumps(order) + "\n")
         self._program.stdin.flush()
-        answer: dict[str, Any] = json.loads(self._program.stdout.readline())
-        return answer
+        result: dict[str, Any] = json.loads(self._program.stdout.readline())
+        return result
 
 
 @pytest.fixture

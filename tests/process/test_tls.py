@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.quiet import until
 from tests.support.servers import READY, Cluster, Server, make_cluster
 from tests.unit.security.doorstep import client_context
@@ -19,7 +19,9 @@ from tests.unit.security.doorstep import client_context
 pytestmark = pytest.mark.process
 
 
-def https(server: Server, ca: Authority, own: Issued, *more: str) -> tuple[str, ...]:
+def https(
+    server: Server, ca: CertificateAuthority, own: IssuedCertificate, *more: str
+) -> tuple[str, ...]:
     """Returns the flags for a client port with TLS and required client certificates."""
     url = f"https://127.0.0.1:{server.client_port}"
     return (
@@ -47,12 +49,12 @@ def get(port: int, path: str, context: ssl.SSLContext | None, **headers: str) ->
 
 
 @pytest.fixture(scope="module")
-def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("ca"))
+def ca(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path_factory.mktemp("ca"))
 
 
 @pytest.fixture(scope="module")
-def secured(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+def secured(ca: CertificateAuthority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A member with TLS that has bob's certificate on its revocation list."""
     directory = tmp_path_factory.mktemp("secured")
     (directory / "revoked").write_bytes(ca.revoke(issued(ca, "bob")))
@@ -64,21 +66,23 @@ def secured(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         yield server
 
 
-_issued: dict[str, Issued] = {}
+_issued: dict[str, IssuedCertificate] = {}
 
 
-def issued(ca: Authority, name: str) -> Issued:
+def issued(ca: CertificateAuthority, name: str) -> IssuedCertificate:
     """Returns the same certificate for the same name."""
     return _issued.setdefault(name, ca.issue(name))
 
 
-def test_every_client_port_requires_a_valid_certificate(secured: Server, ca: Authority) -> None:
+def test_every_client_port_requires_a_valid_certificate(
+    secured: Server, ca: CertificateAuthority
+) -> None:
     alice, bob = (client_context(ca.file, issued(ca, name)) for name in ("alice", "bob"))
-    nobody = client_context(ca.file)
+    anonymous = client_context(ca.file)
     for port in (secured.client_port, secured.client_port + 2):
         # The host allowlist prevents DNS rebinding, which is not possible with TLS.
         assert get(port, "/version", alice, Host="evil.example") == 200
-        assert (get(port, "/version", bob), get(port, "/version", nobody)) == (0, 0)
+        assert (get(port, "/version", bob), get(port, "/version", anonymous)) == (0, 0)
         with socket.create_connection(("127.0.0.1", port), timeout=30) as plain:
             plain.sendall(b"GET /version HTTP/1.1\r\n\r\n")
             assert plain.recv(100) == b""
@@ -87,7 +91,7 @@ def test_every_client_port_requires_a_valid_certificate(secured: Server, ca: Aut
     until(lambda: "rejected connection from 127.0.0.1:" in secured.log(), "the rejection is logged")
 
 
-def test_client_puts_and_watches_over_tls(secured: Server, ca: Authority) -> None:
+def test_client_puts_and_watches_over_tls(secured: Server, ca: CertificateAuthority) -> None:
     alice = issued(ca, "alice")
     files = {"ca": str(ca.file), "cert": str(alice.cert), "key": str(alice.key)}
     with Client(f"https://{secured.endpoint}", **files) as client:
@@ -97,7 +101,7 @@ def test_client_puts_and_watches_over_tls(secured: Server, ca: Authority) -> Non
         assert client.get("big") is not None
 
 
-def members_by_tls(cluster: Cluster, own: dict[str, Issued], ca: Path) -> None:
+def members_by_tls(cluster: Cluster, own: dict[str, IssuedCertificate], ca: Path) -> None:
     """Configures TLS between the members."""
     for server in cluster.servers:
         mine = own[server.name]
@@ -114,14 +118,14 @@ def members_by_tls(cluster: Cluster, own: dict[str, Issued], ca: Path) -> None:
 
 
 def test_members_rotate_their_ca_without_downtime(tmp_path: Path) -> None:
-    old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
+    old, new = CertificateAuthority(tmp_path / "old"), CertificateAuthority(tmp_path / "new")
     trusted = tmp_path / "trusted.pem"
     trusted.write_bytes(old.file.read_bytes())
     cluster = make_cluster(tmp_path, size=3)
     own = {server.name: old.issue(server.name) for server in cluster.servers}
     members_by_tls(cluster, own, trusted)
 
-    def trust(*authorities: Authority) -> None:
+    def trust(*authorities: CertificateAuthority) -> None:
         draft = trusted.with_suffix(".draft")
         draft.write_bytes(b"".join(each.file.read_bytes() for each in authorities))
         draft.replace(trusted)
@@ -141,8 +145,8 @@ def test_members_rotate_their_ca_without_downtime(tmp_path: Path) -> None:
         last.stop()
         own[last.name].replace_by(old.issue(last.name))
         last.start(wait=False)
-        said = "not signed by a trusted CA"
-        until(lambda: any(said in each.log() for each in cluster.servers[:2]), said)
+        message = "not signed by a trusted CA"
+        until(lambda: any(message in each.log() for each in cluster.servers[:2]), message)
         own[last.name].replace_by(new.issue(last.name))
         last.wait_ready()
         for server in cluster.servers:
@@ -150,7 +154,9 @@ def test_members_rotate_their_ca_without_downtime(tmp_path: Path) -> None:
                 assert each.get("last").value == b"n2"
 
 
-def test_cluster_migrates_to_tls_one_member_at_a_time(tmp_path: Path, ca: Authority) -> None:
+def test_cluster_migrates_to_tls_one_member_at_a_time(
+    tmp_path: Path, ca: CertificateAuthority
+) -> None:
     """A port can serve TLS and plaintext, and a member that uses the wrong scheme logs why."""
     cluster = make_cluster(tmp_path, size=2)
     one, two = cluster.servers
@@ -186,7 +192,9 @@ def test_auto_tls_generates_a_certificate(tmp_path: Path) -> None:
             client.put("a", "1")
 
 
-def test_server_does_not_start_with_a_mismatched_key(tmp_path: Path, ca: Authority) -> None:
+def test_server_does_not_start_with_a_mismatched_key(
+    tmp_path: Path, ca: CertificateAuthority
+) -> None:
     (server,) = make_cluster(tmp_path).servers
     server.extra = https(server, ca, ca.issue("server"), f"--key-file={ca.issue('other').key}")
     server.start(wait=False)

@@ -24,9 +24,9 @@ from kvstore.client.registry.values import to_json
 from tests.support.builds import ROOT
 from tests.support.envoys import envoy
 from tests.support.examples import run_examples
-from tests.support.pages import Command, Page, plain
+from tests.support.pages import Command, Page, normalize
 from tests.support.quiet import until
-from tests.support.terminals import Running, Screen, Terminals
+from tests.support.terminals import BackgroundCommand, Screen, Terminals
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
@@ -46,7 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminals]:
     shown = Page(SERVICES).take("kvstore local")
     try:
         base = f" --base-port={terminals.members[0].client}"
-        terminals.begin(replace(shown, typed=shown.typed + base)).says()
+        terminals.begin(replace(shown, text=shown.text + base)).expect_output()
         yield terminals
     finally:
         terminals.close()
@@ -71,40 +71,40 @@ def client(terminals: Terminals) -> Iterator[Client]:
 def test_service_discovery_tutorial(terminals: Terminals, client: Client) -> None:
     page = Page(SERVICES)
     page.take("kvstore local")
-    terminals.begin(page.take("kvstore service register payment")).says()
-    doomed = terminals.begin(page.take("kvstore service register payment")).says()
+    terminals.begin(page.take("kvstore service register payment")).expect_output()
+    victim = terminals.begin(page.take("kvstore service register payment")).expect_output()
     for command in page.before("kvstore service drain"):
         terminals.run(command)
 
-    watch = terminals.begin(page.take("kvstore service watch")).says(2)
+    watch = terminals.begin(page.take("kvstore service watch")).expect_output(2)
     for command in page.before("kvstore service top"):
         terminals.run(command)
-    watch.says(4)
+    watch.expect_output(4)
 
     client.registry.register_instance(instance("cart", "cart-1", ttl_s=60))
     with Screen(terminals, page.take("kvstore service top"), width=90, height=20) as screen:
-        healthy = for_scripts(page, terminals)
-        doomed.kill()
+        healthy = check_json_output(page, terminals)
+        victim.kill()
         killed = time.time()
-        while_it_falls_silent(page, terminals)
-        watch.says()
-        silent = datetime.fromisoformat(watch.text().split("\n")[4].split()[0]).timestamp()
-        assert 5 < silent - killed < 20
-        screen.shows()
+        run_while_unhealthy(page, terminals)
+        watch.expect_output()
+        marked_down_at = datetime.fromisoformat(watch.text().split("\n")[4].split()[0]).timestamp()
+        assert 5 < marked_down_at - killed < 20
+        screen.check_screen()
         screen.press(b"q")
         screen.ends()
     watch.finish()
     until(lambda: '"left":true' in healthy.text())
     terminals.run(page.take("kvstore service history"))
 
-    every_way_to_register(page, terminals, client)
-    elsewhere = instance("db", "db-1", ttl_s=3600)
-    client.registry.register_instance(replace(elsewhere, address="10.0.1.9"))
+    run_registration_methods(page, terminals, client)
+    remote = instance("db", "db-1", ttl_s=3600)
+    client.registry.register_instance(replace(remote, address="10.0.1.9"))
     for command in page.before("kvstore service self-preservation confirm"):
         terminals.run(command)
-    fall_silent(client, "gone")
+    trigger_self_preservation(client, "gone")
     terminals.run(page.take("kvstore service self-preservation confirm"))
-    fall_silent(client, "lost")
+    trigger_self_preservation(client, "lost")
     for command in page.rest():
         terminals.play(command)
     terminals.finish()
@@ -112,7 +112,7 @@ def test_service_discovery_tutorial(terminals: Terminals, client: Client) -> Non
         require(tool)
 
 
-def while_it_falls_silent(page: Page, terminals: Terminals) -> None:
+def run_while_unhealthy(page: Page, terminals: Terminals) -> None:
     """Runs the read-only commands during the ten seconds until the killed instance expires."""
     terminals.run(page.take("kvstore service register payment --port 8080 -n"))
     terminals.run(page.take("kvstore service status payment payment-1 "))
@@ -124,18 +124,20 @@ def while_it_falls_silent(page: Page, terminals: Terminals) -> None:
         page.take("kvstore service self-preservation show")
     )
     unchecked = page.take("kvstore service register db --address 10.0.1.9")
-    said = terminals.run(replace(unchecked, typed=f"! {unchecked.typed}"))
-    assert "--enable-agentless-checks" in said  # The page says that this flag is required.
+    output = terminals.run(replace(unchecked, text=f"! {unchecked.text}"))
+    assert "--enable-agentless-checks" in output  # The page says that this flag is required.
 
 
-def for_scripts(page: Page, terminals: Terminals) -> Running:
+def check_json_output(page: Page, terminals: Terminals) -> BackgroundCommand:
     """Checks the documented JSON fields, and returns a running watch of the healthy instances."""
     rows = re.findall(r"^\| `((get|watch|history) .*?)` \| (.*) \|$", page.text, re.MULTILINE)
     assert [kind for _, kind, _ in rows] == ["get", "watch", "history"]
     for words, kind, meaning in rows:
         command = page.command(f"kvstore service {words}", words)
         if kind == "watch":
-            watch = terminals.begin(replace(command, typed=f"{command.typed} --healthy")).says()
+            watch = terminals.begin(
+                replace(command, text=f"{command.text} --healthy")
+            ).expect_output()
             printed = watch.text()
             assert json.loads(printed.split("\n")[0])["snapshot"] is True
         else:
@@ -143,23 +145,25 @@ def for_scripts(page: Page, terminals: Terminals) -> Running:
             assert isinstance(json.loads(printed), list)
         if kind == "history":
             revision = json.loads(printed)[0]["revision"]
-            then = replace(command, typed=f"{command.typed} --revision {revision}")
+            then = replace(command, text=f"{command.text} --revision {revision}")
             printed += terminals.run(then)
         missing = {name for name in re.findall(r"`(\w+)`", meaning) if f'"{name}"' not in printed}
         assert not missing, (words, printed)
     return watch
 
 
-def every_way_to_register(page: Page, terminals: Terminals, client: Client) -> None:
+def run_registration_methods(page: Page, terminals: Terminals, client: Client) -> None:
     """Runs each documented registration method, with a stub as the agent's application."""
     program = terminals.directory / "payment"
     program.write_text("#!/bin/sh\nexec sleep 600\n")
     program.chmod(0o755)
     before = len(client.registry.get_instances("payment"))
-    agent = terminals.begin(page.take("kvstore agent run")).says()
+    agent = terminals.begin(page.take("kvstore agent run")).expect_output()
     page.take("kvstore agent containers")  # Needs Docker; see test_agent_containers.py.
     page.take("kvstore agent kubernetes")  # see test_kubernetes_agent.py
-    terminals.begin(page.take("kvstore service register payment --port 8080 --heartbeat")).says()
+    terminals.begin(
+        page.take("kvstore service register payment --port 8080 --heartbeat")
+    ).expect_output()
     (in_python,) = re.findall(r"^\| `(client\..*?)` \|", page.text, re.MULTILINE)
     registration = eval(in_python, {"client": client})
     until(lambda: len(client.registry.get_instances("payment")) == before + 3)
@@ -167,8 +171,8 @@ def every_way_to_register(page: Page, terminals: Terminals, client: Client) -> N
     agent.interrupt()  # DNS clients cannot acknowledge, so the drain takes five seconds.
 
     terminals.run(page.take("kvstore service register db --address db.example.org"))
-    told = json.dumps(to_json(client.registry.get_instances("payment").instances[0]))
-    terminals.run(page.take("kvstore service register payment --json -"), told)
+    instance_json = json.dumps(to_json(client.registry.get_instances("payment").instances[0]))
+    terminals.run(page.take("kvstore service register payment --json -"), instance_json)
 
     make = re.search(r"`(kvstore service namespace create shop)`, then `(-n shop)`", page.text)
     assert make
@@ -176,7 +180,7 @@ def every_way_to_register(page: Page, terminals: Terminals, client: Client) -> N
         terminals.run(page.command(typed, make[0]))
 
 
-def fall_silent(client: Client, prefix: str) -> None:
+def trigger_self_preservation(client: Client, prefix: str) -> None:
     """Lets enough `payment` instances expire to trigger self-preservation, and waits for it."""
     for number in range(4):
         client.registry.register_instance(
@@ -204,7 +208,7 @@ def test_mesh_policies_tutorial(terminals: Terminals) -> None:
 def test_api_gateway_tutorial(terminals: Terminals, client: Client) -> None:
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     envoy()
-    terminals.move(8080, 8081)
+    terminals.remap(8080, 8081)
     page = Page(GATEWAY)
     for command in page.before("curl"):
         terminals.play(command)
@@ -218,7 +222,7 @@ def test_api_gateway_tutorial(terminals: Terminals, client: Client) -> None:
 def test_cli_overview(terminals: Terminals) -> None:
     page = Page(CLI)
     server = page.take("kvstore serve")
-    assert "..." in server.typed  # An incomplete command for other hosts.
+    assert "..." in server.text  # An incomplete command for other hosts.
     for command in page.rest():
         terminals.play(command)
     terminals.finish()
@@ -233,8 +237,8 @@ def test_readme(
     for command in page.before("kvstore get greeting --rev"):
         terminals.play(command)
     past = page.take("kvstore get greeting --rev")
-    typed = re.sub(r"--rev (\d+)", lambda found: f"--rev {first - 2 + int(found[1])}", past.typed)
-    terminals.run(replace(past, typed=typed))
+    typed = re.sub(r"--rev (\d+)", lambda found: f"--rev {first - 2 + int(found[1])}", past.text)
+    terminals.run(replace(past, text=typed))
     for command in page.before(""):
         terminals.play(command)
     run_examples(README, terminals.endpoints, tmp_path, capsys, at_least=1)
@@ -245,7 +249,7 @@ def test_readme(
         terminals.run(command)
 
 
-def kill_the_leader(terminals: Terminals, client: Client, told: Command) -> None:
+def kill_the_leader(terminals: Terminals, client: Client, documented: Command) -> None:
     """Kills the leader and checks that the survivors log the documented lines, in any order."""
     status = [client.status(endpoint=each) for each in terminals.endpoints.split(",")]
     leads = [each.leader == each.header.member_id for each in status].index(True)
@@ -253,17 +257,21 @@ def kill_the_leader(terminals: Terminals, client: Client, told: Command) -> None
     before = len(terminals.cluster.text())
     os.kill(terminals.member(name), signal.SIGKILL)
 
-    def untold() -> set[str]:
+    def missing_lines() -> set[str]:
         printed = terminals.cluster.text()[before:].split("\n")
-        return {*map(of_any, told.said or ())} - {*map(of_any, printed)}
+        return {*map(normalize_log_line, documented.output or ())} - {
+            *map(normalize_log_line, printed)
+        }
 
     try:
-        until(lambda: not untold())
+        until(lambda: not missing_lines())
     except AssertionError:
-        terminals.fail(told, f"missing log lines: {untold()}", terminals.cluster.text()[before:])
+        terminals.fail(
+            documented, f"missing log lines: {missing_lines()}", terminals.cluster.text()[before:]
+        )
     assert f"local  {name} has exited" in terminals.cluster.text()
 
 
-def of_any(line: str) -> str:
+def normalize_log_line(line: str) -> str:
     """Normalizes the member name and term in a log line."""
-    return re.sub(r"\b(node|term )\d+", r"\1N", plain(line))
+    return re.sub(r"\b(node|term )\d+", r"\1N", normalize(line))

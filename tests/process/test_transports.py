@@ -64,7 +64,7 @@ def test_stalled_and_abandoned_streams(server: Server) -> None:
         leaving.set()
         time.sleep(0.3)
     assert not bystander.failures
-    assert bystander.held_up_s() < within_s(0.5)
+    assert bystander.worst_p99_s() < within_s(0.5)
     until(lambda: open_files(server) <= files + 4, "the abandoned streams' files are closed")
 
 
@@ -132,5 +132,5 @@ def test_watches_created_by_the_thousand_and_never_read(server: Server) -> None:
         grown = rss_mib(server) - before
         call.cancel()
     assert not bystander.failures
-    assert bystander.held_up_s() < within_s(0.5)
+    assert bystander.worst_p99_s() < within_s(0.5)
     assert grown < 150

@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 @pytest.mark.nightly
 def test_latency_benchmark_reports_calls_lower_bound_and_put_stages(tmp_path: Path) -> None:
     require("etcd")
-    told = tmp_path / "results.json"
-    words = ["--scale=0.01", f"--directory={tmp_path}", f"--json={told}"]
+    results_file = tmp_path / "results.json"
+    words = ["--scale=0.01", f"--directory={tmp_path}", f"--json={results_file}"]
     run = subprocess.run(
         [sys.executable, "-m", "benchmarks.waiting", *words],
         cwd=ROOT,
@@ -31,9 +31,9 @@ def test_latency_benchmark_reports_calls_lower_bound_and_put_stages(tmp_path: Pa
         check=False,
     )
     assert (run.returncode, run.stderr) == (0, ""), run.stdout
-    figures = json.loads(told.read_text())
-    assert sum(name.endswith("speedup and interval") for name in figures) == 5
-    assert figures["three processes that only send and sync, µs"] > 0
+    results = json.loads(results_file.read_text())
+    assert sum(name.endswith("speedup and interval") for name in results) == 5
+    assert results["three processes that only send and sync, µs"] > 0
     order = ["leader replicates it", "follower receives it", "follower has synced"]
-    times = [figures[f"{name} after, µs"] for name in order]
+    times = [results[f"{name} after, µs"] for name in order]
     assert 0 < times[0] < times[1] < times[2]

@@ -56,7 +56,7 @@ def followers(cluster: Cluster, leader: Server) -> list[Server]:
     return [server for server in cluster.servers if server is not leader]
 
 
-class Follower:
+class ResumingWatcher:
     """Watches a prefix, fails over between members, and records the events in order."""
 
     def __init__(self, servers: list[Server], prefix: bytes) -> None:
@@ -96,7 +96,7 @@ class Follower:
                 self.seen.append((event.kv.mod_revision, event.kv.key, event.kv.value))
                 self._next = event.kv.mod_revision + 1
 
-    def __enter__(self) -> Follower:
+    def __enter__(self) -> ResumingWatcher:
         self._thread.start()
         deadline = time.monotonic() + within_s(10)
         while not self._next and time.monotonic() < deadline:
@@ -139,7 +139,7 @@ def test_two_hundred_watchers_on_one_stream(cluster: Cluster, leader: Server) ->
             got = [stream.receive() for _ in range(101)]
             assert {r.watch_id for r in got} == {42, *range(1, 200, 2)}
             assert {r.events[0].kv.mod_revision for r in got} == {revision}
-            assert stream.silent(0.1)
+            assert stream.receives_nothing(0.1)
             stream.cancel()
 
 
@@ -163,8 +163,8 @@ def test_fifty_streams_each_see_everything(cluster: Cluster, leader: Server) -> 
 
             async def one(number: int) -> int:
                 request = rpc_pb2.PutRequest(key=b"fifty/%d" % number)
-                answer = await put(request.SerializeToString(), timeout=10)
-                revision: int = rpc_pb2.PutResponse.FromString(answer).header.revision
+                response = await put(request.SerializeToString(), timeout=10)
+                revision: int = rpc_pb2.PutResponse.FromString(response).header.revision
                 return revision
 
             return sorted(await asyncio.gather(*(one(number) for number in range(200))))
@@ -231,7 +231,7 @@ def requests(first: Any, until: threading.Event) -> Iterator[bytes]:
 def test_watch_resumes_when_members_die(cluster: Cluster, leader: Server) -> None:
     """Kills the watcher's member and then the leader. There must be no gaps or duplicates."""
     first, second = followers(cluster, leader)
-    with Follower([first, second, leader], b"die/") as watcher, Rpc(second.endpoint) as rpc:
+    with ResumingWatcher([first, second, leader], b"die/") as watcher, Rpc(second.endpoint) as rpc:
         revisions = []
         for number in range(300):
             if number == 100:

@@ -19,7 +19,7 @@ import pytest
 from kvstore.client import Client, users
 from kvstore.pb import rpc_pb2
 from kvstore.server.flags import FLAGS
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import Server, free_ports, make_cluster
 from tests.unit.security.doorstep import client_context
 
@@ -33,22 +33,22 @@ INSTANCE = b"/kvstore/services/default/vault/v1"
 class Caller(NamedTuple):
     """A client certificate and the user's credentials."""
 
-    certificate: Issued
+    certificate: IssuedCertificate
     token: str = ""
     password: str = ""
 
 
-class House(NamedTuple):
+class SecuredMember(NamedTuple):
     """A member with all listeners enabled."""
 
     server: Server
-    ca: Authority
+    ca: CertificateAuthority
     ports: dict[str, int]
     callers: dict[str, Caller]
 
 
 def by_http(port: int, path: str, body: Any = None, **headers: str) -> Callable[..., bytes]:
-    def ask(member: House, caller: Caller, extra: dict[str, str]) -> bytes:
+    def send(member: SecuredMember, caller: Caller, extra: dict[str, str]) -> bytes:
         context = client_context(member.ca.file, caller.certificate)
         connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=context)
         try:
@@ -61,10 +61,10 @@ def by_http(port: int, path: str, body: Any = None, **headers: str) -> Callable[
         finally:
             connection.close()
 
-    return ask
+    return send
 
 
-def json_told(port: int, member: House, caller: Caller) -> bytes:
+def read_via_json(port: int, member: SecuredMember, caller: Caller) -> bytes:
     key = {"key": base64.b64encode(INSTANCE).decode()}
     extra = {"Authorization": caller.token} if caller.token else {}
     found = by_http(port, "/v3/kv/range", key)(member, caller, extra)
@@ -72,74 +72,74 @@ def json_told(port: int, member: House, caller: Caller) -> bytes:
     return base64.b64decode(kvs[0]["value"]) if kvs else b""
 
 
-def api_told(port: int, member: House, caller: Caller) -> bytes:
+def read_via_api(port: int, member: SecuredMember, caller: Caller) -> bytes:
     extra = {"Authorization": f"Bearer {caller.token}"} if caller.token else {}
     return by_http(port, "/api/v1/services/vault")(member, caller, extra)
 
 
-def grpc_told(member: House, caller: Caller) -> bytes:
+def read_via_grpc(member: SecuredMember, caller: Caller) -> bytes:
     own = caller.certificate
     credentials = grpc.ssl_channel_credentials(
         member.ca.file.read_bytes(), own.key.read_bytes(), own.cert.read_bytes()
     )
     metadata = (("token", caller.token),) if caller.token else ()
     with grpc.secure_channel(member.server.endpoint, credentials) as channel:
-        ask = channel.unary_unary("/etcdserverpb.KV/Range")
+        send = channel.unary_unary("/etcdserverpb.KV/Range")
         try:
             request = rpc_pb2.RangeRequest(key=INSTANCE).SerializeToString()
-            answer = ask(request, metadata=metadata, timeout=15)
+            response = send(request, metadata=metadata, timeout=15)
         except grpc.RpcError:
             return b""
-    return rpc_pb2.RangeResponse.FromString(answer).kvs[0].value
+    return rpc_pb2.RangeResponse.FromString(response).kvs[0].value
 
 
-def consul_told(member: House, caller: Caller) -> bytes:
-    ask = by_http(member.ports["listen-consul"], "/v1/health/service/vault")
+def read_via_consul(member: SecuredMember, caller: Caller) -> bytes:
+    send = by_http(member.ports["listen-consul"], "/v1/health/service/vault")
     extra = {"X-Consul-Token": caller.token} if caller.token else {}
-    return ask(member, caller, extra)
+    return send(member, caller, extra)
 
 
-def eureka_told(member: House, caller: Caller) -> bytes:
-    ask = by_http(member.ports["listen-eureka"], "/eureka/apps/VAULT", Accept="application/json")
+def read_via_eureka(member: SecuredMember, caller: Caller) -> bytes:
+    send = by_http(member.ports["listen-eureka"], "/eureka/apps/VAULT", Accept="application/json")
     login = base64.b64encode(caller.password.encode()).decode()
     extra = {"Authorization": f"Basic {login}"} if caller.password else {}
-    return ask(member, caller, extra)
+    return send(member, caller, extra)
 
 
-def dns_told(member: House, _caller: Caller) -> bytes:
+def read_via_dns(member: SecuredMember, _caller: Caller) -> bytes:
     """DNS has no authentication: all clients get what the user in --dns-user may read."""
-    question = dns.message.make_query("vault.default.svc.kv.local", "A")
-    answer = dns.query.udp(question, "127.0.0.1", port=member.ports["listen-dns"], timeout=15)
-    return answer.to_text().encode()
+    message = dns.message.make_query("vault.default.svc.kv.local", "A")
+    response = dns.query.udp(message, "127.0.0.1", port=member.ports["listen-dns"], timeout=15)
+    return response.to_text().encode()
 
 
-def metrics_told(member: House, _caller: Caller) -> bytes:
+def read_via_metrics(member: SecuredMember, _caller: Caller) -> bytes:
     connection = http.client.HTTPConnection("127.0.0.1", member.server.http_port, timeout=30)
     connection.request("GET", "/metrics")
     return connection.getresponse().read()
 
 
-def peers_told(member: House, caller: Caller) -> bytes:
+def read_via_peer_port(member: SecuredMember, caller: Caller) -> bytes:
     return by_http(member.server.peer_port, "/v3/kv/range", {})(member, caller, {})
 
 
-def http_port(member: House) -> int:
+def http_port(member: SecuredMember) -> int:
     return member.ports["listen-client-http-urls"]
 
 
-LISTENERS: dict[str, tuple[Callable[[House, Caller], bytes], ...]] = {
-    "listen-client-urls": (grpc_told,),
+LISTENERS: dict[str, tuple[Callable[[SecuredMember, Caller], bytes], ...]] = {
+    "listen-client-urls": (read_via_grpc,),
     "listen-client-http-urls": (
-        lambda member, caller: json_told(http_port(member), member, caller),
-        lambda member, caller: api_told(http_port(member), member, caller),
+        lambda member, caller: read_via_json(http_port(member), member, caller),
+        lambda member, caller: read_via_api(http_port(member), member, caller),
     ),
-    "listen-consul": (consul_told,),
-    "listen-eureka": (eureka_told,),
-    "listen-dns": (dns_told,),
-    "listen-metrics-urls": (metrics_told,),
-    "listen-peer-urls": (peers_told,),
+    "listen-consul": (read_via_consul,),
+    "listen-eureka": (read_via_eureka,),
+    "listen-dns": (read_via_dns,),
+    "listen-metrics-urls": (read_via_metrics,),
+    "listen-peer-urls": (read_via_peer_port,),
 }
-KNOWS_NOBODY = ("listen-dns", "listen-metrics-urls", "listen-peer-urls")
+UNAUTHENTICATED = ("listen-dns", "listen-metrics-urls", "listen-peer-urls")
 """Listeners that never return protected data."""
 
 
@@ -149,9 +149,9 @@ def test_every_listener_is_covered() -> None:
 
 
 @pytest.fixture(scope="module")
-def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredMember]:
     directory = tmp_path_factory.mktemp("member")
-    ca = Authority(directory / "ca")
+    ca = CertificateAuthority(directory / "ca")
     good, revoked, own = (ca.issue(name) for name in ("good", "revoked", "server"))
     (directory / "crl").write_bytes(ca.revoke(revoked))
     names = ("listen-client-http-urls", "listen-consul", "listen-eureka", "listen-dns")
@@ -184,7 +184,7 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
             "revoked": Caller(revoked, tokens["alice"], "alice:alice"),
             "alice": Caller(good, tokens["alice"], "alice:alice"),
         }
-        yield House(server, ca, ports, callers)
+        yield SecuredMember(server, ca, ports, callers)
 
 
 def make_users(client: Client) -> dict[str, str]:
@@ -206,8 +206,8 @@ def make_users(client: Client) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("listener", LISTENERS)
-def test_only_authorized_callers_can_read(member: House, listener: str) -> None:
-    for told in LISTENERS[listener]:
-        seen = {name: HIDDEN.encode() in told(member, it) for name, it in member.callers.items()}
-        knows_somebody = listener not in KNOWS_NOBODY
-        assert seen == {**dict.fromkeys(member.callers, False), "alice": knows_somebody}
+def test_only_authorized_callers_can_read(member: SecuredMember, listener: str) -> None:
+    for read in LISTENERS[listener]:
+        seen = {name: HIDDEN.encode() in read(member, it) for name, it in member.callers.items()}
+        authenticates = listener not in UNAUTHENTICATED
+        assert seen == {**dict.fromkeys(member.callers, False), "alice": authenticates}

@@ -152,9 +152,9 @@ class Cluster:
         self.counts: Counter[str] = Counter()
         self.wire: list[tuple[int, int, Message]] = []
         self.sequence = 0
-        self.gifts: list[tuple[int, Append]] = []
+        self.relayed: list[tuple[int, Append]] = []
         """Appends relayed to learners, with their delivery times."""
-        self.cut: set[frozenset[int]] = set()
+        self.broken_links: set[frozenset[int]] = set()
         self.serial = 0
         self.context = 0
         # The oracle's records.
@@ -228,7 +228,7 @@ class Cluster:
         """Advances all nodes by one unit of virtual time."""
         self.now += 1
         self._deliver()
-        self._deliver_gifts()
+        self._deliver_relayed()
         for node_id in sorted(self.servers):
             server = self.servers[node_id]
             if server.paused:
@@ -239,20 +239,20 @@ class Cluster:
                 continue
             if self.now % 2 if self.healed else self.random.random() < 0.5:
                 server.node.tick()
-            self._turn(node_id, server)
+            self._run_node(node_id, server)
         self._check_all()
 
-    def _turn(self, node_id: int, server: Server) -> None:
-        chance = self.random.random
-        if server.writing is not None and chance() >= self.faults.slow_disk:
+    def _run_node(self, node_id: int, server: Server) -> None:
+        roll = self.random.random
+        if server.writing is not None and roll() >= self.faults.slow_disk:
             persist, server.writing = server.writing, None
             self._write(server, persist)
             server.node.persisted(persist)
-        if server.to_fetch and chance() < 0.7:
+        if server.to_fetch and roll() < 0.7:
             self._fetch(server, server.to_fetch.pop(0))
-        if server.to_apply and chance() < 0.7:
+        if server.to_apply and roll() < 0.7:
             self._apply(node_id, server)
-        if server.node.learners_wait and chance() < 0.5:
+        if server.node.learners_wait and roll() < 0.5:
             server.node.feed_learners(self.random.randint(1, 3))
             self.counts["fed"] += 1
         if server.node.has_ready():
@@ -308,16 +308,16 @@ class Cluster:
                 continue
             assert entry.index == disk.applied + 1, "entries applied out of order"
             if entry.index not in self.committed:
-                self._book_entry(entry)
-            known = self.committed[entry.index]
-            assert known == entry, f"committed {known} became {entry}"
+                self._record_entry(entry)
+            recorded = self.committed[entry.index]
+            assert recorded == entry, f"committed {recorded} became {entry}"
             if entry.kind == EntryKind.CONF_CHANGE:
                 self._apply_change(server, entry)
             disk.applied = entry.index
         server.node.applied_to(server.disk.applied)
         self.counts["applied"] += len(batch)
 
-    def _book_entry(self, entry: Entry) -> None:
+    def _record_entry(self, entry: Entry) -> None:
         self.committed[entry.index] = entry
         if entry.data in self.proposed:
             assert self.proposed[entry.data], (
@@ -340,13 +340,13 @@ class Cluster:
     # -- network
 
     def _send(self, message: Message) -> None:
-        chance = self.random.random
-        if chance() < self.faults.drop:
+        roll = self.random.random
+        if roll() < self.faults.drop:
             return
-        copies = 2 if chance() < self.faults.duplicate else 1
+        copies = 2 if roll() < self.faults.duplicate else 1
         for _ in range(copies):
             self.sequence += 1
-            slow = chance() < self.faults.straggle
+            slow = roll() < self.faults.straggle
             due = self.now + self.random.randint(1, 120 if slow else self.faults.max_delay)
             self.wire.append((due, self.sequence, from_wire(to_wire(message))))
 
@@ -357,22 +357,22 @@ class Cluster:
             server = self.servers.get(message.to)
             if server is None or server.paused:
                 continue
-            if frozenset((message.sender, message.to)) in self.cut:
+            if frozenset((message.sender, message.to)) in self.broken_links:
                 continue
             server.node.step(message)
 
     def partition(self) -> None:
         """Breaks a random set of links, or heals all of them."""
-        if self.cut or self.random.random() < 0.3:
-            self.cut = set()
+        if self.broken_links or self.random.random() < 0.3:
+            self.broken_links = set()
             return
         ids = sorted(self.servers)
         if self.random.random() < 0.5:
             side = set(self.random.sample(ids, self.random.randint(1, len(ids))))
-            self.cut = {frozenset((a, b)) for a in side for b in ids if b not in side}
+            self.broken_links = {frozenset((a, b)) for a in side for b in ids if b not in side}
         else:
             pairs = [frozenset((a, b)) for a in ids for b in ids if a < b]
-            self.cut = set(self.random.sample(pairs, len(pairs) // 3))
+            self.broken_links = set(self.random.sample(pairs, len(pairs) // 3))
         self.counts["partition"] += 1
 
     def ambush(self) -> None:
@@ -383,62 +383,62 @@ class Cluster:
         self.crash(leader.node_id)
         others = sorted(self.servers)
         alone = self.random.choice(others)
-        self.cut = {frozenset((alone, other)) for other in others if other != alone}
+        self.broken_links = {frozenset((alone, other)) for other in others if other != alone}
         self.counts["ambush"] += 1
 
     # -- load and faults
 
     def disturb(self) -> None:
         """Injects random faults and load on a random node."""
-        chance, faults = self.random.random, self.faults
+        roll, faults = self.random.random, self.faults
         node_id = self.random.choice(sorted(self.servers))
         server = self.servers[node_id]
         node = server.node
-        if chance() < faults.crash:
+        if roll() < faults.crash:
             self.crash(node_id)
             return
-        if chance() < faults.pause:
+        if roll() < faults.pause:
             server.paused = self.random.choice((10, 40, 100))
             self.counts["pause"] += 1
-        if chance() < faults.partition:
+        if roll() < faults.partition:
             self.partition()
-        if chance() < faults.ambush:
+        if roll() < faults.ambush:
             self.ambush()
             return
-        if chance() < faults.compact and server.disk.applied > server.disk.base[0]:
+        if roll() < faults.compact and server.disk.applied > server.disk.base[0]:
             self._compact(server)
-        if chance() < faults.compact:
+        if roll() < faults.compact:
             node.unload_log(self.random.randint(0, node.stable_index))
-        if chance() < faults.transfer and node.role is Role.LEADER:
+        if roll() < faults.transfer and node.role is Role.LEADER:
             try:
                 node.transfer_leader(self.random.choice(node.conf.voters))
                 self.counts["transfer"] += 1
             except (TransferRefused, NotLeader):
                 pass
-        if chance() < faults.churn:
+        if roll() < faults.churn:
             self._churn(node)
         if not server.paused:
-            self._follow(node)
+            self._relay(node)
             self._load(node_id, node)
-            if chance() < 0.5:
+            if roll() < 0.5:
                 # Do this before it receives any message, while a resumed leader still believes that
                 # it leads.
-                self._turn(node_id, server)
+                self._run_node(node_id, server)
 
-    def _follow(self, node: RaftNode) -> None:
+    def _relay(self, node: RaftNode) -> None:
         """Has a learner fetch committed entries from a random node, with a random delay."""
         if node.node_id not in node.conf.learners:
             return
         other = self.servers[self.random.choice(sorted(self.servers))].node
         found = other.committed_behind(node.node_id, node.commit_index, node.term)
         if found is not None:
-            self.gifts.append((self.now + self.random.choice((0, 3, 30, 100)), found))
+            self.relayed.append((self.now + self.random.choice((0, 3, 30, 100)), found))
 
-    def _deliver_gifts(self) -> None:
-        due = [gift for at, gift in self.gifts if at <= self.now]
-        self.gifts = [(at, gift) for at, gift in self.gifts if at > self.now]
-        for gift in due:
-            self.servers[gift.to].node.take_committed(gift)
+    def _deliver_relayed(self) -> None:
+        due = [message for at, message in self.relayed if at <= self.now]
+        self.relayed = [(at, message) for at, message in self.relayed if at > self.now]
+        for message in due:
+            self.servers[message.to].node.take_committed(message)
             self.counts["passed on"] += 1
 
     def _load(self, node_id: int, node: RaftNode) -> None:
@@ -489,11 +489,11 @@ class Cluster:
         match message:
             case VoteReply(granted=True):
                 assert (disk.hard_state.term, disk.hard_state.vote) == (message.term, message.to)
-                self._book_vote(message.term, message.sender, message.to)
+                self._record_vote(message.term, message.sender, message.to)
             case RequestVote():
                 assert disk.hard_state.term == message.term
                 assert disk.hard_state.vote == message.sender
-                self._book_vote(message.term, message.sender, message.sender)
+                self._record_vote(message.term, message.sender, message.sender)
             case AppendReply(rejected=False):
                 assert disk.last >= message.index, "acknowledged before it was on disk"
                 assert disk.hard_state.term == message.term, (
@@ -506,14 +506,14 @@ class Cluster:
             case _:
                 pass
 
-    def _book_vote(self, term: int, voter: int, candidate: int) -> None:
+    def _record_vote(self, term: int, voter: int, candidate: int) -> None:
         before = self.votes.setdefault((term, voter), candidate)
         assert before == candidate, f"node {voter} voted for {before} and {candidate} in {term}"
 
     def _check_meta(self, meta: SnapshotMeta) -> None:
-        known = self.committed.get(meta.index)
-        assert known is not None, f"snapshot at index {meta.index}, which no node has applied"
-        assert known.term == meta.term
+        recorded = self.committed.get(meta.index)
+        assert recorded is not None, f"snapshot at index {meta.index}, which no node has applied"
+        assert recorded.term == meta.term
         conf_index = max(at for at in self.confs if at <= meta.index)
         assert self.confs[conf_index] == meta.conf, "snapshot with a wrong configuration"
 
@@ -566,7 +566,7 @@ class Cluster:
         """Stops injecting faults."""
         self.faults = Faults()
         self.healed = True
-        self.cut = set()
+        self.broken_links = set()
         for server in self.servers.values():
             server.paused = 0
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from kvstore.doors.grpc.http2 import frames
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from tests.props.effort import examples
-from tests.support.http2_world import World, cut
+from tests.support.http2_world import Http2Harness, split_at
 from tests.unit.doors.grpc.http2.raw import PATH, frame, message, request_headers
 
 
@@ -34,9 +34,9 @@ def test_arbitrary_bytes_are_handled(
     start = (b"", frames.PREFACE, frames.PREFACE + frames.settings(()))[opening]
 
     async def run() -> None:
-        world = World()
-        for piece in cut(start + data, cuts):
-            await world.feed(piece)
+        world = Http2Harness()
+        for chunk in split_at(start + data, cuts):
+            await world.feed(chunk)
         await world.end()
 
     runner.run(run())
@@ -84,7 +84,7 @@ ANY_STREAM = st.sampled_from([0, 1, 1, 3, 5, 2, 11, 2**31 - 1])
 FLAGS = st.sampled_from([0, 1, 4, 5, 8, 9, 12, 13, 0x20, 0x2D, 0xFF])
 RECENT = st.integers(0, 3)
 """The stream that a frame targets, counting back from the latest."""
-HONEST = st.one_of(
+VALID = st.one_of(
     st.tuples(st.just("headers"), FIELDS, st.sampled_from([4, 4, 4, 5])),
     st.tuples(st.just("data"), RECENT, BODIES, st.sampled_from([0, 0, 1])),
     st.tuples(st.just("data"), RECENT, BODIES, st.sampled_from([0, 0, 1])),
@@ -94,13 +94,13 @@ HONEST = st.one_of(
     st.tuples(st.just("setting"), st.just(4), WIDE),
     st.tuples(st.just("setting"), st.just(1), st.sampled_from([0, 100, 5000])),
 )
-ODD = st.one_of(
+INVALID = st.one_of(
     st.tuples(st.just("raw"), ANY_STREAM, st.integers(0, 12), st.binary(max_size=12), FLAGS),
     st.tuples(st.just("raw"), ANY_STREAM, st.just(8), st.just(bytes(4)), FLAGS),
     st.tuples(st.just("setting"), st.integers(1, 9), SMALL),
     st.tuples(st.just("widen all"), SMALL),
 )
-STEPS = st.tuples(st.lists(HONEST, max_size=30), st.lists(ODD, max_size=3))
+STEPS = st.tuples(st.lists(VALID, max_size=30), st.lists(INVALID, max_size=3))
 
 
 def encoded(steps: list[tuple[Any, ...]]) -> bytes:
@@ -150,11 +150,11 @@ def test_valid_and_invalid_frame_sequences_are_handled(
     start = frames.PREFACE + frames.settings([(4, window)])
 
     async def run() -> None:
-        world = World()
+        world = Http2Harness()
         await world.feed(start)
         world.connection.paused = paused
-        for piece in cut(encoded(steps[0]), cuts):
-            await world.feed(piece)
+        for chunk in split_at(encoded(steps[0]), cuts):
+            await world.feed(chunk)
         if paused:
             world.connection.resume()
         await world.feed(encoded(steps[1]))

@@ -21,7 +21,7 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
-from kvstore.store.machine import Machine, run
+from kvstore.store.machine import StateMachine, run
 from kvstore.store.machine.wire import bytes_field, int_field
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.machine.etcd import Etcd, etcdctl, running_etcd
@@ -44,7 +44,7 @@ class Pair:
 
     def __init__(self, etcd: Etcd) -> None:
         self.etcd = etcd
-        self.bench = Bench(MemoryStore(Machine.TABLES))
+        self.bench = Bench(MemoryStore(StateMachine.TABLES))
 
     def both(self, request: Any) -> Any:
         """Sends a request to both, compares the results and returns the response."""
@@ -124,7 +124,7 @@ def test_golden_trace_hashes_match_etcdctl() -> None:
             return etcdctl("--endpoints", server.address, *words)
 
         lines = trace.read_text().splitlines()
-        for line, following in pairwise(lines):
+        for line, next_line in pairwise(lines):
             match line.removeprefix("> ").split():
                 case ["put", key, value]:
                     ctl("put", key, value)
@@ -133,8 +133,8 @@ def test_golden_trace_hashes_match_etcdctl() -> None:
                 case ["compact", revision]:
                     ctl("compact", "--physical", revision)
                 case ["hash"]:
-                    told = json.loads(ctl("endpoint", "hashkv", "-w", "json"))[0]["HashKV"]
-                    assert following.split()[0] == f"{told['hash']:08x}", following
-                    assert following.endswith(f"compact {told['compact_revision']}")
+                    output = json.loads(ctl("endpoint", "hashkv", "-w", "json"))[0]["HashKV"]
+                    assert next_line.split()[0] == f"{output['hash']:08x}", next_line
+                    assert next_line.endswith(f"compact {output['compact_revision']}")
                     compared += 1
     assert compared == 6

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from kvstore.store.machine import Machine, View, run
+from kvstore.store.machine import StateMachine, StateView, run
 from kvstore.store.machine.live_counts import LiveCounts
 from kvstore.store.machine.tables import range_bounds
 from tests.props.effort import examples
@@ -24,25 +24,23 @@ _BOUNDS = {"COUNT_STRETCHES": 12, "COUNT_CHANGES": 4, "COUNT_PLACE_BYTES": 20}
 """Limits small enough to be exceeded constantly."""
 
 
-def _write(chance: random.Random, bench: Bench) -> None:
-    kind = chance.random()
+def _write(rng: random.Random, bench: Bench) -> None:
+    kind = rng.random()
     if kind < 0.4:
-        bench.put(chance.choice(_KEYS), b"v")
+        bench.put(rng.choice(_KEYS), b"v")
     elif kind < 0.55:
-        bench.delete(chance.choice(_KEYS), chance.choice(_ENDS) if chance.random() < 0.3 else b"")
+        bench.delete(rng.choice(_KEYS), rng.choice(_ENDS) if rng.random() < 0.3 else b"")
     elif kind < 0.7:
         # Delete and recreate the same keys in one revision.
-        key, others = chance.choice(_KEYS), chance.sample(_KEYS, 4)
+        key, others = rng.choice(_KEYS), rng.sample(_KEYS, 4)
         ends = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
         puts = [RequestOp(request_put=PutRequest(key=other)) for other in {key, *others}]
         bench.txn(TxnRequest(success=[ends, *puts]))
     elif kind < 0.85:
-        bench.apply_all(PutRequest(key=key) for key in chance.sample(_KEYS, 5))
+        bench.apply_all(PutRequest(key=key) for key in rng.sample(_KEYS, 5))
     elif kind < 0.95:
-        bench.compact(
-            chance.randint(max(1, bench.machine.compact_revision), bench.machine.revision)
-        )
-        bench.machine.sweep(chance.randrange(1, 50))
+        bench.compact(rng.randint(max(1, bench.machine.compact_revision), bench.machine.revision))
+        bench.machine.sweep(rng.randrange(1, 50))
     else:
         bench.reopen()
 
@@ -50,10 +48,10 @@ def _write(chance: random.Random, bench: Bench) -> None:
 class _Count:
     """A count job that is interleaved with commits."""
 
-    def __init__(self, chance: random.Random, view: View) -> None:
+    def __init__(self, rng: random.Random, view: StateView) -> None:
         self._view = view
-        self._bounds = range_bounds(chance.choice(_KEYS), chance.choice(_ENDS))
-        self._revision = max(1, view.compact_revision, view.revision - chance.choice((0, 0, 1, 9)))
+        self._bounds = range_bounds(rng.choice(_KEYS), rng.choice(_ENDS))
+        self._revision = max(1, view.compact_revision, view.revision - rng.choice((0, 0, 1, 9)))
         reader = view._reader
         assert reader.counts is not None
         self._job = reader.counts.live.count(reader.txn, *self._bounds, self._revision)
@@ -77,8 +75,8 @@ class _Count:
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 100))
 @examples(40)
 def test_cached_counts_match_full_scan(seed: int, length: int) -> None:
-    chance = random.Random(seed)
-    bench = Bench(MemoryStore(Machine.TABLES))
+    rng = random.Random(seed)
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     counts: list[_Count] = []
     with ExitStack() as small:
         small.enter_context(tiny_slices())
@@ -86,18 +84,18 @@ def test_cached_counts_match_full_scan(seed: int, length: int) -> None:
         for name, value in _BOUNDS.items():
             small.enter_context(patch(f"kvstore.store.machine.live_counts.{name}", value))
         for _ in range(length):
-            _write(chance, bench)
+            _write(rng, bench)
             for _ in range(2):
-                _Count(chance, bench.machine.view()).finish()
-            counts.append(_Count(chance, bench.machine.view()))
+                _Count(rng, bench.machine.view()).finish()
+            counts.append(_Count(rng, bench.machine.view()))
             if len(counts) > 4:
-                counts.pop(chance.randrange(5)).finish()
+                counts.pop(rng.randrange(5)).finish()
             for count in counts:
-                if chance.random() < 0.5:
+                if rng.random() < 0.5:
                     count.step()
             live = bench.machine._counts.live
-            assert len(live._places) == len(live._counts) <= 12
-            assert live._places == sorted(set(live._places))
-            assert len(live._births) == len(live._revisions) < 8
+            assert len(live._boundaries) == len(live._counts) <= 12
+            assert live._boundaries == sorted(set(live._boundaries))
+            assert len(live._deltas) == len(live._revisions) < 8
         for count in counts:
             count.finish()

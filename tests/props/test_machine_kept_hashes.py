@@ -8,15 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.store.machine import Machine, run
-from kvstore.store.machine.hashing import HashAnswer
+from kvstore.store.machine import StateMachine, run
+from kvstore.store.machine.hashing import HashResult
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.machine.kit import Bench, tiny_slices
 from tests.unit.store.machine.traffic import Traffic
 
 
-def answer(bench: Bench, revision: int) -> HashAnswer:
+def hash_at(bench: Bench, revision: int) -> HashResult:
     with bench.machine.view() as view:
         return run(view.hash_kv(revision))
 
@@ -24,29 +24,29 @@ def answer(bench: Bench, revision: int) -> HashAnswer:
 @examples(50)
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 80))
 def test_retained_hash_equals_hash_before_compaction(seed: int, length: int) -> None:
-    pick = random.Random(seed)
-    idle, busy = (Bench(MemoryStore(Machine.TABLES)) for _ in range(2))
+    rng = random.Random(seed)
+    idle, busy = (Bench(MemoryStore(StateMachine.TABLES)) for _ in range(2))
     traffic = Traffic(seed, lambda: idle.machine.revision)
-    kept: dict[int, HashAnswer] = {}
+    retained: dict[int, HashResult] = {}
     with tiny_slices():
         for _ in range(length):
             request = traffic.request()
             if not isinstance(request, RangeRequest):
                 idle.apply(request)
                 busy.apply(request)
-            revision = pick.randint(max(idle.machine.compact_revision, 0), idle.machine.revision)
-            if pick.random() < 0.15 and revision > max(idle.machine.compact_revision, 0):
-                kept[revision] = answer(idle, revision)
+            revision = rng.randint(max(idle.machine.compact_revision, 0), idle.machine.revision)
+            if rng.random() < 0.15 and revision > max(idle.machine.compact_revision, 0):
+                retained[revision] = hash_at(idle, revision)
                 idle.compact(revision, keep=True)
                 busy.compact(revision, keep=True)
-            for _ in range(pick.randint(0, 2)):
-                busy.machine.sweep(pick.randint(1, 4))
-            if pick.random() < 0.1:
+            for _ in range(rng.randint(0, 2)):
+                busy.machine.sweep(rng.randint(1, 4))
+            if rng.random() < 0.1:
                 busy.reopen()
-            for revision in list(kept)[-10:]:
-                assert answer(busy, revision) == kept[revision]
+            for revision in list(retained)[-10:]:
+                assert hash_at(busy, revision) == retained[revision]
         idle.sweep()
         busy.sweep()
-        for revision in list(kept)[-10:]:
-            assert answer(idle, revision) == answer(busy, revision) == kept[revision]
+        for revision in list(retained)[-10:]:
+            assert hash_at(idle, revision) == hash_at(busy, revision) == retained[revision]
     assert list(idle.store.read().scan("revisions")) == list(busy.store.read().scan("revisions"))

@@ -24,14 +24,14 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.store.machine import DELETE, Machine, run
+from kvstore.store.machine import DELETE, StateMachine, run
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
-from tests.unit.store.machine.kit import Bench, along_keys, tiny_slices
+from tests.unit.store.machine.kit import Bench, force_key_sweep, tiny_slices
 from tests.unit.store.machine.model import Model
 from tests.unit.store.machine.traffic import Traffic
 
-ANSWERS = {
+RESPONSES = {
     PutRequest: PutResponse,
     DeleteRangeRequest: DeleteRangeResponse,
     TxnRequest: TxnResponse,
@@ -58,7 +58,7 @@ def _history(seed: int, length: int) -> list[Any]:
 
 
 def _bench() -> Bench:
-    return Bench(MemoryStore(Machine.TABLES))
+    return Bench(MemoryStore(StateMachine.TABLES))
 
 
 def _compare_ranges(bench: Bench, model: Model, request: RangeRequest) -> None:
@@ -116,11 +116,11 @@ def _check_against_model(seed: int, length: int) -> None:
             continue
         assert result.error is None, request
         if expected is not None:
-            assert ANSWERS[type(request)].FromString(result.body) == expected, request
+            assert RESPONSES[type(request)].FromString(result.body) == expected, request
         assert bench.last is not None
         live = [(c.revision, c.sub, c.kind == DELETE, c.kv) for c in bench.last.changes]
-        told = model.events[len(model.events) - len(live) :]
-        assert live == [tuple(event) for event in told]
+        expected_events = model.events[len(model.events) - len(live) :]
+        assert live == [tuple(event) for event in expected_events]
     _compare_states(bench, model)
 
 
@@ -128,20 +128,20 @@ def _check_against_model(seed: int, length: int) -> None:
 @given(seeds, lengths)
 def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> None:
     """Batch sizes, slice sizes, sweeps and restarts affect neither responses nor hashes."""
-    history, pick = _history(seed, length), random.Random(seed)
+    history, rng = _history(seed, length), random.Random(seed)
     plain, cut, model = _bench(), _bench(), Model()
     expected = [plain.apply(request) for request in history]
     actual = []
     left = list(history)
     while left:
-        size = pick.randint(1, len(left))
+        size = rng.randint(1, len(left))
         batch, left = left[:size], left[size:]
-        with tiny_slices() if pick.random() < 0.5 else nullcontext():
-            actual += cut.apply_all(batch, max_ops=pick.choice((1, 2, 100)))
-        if pick.random() < 0.5:
-            with along_keys() if pick.random() < 0.5 else nullcontext():
-                cut.machine.sweep(pick.randint(1, 4))
-        if pick.random() < 0.3:
+        with tiny_slices() if rng.random() < 0.5 else nullcontext():
+            actual += cut.apply_all(batch, max_ops=rng.choice((1, 2, 100)))
+        if rng.random() < 0.5:
+            with force_key_sweep() if rng.random() < 0.5 else nullcontext():
+                cut.machine.sweep(rng.randint(1, 4))
+        if rng.random() < 0.3:
             cut.reopen()
     assert [r._replace(request_id=0) for r in actual] == [
         r._replace(request_id=0) for r in expected
@@ -153,8 +153,8 @@ def test_batching_and_slicing_do_not_affect_results(seed: int, length: int) -> N
         with tiny_slices():
             assert cut.hash_kv(revision) == plain.hash_kv(revision)
     assert cut.hash() == plain.hash()
-    with along_keys() if pick.random() < 0.5 else nullcontext():
-        cut.sweep(pick.randint(1, 5))
+    with force_key_sweep() if rng.random() < 0.5 else nullcontext():
+        cut.sweep(rng.randint(1, 5))
     plain.sweep()
     _compare_states(cut, model)
     assert cut.hash() == plain.hash()
@@ -171,12 +171,12 @@ def test_older_version_can_continue_interrupted_key_sweep(
 
     No deleted key may reappear, and a newer version must later remove the orphaned revisions.
     """
-    pick, model = random.Random(seed), Model()
+    rng, model = random.Random(seed), Model()
     swept, plain = _bench(), _bench()
     _apply([*_history(seed, length), CompactionRequest(revision=length // 2)], model, swept, plain)
-    with along_keys():
+    with force_key_sweep():
         for _ in range(steps):
-            swept.machine.sweep(pick.randint(1, 3))
+            swept.machine.sweep(rng.randint(1, 3))
     with patch("kvstore.store.machine.machine.was_cut_off", return_value=False):
         swept.reopen()
         swept.sweep()
@@ -232,29 +232,29 @@ def test_pagination_returns_whole_range(seed: int, length: int, limit: int) -> N
         start = b"\0"
         while True:
             request = RangeRequest(key=start, range_end=b"\0", limit=limit)
-            answer = run(view.range(request))
-            page = RangeResponse.FromString(answer.body)
-            assert answer.count == page.count == len(whole.kvs) - len(pages)
-            assert answer.returned == len(page.kvs)
+            result = run(view.range(request))
+            page = RangeResponse.FromString(result.body)
+            assert result.count == page.count == len(whole.kvs) - len(pages)
+            assert result.returned == len(page.kvs)
             pages += page.kvs
-            if not answer.more:
+            if not result.more:
                 break
-            assert answer.last_key == page.kvs[-1].key
-            start = answer.last_key + b"\0"
+            assert result.last_key == page.kvs[-1].key
+            start = result.last_key + b"\0"
     assert pages == list(whole.kvs)
 
 
 @examples(30)
 @given(seeds, lengths, st.sets(st.integers(0, 59)))
 def test_skipping_unneeded_responses_does_not_affect_state(
-    seed: int, length: int, wanted: set[int]
+    seed: int, length: int, awaited: set[int]
 ) -> None:
-    asked, unasked = _bench(), _bench()
+    with_responses, without_responses = _bench(), _bench()
     for number, request in enumerate(_history(seed, length)):
-        full = asked.apply(request)
-        waiting = {1} if number in wanted else ()
-        bare = unasked.apply(request, waiting=waiting)
+        full = with_responses.apply(request)
+        waiting = {1} if number in awaited else ()
+        bare = without_responses.apply(request, waiting=waiting)
         assert (bare.revision, bare.error) == (full.revision, full.error)
         if waiting:
             assert bare == full
-    assert asked.hash() == unasked.hash()
+    assert with_responses.hash() == without_responses.hash()

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.store.machine import Machine, run
-from kvstore.store.machine.hashing import Piece
+from kvstore.store.machine import StateMachine, run
+from kvstore.store.machine.hashing import ChunkHash
 from kvstore.store.machine.tables import REVISIONS, revision_key
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
@@ -17,13 +17,13 @@ from tests.unit.store.machine.kit import Bench
 from tests.unit.store.machine.traffic import Traffic
 
 
-def pieces(bench: Bench) -> list[Piece]:
+def chunk_hashes(bench: Bench) -> list[ChunkHash]:
     """Returns the chunk hashes that a member would send for comparison."""
-    found: list[Piece] = []
+    found: list[ChunkHash] = []
     start: bytes | None = b""
     with bench.machine.view() as view:
         while start is not None:
-            found.append(view.hash_piece(start, view.revision))
+            found.append(view.hash_chunk(start, view.revision))
             start = found[-1].next
     return found
 
@@ -39,9 +39,9 @@ def change_newest(bench: Bench) -> bytes | None:
     return None if found is None else found[0]
 
 
-def agrees(bench: Bench, piece: Piece) -> bool:
+def agrees(bench: Bench, chunk: ChunkHash) -> bool:
     with bench.machine.view() as view:
-        return run(view.hash_span(piece.start, piece.stop, piece.compact_revision)) == piece.hash
+        return run(view.hash_span(chunk.start, chunk.stop, chunk.compact_revision)) == chunk.hash
 
 
 @examples(200)
@@ -55,7 +55,7 @@ def agrees(bench: Bench, piece: Piece) -> bool:
 def test_chunk_hashes_match_for_equal_histories_and_detect_corruption(
     seed: int, length: int, limits: tuple[int, int], swept: tuple[int, int], compacted: int
 ) -> None:
-    here, there = (Bench(MemoryStore(Machine.TABLES)) for _ in range(2))
+    here, there = (Bench(MemoryStore(StateMachine.TABLES)) for _ in range(2))
     traffic = Traffic(seed, lambda: here.machine.revision)
     for _ in range(length):
         request = traffic.request()
@@ -71,11 +71,11 @@ def test_chunk_hashes_match_for_equal_histories_and_detect_corruption(
         patch("kvstore.store.machine.hashing.PIECE_RECORDS", limits[0]),
         patch("kvstore.store.machine.hashing.PIECE_BYTES", limits[1]),
     ):
-        compared = pieces(here)
-    assert [piece.stop for piece in compared[:-1]] == [piece.start for piece in compared[1:]]
-    assert [piece for piece in compared if not agrees(there, piece)] == []
+        compared = chunk_hashes(here)
+    assert [chunk.stop for chunk in compared[:-1]] == [chunk.start for chunk in compared[1:]]
+    assert [chunk for chunk in compared if not agrees(there, chunk)] == []
 
     newest = change_newest(there)
     if newest is not None and newest >= revision_key(here.machine.compact_revision + 1, 0):
-        differing = [piece for piece in compared if not agrees(there, piece)]
-        assert [piece.start <= newest < piece.stop for piece in differing] == [True]
+        differing = [chunk for chunk in compared if not agrees(there, chunk)]
+        assert [chunk.start <= newest < chunk.stop for chunk in differing] == [True]

@@ -20,11 +20,11 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.machine import Machine, View, run
+from kvstore.store.machine import StateMachine, StateView, run
 from kvstore.store.machine.jobs import Job
 from kvstore.store.machine.limits import RANGE_CACHE_BYTES
 from kvstore.store.machine.range_cache import RangeCache
-from kvstore.store.machine.ranges import RangeAnswer, RangeReader
+from kvstore.store.machine.ranges import RangeReader, RangeResult
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.machine.kit import Bench, tiny_slices
@@ -38,62 +38,62 @@ _KEYS = [b"k%02d" % number for number in range(40)] + [
 _SMALL_BYTES = 3000
 
 
-def _key(chance: random.Random) -> bytes:
-    return chance.choice(_KEYS)
+def _key(rng: random.Random) -> bytes:
+    return rng.choice(_KEYS)
 
 
-def _put(chance: random.Random) -> PutRequest:
-    size = chance.choice((0, 3, 3, 200, 5000))
-    return PutRequest(key=_key(chance), value=b"%d" % chance.randrange(1000) * size)
+def _put(rng: random.Random) -> PutRequest:
+    size = rng.choice((0, 3, 3, 200, 5000))
+    return PutRequest(key=_key(rng), value=b"%d" % rng.randrange(1000) * size)
 
 
-def _delete(chance: random.Random) -> DeleteRangeRequest:
-    end = b"" if chance.random() < 0.7 else _key(chance)
-    return DeleteRangeRequest(key=_key(chance), range_end=end)
+def _delete(rng: random.Random) -> DeleteRangeRequest:
+    end = b"" if rng.random() < 0.7 else _key(rng)
+    return DeleteRangeRequest(key=_key(rng), range_end=end)
 
 
-def _write(chance: random.Random, bench: Bench) -> None:
-    kind = chance.random()
+def _write(rng: random.Random, bench: Bench) -> None:
+    kind = rng.random()
     if kind < 0.5:
-        bench.apply(_put(chance))
+        bench.apply(_put(rng))
     elif kind < 0.7:
-        bench.apply(_delete(chance))
+        bench.apply(_delete(rng))
     elif kind < 0.85:
-        keys = chance.sample(_KEYS, 5)
+        keys = rng.sample(_KEYS, 5)
         puts = [RequestOp(request_put=PutRequest(key=key, value=b"t")) for key in keys]
         bench.apply(TxnRequest(success=puts))
     elif kind < 0.95:
-        bench.apply_all([_put(chance) for _ in range(8)])
+        bench.apply_all([_put(rng) for _ in range(8)])
     else:
-        bench.apply(CompactionRequest(revision=chance.randint(1, bench.machine.revision)))
-        bench.machine.sweep(chance.randrange(1, 50))
+        bench.apply(CompactionRequest(revision=rng.randint(1, bench.machine.revision)))
+        bench.machine.sweep(rng.randrange(1, 50))
 
 
-def _range(chance: random.Random, view: View) -> RangeRequest:
-    end = chance.choice((b"\x00", b"l", b"k2", _key(chance)))
+def _range(rng: random.Random, view: StateView) -> RangeRequest:
+    end = rng.choice((b"\x00", b"l", b"k2", _key(rng)))
     return RangeRequest(
-        key=chance.choice((b"\x00", b"k", _key(chance))),
+        key=rng.choice((b"\x00", b"k", _key(rng))),
         range_end=end,
-        limit=chance.choice((0, 0, 1, 3, 10)),
-        keys_only=chance.random() < 0.1,
-        revision=chance.choice((0, 0, 0, max(1, view.revision - chance.randrange(5)))),
+        limit=rng.choice((0, 0, 1, 3, 10)),
+        keys_only=rng.random() < 0.1,
+        revision=rng.choice((0, 0, 0, max(1, view.revision - rng.randrange(5)))),
     )
 
 
-def _stored(reader: RangeReader, request: RangeRequest) -> RangeAnswer | EtcdError:
+def _stored(reader: RangeReader, request: RangeRequest) -> RangeResult | EtcdError:
     """Returns the result read directly from the store."""
     return _outcome(reader._replace(counts=None, cache=None).range(request))
 
 
-def _outcome(job: Job[RangeAnswer]) -> RangeAnswer | EtcdError:
+def _outcome(job: Job[RangeResult]) -> RangeResult | EtcdError:
     try:
         return run(job)
     except EtcdError as error:
         return error
 
 
-def _same(one: RangeAnswer | EtcdError, other: RangeAnswer | EtcdError) -> bool:
-    if isinstance(one, RangeAnswer) and isinstance(other, RangeAnswer):
+def _same(one: RangeResult | EtcdError, other: RangeResult | EtcdError) -> bool:
+    if isinstance(one, RangeResult) and isinstance(other, RangeResult):
         return one.body == other.body and one[1:] == other[1:]
     return one == other
 
@@ -101,25 +101,25 @@ def _same(one: RangeAnswer | EtcdError, other: RangeAnswer | EtcdError) -> bool:
 class _Reader:
     """A range job that is interleaved with commits."""
 
-    def __init__(self, chance: random.Random, view: View) -> None:
+    def __init__(self, rng: random.Random, view: StateView) -> None:
         self._view = view
-        self._request = _range(chance, view)
+        self._request = _range(rng, view)
         self._job = view.range(self._request)
-        self._answer: RangeAnswer | EtcdError | None = None
+        self._result: RangeResult | EtcdError | None = None
 
     def step(self) -> None:
-        if self._answer is None:
+        if self._result is None:
             try:
                 next(self._job)
             except StopIteration as stop:
-                self._answer = stop.value
+                self._result = stop.value
             except EtcdError as error:
-                self._answer = error
+                self._result = error
 
     def finish(self) -> None:
-        while self._answer is None:
+        while self._result is None:
             self.step()
-        assert _same(self._answer, _stored(self._view._reader, self._request)), self._request
+        assert _same(self._result, _stored(self._view._reader, self._request)), self._request
         self._view.close()
 
 
@@ -141,8 +141,8 @@ def _exact(cache: RangeCache) -> None:
 @given(seed=st.integers(0, 2**32), length=st.integers(1, 60))
 @examples(15)
 def test_cached_ranges_match_store(max_bytes: int, tiny: bool, seed: int, length: int) -> None:
-    chance = random.Random(seed)
-    bench = Bench(MemoryStore(Machine.TABLES))
+    rng = random.Random(seed)
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     bench.machine._cache = RangeCache(bench.machine.revision, max_bytes)
     readers: list[_Reader] = []
     few = patch("kvstore.store.machine.range_cache.RANGE_CACHE_KEYS", 1)
@@ -150,19 +150,19 @@ def test_cached_ranges_match_store(max_bytes: int, tiny: bool, seed: int, length
     with few, slices, patch("kvstore.store.machine.draft.CHANGES_MAX", 6):
         bench.apply_all([PutRequest(key=key, value=b"first") for key in _KEYS[::2]])
         for _ in range(length):
-            _write(chance, bench)
+            _write(rng, bench)
             _exact(bench.machine._cache)
             view = bench.machine.view()
             for _ in range(3):
-                request = _range(chance, view)
+                request = _range(rng, view)
                 assert _same(_outcome(view.range(request)), _stored(view._reader, request)), request
             _exact(bench.machine._cache)
             # Other readers continue with their pinned views after the next commits.
-            readers.append(_Reader(chance, view))
+            readers.append(_Reader(rng, view))
             if len(readers) > 4:
-                readers.pop(chance.randrange(5)).finish()
+                readers.pop(rng.randrange(5)).finish()
             for reader in readers:
-                if chance.random() < 0.5:
+                if rng.random() < 0.5:
                     reader.step()
         for reader in readers:
             reader.finish()
@@ -170,11 +170,11 @@ def test_cached_ranges_match_store(max_bytes: int, tiny: bool, seed: int, length
 
 def test_view_may_be_ahead_of_cache() -> None:
     """This happens between a background commit and the state machine adopting it."""
-    bench = Bench(MemoryStore(Machine.TABLES))
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     for key in (b"a", b"b", b"c"):
         bench.put(key, b"first")
-    told = bench.machine.revision
-    cache = RangeCache(told)
+    cached_revision = bench.machine.revision
+    cache = RangeCache(cached_revision)
     changes = []
     for _ in range(5):
         bench.put(b"b", b"later")
@@ -182,7 +182,7 @@ def test_view_may_be_ahead_of_cache() -> None:
         changes += bench.last.changes
     request = RangeRequest(key=b"\x00", range_end=b"\x00")
     with bench.machine.view() as view, tiny_slices():
-        before = RangeReader(view._txn, told, -1, None, cache)
+        before = RangeReader(view._txn, cached_revision, -1, None, cache)
         for _ in range(2):
             assert _same(_outcome(before.range(request)), _stored(before, request))
         assert cache.size_bytes

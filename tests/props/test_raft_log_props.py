@@ -106,8 +106,8 @@ class LogMachine(RuleBasedStateMachine):
         index = data.draw(st.integers(self.base, len(self.model) + 2))
         term = data.draw(st.integers(0, self.term + 1))
         found, found_term = self.log.meeting_point(index, term)
-        fitting = [e.index for e in self.model[:index] if e.term <= term and e.index > self.base]
-        assert found == max(fitting, default=self.base)
+        matching = [e.index for e in self.model[:index] if e.term <= term and e.index > self.base]
+        assert found == max(matching, default=self.base)
         assert found_term == (self.model[found - 1].term if found else 0)
 
     @invariant()

@@ -34,11 +34,11 @@ def test_quorums_of_adjacent_configurations_overlap(voters: set[int], node: int)
 @given(VOTERS, st.dictionaries(st.integers(1, 9), st.booleans()))
 def test_vote_result(voters: set[int], votes: dict[int, bool]) -> None:
     result = vote_result(voters, votes)
-    silent = [voter for voter in voters if voter not in votes]
+    outstanding = [voter for voter in voters if voter not in votes]
     yes = [voter for voter in voters if votes.get(voter)]
     if len(yes) * 2 > len(voters):
         assert result is VoteResult.WON
-    elif (len(yes) + len(silent)) * 2 > len(voters):
+    elif (len(yes) + len(outstanding)) * 2 > len(voters):
         assert result is VoteResult.PENDING
     else:
         assert result is VoteResult.LOST

@@ -21,7 +21,7 @@ TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True))
 
 # These fragments favor shared prefixes, keys that end at or one byte from a segment boundary, and
 # runs of 00 and ff.
-PIECES = (
+FRAGMENTS = (
     b"a",
     b"b",
     b"\0",
@@ -32,7 +32,7 @@ PIECES = (
     b"\xff" * 400,
     b"a" * 399 + b"b",
 )
-long_key = st.lists(st.sampled_from(PIECES), min_size=1, max_size=5).map(b"".join)
+long_key = st.lists(st.sampled_from(FRAGMENTS), min_size=1, max_size=5).map(b"".join)
 short_key = st.binary(min_size=1, max_size=3)
 values = st.binary(max_size=6)
 
@@ -67,9 +67,9 @@ def check_bounds(view: ReadTxn, table: str, model: dict[bytes, bytes], keys: lis
             (r for r in reversed(records) if r[0] < start), None
         )
         for stop in keys:
-            wanted = [record for record in records if start <= record[0] < stop]
-            assert list(view.scan(table, start, stop)) == wanted
-            assert list(view.scan(table, start, stop, reverse=True)) == wanted[::-1]
+            expected = [record for record in records if start <= record[0] < stop]
+            assert list(view.scan(table, start, stop)) == expected
+            assert list(view.scan(table, start, stop, reverse=True)) == expected[::-1]
 
 
 @pytest.mark.parametrize("kind", ["lmdb", "memory"])
@@ -127,7 +127,7 @@ class Dicts:
         found = min((k for k in self.databases[tail] if k >= key), default=None)
         return None if found is None else (found, self.databases[tail][found])
 
-    def before(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
+    def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         found = max((k for k in self.databases[tail] if key is None or k < key), default=None)
         return None if found is None else (found, self.databases[tail][found])
 

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.store.storage.errors import WalCorrupt
+from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import Wal, WalIdentity, log_exists
 from raft.types import EMPTY_HARD_STATE, Entry, HardState
 from tests.props.effort import examples
@@ -221,7 +221,7 @@ def test_corrupt_data_is_never_returned(seed: int, data: st.DataObject) -> None:
     applied = run.state.hard_state.commit
     try:
         _, recovered = Wal.open(disk, DIRECTORY, keep_after=0, applied=applied)
-    except WalCorrupt:
+    except WalCorruptError:
         assert bytes(disk.content(path)) != before
         return
     if kind == "cut":

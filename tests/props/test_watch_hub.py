@@ -75,8 +75,8 @@ class HubMachine(RuleBasedStateMachine):
         self.world.cancel(number, watch_id)
 
     @rule(number=STREAM)
-    def ask_progress(self, number: int) -> None:
-        self.world.ask_progress(number)
+    def request_progress(self, number: int) -> None:
+        self.world.request_progress(number)
 
     @rule()
     def tick(self) -> None:

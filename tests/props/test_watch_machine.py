@@ -21,7 +21,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.storage.store import Store
 from kvstore.store.watch import limits
-from kvstore.store.watch.history import View
+from kvstore.store.watch.history import HistoryView
 from tests.props.watch_world import TINY, World, walk
 from tests.unit.store.machine.kit import Bench
 from tests.unit.store.machine.stores import open_store
@@ -34,9 +34,9 @@ class MachineHistory(ModelHistory):
     def __init__(self, store: Store, seed: int) -> None:
         super().__init__()
         self.bench = Bench(store)
-        self.dice = random.Random(seed)
+        self.rng = random.Random(seed)
 
-    def view(self) -> View:  # type: ignore[override]
+    def view(self) -> HistoryView:  # type: ignore[override]
         return self.bench.machine.view()
 
     def commit(self, *operations: tuple[bytes, bytes | None]) -> list[Change]:
@@ -49,14 +49,14 @@ class MachineHistory(ModelHistory):
         ]
         assert self.bench.apply(TxnRequest(success=ops)).error is None
         assert self.bench.last is not None
-        made = [
+        actual = [
             Change._make(getattr(change, name) for name in Change._fields)
             for change in self.bench.last.changes
         ]
-        assert made == expected
+        assert actual == expected
         assert self.bench.machine.revision == self.revision
-        self.bench.machine.sweep(self.dice.randrange(1, 4))
-        return made
+        self.bench.machine.sweep(self.rng.randrange(1, 4))
+        return actual
 
     def compact(self, revision: int) -> None:
         super().compact(revision)

@@ -16,7 +16,7 @@ from tests.support.discovery_model import (
     Client,
     EnvoyLike,
     GrpcLike,
-    World,
+    ResourceModel,
 )
 
 
@@ -29,9 +29,9 @@ def _remembering(monkeypatch: pytest.MonkeyPatch) -> None:
 SEEDS = int(os.environ.get("KVSTORE_XDS_SEEDS", "100"))
 
 
-def world_of(seed: int, *, whole: bool) -> World:
+def world_of(seed: int, *, whole: bool) -> ResourceModel:
     # State-of-the-world clients are never notified that endpoints are absent.
-    world = World(Random(seed), all_endpoints=whole)
+    world = ResourceModel(Random(seed), all_endpoints=whole)
     world.own = [Reference(LISTENER, f"l{number}") for number in range(3)]
     for _ in range(40):
         world.change()
@@ -42,11 +42,13 @@ def assert_up_to_date(client: Client, roots: list[Reference]) -> None:
     world = client.world
     needed = world.reached(roots)
     for kind in (CLUSTER, LISTENER, ENDPOINTS, ROUTES):
-        expected = {each.name: world.wanted[each] for each in needed if each.type is kind}
+        expected = {each.name: world.desired[each] for each in needed if each.type is kind}
         has = client.has[kind]
-        if client.whole and kind in (ENDPOINTS, ROUTES):
+        if client.sotw and kind in (ENDPOINTS, ROUTES):
             # The protocol does not report the deletion of these resources.
-            has = {name: made for name, made in has.items() if (kind, name) in world.wanted}
+            has = {
+                name: resource for name, resource in has.items() if (kind, name) in world.desired
+            }
         assert has == expected, kind
 
 
@@ -54,7 +56,7 @@ def assert_up_to_date(client: Client, roots: list[Reference]) -> None:
 def test_envoy_converges(whole: bool) -> None:
     for seed in range(SEEDS):
         world = world_of(seed, whole=whole)
-        envoy = EnvoyLike(world, whole=whole)
+        envoy = EnvoyLike(world, sotw=whole)
         for _ in range(world.random.randrange(12)):
             envoy.run(world.random.randrange(30))
             match world.random.randrange(8):
@@ -73,30 +75,30 @@ def test_envoy_converges(whole: bool) -> None:
 def test_proxyless_grpc_client_converges() -> None:
     for seed in range(SEEDS):
         world = world_of(seed, whole=True)
-        program = GrpcLike(world)
+        client = GrpcLike(world)
         for _ in range(world.random.randrange(12)):
-            program.run(world.random.randrange(30))
+            client.run(world.random.randrange(30))
             if world.random.random() < 0.5:
-                program.call(f"l{world.random.randrange(3)}")
+                client.call(f"l{world.random.randrange(3)}")
             else:
                 world.change()
-        program.run()
-        assert_up_to_date(program, [Reference(LISTENER, n) for n in program.named[LISTENER]])
+        client.run()
+        assert_up_to_date(client, [Reference(LISTENER, n) for n in client.named[LISTENER]])
 
 
 @pytest.mark.parametrize("whole", [False, True])
 def test_client_that_nacks_keeps_previous_config(whole: bool) -> None:
     for seed in range(SEEDS):
         world = world_of(seed, whole=whole)
-        envoy = EnvoyLike(world, whole=whole, refuses=0.2)
+        envoy = EnvoyLike(world, sotw=whole, nack_rate=0.2)
         for _ in range(world.random.randrange(12)):
             envoy.run(world.random.randrange(30))
             world.change()
         envoy.run()
         # The client converges once there are new versions that it accepts.
-        envoy.refuses = 0.0
-        for each, made in [*world.wanted.items()]:
-            world.put(each.type, each.name, *made.refers_to)
+        envoy.nack_rate = 0.0
+        for each, resource in [*world.desired.items()]:
+            world.put(each.type, each.name, *resource.refers_to)
         envoy.run()
         assert not envoy.waiting, seed
         assert_up_to_date(envoy, world.own)

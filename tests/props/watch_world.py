@@ -118,7 +118,7 @@ class World:
             self.awaited[number].append(("canceled", watch_id))
         self.streams[number].request(cancel(watch_id))
 
-    def ask_progress(self, number: int) -> None:
+    def request_progress(self, number: int) -> None:
         self.streams[number].request(progress())
 
     def pump(self, slices: int) -> None:
@@ -174,17 +174,17 @@ class World:
         self.marks += 1
         assert not watcher.fragment_open
         assert revision >= max(watcher.explicit_start, watcher.last_header), "goes back"
-        wanted = watcher.events(self.history.log)
-        behind = [change for change in wanted if change.revision <= revision]
+        matching = watcher.events(self.history.log)
+        behind = [change for change in matching if change.revision <= revision]
         assert len(watcher.delivered) >= len(behind), "progress notification overtook events"
         watcher.marked = watcher.last_header = revision
 
     def check_events(self, watcher: Expected, response: rpc_pb2.WatchResponse) -> None:
         assert response.header.revision >= watcher.last_header, "goes back"
         watcher.last_header = response.header.revision
-        wanted = watcher.events(self.history.log)
+        matching = watcher.events(self.history.log)
         for event in response.events:
-            change = wanted[len(watcher.delivered)]
+            change = matching[len(watcher.delivered)]
             assert event.type == change.kind
             assert event.kv.SerializeToString() == change.kv, "unexpected event"
             assert change.revision > watcher.marked
@@ -197,8 +197,8 @@ class World:
         self.fragments += response.fragment
         if response.fragment:
             assert watcher.request.fragment
-        elif len(watcher.delivered) < len(wanted):
-            assert wanted[len(watcher.delivered)].revision > watcher.last_event, "not atomic"
+        elif len(watcher.delivered) < len(matching):
+            assert matching[len(watcher.delivered)].revision > watcher.last_event, "not atomic"
 
     def check_prev_kv(self, watcher: Expected, event: kv_pb2.Event) -> None:
         revision = event.kv.mod_revision - 1
@@ -232,8 +232,8 @@ class World:
         for watchers, awaited in zip(self.expected, self.awaited, strict=True):
             assert not awaited
             for watcher in watchers.values():
-                wanted = watcher.events(self.history.log)
-                assert [(each.revision, each.key) for each in wanted] == watcher.delivered
+                matching = watcher.events(self.history.log)
+                assert [(each.revision, each.key) for each in matching] == watcher.delivered
 
 
 WALK_STEPS = 300
@@ -242,42 +242,38 @@ FLAGS = ("prev_kv", "progress_notify", "fragment")
 
 def walk(world: World, seed: int) -> World:
     """Runs a long random scenario. Clients stall periodically, so streams fill up and drain."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     for step in range(WALK_STEPS):
-        number = dice.randrange(len(world.streams))
+        number = rng.randrange(len(world.streams))
         stalled = step // 25 % 3 == 0
-        choice = dice.random()
+        choice = rng.random()
         if choice < 0.35:
-            keys = dice.sample(KEYS, dice.randint(1, 3))
-            world.commit(
-                [(key, dice.randbytes(9) if dice.random() < 0.7 else None) for key in keys]
-            )
-            if dice.random() < 0.8:
+            keys = rng.sample(KEYS, rng.randint(1, 3))
+            world.commit([(key, rng.randbytes(9) if rng.random() < 0.7 else None) for key in keys])
+            if rng.random() < 0.8:
                 world.publish()
         elif choice < 0.55:
-            world.pump(dice.randint(1, 8))
+            world.pump(rng.randint(1, 8))
         elif choice < 0.80:
             if not stalled:
-                world.receive(number, dice.randint(1, 5), dice.randint(1, 400))
+                world.receive(number, rng.randint(1, 5), rng.randint(1, 400))
         elif choice < 0.88:
-            start = 0 if dice.random() < 0.5 else dice.randint(1, world.history.revision + 3)
+            start = 0 if rng.random() < 0.5 else rng.randint(1, world.history.revision + 3)
             flags = {
-                name: dice.random() < 0.5 for name in ("prev_kv", "progress_notify", "fragment")
+                name: rng.random() < 0.5 for name in ("prev_kv", "progress_notify", "fragment")
             }
-            filters = [dice.randrange(2)] if dice.random() < 0.2 else []
-            world.create(
-                number, dice.choice(RANGES), start_revision=start, filters=filters, **flags
-            )
+            filters = [rng.randrange(2)] if rng.random() < 0.2 else []
+            world.create(number, rng.choice(RANGES), start_revision=start, filters=filters, **flags)
         elif choice < 0.91:
-            world.cancel(number, dice.randint(0, 6))
+            world.cancel(number, rng.randint(0, 6))
         elif choice < 0.95:
-            world.ask_progress(number)
+            world.request_progress(number)
         elif choice < 0.97:
             world.hub.progress_tick()
         elif choice < 0.985:
             world.restore()
         elif world.compactable():
-            world.history.compact(dice.choice(world.compactable()[-12:]))
+            world.history.compact(rng.choice(world.compactable()[-12:]))
         world.check_bounds()
     world.finish()
     return world

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.machine.jobs import run
 from tests.linear.history import KV
 from tests.sim.clients import Clients, Script, Sleep, Wait, run_script
@@ -46,13 +46,13 @@ class _ImageStream:
     """A `SnapshotStream` of a simulated store. The image is in memory and holds no resources."""
 
     def __init__(self, files: Any) -> None:
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         txn = files.store.read()
         try:
-            files.store.copy_into(txn, pieces.append)
+            files.store.copy_into(txn, chunks.append)
         finally:
             txn.close()
-        self._content = b"".join(pieces)
+        self._content = b"".join(chunks)
         self.size_bytes = len(self._content)
 
     def read(self) -> bytes:
@@ -68,14 +68,14 @@ class _ImageStream:
 def start_backups(clients: Clients) -> None:
     """Starts the backup client if the seed enables backups."""
     if clients.cluster.params.backups:
-        run_script(clients.cluster.world, clients.door, _save_repeatedly(clients))
+        run_script(clients.cluster.world, clients.client_network, _save_repeatedly(clients))
 
 
 def _save_repeatedly(clients: Clients) -> Script:
     world = clients.cluster.world
     rng = world.prng.fork("backups")
     while not clients.stopped:
-        process = clients.some_process(rng)
+        process = clients.random_process(rng)
         if process.serving and not process.outdated:
             yield Wait(partial(_save, clients, process))
         yield Sleep(rng.between(1, 1_500) * MS)
@@ -86,7 +86,7 @@ def _save(clients: Clients, process: Process, resume: Callable[[Any], None]) -> 
     assert running is not None, "a serving member must be running"
     files: Any = running.opened.files
     files.stream_backup = partial(_ImageStream, files)
-    files.put_aside = _ImageStream.close
+    files.spool = _ImageStream.close
     requested_ns, incarnation = world.now_ns, process.incarnation
     responses: list[rpc_pb2.SnapshotResponse] = []
 
@@ -100,22 +100,24 @@ def _save(clients: Clients, process: Process, resume: Callable[[Any], None]) -> 
             backup = _load(requested_ns, responses)
             world.log(f"backup of {process.name} at revision {backup.revision} {backup.warning}")
             world.fire("backup saved with a warning" if backup.warning else "backup saved")
-            world.show("backup_saved", process, backup)
+            world.notify("backup_saved", process, backup)
         resume(None)
 
-    ServerStream(clients.door, process, _SNAPSHOT, b"", received, ended)
+    ServerStream(clients.client_network, process, _SNAPSHOT, b"", received, ended)
 
 
 def _load(requested_ns: int, responses: list[rpc_pb2.SnapshotResponse]) -> Backup:
-    machine = Machine(MemoryStore.from_image(Machine.TABLES, [r.blob for r in responses[:-1]]))
+    machine = StateMachine(
+        MemoryStore.from_image(StateMachine.TABLES, [r.blob for r in responses[:-1]])
+    )
     with machine.view() as view:
         body = run(view.range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))).body
-    found = rpc_pb2.RangeResponse.FromString(body).kvs
+    kvs = rpc_pb2.RangeResponse.FromString(body).kvs
     return Backup(
         requested_ns,
         responses[-1].warning,
         machine.applied_index,
         machine.revision,
-        {kv.key: kv_of(kv.SerializeToString()) for kv in found},
+        {kv.key: kv_of(kv.SerializeToString()) for kv in kvs},
         frozenset(machine.leases),
     )

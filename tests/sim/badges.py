@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-__all__ = ("ROOT", "Badge", "Need", "Use")
+__all__ = ("ROOT", "Credentials", "RequiredAccess", "AccessRecord")
 
 
-class Badge:
+class Credentials:
     """A user's credentials: a token if one is set, otherwise a client certificate."""
 
     __slots__ = ("metadata", "token", "user")
@@ -29,12 +29,12 @@ class Badge:
         return f"{self.user} by {'token' if self.token else 'certificate'}"
 
 
-ROOT: Final = Badge("root")
+ROOT: Final = Credentials("root")
 """Credentials of clients that do not test authorization. Ignored while authentication is
 disabled."""
 
 
-class Need(NamedTuple):
+class RequiredAccess(NamedTuple):
     """A key range and the type of access that it requires."""
 
     writes: bool
@@ -42,12 +42,12 @@ class Need(NamedTuple):
     range_end: bytes = b""
 
 
-class Use(NamedTuple):
+class AccessRecord(NamedTuple):
     """A successful access that required permissions: a response, values or watch events."""
 
-    badge: Badge
-    needs: tuple[Need, ...]
-    began_ns: int
+    credentials: Credentials
+    needs: tuple[RequiredAccess, ...]
+    sent_ns: int
     """The time at which the request was sent."""
     lags: bool = False
     """Whether the access used the member's local state (a serializable read or a watch)."""

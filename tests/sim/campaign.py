@@ -23,12 +23,12 @@ from tests.sim.params import (
     STALL_KINDS,
 )
 from tests.sim.pool import Job, run_jobs
-from tests.sim.run import Outcome
+from tests.sim.run import SeedOutcome
 from tests.sim.users import STEPS
 
 __all__ = ("Campaign", "campaign")
 
-_LEAST: Final = {
+_MIN_SUCCESSFUL_OPERATIONS: Final = {
     "long": 20,
     "short": 8,
     "users": 20,
@@ -115,18 +115,18 @@ class Campaign:
     """The outcomes of many seeds of one profile."""
 
     profile: str
-    outcomes: list[Outcome] = field(default_factory=list)
+    outcomes: list[SeedOutcome] = field(default_factory=list)
 
     @property
-    def failed(self) -> list[Outcome]:
+    def failed(self) -> list[SeedOutcome]:
         """The seeds with a violation, shortest run first."""
         return sorted((each for each in self.outcomes if not each.ok), key=lambda each: each.ticks)
 
     @property
-    def void(self) -> list[Outcome]:
+    def void(self) -> list[SeedOutcome]:
         """The seeds with too few successful operations to be meaningful."""
-        least = _LEAST.get(self.profile, 0)
-        return [each for each in self.outcomes if each.ok and each.succeeded < least]
+        minimum = _MIN_SUCCESSFUL_OPERATIONS.get(self.profile, 0)
+        return [each for each in self.outcomes if each.ok and each.succeeded < minimum]
 
     @property
     def faults(self) -> Counter[str]:
@@ -136,7 +136,7 @@ class Campaign:
             total.update(outcome.faults)
         return total
 
-    def silent(self) -> list[str]:
+    def unfired_faults(self) -> list[str]:
         """Returns the expected fault kinds that never fired."""
         if self.profile == "long":
             planned = tuple(kind for kind in FAULT_KINDS if kind not in _ARMED)

@@ -9,7 +9,7 @@ from tests.sim.observer import Invariant
 
 __all__ = ("Canary",)
 
-_ENOUGH = 20
+_THRESHOLD = 20
 
 
 class Canary(Invariant):
@@ -18,9 +18,9 @@ class Canary(Invariant):
     number: ClassVar[str] = "canary"
     title: ClassVar[str] = "A deliberately false invariant that every working cluster violates."
 
-    answered = 0
+    succeeded = 0
 
     def completed(self, op: Operation) -> None:
-        self.answered += op.outcome is Outcome.OK
-        if self.answered >= _ENOUGH:
-            raise self.violated(f"{self.answered} requests succeeded, as intended")
+        self.succeeded += op.outcome is Outcome.OK
+        if self.succeeded >= _THRESHOLD:
+            raise self.violated(f"{self.succeeded} requests succeeded, as intended")

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.pb import kv_pb2
 from tests.linear.history import KV, Event
-from tests.sim.observer import Violated
+from tests.sim.observer import ViolationError
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("Chronicle",)
+__all__ = ("EventLog",)
 
 
-class Chronicle:
+class EventLog:
     """Changes by revision. `events` is the reference against which client histories are checked."""
 
     def __init__(self, world: World) -> None:
         self.events: list[tuple[int, tuple[Event, ...]]] = []
-        self.whole = True
+        self.complete = True
         """False if a revision was compacted before it could be recorded."""
         self._world = world
         self._raw: dict[int, list[tuple[int, bytes, bytes]]] = {}
@@ -35,46 +35,46 @@ class Chronicle:
         """The latest recorded revision."""
         return self._last
 
-    def note(self, who: str, changes: Iterable[Any]) -> None:
+    def record(self, process_name: str, changes: Iterable[Any]) -> None:
         """Records or verifies applied changes, which must be complete revisions in order."""
         by_revision: dict[int, list[tuple[int, bytes, bytes]]] = {}
         for change in changes:
             by_revision.setdefault(change.revision, []).append((change.kind, change.key, change.kv))
         for revision, raw in by_revision.items():
-            known = self._raw.get(revision)
-            if known is None:
+            expected = self._raw.get(revision)
+            if expected is None:
                 self._append(revision, raw)
-            elif known != raw:
+            elif expected != raw:
                 self._world.violate(
-                    Violated(
+                    ViolationError(
                         "I28",
-                        f"{who} applied different changes at revision {revision}: got {raw}, "
-                        f"expected {known}",
+                        f"{process_name} applied different changes at revision {revision}: got "
+                        f"{raw}, expected {expected}",
                     )
                 )
 
-    def inherit(self, earlier: Chronicle, revision: int) -> None:
+    def inherit(self, earlier: EventLog, revision: int) -> None:
         """Copies the history of an earlier cluster up to `revision`."""
         for number, raw in earlier._raw.items():
             if number <= revision:
                 self._append(number, raw)
 
-    def catch_up(self, who: str, machine: Any) -> None:
+    def catch_up(self, process_name: str, machine: Any) -> None:
         """Records the revisions that a restarted process applied just before it crashed."""
         if machine.revision <= self._last:
             return
         view = machine.view()
         try:
             if view.compact_revision > self._last + 1:
-                self.whole = False
+                self.complete = False
             else:
-                self.note(who, list(view.changes(self._last + 1, machine.revision + 1)))
+                self.record(process_name, list(view.changes(self._last + 1, machine.revision + 1)))
         finally:
             view.close()
 
     def _append(self, revision: int, raw: list[tuple[int, bytes, bytes]]) -> None:
         if revision != self._last + 1:
-            self.whole = False
+            self.complete = False
         self._raw[revision] = raw
         self._last = max(self._last, revision)
         events = []

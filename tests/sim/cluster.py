@@ -47,17 +47,17 @@ def config_of(params: Params, name: str, cluster: list[str], *, joins: bool = Fa
 
 
 class Cluster:
-    """A world with its network and hosts. Starts with `founders`; `add_machine` adds more."""
+    """A world with its network and hosts. Starts with `initial_members`; `add_host` adds more."""
 
     def __init__(self, params: Params, *, keep_log: bool = False) -> None:
         self.params = params
         self.world = World(params, keep_log=keep_log)
         self.network = SimNetwork(self.world, params.network)
-        self._chance = self.world.prng.fork("machines")
-        self._machines = 0
-        self.founders = [self.new_name() for _ in range(params.nodes)]
-        for name in self.founders:
-            self.add_machine(config_of(params, name, self.founders))
+        self._rng = self.world.prng.fork("machines")
+        self._host_count = 0
+        self.initial_members = [self.new_name() for _ in range(params.nodes)]
+        for name in self.initial_members:
+            self.add_host(config_of(params, name, self.initial_members))
 
     @property
     def processes(self) -> dict[str, Process]:
@@ -66,13 +66,13 @@ class Cluster:
 
     def new_name(self) -> str:
         """Returns a host name that has never been used."""
-        self._machines += 1
-        return f"n{self._machines}"
+        self._host_count += 1
+        return f"n{self._host_count}"
 
-    def add_machine(self, config: NodeConfig) -> Process:
+    def add_host(self, config: NodeConfig) -> Process:
         """Adds a host with an empty disk, without starting its process."""
-        rate = self._chance.pick(self.params.clock_rates_percent)
-        uptime_s = 1.0 + self._chance.below(1_000_000) / 1_000
+        rate = self._rng.pick(self.params.clock_rates_percent)
+        uptime_s = 1.0 + self._rng.below(1_000_000) / 1_000
         clock = Clock(self.world, rate_percent=rate, uptime_s=uptime_s)
         process = Process(self.world, self.network, config, clock)
         for url in config.advertise_peer_urls:
@@ -81,7 +81,7 @@ class Cluster:
 
     def launch(self) -> None:
         """Starts all initial members."""
-        for name in self.founders:
+        for name in self.initial_members:
             self.processes[name].launch()
 
     def live(self) -> list[Process]:
@@ -116,7 +116,7 @@ class Cluster:
         """Returns whether the process is live and a follower."""
         return process in self.live() and process.core.role is Role.FOLLOWER
 
-    def bury(self) -> None:
+    def dispose(self) -> None:
         """Disposes of all processes at the end of a seed."""
         for process in self.processes.values():
-            process.bury()
+            process.dispose()

@@ -13,17 +13,25 @@ from kvstore.errors import EtcdError
 from kvstore.store.node.errors import StartupError
 from kvstore.store.storage.errors import StorageError
 from tests.sim.disk import ProcessDied
-from tests.sim.observer import Violated
+from tests.sim.observer import ViolationError
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("Complaints",)
+__all__ = ("LoggedErrorHandler",)
 
-_DECLARED = (EtcdError, StorageError, StartupError, OSError, EOFError, TimeoutError, ProcessDied)
+_EXPECTED_ERRORS = (
+    EtcdError,
+    StorageError,
+    StartupError,
+    OSError,
+    EOFError,
+    TimeoutError,
+    ProcessDied,
+)
 
 
-class Complaints(logging.Handler):
+class LoggedErrorHandler(logging.Handler):
     """A log handler that captures the product's errors while a seed runs and suppresses its
     output."""
 
@@ -33,7 +41,7 @@ class Complaints(logging.Handler):
         self._loggers = [logging.getLogger(name) for name in ("kvstore", "raft", "asyncio")]
         self._before: list[tuple[int, bool]] = []
 
-    def __enter__(self) -> Complaints:
+    def __enter__(self) -> LoggedErrorHandler:
         for logger in self._loggers:
             self._before.append((logger.level, logger.propagate))
             logger.setLevel(logging.ERROR)
@@ -50,6 +58,6 @@ class Complaints(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info else None
-        if self.world is None or error is None or isinstance(error, _DECLARED):
+        if self.world is None or error is None or isinstance(error, _EXPECTED_ERRORS):
             return
-        self.world.violate(Violated("K4", f"{record.getMessage()}: {error!r}"))
+        self.world.violate(ViolationError("K4", f"{record.getMessage()}: {error!r}"))

@@ -11,7 +11,7 @@ from typing import Any
 from kvstore.pb import rpc_pb2
 from tests.sim.cluster import Cluster, config_of
 from tests.sim.disk import CrashPolicy
-from tests.sim.frontdoor import Answer, FrontDoor, Told
+from tests.sim.frontdoor import CallResult, CallStatus, ClientNetwork
 from tests.sim.params import Params, overridden
 from tests.sim.process import Process
 from tests.sim.world import SECOND
@@ -21,7 +21,7 @@ KEY = b"k"
 _API = "/etcdserverpb."
 
 
-class Directed:
+class DirectedCluster:
     """A cluster with helpers to advance time and call its API. An invariant violation fails the
     test."""
 
@@ -30,7 +30,7 @@ class Directed:
         self.cluster = Cluster(params)
         self.world = self.cluster.world
         self.network = self.cluster.network
-        self.door = FrontDoor(self.world, params.client_delay_ns, 0)
+        self.client_network = ClientNetwork(self.world, params.client_delay_ns, 0)
 
     @property
     def members(self) -> list[Process]:
@@ -51,30 +51,32 @@ class Directed:
         self.run(seconds, condition)
         assert condition(), f"condition not met within {seconds} s"
 
-    def ask(self, process: Process, method: str, request: Any, seconds: int = 20) -> list[Answer]:
+    def send(
+        self, process: Process, method: str, request: Any, seconds: int = 20
+    ) -> list[CallResult]:
         """Sends a request and returns a list that will receive the result."""
-        got: list[Answer] = []
+        results: list[CallResult] = []
         payload = request.SerializeToString()
-        self.door.call(process, _API + method, payload, seconds * SECOND, got.append)
-        return got
+        self.client_network.call(process, _API + method, payload, seconds * SECOND, results.append)
+        return results
 
-    def call(self, process: Process, method: str, request: Any, seconds: int = 20) -> Answer:
-        got = self.ask(process, method, request, seconds)
-        self.until(lambda: bool(got), seconds + 1)
-        return got[0]
+    def call(self, process: Process, method: str, request: Any, seconds: int = 20) -> CallResult:
+        results = self.send(process, method, request, seconds)
+        self.until(lambda: bool(results), seconds + 1)
+        return results[0]
 
-    def remove(self, asked: Process, gone: Process) -> None:
-        request = rpc_pb2.MemberRemoveRequest(ID=gone.member_id)
-        answer = self.call(asked, "Cluster/MemberRemove", request)
-        assert answer.told is Told.OK, answer.text
+    def remove(self, via: Process, target: Process) -> None:
+        request = rpc_pb2.MemberRemoveRequest(ID=target.member_id)
+        result = self.call(via, "Cluster/MemberRemove", request)
+        assert result.status is CallStatus.OK, result.text
 
     def serves(self, process: Process) -> bool:
         """Returns whether the process serves a linearizable read of KEY within a minute."""
         for _ in range(12):
             if process.serving:
-                answer = self.call(process, "KV/Range", rpc_pb2.RangeRequest(key=KEY), 5)
-                if answer.told is Told.OK:
-                    return bool(rpc_pb2.RangeResponse.FromString(answer.body).count)
+                result = self.call(process, "KV/Range", rpc_pb2.RangeRequest(key=KEY), 5)
+                if result.status is CallStatus.OK:
+                    return bool(rpc_pb2.RangeResponse.FromString(result.body).count)
             self.run(5)
         return False
 
@@ -83,15 +85,15 @@ class Directed:
         leader = self.leader
         names = [url.removeprefix("http://").removesuffix(":2380") for url in peer_urls(leader)]
         config = config_of(self.params, name, names, joins=True)
-        process = self.cluster.add_machine(replace(config, **settings))
+        process = self.cluster.add_host(replace(config, **settings))
         process.launch()
         self.until(lambda: process.serving)
         return process
 
-    def lose_power(self, *machines: Process) -> None:
+    def lose_power(self, *processes: Process) -> None:
         """Cuts power to the hosts simultaneously, dropping all unsynced writes."""
-        for machine in machines:
-            machine.power_loss(CrashPolicy.DROP_ALL)
+        for process in processes:
+            process.power_loss(CrashPolicy.DROP_ALL)
 
 
 def peer_urls(process: Process) -> list[str]:
@@ -100,7 +102,7 @@ def peer_urls(process: Process) -> list[str]:
 
 
 @contextmanager
-def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[Directed]:
+def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[DirectedCluster]:
     """Yields a cluster whose members have been connected long enough to be considered active.
     `settings` override fields of `NodeConfig`."""
     params = Params(seed, "short", 10**9, members)
@@ -109,15 +111,15 @@ def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[Directed]
     sys.set_asyncgen_hooks(finalizer=lambda _: None)
     try:
         with overridden(params):
-            made = Directed(params)
-            for process in made.members:
+            sim = DirectedCluster(params)
+            for process in sim.members:
                 process.config = replace(process.config, **settings)
-            made.cluster.launch()
-            made.until(lambda: all(process.serving for process in made.members))
+            sim.cluster.launch()
+            sim.until(lambda: all(process.serving for process in sim.members))
             put = rpc_pb2.PutRequest(key=KEY, value=b"v")
-            assert made.call(made.leader, "KV/Put", put).told is Told.OK
-            made.run(6)
-            yield made
-            made.cluster.bury()
+            assert sim.call(sim.leader, "KV/Put", put).status is CallStatus.OK
+            sim.run(6)
+            yield sim
+            sim.cluster.dispose()
     finally:
         sys.set_asyncgen_hooks(*hooks)

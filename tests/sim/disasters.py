@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.node.data import restore
 from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.storage.errors import CopyStopped, StorageError
+from kvstore.store.storage.errors import CopyCanceledError, StorageError
 from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster, config_of
 from tests.sim.faults import Faults
@@ -25,7 +25,7 @@ from tests.sim.judging import EndedCluster
 from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registers import Registers
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Disasters",)
@@ -49,13 +49,13 @@ class Disasters:
         self._operator = operator
         self._registers = registers
         self._world = cluster.world
-        self._chance = cluster.world.prng.fork("disasters")
+        self._rng = cluster.world.prng.fork("disasters")
         self._clients = clients
         self.ended: EndedCluster | None = None
         self._backup = b""
         at_ns = cluster.params.safety_ns // 4
         self._world.at(at_ns, self._save)
-        at_ns += self._chance.between(500, 10_000) * MS
+        at_ns += self._rng.between(500, 10_000) * MS
         scenarios: dict[str, Callable[[], None]] = {
             "restore": self._restore,
             "force": self._force,
@@ -72,7 +72,7 @@ class Disasters:
         """Takes a backup from a random serving member, retrying until one succeeds."""
         serving = self._serving()
         if serving:
-            process = self._chance.pick(serving)
+            process = self._rng.pick(serving)
             process.loop.call_soon(lambda: process.loop.create_task(self._copy(process)))
         if not self._backup:
             self._world.after(100 * MS, self._save)
@@ -82,7 +82,7 @@ class Disasters:
         assert running is not None, "a serving member must be running"
         try:
             await running.snapshots.make()
-        except (StorageError, CopyStopped):
+        except (StorageError, CopyCanceledError):
             return
         files = running.opened.files
         self._backup = process.disk.content(files.snapshots()[0].path)
@@ -95,19 +95,19 @@ class Disasters:
         if not self._backup or len(names) < 3:
             self._world.after(100 * MS, self._restore)
             return
-        asleep = self._chance.pick(names)
+        asleep = self._rng.pick(names)
         self._end([name for name in names if name != asleep], asleep)
-        self._operator.wanted = len(names)
+        self._operator.desired_voters = len(names)
         for name in names:
             process = cluster.processes[name]
             process.config = config_of(cluster.params, name, names)
             if name != asleep:
                 process.lose_disk()
-                self._fill(process)
+                self._restore_host(process)
         self._world.log(f"restored, but for {asleep}")
         self._world.fire("restore")
 
-    def _fill(self, process: Process) -> None:
+    def _restore_host(self, process: Process) -> None:
         """Runs `kvstore snapshot restore` on one host."""
         session = process.disk.session()
         file = session.create(_BACKUP)
@@ -134,7 +134,7 @@ class Disasters:
                 advertise_peer_urls=config.advertise_peer_urls,
                 check_hash=False,
             )
-        process.emptied, process.begun = False, True
+        process.emptied, process.initialized = False, True
 
     # ---- force-new-cluster
 
@@ -145,10 +145,10 @@ class Disasters:
         if not left:
             self._world.after(100 * MS, self._force)
             return
-        survivor = self._chance.pick(left)
+        survivor = self._rng.pick(left)
         names = [cluster.network.at_url[m.peer_urls[0]].name for m in cluster.members().values()]
         lost = [name for name in names if name != survivor.name]
-        repaired = self._chance.pick(lost) if len(lost) > 1 and self._chance.chance(1, 2) else ""
+        repaired = self._rng.pick(lost) if len(lost) > 1 and self._rng.chance(1, 2) else ""
         self._end([survivor.name], repaired)
         survivor.config = replace(survivor.config, force_new_cluster=True)
         self._world.log(f"{survivor.name} goes on alone")
@@ -162,7 +162,7 @@ class Disasters:
         if leader is None or len(serving) < len(self._cluster.members()):
             self._world.after(100 * MS, self._force_healthy_cluster)
             return
-        victim = self._chance.pick(serving)
+        victim = self._rng.pick(serving)
         victim.config = replace(victim.config, force_new_cluster=True)
         self._world.log(f"{victim.name} is forced by mistake")
         self._world.fire("force by mistake")
@@ -177,31 +177,33 @@ class Disasters:
         for process in cluster.processes.values():
             process.kill()
             process.removed = False
-            process.spoilt = process.name not in (*names, late)
-            if process.spoilt or process.name == late:
+            process.needs_replacement = process.name not in (*names, late)
+            if process.needs_replacement or process.name == late:
                 world.outdated.append(process)
-        cluster.founders = [*names, late]
-        self._faults.forget()
+        cluster.initial_members = [*names, late]
+        self._faults.reset()
         self._operator.to_replace.clear()
-        self._registers.begin_anew()
-        ended = self.ended = EndedCluster(world.now_ns, world.chronicle, canon_of(world))
-        world.begin_anew()
+        self._registers.start_epoch()
+        ended = self.ended = EndedCluster(
+            world.now_ns, world.event_log, canonical_history_of(world)
+        )
+        world.reset_for_new_cluster()
 
-        def inherit(machine: Machine) -> None:
-            world.chronicle.inherit(ended.chronicle, machine.revision)
-            canon_of(world).inherit(ended.canon, machine.applied_index)
+        def inherit(machine: StateMachine) -> None:
+            world.event_log.inherit(ended.event_log, machine.revision)
+            canonical_history_of(world).inherit(ended.canon, machine.applied_index)
             self._clients.revision, self._clients.compacted = machine.revision, 0
 
         world.inherit = inherit
         if late:
-            after_ns = self._chance.between(1, 8) * SECOND
+            after_ns = self._rng.between(1, 8) * SECOND
             self._faults.stay_down(cluster.processes[late], after_ns)
-            after_ns += self._chance.between(3, 10) * SECOND
+            after_ns += self._rng.between(3, 10) * SECOND
             world.after(after_ns, self._give_up, cluster.processes[late])
 
     def _give_up(self, late: Process) -> None:
         """Marks the late host for replacement by the operator."""
-        late.spoilt = True
+        late.needs_replacement = True
         self._world.fire("came too late")
         if late.ended_with:
             self._world.fire("refused after a disaster")

@@ -22,7 +22,7 @@ from kvstore.store.storage.limits import SECTOR_BYTES
 from kvstore.store.storage.wal_scan import Scan
 from raft.types import Entry
 from tests.sim.medium import CrashPolicy, Inode
-from tests.sim.names import Names
+from tests.sim.names import DirectoryTree
 from tests.sim.prng import Prng
 from tests.sim.session import DiskSession, DurableView, ProcessDied, SimFile
 
@@ -78,7 +78,7 @@ class VirtualDisk:
     def __init__(self, prng: Prng, *, capacity_bytes: int | None = None) -> None:
         self.prng = prng
         self.capacity_bytes = capacity_bytes
-        self.names = Names()
+        self.names = DirectoryTree()
         self.caches = 1
         """The page cache generation, incremented whenever unsynced data may have been lost."""
         self.operations = 0
@@ -94,11 +94,11 @@ class VirtualDisk:
         self.slowness_percent = 100
         self.durable_changes = 0
         """Incremented whenever the durable contents may have changed."""
-        self.log_found: tuple[int, Scan, list[Entry]] | None = None
+        self.cached_scan: tuple[int, Scan, list[Entry]] | None = None
         """The cached result of the last WAL scan, with the value of `durable_changes` at that
         time."""
         self.hung: Hang | None = None
-        self.refuses_files = 0
+        self.open_errno = 0
         """If nonzero, opening any file fails with this errno."""
         self._waiting: list[Callable[[], None]] = []
         self._armed: list[_Armed] = []
@@ -137,11 +137,11 @@ class VirtualDisk:
         return "" if inode is None else f"cache {self.caches} of file {inode.number}"
 
     def hang(self, how: Hang) -> None:
-        """Blocks all further disk operations until `go_on` is called."""
+        """Blocks all further disk operations until `unhang` is called."""
         self.hung = how
         self.fired[f"hung: {how.value}"] += 1
 
-    def go_on(self) -> None:
+    def unhang(self) -> None:
         """Resumes hung operations, which then complete normally."""
         self.hung = None
         waiting, self._waiting = self._waiting, []
@@ -158,20 +158,20 @@ class VirtualDisk:
 
     def copy(self) -> VirtualDisk:
         """Returns an identical disk, including its random state but not its hooks."""
-        twin = VirtualDisk(self.prng.copy(), capacity_bytes=self.capacity_bytes)
-        twins: dict[int, Inode] = {}
+        clone = VirtualDisk(self.prng.copy(), capacity_bytes=self.capacity_bytes)
+        clones: dict[int, Inode] = {}
 
-        def twin_of(inode: Inode) -> Inode:
-            if inode.number not in twins:
-                twins[inode.number] = inode.copy()
-            return twins[inode.number]
+        def clone_of(inode: Inode) -> Inode:
+            if inode.number not in clones:
+                clones[inode.number] = inode.copy()
+            return clones[inode.number]
 
-        twin.names = self.names.copy(twin_of)
-        twin.caches, twin.operations = self.caches, self.operations
-        twin.rates = self.rates.copy()
-        twin.slowness_percent = self.slowness_percent
-        twin._inodes = self._inodes
-        return twin
+        clone.names = self.names.copy(clone_of)
+        clone.caches, clone.operations = self.caches, self.operations
+        clone.rates = self.rates.copy()
+        clone.slowness_percent = self.slowness_percent
+        clone._inodes = self._inodes
+        return clone
 
     def fingerprint(self) -> bytes:
         """Returns a digest of the visible contents and the unsynced state."""
@@ -179,8 +179,8 @@ class VirtualDisk:
         for line in self.names.pending():
             digest.update(line.encode())
         for path, inode in self.names.paths():
-            facts = (path, inode.number, inode.size, inode.medium_size, inode.unsynced)
-            digest.update(repr(facts).encode())
+            metadata = (path, inode.number, inode.size, inode.medium_size, inode.unsynced)
+            digest.update(repr(metadata).encode())
             for layer in (inode.medium, inode.cache):
                 for number in sorted(layer):
                     digest.update(b"%d:" % number + layer[number])
@@ -229,7 +229,7 @@ class VirtualDisk:
             return _UNBOUNDED_BYTES
         return max(0, self.capacity_bytes - self.used_bytes())
 
-    def leave(self, free_bytes: int | None) -> None:
+    def limit_free_space(self, free_bytes: int | None) -> None:
         """Limits the free space to `free_bytes`. None removes the limit."""
         self.capacity_bytes = None if free_bytes is None else self.used_bytes() + free_bytes
 
@@ -257,28 +257,28 @@ class VirtualDisk:
         if at >= inode.medium_size:
             return False
         old = inode.read(at, 1, durable=True)[0]
-        return self._damaged("bit flipped", inode, at, bytes([old ^ 1 << bit % 8]))
+        return self._corrupt("bit flipped", inode, at, bytes([old ^ 1 << bit % 8]))
 
     def zero_sector(self, path: Path, sector: int) -> bool:
         """Overwrites a sector with zeros."""
         inode = self._file(path)
-        return self._damaged("sector zeroed", inode, sector * SECTOR_BYTES, bytes(SECTOR_BYTES))
+        return self._corrupt("sector zeroed", inode, sector * SECTOR_BYTES, bytes(SECTOR_BYTES))
 
     def stale_sector(self, path: Path, sector: int) -> bool:
         """Reverts a sector to its previous contents, simulating a lost write."""
         inode = self._file(path)
         older = inode.older_sector(sector)
-        return self._damaged("sector stale", inode, sector * SECTOR_BYTES, older)
+        return self._corrupt("sector stale", inode, sector * SECTOR_BYTES, older)
 
     def misdirect(self, path: Path, sector: int, target: Path, target_sector: int) -> bool:
         """Moves a sector's last write to another sector, simulating a misdirected write."""
         inode, other = self._file(path), self._file(target)
         data = inode.read(sector * SECTOR_BYTES, SECTOR_BYTES, durable=True)
-        hit = self._damaged("write misdirected", other, target_sector * SECTOR_BYTES, data)
+        hit = self._corrupt("write misdirected", other, target_sector * SECTOR_BYTES, data)
         return self.stale_sector(path, sector) or hit
 
-    def _damaged(self, kind: str, inode: Inode, offset: int, data: bytes) -> bool:
-        changed = inode.damage(offset, data)
+    def _corrupt(self, kind: str, inode: Inode, offset: int, data: bytes) -> bool:
+        changed = inode.corrupt(offset, data)
         if changed:
             self.fired[kind] += 1
             self.durable_changes += 1

@@ -12,8 +12,8 @@ from tests.linear.history import Outcome, Put, Range
 from tests.sim.clients import Clients, Script, Sleep, run_script
 from tests.sim.cluster import Cluster
 from tests.sim.faults import Faults
-from tests.sim.frontdoor import FrontDoor
-from tests.sim.observer import Violated
+from tests.sim.frontdoor import ClientNetwork
+from tests.sim.observer import ViolationError
 from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registrants import Registrants
@@ -21,7 +21,7 @@ from tests.sim.tracking.inside import unapplied_entries
 from tests.sim.tracking.instances import instances_of
 from tests.sim.world import MS, SECOND
 
-__all__ = ("Endgame",)
+__all__ = ("LivenessPhase",)
 
 _LEADER_ELECTIONS: Final = 10
 _EQUAL_ELECTIONS: Final = 50
@@ -29,17 +29,17 @@ _SETTLE_ELECTIONS: Final = 30
 _SERVED: Final = 10
 _START_NS: Final = 20 * SECOND
 """The time allowed for the core to restart and recover, separate from the election deadline."""
-_ANSWERED_NS: Final = 11 * SECOND
+_PENDING_CHANGES_NS: Final = 11 * SECOND
 """The time allowed for pending membership changes to complete."""
 _CLIENT: Final = 900
 _LARGE_S: Final = 10
 _LARGE_NS: Final = 3 * _LARGE_S * SECOND
 """The client timeout for a large value, which takes `_LARGE_S` to cross a throttled link."""
-_ROOM_BYTES: Final = 200
+_REQUEST_OVERHEAD_BYTES: Final = 200
 """The size of a request excluding its value."""
 
 
-class Endgame:
+class LivenessPhase:
     """Runs the phases that follow the safety phase."""
 
     def __init__(
@@ -49,7 +49,7 @@ class Endgame:
         registrants: Registrants,
         operator: Operator,
         faults: Faults,
-        door: FrontDoor,
+        client_network: ClientNetwork,
     ) -> None:
         self.cluster = cluster
         self._chosen: list[Process] = []
@@ -57,18 +57,21 @@ class Endgame:
         self._registrants = registrants
         self._operator = operator
         self._faults = faults
-        self._door = door
+        self._client_network = client_network
         self._world = cluster.world
-        self._chance = cluster.world.prng.fork("endgame")
+        self._rng = cluster.world.prng.fork("endgame")
 
     def end_faults(self) -> None:
         """Stops all faults and membership changes."""
         self._faults.end()
         self._operator.stop()
         self._world.log("faults end")
-        self._wait(lambda: not (self._operator.waits or self._faults.waits_for), _ANSWERED_NS)
+        self._wait(
+            lambda: not (self._operator.request_pending or self._faults.pending_requests),
+            _PENDING_CHANGES_NS,
+        )
 
-    def play(self) -> bool:
+    def run(self) -> bool:
         """Returns True if liveness was shown, and False on a violation or if this seed cannot
         require it."""
         world, params = self._world, self.cluster.params
@@ -79,13 +82,13 @@ class Endgame:
             return False
         if self._core_can_be_chosen():
             self._choose_core()
-        elif self._majority_is_well():
+        elif self._majority_is_healthy():
             # Some members have a stale configuration. The cluster must recover anyway.
             world.fire("core with old beliefs")
-            self._chosen = self._well()
+            self._chosen = self._healthy()
         else:
             world.fire("liveness not demanded")
-            self._quieten()
+            self._quiesce()
             return False
         election_ns = self._world.election_ns
         if not self._wait(self._core_is_up, _START_NS):
@@ -96,41 +99,41 @@ class Endgame:
             return self._failed(
                 f"no leader within {_LEADER_ELECTIONS} election timeouts: {self._state()}"
             )
-        patience_ns = self._narrow() if params.narrow_end else 0
+        extra_ns = self._throttle_links() if params.narrow_end else 0
         served: list[int] = []
-        run_script(world, self._door, self._serve(served))
+        run_script(world, self._client_network, self._serve(served))
         if not self._wait(
             lambda: len(served) == 2 * _SERVED,
-            _EQUAL_ELECTIONS * election_ns + SECOND + patience_ns,
+            _EQUAL_ELECTIONS * election_ns + SECOND + extra_ns,
         ):
             return self._failed(f"{len(served)} of {2 * _SERVED} requests served: {self._state()}")
         if not self._wait(self._leader_writes, _EQUAL_ELECTIONS * election_ns):
             return self._failed(f"the leader's disk is hung: {self._state()}")
         self._clients.stop()
         if not self._wait(
-            self._core_is_equal, _EQUAL_ELECTIONS * election_ns + 10 * SECOND + patience_ns
+            self._core_is_equal, _EQUAL_ELECTIONS * election_ns + 10 * SECOND + extra_ns
         ):
             return self._failed(f"the core did not converge: {self._state()}")
-        world.show("phase_ended", "liveness")
+        world.notify("phase_ended", "liveness")
         if params.registrants:
-            self._fall_silent()
+            self._stop_heartbeats()
         self._compare()
-        self._quieten()
+        self._quiesce()
         return world.violation is None
 
-    def _fall_silent(self) -> None:
+    def _stop_heartbeats(self) -> None:
         """Stops all instance heartbeats and waits until every instance should have expired."""
         world, params = self._world, self.cluster.params
         self._wait(lambda: not self._registrants.outstanding, params.client_timeout_ns + SECOND)
-        book = instances_of(world)
+        history = instances_of(world)
         # The grace period restarts when self-preservation ends, so allow for it twice.
         longest_s = params.ttl_s[1] + 2 * params.grace_s[1] + params.guard_hold_s
         self._wait(
-            lambda: not any(state.owned for state in book.now().values()),
+            lambda: not any(state.owned for state in history.now().values()),
             longest_s * SECOND + _SETTLE_ELECTIONS * self._world.election_ns,
         )
         if world.violation is None and self._core_has_leader():
-            world.show("phase_ended", "silence")
+            world.notify("phase_ended", "silence")
 
     # ---- the core --------------------------------------------------------------------------
 
@@ -139,49 +142,49 @@ class Endgame:
         """The chosen members, except those that a pending change has since removed."""
         return [process for process in self._chosen if not process.removed]
 
-    def _able(self) -> list[Process]:
+    def _usable(self) -> list[Process]:
         """Returns the healthy hosts of current members."""
         members = self.cluster.members()
         return [
             process
             for process in self.cluster.processes.values()
-            if process.member_id in members and process.is_well
+            if process.member_id in members and process.is_healthy
         ]
 
-    def _well(self) -> list[Process]:
+    def _healthy(self) -> list[Process]:
         """Returns the healthy, running members of the latest committed configuration, whether or
         not they have applied it."""
         members, _ = self._world.decided
         processes = self.cluster.processes.values()
-        return [p for p in processes if p.member_id in members and p.is_well and p.alive]
+        return [p for p in processes if p.member_id in members and p.is_healthy and p.alive]
 
-    def _majority_is_well(self) -> bool:
+    def _majority_is_healthy(self) -> bool:
         """Returns whether healthy members form a majority of the latest committed configuration and
         of each one that pending changes could produce."""
         members, index = self._world.decided
         voters = [member.id for member in members.values() if not member.is_learner]
-        well, counting = self._well(), [voters]
-        for process in well:
+        healthy, configurations = self._healthy(), [voters]
+        for process in healthy:
             if process.running is not None:
                 after = [e for e in unapplied_entries(process) if e.index > index]
-                counting += _changed(voters, after)
-        return self._has_all(well, counting)
+                configurations += _voters_after_changes(voters, after)
+        return self._has_all(healthy, configurations)
 
     def _configurations(self) -> list[list[int]]:
         """Returns the voters of every active or pending configuration on any member."""
-        found: list[list[int]] = []
-        for process in self._able():
+        configurations: list[list[int]] = []
+        for process in self._usable():
             if not process.alive or process.running is None:
                 continue
             voters = list(process.core.raft.conf.voters)
-            found += [voters, *_changed(voters, unapplied_entries(process))]
-        return found
+            configurations += [voters, *_voters_after_changes(voters, unapplied_entries(process))]
+        return configurations
 
     def _core_can_be_chosen(self) -> bool:
-        able = self._able()
-        if any(not process.alive or process.running is None for process in able):
+        usable = self._usable()
+        if any(not process.alive or process.running is None for process in usable):
             return False
-        return self._is_quorum(able)
+        return self._is_quorum(usable)
 
     def _is_quorum(self, processes: list[Process]) -> bool:
         return self._has_all(processes, self._configurations())
@@ -195,11 +198,11 @@ class Endgame:
         )
 
     def _choose_core(self) -> None:
-        chance, network = self._chance, self.cluster.network
-        core = chance.shuffled(self._able())
+        rng, network = self._rng, self.cluster.network
+        core = rng.shuffled(self._usable())
         for candidate in list(core):
             fewer = [process for process in core if process is not candidate]
-            if self._is_quorum(fewer) and chance.chance(1, 2):
+            if self._is_quorum(fewer) and rng.chance(1, 2):
                 core = fewer
         self._chosen = core
         names = [process.name for process in core]
@@ -213,13 +216,13 @@ class Endgame:
                 # A member that can send but not receive campaigns indefinitely. Without PreVote,
                 # Raft cannot stop it from winning some votes.
                 kinds += [(1, "heard only")]
-            how = chance.weighted(kinds)
+            how = rng.weighted(kinds)
             self._world.log(f"outside the core: {process.name} {how}")
             if how == "dead":
                 process.kill()
                 self._faults.stay_down(process, 1_000_000 * SECOND)
             for name in names:
-                if how in ("cut", "hears only") or (how == "heard only" and chance.chance(1, 3)):
+                if how in ("cut", "hears only") or (how == "heard only" and rng.chance(1, 3)):
                     network.cut(process.name, name)
                 if how in ("cut", "heard only"):
                     network.cut(name, process.name)
@@ -240,24 +243,24 @@ class Endgame:
                     return False
         return True
 
-    def _narrow(self) -> int:
+    def _throttle_links(self) -> int:
         """Throttles the core's links and writes a value that takes seconds to replicate. Returns
         the extra time to allow for later steps."""
         params, network = self.cluster.params, self.cluster.network
         self._world.fire("narrow links at the end")
         for source, target in permutations((process.name for process in self.core), 2):
-            network.narrow(source, target, params.narrow_end)
+            network.throttle(source, target, params.narrow_end)
         # Let leadership settle, because it must remain stable during the large write.
         self._world.run(self._world.now_ns + _LEADER_ELECTIONS * self._world.election_ns)
         # A client that times out and retries would only add load.
         params.client_timeout_ns = max(params.client_timeout_ns, _LARGE_NS)
         smallest = min(process.config.max_request_bytes for process in self.core)
-        size = min(params.narrow_end * _LARGE_S, smallest - _ROOM_BYTES)
-        run_script(self._world, self._door, self._write_much(size))
+        size = min(params.narrow_end * _LARGE_S, smallest - _REQUEST_OVERHEAD_BYTES)
+        run_script(self._world, self._client_network, self._write_large_value(size))
         return 6 * _LARGE_S * SECOND
 
-    def _write_much(self, size_bytes: int) -> Script:
-        process = self._chance.pick(self.core)
+    def _write_large_value(self, size_bytes: int) -> Script:
+        process = self._rng.pick(self.core)
         yield from self._clients.request(_CLIENT + 1, process, Put(b"end", bytes(size_bytes)))
 
     def _core_has_leader(self) -> bool:
@@ -265,10 +268,10 @@ class Endgame:
         live = self.cluster.live()
         if any(process not in live for process in self.core):
             return False
-        followed = {process.core.leader_id for process in self.core}
-        if len(followed) != 1:
+        leader_ids = {process.core.leader_id for process in self.core}
+        if len(leader_ids) != 1:
             return False
-        leader = self.cluster.of_member(followed.pop())
+        leader = self.cluster.of_member(leader_ids.pop())
         return leader is not None and leader in live and leader.core.is_leader
 
     def _leader_writes(self) -> bool:
@@ -291,7 +294,7 @@ class Endgame:
         voters = [p for p in self.core if not self.cluster.members()[p.member_id].is_learner]
         for number in range(2 * _SERVED):
             while True:
-                process = self._chance.pick(voters)
+                process = self._rng.pick(voters)
                 key = b"end%d" % (number // 2)
                 value = b"%d.%d.%d" % (_CLIENT, number, self._world.now_ns)
                 request = Range(key) if number % 2 else Put(key, value)
@@ -301,18 +304,18 @@ class Endgame:
                 yield Sleep(10 * MS)
             served.append(number)
 
-    def _wait(self, condition: Callable[[], bool], patience_ns: int) -> bool:
+    def _wait(self, condition: Callable[[], bool], timeout_ns: int) -> bool:
         """Runs the simulation until the condition holds. Returns False on a timeout or
         violation."""
         world = self._world
-        deadline_ns = world.now_ns + patience_ns
+        deadline_ns = world.now_ns + timeout_ns
         while not condition():
             if world.now_ns >= deadline_ns or world.violation is not None:
                 return False
             world.run(world.now_ns + 10 * MS)
         return world.violation is None
 
-    def _quieten(self) -> None:
+    def _quiesce(self) -> None:
         """Stops the clients and waits for requests in flight to complete."""
         self._clients.stop()
         self._world.run(self._world.now_ns + self.cluster.params.client_timeout_ns + SECOND)
@@ -323,10 +326,12 @@ class Endgame:
         for process in self.core:
             applied = process.core.applier.applied_index
             value = _state_hash(process)
-            known = hashes.setdefault(applied, (process.name, value))
-            if known[1] != value:
+            first = hashes.setdefault(applied, (process.name, value))
+            if first[1] != value:
                 self._world.violate(
-                    Violated("I28", f"{known[0]} and {process.name} differ at entry {applied}")
+                    ViolationError(
+                        "I28", f"{first[0]} and {process.name} differ at entry {applied}"
+                    )
                 )
 
     def _state(self) -> str:
@@ -343,14 +348,14 @@ class Endgame:
             )
         return "; ".join(parts)
 
-    def _failed(self, sentence: str) -> bool:
-        self._world.violate(Violated("I12", sentence))
+    def _failed(self, message: str) -> bool:
+        self._world.violate(ViolationError("I12", message))
         return False
 
 
-def _changed(voters: list[int], entries: Iterable[Entry]) -> list[list[int]]:
+def _voters_after_changes(voters: list[int], entries: Iterable[Entry]) -> list[list[int]]:
     """Returns the voter set after each membership change in `entries`."""
-    found = []
+    configurations = []
     for entry in entries:
         if entry.kind != EntryKind.CONF_CHANGE:
             continue
@@ -359,8 +364,8 @@ def _changed(voters: list[int], entries: Iterable[Entry]) -> list[list[int]]:
             voters = [*voters, change.node_id]
         elif change.kind == ConfChangeKind.REMOVE:
             voters = [each for each in voters if each != change.node_id]
-        found.append(voters)
-    return found
+        configurations.append(voters)
+    return configurations
 
 
 def _state_hash(process: Process) -> int:

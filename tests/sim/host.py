@@ -27,7 +27,7 @@ _NEEDS_NO_DISK = "kvstore-answers"
 """The name of the worker thread that never accesses the disk."""
 
 
-class _Held:
+class _NoopLock:
     """A no-op data directory lock. Simulated directories are never shared."""
 
     def release(self) -> None:
@@ -41,14 +41,14 @@ class SimHost:
         self._process = process
         self._session = session
         self._engine = SimStoreEngine(session)
-        self._chance = process.world.prng.fork(f"host {process.name} {process.incarnation}")
+        self._rng = process.world.prng.fork(f"host {process.name} {process.incarnation}")
 
     def disk(self, *, sync: bool) -> DiskSession:
         assert sync, "a simulated member always syncs"
         return self._session
 
-    def lock(self, layout: Layout) -> _Held:
-        return _Held()
+    def lock(self, layout: Layout) -> _NoopLock:
+        return _NoopLock()
 
     def cache_id(self, path: Path) -> str:
         return self._session.disk.cache_id(path)
@@ -59,14 +59,14 @@ class SimHost:
     def worker(self, name: str) -> SimWorker:
         return SimWorker(self._process, name)
 
-    def expect_writes(self, log_rests: Callable[[], bool]) -> None:
+    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
         """Does nothing, because simulated time does not advance while the loop runs."""
 
     def wall_s(self) -> float:
         return self._process.clock.wall_s()
 
     def below(self, bound: int) -> int:
-        return self._chance.below(bound)
+        return self._rng.below(bound)
 
 
 class SimWorker:
@@ -80,7 +80,7 @@ class SimWorker:
         self._process = process
         self._incarnation = process.incarnation
         self._name = name
-        self._chance = process.world.prng.fork(f"{process.name} {process.incarnation} {name}")
+        self._rng = process.world.prng.fork(f"{process.name} {process.incarnation} {name}")
         self._jobs: deque[tuple[Callable[[], Any], Report]] = deque()
         self._busy = False
         self.stalled_until_ns = 0
@@ -91,7 +91,7 @@ class SimWorker:
         self._jobs.append((job, report))
         if not self._busy:
             self._busy = True
-            self._process.later(self._chance.between(*_HANDOVER_NS), self._work)
+            self._process.later(self._rng.between(*_HANDOVER_NS), self._work)
 
     def _work(self) -> None:
         process = self._process
@@ -100,7 +100,7 @@ class SimWorker:
             process.later(stall_ns, self._work)
             return
         if disk.hung is Hang.BEFORE and self._name != _NEEDS_NO_DISK:
-            disk.wait(lambda: self._go_on(self._work))
+            disk.wait(lambda: self._resume(self._work))
             return
         job, report = self._jobs.popleft()
         before_ns = disk.spent_ns
@@ -117,15 +117,15 @@ class SimWorker:
             process.world.acting = None
         if process.incarnation != self._incarnation or not process.alive:
             return
-        took_ns = self._chance.between(*_HANDOVER_NS)
+        took_ns = self._rng.between(*_HANDOVER_NS)
         if error is None:
-            took_ns += process.disk_ns(disk.spent_ns - before_ns, self._chance)
+            took_ns += process.disk_ns(disk.spent_ns - before_ns, self._rng)
         if disk.hung is Hang.AFTER and disk.spent_ns != before_ns:
-            disk.wait(lambda: self._go_on(self._report, report, value, error))
+            disk.wait(lambda: self._resume(self._report, report, value, error))
         else:
             process.later(took_ns, self._report, report, value, error)
 
-    def _go_on(self, event: Callable[..., None], *args: Any) -> None:
+    def _resume(self, event: Callable[..., None], *args: Any) -> None:
         """Resumes work that a hung disk blocked, unless the process has restarted."""
         if self._process.incarnation == self._incarnation:
             self._process.later(0, event, *args)
@@ -133,7 +133,7 @@ class SimWorker:
     def _report(self, report: Report, value: Any, error: BaseException | None) -> None:
         self._process.loop.call_soon(report, value, error)
         if self._jobs:
-            self._process.later(self._chance.between(*_HANDOVER_NS), self._work)
+            self._process.later(self._rng.between(*_HANDOVER_NS), self._work)
         else:
             self._busy = False
 

@@ -21,12 +21,12 @@ from tests.linear.history import (
     WatchRecord,
 )
 from tests.linear.revision_check import writes
-from tests.sim.chronicle import Chronicle
-from tests.sim.observer import Violated
-from tests.sim.tracking.canon import Canon, canon_of
+from tests.sim.chronicle import EventLog
+from tests.sim.observer import ViolationError
+from tests.sim.tracking.canon import CanonicalHistory, canonical_history_of
 from tests.sim.world import MS, World
 
-__all__ = ("EndedCluster", "judge")
+__all__ = ("EndedCluster", "check_histories")
 
 _STATES_MAX: Final = 200_000
 _REGISTRY: Final = (b"/kvstore/", b"a-lock/")
@@ -41,11 +41,11 @@ class EndedCluster(NamedTuple):
     """The history of a cluster that was replaced in disaster recovery."""
 
     at_ns: int
-    chronicle: Chronicle
-    canon: Canon
+    event_log: EventLog
+    canon: CanonicalHistory
 
 
-def judge(
+def check_histories(
     world: World,
     history: Sequence[Operation],
     watches: Sequence[WatchRecord],
@@ -56,28 +56,28 @@ def judge(
     After a disaster there are two histories. The second one starts with the writes that survived.
     """
     if ended is None:
-        _judge(world, world.chronicle, history, watches)
+        _check_history(world, world.event_log, history, watches)
         return
     # Responses of the old cluster may still be in flight. The new one starts later than this.
     split_ns = ended.at_ns + 20 * MS
     before = [op for op in history if op.call <= split_ns]
-    answered = [record for record in watches if record.responses]
+    with_responses = [record for record in watches if record.responses]
     # A write can be acknowledged on commit, and the cluster may be lost before applying it.
-    last = ended.chronicle.revision
-    _judge(
+    last = ended.event_log.revision
+    _check_history(
         world,
-        ended.chronicle,
+        ended.event_log,
         [_unknown(op) if op.response and op.response.revision > last else op for op in before],
-        [record for record in answered if record.responses[0].at <= split_ns],
+        [record for record in with_responses if record.responses[0].at <= split_ns],
     )
-    _judge(
+    _check_history(
         world,
-        world.chronicle,
+        world.event_log,
         [
-            *_survivors(before, canon_of(world).shared_revision(ended.canon), last),
+            *_survivors(before, canonical_history_of(world).shared_revision(ended.canon), last),
             *history[len(before) :],
         ],
-        [record for record in answered if record.responses[0].at > split_ns],
+        [record for record in with_responses if record.responses[0].at > split_ns],
     )
 
 
@@ -101,20 +101,20 @@ def _survivors(history: Sequence[Operation], revision: int, last: int) -> Iterat
                 yield _unknown(op)
 
 
-def _judge(
-    world: World, chronicle: Chronicle, history: Sequence[Operation], watches: Sequence[WatchRecord]
+def _check_history(
+    world: World, event_log: EventLog, history: Sequence[Operation], watches: Sequence[WatchRecord]
 ) -> None:
-    if not chronicle.whole:
+    if not event_log.complete:
         world.fire("history without a witness")
         return
-    log = [(revision, _unleased(events)) for revision, events in chronicle.events]
-    whole = [*history, *_of_the_registry(history, chronicle.events)]
-    verdict = checkers.judge(whole, watches, log, states_max=_STATES_MAX)
+    log = [(revision, _unleased(events)) for revision, events in event_log.events]
+    combined = [*history, *_registry_operations(history, event_log.events)]
+    verdict = checkers.check_run(combined, watches, log, states_max=_STATES_MAX)
     world.fire("history judged")
     if verdict.undecided:
         world.fire("search given up")
     if not verdict.legal:
-        world.violate(Violated("linear", str(verdict)))
+        world.violate(ViolationError("linear", str(verdict)))
 
 
 def _unleased(events: tuple[Event, ...]) -> tuple[Event, ...]:
@@ -127,7 +127,7 @@ def _unleased(events: tuple[Event, ...]) -> tuple[Event, ...]:
     )
 
 
-def _of_the_registry(history: Sequence[Operation], log: Log) -> list[Operation]:
+def _registry_operations(history: Sequence[Operation], log: Log) -> list[Operation]:
     """Returns the registry's revisions as transactions with unknown outcomes.
 
     The registry has its own invariants. Here its writes only account for the revisions that they
@@ -137,7 +137,7 @@ def _of_the_registry(history: Sequence[Operation], log: Log) -> list[Operation]:
     for op in history:
         if op.outcome is Outcome.OK and writes(op.request, op.response):
             called[op.response.revision] = max(op.call, called.get(op.response.revision, 0))
-    found: list[Operation] = []
+    operations: list[Operation] = []
     earliest = min((op.call for op in history), default=0)
     for revision, events in log:
         earliest = max(earliest, called.get(revision, 0))
@@ -152,5 +152,5 @@ def _of_the_registry(history: Sequence[Operation], log: Log) -> list[Operation]:
                 Put(event.kv.key, event.kv.value) if event.kind == "put" else Delete(event.kv.key)
                 for event in events
             )
-            found.append(Operation(_OTHERS, earliest, Txn(compares, ops, ())))
-    return found
+            operations.append(Operation(_OTHERS, earliest, Txn(compares, ops, ())))
+    return operations

@@ -16,7 +16,7 @@ from kvstore.errors import EtcdError
 from kvstore.store.peers import outbox
 from kvstore.store.peers.limits import PING_TIMEOUT_S, RECONNECT_MAX_S
 from raft.messages import Message, from_wire, to_wire
-from tests.sim.narrow import UNDER_WAY_NS, Narrow
+from tests.sim.narrow import WINDOW_NS, Throttle
 from tests.sim.world import MS, SECOND
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Link:
         self._closed = False
         self._attempts = 0
         self._dial_serial = 0
-        self._under_way = 0
+        self._in_flight = 0
         self._last_arrival_ns = 0
         self._recent: list[bytes] = []
         self._large = outbox.Outbox()
@@ -119,13 +119,13 @@ class Link:
             or peer.process.unreachable
             or peer.refuses(self.transport, self.peer_id)
         ):
-            pause_ns = min(_RECONNECT_MIN_NS << min(self._attempts, 8), _RECONNECT_MAX_NS)
-            self._dial_in(network.chance.between(pause_ns // 2, pause_ns))
+            backoff_ns = min(_RECONNECT_MIN_NS << min(self._attempts, 8), _RECONNECT_MAX_NS)
+            self._dial_in(network.rng.between(backoff_ns // 2, backoff_ns))
             return
-        self._process.later(network.delay_ns(), self._welcomed, dial_serial, peer)
+        self._process.later(network.delay_ns(), self._on_connected, dial_serial, peer)
         peer.process.later(network.delay_ns(), peer.connected_by, self.transport)
 
-    def _welcomed(self, dial_serial: int, peer: SimTransport) -> None:
+    def _on_connected(self, dial_serial: int, peer: SimTransport) -> None:
         if self._closed or self.connected or dial_serial != self._dial_serial:
             return
         if self._network.listening.get(peer.process.name) is not peer:
@@ -134,7 +134,7 @@ class Link:
         self._peer = peer
         self.serial += 1
         self._attempts = 0
-        self._under_way = 0
+        self._in_flight = 0
         self._last_arrival_ns = 0
         self._silent_since_ns = 0
         self.connected_at = self._process.clock.now()
@@ -147,7 +147,7 @@ class Link:
         network, own, target = self._network, self._process.name, self.target_name
         gone = network.listening.get(target) is not self._peer
         silent = gone or self._peer.process.paused
-        narrow = network.narrow_place(own, target)
+        narrow = network.throttle_of(own, target)
         silent = silent or (narrow is not None and narrow.small_wait_ns >= _PING_TIMEOUT_NS)
         if silent or network.is_cut(own, target) or network.is_cut(target, own):
             now_ns = network.world.now_ns
@@ -159,40 +159,40 @@ class Link:
             self._silent_since_ns = 0
         self._process.later(SECOND, self._ping, serial)
 
-    def end(self, serial: int, why: str) -> None:
+    def end(self, serial: int, reason: str) -> None:
         """Handles the peer closing this connection."""
         if serial == self.serial and self.connected:
-            self.disconnect(why)
+            self.disconnect(reason)
 
-    def disconnect(self, why: str) -> None:
+    def disconnect(self, reason: str) -> None:
         """Drops the connection and schedules a redial."""
         peer = self._peer
         if peer is None:
             return
-        self._let_go(ConnectionError(why))
+        self._reset(ConnectionError(reason))
         if peer.process.alive:
             peer.process.later(
                 self._network.delay_ns(), peer.disconnected_by, self.transport.member_id
             )
         self._process.loop.call_soon(self.transport.local.on_unreachable, self.peer_id)
-        self._dial_in(self._network.chance.between(_RECONNECT_MIN_NS // 2, _RECONNECT_MIN_NS))
+        self._dial_in(self._network.rng.between(_RECONNECT_MIN_NS // 2, _RECONNECT_MIN_NS))
 
     def close(self) -> None:
         """Closes the link permanently."""
         peer, self._closed = self._peer, True
-        self._let_go(ConnectionError("closed"))
+        self._reset(ConnectionError("closed"))
         if peer is not None and peer.process.alive:
             peer.process.later(
                 self._network.delay_ns(), peer.disconnected_by, self.transport.member_id
             )
 
-    def _let_go(self, error: OSError) -> None:
+    def _reset(self, error: OSError) -> None:
         self._peer = None
         self.serial += 1
         self.connected_at = None
         self._recent.clear()
         self._large.clear()
-        narrow = self._network.narrow_place(self._process.name, self.target_name)
+        narrow = self._network.throttle_of(self._process.name, self.target_name)
         if narrow is not None:
             narrow.clear()
         calls, self._calls = self._calls, {}
@@ -205,76 +205,78 @@ class Link:
         """Sends the messages of one loop iteration as a single batch."""
         network, params = self._network, self._network.params
         world = network.world
-        narrow = network.narrow_place(self._process.name, self.target_name)
+        narrow = network.throttle_of(self._process.name, self.target_name)
         if narrow is not None:
-            self._squeeze(messages, narrow)
+            self._send_throttled(messages, narrow)
             return
         payload: bytes = msgpack.packb([to_wire(message) for message in messages])
         if network.calm:
-            self._carry(payload)
+            self._transmit(payload)
             return
-        chance = network.chance
-        if self._under_way >= params.capacity:
+        rng = network.rng
+        if self._in_flight >= params.capacity:
             world.fire("link over capacity")
             self._process.loop.call_soon(self.transport.local.on_unreachable, self.peer_id)
             return
-        if params.reset_rate and chance.below(10_000) < params.reset_rate:
+        if params.reset_rate and rng.below(10_000) < params.reset_rate:
             world.fire("connection reset")
             self.disconnect("reset")
             return
-        if params.loss_rate and chance.below(10_000) < params.loss_rate:
+        if params.loss_rate and rng.below(10_000) < params.loss_rate:
             world.fire("message lost")
             return
-        self._carry(payload)
-        if params.double_rate and chance.below(10_000) < params.double_rate:
+        self._transmit(payload)
+        if params.double_rate and rng.below(10_000) < params.double_rate:
             world.fire("message doubled")
-            self._carry(payload)
+            self._transmit(payload)
         if params.replay_rate:
-            if self._recent and chance.below(10_000) < params.replay_rate:
+            if self._recent and rng.below(10_000) < params.replay_rate:
                 world.fire("message replayed")
-                self._carry(chance.pick(self._recent))
+                self._transmit(rng.pick(self._recent))
             self._recent.append(payload)
             del self._recent[:-_REPLAYED_FROM]
 
-    def _squeeze(self, messages: Sequence[Message], narrow: Narrow) -> None:
+    def _send_throttled(self, messages: Sequence[Message], narrow: Throttle) -> None:
         """Sends over a throttled link. As in the product, small messages overtake large ones, which
         are subject to flow control."""
         large = [message for message in messages if type(message) in outbox.LARGE]
         if len(large) < len(messages):
             small = [message for message in messages if type(message) not in outbox.LARGE]
-            self._pass(msgpack.packb([to_wire(message) for message in small]), narrow, small=True)
+            self._transmit_throttled(
+                msgpack.packb([to_wire(message) for message in small]), narrow, small=True
+            )
         if self._large.add(large, self._process.clock.now()):
             self._process.loop.call_soon(self.transport.local.on_unreachable, self.peer_id)
-        self._pour(self.serial, narrow)
+        self._drain_outbox(self.serial, narrow)
 
-    def _pour(self, serial: int, narrow: Narrow) -> None:
+    def _drain_outbox(self, serial: int, narrow: Throttle) -> None:
         """Sends queued large messages while the link's backlog is short."""
         if serial != self.serial:
             return
         while not self._large.is_empty:
-            if narrow.queue_ns >= UNDER_WAY_NS:
-                self._process.later(UNDER_WAY_NS // 2, self._pour, serial, narrow)
+            if narrow.queue_ns >= WINDOW_NS:
+                self._process.later(WINDOW_NS // 2, self._drain_outbox, serial, narrow)
                 return
             messages = self._large.take(self._process.clock.now(), narrow.window_bytes)
             if messages:
                 payload = msgpack.packb([to_wire(message) for message in messages])
-                self._pass(payload, narrow, small=False)
+                self._transmit_throttled(payload, narrow, small=False)
 
-    def _pass(self, payload: bytes, narrow: Narrow, *, small: bool) -> None:
+    def _transmit_throttled(self, payload: bytes, narrow: Throttle, *, small: bool) -> None:
         if self._network.is_cut(self._process.name, self.target_name):
             return
-        self._under_way += 1
+        self._in_flight += 1
         left_ns = narrow.passed_ns(len(payload), small=small)
         arrival_ns = left_ns + self._network.params.delay_ns[0]
         self._network.world.at(arrival_ns, self._deliver, self.serial, payload)
 
-    def _carry(self, payload: bytes) -> None:
+    def _transmit(self, payload: bytes) -> None:
         network = self._network
         pair = (self._process.name, self.target_name)
         if pair in network._cut:
             network.world.fire("message cut off")
             return
-        self._under_way += 1
+        self._in_flight += 1
         held = network._clogged.get(pair)
         if held is not None:
             network.world.fire("message held up")
@@ -293,11 +295,11 @@ class Link:
         peer = self._peer
         if serial != self.serial or peer is None:
             return
-        self._under_way -= 1
+        self._in_flight -= 1
         world, own, target = self._network.world, self._process.name, peer.process.name
         if not peer.process.alive or self._network.listening.get(target) is not peer:
             # The peer has restarted and does not know this connection.
-            self._network.carry(target, own, self._process.later, 0, self.end, serial, "reset")
+            self._network.deliver(target, own, self._process.later, 0, self.end, serial, "reset")
             return
         if (own, target) in self._network._cut:
             world.fire("message cut off")
@@ -313,28 +315,32 @@ class Link:
         response."""
         self._calls_made += 1
         number = self._calls_made
-        answer: asyncio.Future[bytes] = self._process.loop.create_future()
-        self._calls[number] = answer
+        response: asyncio.Future[bytes] = self._process.loop.create_future()
+        self._calls[number] = response
         source, target = self._process.name, self.target_name
         try:
             async with asyncio.timeout(timeout_s):
-                self._network.carry(
-                    source, target, self._asked, self.serial, number, method, payload
+                self._network.deliver(
+                    source, target, self._deliver_request, self.serial, number, method, payload
                 )
-                return await answer
+                return await response
         finally:
             self._calls.pop(number, None)
 
-    def _asked(self, serial: int, number: int, method: str, payload: bytes) -> None:
+    def _deliver_request(self, serial: int, number: int, method: str, payload: bytes) -> None:
         peer = self._peer
         if serial != self.serial or peer is None or not peer.process.alive:
             return
         if self._network.listening.get(peer.process.name) is not peer:
             return
         loop = peer.process.loop
-        loop.call_soon(lambda: loop.create_task(peer.answer(self, serial, number, method, payload)))
+        loop.call_soon(
+            lambda: loop.create_task(peer.handle_rpc(self, serial, number, method, payload))
+        )
 
-    def answered(self, serial: int, number: int, value: bytes, error: EtcdError | None) -> None:
+    def deliver_response(
+        self, serial: int, number: int, value: bytes, error: EtcdError | None
+    ) -> None:
         """Delivers a response, or drops it if the caller is no longer waiting."""
         waiting = self._calls.get(number)
         if serial == self.serial and waiting is not None and self._process.alive:

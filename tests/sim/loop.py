@@ -20,7 +20,7 @@ __all__ = ("SimLoop",)
 _CLOCK_GRAIN_S = 1e-9
 _THREAD_S = 1e-3
 _TASKS_SWEPT_AT = 256
-_PATIENCE = 50
+_CLOSE_ATTEMPTS = 50
 
 
 class SimLoop(asyncio.AbstractEventLoop):
@@ -29,20 +29,20 @@ class SimLoop(asyncio.AbstractEventLoop):
     def __init__(
         self,
         clock: Callable[[], float],
-        wanted: Callable[[], None],
+        on_scheduled: Callable[[], None],
         failed: Callable[[str, BaseException | None], None],
     ) -> None:
-        """Creates a loop. `clock()` returns seconds, `wanted()` is called when work is scheduled,
-        and `failed(what, error)` on an unhandled exception."""
+        """Creates a loop. `clock()` returns seconds, `on_scheduled()` is called when work is
+        scheduled, and `failed(what, error)` on an unhandled exception."""
         self.time = clock  # type: ignore[method-assign]
-        self._wanted = wanted
+        self._on_scheduled = on_scheduled
         self._failed = failed
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timers_made = 0
         self._tasks: list[asyncio.Task[Any]] = []
         self._sweep_tasks_at = _TASKS_SWEPT_AT
-        self._turning = False
+        self._in_iteration = False
         self.dead = False
 
     # ---- interface for the simulator
@@ -71,7 +71,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         count = len(ready)
         if not count:
             return False
-        self._turning = True
+        self._in_iteration = True
         asyncio._set_running_loop(self)
         try:
             for _ in range(count):
@@ -87,7 +87,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                     break
         finally:
             asyncio._set_running_loop(None)
-            self._turning = False
+            self._in_iteration = False
         return True
 
     def die(self) -> None:
@@ -96,7 +96,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._ready.clear()
         self._timers.clear()
 
-    def bury(self) -> None:
+    def dispose(self) -> None:
         """Closes a dead loop's tasks without warnings or side effects."""
         assert self.dead, "only a dead loop can be disposed of"
         tasks, self._tasks = self._tasks, []
@@ -107,7 +107,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             with warnings.catch_warnings():
                 # Suppress warnings about coroutines that were never awaited.
                 warnings.simplefilter("ignore", RuntimeWarning)
-                for _ in range(_PATIENCE):  # each `finally` that awaits defeats one close()
+                for _ in range(_CLOSE_ATTEMPTS):  # each `finally` that awaits defeats one close()
                     try:
                         task.get_coro().close()
                     except BaseException:
@@ -122,8 +122,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         handle = asyncio.Handle(callback, args, self, context)
         if not self.dead:
             self._ready.append(handle)
-            if not self._turning:
-                self._wanted()
+            if not self._in_iteration:
+                self._on_scheduled()
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
@@ -140,8 +140,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         if not self.dead:
             self._timers_made += 1
             heapq.heappush(self._timers, (when, self._timers_made, handle))
-            if not self._turning:
-                self._wanted()
+            if not self._in_iteration:
+                self._on_scheduled()
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
@@ -168,7 +168,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return False
 
     def is_running(self) -> bool:
-        return self._turning
+        return self._in_iteration
 
     def is_closed(self) -> bool:
         return self.dead

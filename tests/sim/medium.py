@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvstore.store.storage.limits import SECTOR_BYTES
 from tests.sim.prng import Prng
 
-__all__ = ("PAGE_BYTES", "CrashPolicy", "Image", "Inode", "Write", "kept_of")
+__all__ = ("PAGE_BYTES", "CrashPolicy", "Image", "Inode", "Write", "surviving_changes")
 
 PAGE_BYTES: Final = 4096
 _ZERO_PAGE: Final = bytes(PAGE_BYTES)
@@ -96,16 +96,16 @@ class Inode:
 
     def copy(self) -> Inode:
         """Returns an independent copy of the file."""
-        twin = Inode(self.number, self.size)
-        twin.medium_size = self.medium_size
-        twin.medium = self.medium.copy()
-        twin.older = self.older.copy()
-        twin.cache = self.cache.copy()
-        twin.dirty = self.dirty.copy()
-        twin.unsynced = self.unsynced.copy()
-        twin.image, twin.image_synced = self.image, self.image_synced
-        twin.image_damaged = self.image_damaged
-        return twin
+        clone = Inode(self.number, self.size)
+        clone.medium_size = self.medium_size
+        clone.medium = self.medium.copy()
+        clone.older = self.older.copy()
+        clone.cache = self.cache.copy()
+        clone.dirty = self.dirty.copy()
+        clone.unsynced = self.unsynced.copy()
+        clone.image, clone.image_synced = self.image, self.image_synced
+        clone.image_damaged = self.image_damaged
+        return clone
 
     def footprint_bytes(self) -> int:
         """Returns the disk space that the file uses."""
@@ -114,16 +114,16 @@ class Inode:
     def read(self, offset: int, size_bytes: int, *, durable: bool = False) -> bytes:
         """Reads through the page cache, or directly from the medium if `durable` is set."""
         end = min(offset + size_bytes, self.medium_size if durable else self.size)
-        pieces = []
+        chunks = []
         while offset < end:
             number, at = divmod(offset, PAGE_BYTES)
             page = None if durable else self.cache.get(number)
             if page is None:
                 page = self.medium.get(number, _ZERO_PAGE)
-            piece = page[at : at + end - offset] if at or end - offset < PAGE_BYTES else page
-            pieces.append(piece)
-            offset += len(piece)
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+            chunk = page[at : at + end - offset] if at or end - offset < PAGE_BYTES else page
+            chunks.append(chunk)
+            offset += len(chunk)
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def write(self, offset: int, data: bytes) -> None:
         """Writes to the page cache only."""
@@ -151,26 +151,26 @@ class Inode:
 
     def drop_cache(self) -> int:
         """Evicts falsely clean pages and returns their number."""
-        lies = [number for number in self.cache if number not in self.dirty]
-        for number in lies:
+        falsely_clean = [number for number in self.cache if number not in self.dirty]
+        for number in falsely_clean:
             del self.cache[number]
-        return len(lies)
+        return len(falsely_clean)
 
     def power_loss(self, policy: CrashPolicy, prng: Prng, fired: Counter[str]) -> None:
         """Persists the unsynced writes that `policy` retains, and clears the cache."""
         if self.unsynced:
-            kept = kept_of(self.unsynced, policy, prng)
-            fired["write lost"] += len(self.unsynced) - len(kept)
-            if kept != self.unsynced[: len(kept)]:
+            surviving = surviving_changes(self.unsynced, policy, prng)
+            fired["write lost"] += len(self.unsynced) - len(surviving)
+            if surviving != self.unsynced[: len(surviving)]:
                 fired["writes reordered"] += 1
-            self._put_on_medium(_broken(kept, policy, prng, fired))
+            self._put_on_medium(_with_lost_sectors(surviving, policy, prng, fired))
             self.unsynced.clear()
         self.cache.clear()
         self.dirty.clear()
         self.size = self.medium_size
         self._lose_image(policy, prng, fired)
 
-    def damage(self, offset: int, data: bytes) -> bool:
+    def corrupt(self, offset: int, data: bytes) -> bool:
         """Overwrites bytes directly on the medium. Returns False if they were already equal."""
         data = data[: max(0, self.medium_size - offset)]
         if self.read(offset, len(data), durable=True) == data:
@@ -221,7 +221,7 @@ class Inode:
         self.image_synced = self.image
 
 
-def kept_of(changes: list[Any], policy: CrashPolicy, prng: Prng) -> list[Any]:
+def surviving_changes(changes: list[Any], policy: CrashPolicy, prng: Prng) -> list[Any]:
     """Returns the unsynced changes that survive under `policy`, in order."""
     if policy is CrashPolicy.DROP_ALL:
         return []
@@ -232,54 +232,56 @@ def kept_of(changes: list[Any], policy: CrashPolicy, prng: Prng) -> list[Any]:
     return changes
 
 
-def _broken(kept: list[Write], policy: CrashPolicy, prng: Prng, fired: Counter[str]) -> list[Write]:
+def _with_lost_sectors(
+    surviving: list[Write], policy: CrashPolicy, prng: Prng, fired: Counter[str]
+) -> list[Write]:
     """Returns the writes with some sectors lost, according to `policy`."""
     if policy is CrashPolicy.KEEP_SUBSET:
         return [
-            piece
-            for write in kept
-            for piece in (_some_sectors(write, prng, fired) if prng.chance(1, 2) else [write])
+            chunk
+            for write in surviving
+            for chunk in (_some_sectors(write, prng, fired) if prng.chance(1, 2) else [write])
         ]
-    if policy is CrashPolicy.TEAR_LAST and kept and kept[-1].data:
-        *before, last = kept
+    if policy is CrashPolicy.TEAR_LAST and surviving and surviving[-1].data:
+        *before, last = surviving
         sectors = _sectors(last)
         fired["write torn"] += 1
         size = [Write(last.end, b"")] if prng.chance(1, 2) else []
         return before + size + sectors[: prng.below(len(sectors))]
     if policy is CrashPolicy.ZERO_SECTOR:
-        written = [number for number, write in enumerate(kept) if write.data]
+        written = [number for number, write in enumerate(surviving) if write.data]
         if written:
             number = prng.pick(written)
-            sectors = _sectors(kept[number])
+            sectors = _sectors(surviving[number])
             lost = sectors.pop(prng.below(len(sectors)))
             fired["sector lost"] += 1
             return [
-                *kept[:number],
-                Write(kept[number].end, b""),
+                *surviving[:number],
+                Write(surviving[number].end, b""),
                 *sectors,
                 Write(lost.offset, bytes(len(lost.data))),
-                *kept[number + 1 :],
+                *surviving[number + 1 :],
             ]
-    return kept
+    return surviving
 
 
 def _some_sectors(write: Write, prng: Prng, fired: Counter[str]) -> list[Write]:
     sectors = _sectors(write)
-    kept = [sector for sector in sectors if prng.chance(1, 2)]
-    if len(kept) < len(sectors):
+    surviving = [sector for sector in sectors if prng.chance(1, 2)]
+    if len(surviving) < len(sectors):
         fired["write torn"] += 1
-    return kept
+    return surviving
 
 
 def _sectors(write: Write) -> list[Write]:
     """Splits a write at sector boundaries."""
-    pieces = []
+    chunks = []
     at = write.offset
     while at < write.end:
         end = min(at // SECTOR_BYTES * SECTOR_BYTES + SECTOR_BYTES, write.end)
-        pieces.append(Write(at, write.data[at - write.offset : end - write.offset]))
+        chunks.append(Write(at, write.data[at - write.offset : end - write.offset]))
         at = end
-    return pieces
+    return chunks
 
 
 def _pages_with(offset: int, data: bytes, *layers: Pages) -> list[tuple[int, bytes]]:
@@ -288,14 +290,14 @@ def _pages_with(offset: int, data: bytes, *layers: Pages) -> list[tuple[int, byt
     done = 0
     while done < len(data):
         number, at = divmod(offset + done, PAGE_BYTES)
-        piece = data[done : done + PAGE_BYTES - at]
-        if len(piece) < PAGE_BYTES:
+        chunk = data[done : done + PAGE_BYTES - at]
+        if len(chunk) < PAGE_BYTES:
             page = _ZERO_PAGE
             for layer in layers:
                 if number in layer:
                     page = layer[number]
                     break
-            piece = page[:at] + piece + page[at + len(piece) :]
-        result.append((number, piece))
+            chunk = page[:at] + chunk + page[at + len(chunk) :]
+        result.append((number, chunk))
         done += min(PAGE_BYTES - at, len(data) - done)
     return result

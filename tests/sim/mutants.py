@@ -2,7 +2,7 @@
 
 Many occurred in real systems: etcd, Redis-Raft, hashicorp/raft and openraft, and from M21 on,
 registries such as Eureka and Consul. Each mutant patches a few product functions for the duration
-of a seed. `MUTANTS` lists them by number, and `planted` injects one.
+of a seed. `MUTANTS` lists them by number, and `injected` injects one.
 """
 
 from __future__ import annotations
@@ -13,30 +13,30 @@ from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.base.entrances import Kept
+from kvstore.base.entrances import ReservedFiles
 from kvstore.doors.dns.responder import Responder
 from kvstore.doors.grpc.services.watch import WatchService
-from kvstore.registry.catalog import Entry as InstanceEntry
-from kvstore.registry.expiry import Keeper
+from kvstore.registry.catalog import CatalogEntry as InstanceEntry
+from kvstore.registry.expiry import ExpiryManager
 from kvstore.registry.feeds import Feed
-from kvstore.registry.guard import Guard
+from kvstore.registry.guard import SelfPreservation
 from kvstore.store.machine import compaction, handlers, machine
-from kvstore.store.machine.auth.asker import Asker, Proof
+from kvstore.store.machine.auth.asker import AuthMethod, Principal
 from kvstore.store.machine.auth.state import AuthState
 from kvstore.store.machine.command import CommandKind, read_expiry
-from kvstore.store.machine.draft import Draft
+from kvstore.store.machine.draft import PendingState
 from kvstore.store.machine.leases import expire
 from kvstore.store.machine.meta import save_state
 from kvstore.store.machine.tables import LEASE_KEYS, Version, lease_id
-from kvstore.store.node.admission import Newcomers
+from kvstore.store.node.admission import JoinChecker
 from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.data.free_space import DiskSpace
+from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.member_news import MemberNews
+from kvstore.store.node.member_news import MembershipPropagation
 from kvstore.store.node.node import Node
-from kvstore.store.node.transport import Place, Standing
+from kvstore.store.node.transport import JoinState, JoinStatus
 from kvstore.store.storage import wal, wal_scan
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.store import WriteTxn
 from kvstore.store.storage.wal import WalBatch
 from kvstore.store.storage.wal_writer import SegmentWriter
@@ -51,7 +51,7 @@ from raft.state import State
 from raft.types import Entry
 from tests.golden import test_raft_mutants as traces
 
-__all__ = ("MUTANTS", "Mutant", "planted")
+__all__ = ("MUTANTS", "Mutant", "injected")
 
 Patches = list[AbstractContextManager[Any]]
 
@@ -81,7 +81,7 @@ def _mutant(
 
 
 @contextmanager
-def planted(number: str) -> Iterator[None]:
+def injected(number: str) -> Iterator[None]:
     """Injects the mutant for the duration of the context."""
     with ExitStack() as stack:
         for context in MUTANTS[number].build():
@@ -104,8 +104,8 @@ for _number, _title, _build in (
     ("M4", "allows two concurrent membership changes", traces.accepts_two_changes),
     ("M5", "campaigns with a change unapplied", traces.campaigns_with_an_unapplied_change),
     ("M6", "accepts a read confirmation from any round", traces.counts_confirmations_of_any_round),
-    ("M7", "sends its vote before the sync", traces.sends_promises_at_once),
-    ("M12", "a learner rejects vote requests", traces.learner_refuses_votes),
+    ("M7", "sends its vote before the sync", traces.sends_replies_before_persisting),
+    ("M12", "a learner rejects vote requests", traces.learner_ignores_vote_requests),
     ("M20", "accepts append replies from any term", traces.counts_acknowledgements_of_any_term),
 ):
     _mutant(_number, _title)(_build)
@@ -125,7 +125,7 @@ def _term_after_entries() -> Patches:
 
 
 @_mutant("M9", "truncates a corrupt log")
-def _truncates_damage() -> Patches:
+def _truncates_corruption() -> Patches:
     scan = wal_scan.scan_log
 
     def scan_log(*args: Any, applied: int = 0, **more: Any) -> Any:
@@ -150,7 +150,7 @@ def _retries_fsync() -> Patches:
     def again(self: SegmentWriter) -> None:
         try:
             sync(self)
-        except DiskFailed:
+        except DiskError:
             sync(self)
 
     return [patch.object(SegmentWriter, "sync", again)]
@@ -158,7 +158,7 @@ def _retries_fsync() -> Patches:
 
 @_mutant("M11", "the applied index is written after the data", "short")
 def _applied_index_lags() -> Patches:
-    def seal(self: machine.Machine, draft: Draft) -> bool:
+    def seal(self: machine.StateMachine, draft: PendingState) -> bool:
         before, after = self._state, draft.final_state()
         if after.applied_index == before.applied_index:
             return False
@@ -170,7 +170,7 @@ def _applied_index_lags() -> Patches:
         save_state(draft.txn, before, stored)
         return True
 
-    return [patch.object(machine.Machine, "seal", seal)]
+    return [patch.object(machine.StateMachine, "prepare_commit", seal)]
 
 
 @_mutant("M13", "installs a snapshot that is older than its log")
@@ -190,7 +190,7 @@ def _takes_older_snapshots() -> Patches:
 
 
 @_mutant("M14", "watches replay their history after a snapshot is installed")
-def _watches_begin_anew() -> Patches:
+def _watches_replay() -> Patches:
     restored = WatchHub.restored
 
     def again(self: WatchHub) -> None:
@@ -203,10 +203,10 @@ def _watches_begin_anew() -> Patches:
 
 
 @_mutant("M15", "a progress notification overtakes events")
-def _marks_overtake() -> Patches:
+def _progress_overtakes_events() -> Patches:
     def progress(self: WatchStream) -> None:
         if self._watchers:
-            self.push_answer(encoding.progress(self._hub.header(self._hub.current)))
+            self.push_control(encoding.progress(self._hub.header(self._hub.current)))
 
     return [patch.object(WatchStream, "_progress", progress)]
 
@@ -221,7 +221,7 @@ def _compaction_takes_too_much() -> Patches:
 
 @_mutant("M17", "applies an expiry proposed by a former leader")
 def _honours_old_expiries() -> Patches:
-    def lease_expire(draft: Draft, payload: bytes) -> Any:
+    def lease_expire(draft: PendingState, payload: bytes) -> Any:
         yield from expire(draft, read_expiry(payload)[1])
         return b""
 
@@ -230,14 +230,16 @@ def _honours_old_expiries() -> Patches:
 
 @_mutant("M18", "a key is deleted with its previous lease")
 def _keys_stay_on_old_leases() -> Patches:
-    put = Draft.put
+    put = PendingState.put
 
-    def and_stay(self: Draft, key: bytes, value: bytes, lease: int, before: Version | None) -> None:
+    def keep_old_lease(
+        self: PendingState, key: bytes, value: bytes, lease: int, before: Version | None
+    ) -> None:
         put(self, key, value, lease, before)
         if before is not None and before.lease and before.lease != lease:
             self.txn.put(LEASE_KEYS, lease_id(before.lease) + key, b"")
 
-    return [patch.object(Draft, "put", and_stay)]
+    return [patch.object(PendingState, "put", keep_old_lease)]
 
 
 @_mutant("M19", "half of the voters form a quorum")
@@ -256,8 +258,8 @@ def _half_is_enough() -> Patches:
 
 
 @_mutant("M21", "instance expiry uses the wall clock")
-def _keeps_by_the_wall_clock() -> Patches:
-    tick = Keeper._tick
+def _expires_by_wall_clock() -> Patches:
+    tick = ExpiryManager._tick
 
     def by_the_wall(self: Any) -> None:
         wall_s = self._node.wall_ms() / 1000
@@ -265,12 +267,12 @@ def _keeps_by_the_wall_clock() -> Patches:
         with patch.object(self._node, "lease_clock", lambda: wall_s + self._apart_s):
             tick(self)
 
-    return [patch.object(Keeper, "_tick", by_the_wall)]
+    return [patch.object(ExpiryManager, "_tick", by_the_wall)]
 
 
 @_mutant("M22", "a new leader does not reset instance TTLs")
 def _new_leaders_do_not_renew() -> Patches:
-    track = Keeper._track
+    track = ExpiryManager._track
 
     def long_silent(self: Any, entry: InstanceEntry) -> None:
         lived_s = entry.instance.ttl_s if self._preparing and entry.instance is not None else 0
@@ -278,86 +280,86 @@ def _new_leaders_do_not_renew() -> Patches:
         with patch.object(self._node, "lease_clock", lambda: now):
             track(self, entry)
 
-    return [patch.object(Keeper, "_track", long_silent)]
+    return [patch.object(ExpiryManager, "_track", long_silent)]
 
 
 @_mutant("M23", "a registry feed occasionally drops a change")
 def _feeds_drop_changes() -> Patches:
-    told, heard = Feed._told, [0]
+    original, calls = Feed._on_catalog_change, [0]
 
-    def forgetful(self: Any, deltas: Any) -> None:
+    def lossy(self: Any, deltas: Any) -> None:
         if deltas is not None:
-            heard[0] += 1
-            if heard[0] % 20 == 0:
+            calls[0] += 1
+            if calls[0] % 20 == 0:
                 return
-        told(self, deltas)
+        original(self, deltas)
 
-    return [patch.object(Feed, "_told", forgetful)]
+    return [patch.object(Feed, "_on_catalog_change", lossy)]
 
 
 @_mutant("M24", "self-preservation is reported but not enforced")
-def _guards_do_not_hold() -> Patches:
+def _self_preservation_not_enforced() -> Patches:
     return [
-        patch.object(Guard, "__contains__", lambda self, instance: False),
+        patch.object(SelfPreservation, "__contains__", lambda self, instance: False),
         patch("kvstore.registry.liveness.Liveness.hold", lambda self, leases: None),
     ]
 
 
 @_mutant("M25", "the DNS cache is never invalidated")
-def _dns_never_forgets() -> Patches:
+def _dns_cache_never_invalidated() -> Patches:
     return [patch.object(Responder, "_revision", lambda self, basis: 0)]
 
 
 @_mutant("M26", "in-flight writes are proposed again as soon as the leader changes")
 def _proposes_again_too_soon() -> Patches:
     """Proposes again without waiting for the log to show the outcome."""
-    follow = MemberCore._follow_raft
+    follow = MemberCore._sync_with_raft
 
     def follow_raft(self: MemberCore) -> None:
         follow(self)
-        self.proposals.outlive(self.raft.term)
+        self.proposals.requeue_lost(self.raft.term)
 
-    return [patch.object(MemberCore, "_follow_raft", follow_raft)]
+    return [patch.object(MemberCore, "_sync_with_raft", follow_raft)]
 
 
 @_mutant("M27", "a login remains valid after a password change", "users")
 def _logins_outlive_passwords() -> Patches:
-    judge = AuthState._judge
+    judge = AuthState._resolve
 
-    def for_ever(self: AuthState, asker: Asker) -> Any:
-        if asker.proof is Proof.LOGIN and asker.user in self.users:
-            asker = Asker(Proof.CERTIFICATE, asker.user)
-        return judge(self, asker)
+    def never_expires(self: AuthState, principal: Principal) -> Any:
+        if principal.method is AuthMethod.LOGIN and principal.user in self.users:
+            principal = Principal(AuthMethod.CERTIFICATE, principal.user)
+        return judge(self, principal)
 
-    return [patch.object(AuthState, "_judge", for_ever)]
+    return [patch.object(AuthState, "_resolve", never_expires)]
 
 
 @_mutant("M28", "a read is authorized before the member has caught up", "users")
 def _reads_are_permitted_too_soon() -> Patches:
     range_response = Node.range_response
 
-    def permitted_at_once(self: Node, request: Any, done: Any, caller: Any = None) -> None:
-        self.users.permit_range(caller.asker, request.key, request.range_end)
+    def authorize_early(self: Node, request: Any, done: Any, caller: Any = None) -> None:
+        self.users.permit_range(caller.principal, request.key, request.range_end)
         range_response(self, request, done)
 
-    return [patch.object(Node, "range_response", permitted_at_once)]
+    return [patch.object(Node, "range_response", authorize_early)]
 
 
 @_mutant("M29", "a watch continues after its permission is revoked", "users")
 def _watches_go_on() -> Patches:
-    return [patch.object(WatchService, "_check_again", lambda self: None)]
+    return [patch.object(WatchService, "_reauthorize_all", lambda self: None)]
 
 
 @_mutant("M30", "a hung disk is not detected", "edges")
 def _hung_disks_go_unnoticed() -> Patches:
     return [
         patch.object(State, "disk_hangs", property(lambda self: False)),
-        patch.object(DiskSpace, "_hangs", lambda self: False),
+        patch.object(DiskMonitor, "_is_stalled", lambda self: False),
     ]
 
 
 @_mutant("M31", "a store is trusted after its page cache was lost", "edges")
-def _believes_any_store() -> Patches:
+def _trusts_any_store() -> Patches:
     def store_trusted(self: MemberFiles) -> bool:
         return self._disk.exists(self._layout.store)
 
@@ -365,8 +367,8 @@ def _believes_any_store() -> Patches:
 
 
 @_mutant("M32", "clients can exhaust all file descriptors", "edges")
-def _keeps_no_files_back() -> Patches:
-    return [patch("tests.sim.hardware.kept_back", lambda limit: Kept(0, 0))]
+def _reserves_no_descriptors() -> Patches:
+    return [patch("tests.sim.hardware.kept_back", lambda limit: ReservedFiles(0, 0))]
 
 
 @_mutant("M33", "heartbeats queue behind client writes", "edges")
@@ -376,10 +378,10 @@ def _sends_all_on_one_connection() -> Patches:
 
 @_mutant("M34", "the minimum lease TTL depends on each member's flags", "edges")
 def _leases_follow_settings() -> Patches:
-    def shortest(draft: Draft, request: bytes) -> int:
+    def shortest(draft: PendingState, request: bytes) -> int:
         return draft.config.min_lease_ttl_s
 
-    return [patch("kvstore.store.machine.leases.shortest_to_grant", shortest)]
+    return [patch("kvstore.store.machine.leases.min_grant_ttl", shortest)]
 
 
 @_mutant("M35", "a removed member exits before the others learn of its removal", "edges")
@@ -387,28 +389,28 @@ def _leaves_too_soon() -> Patches:
     async def nothing(*_: Any) -> None:
         """Skips membership propagation."""
 
-    async def at_once(self: MemberNews) -> bool:
+    async def immediately(self: MembershipPropagation) -> bool:
         return True
 
     return [
         patch("raft.membership.is_on_disk", lambda state: True),
-        patch.object(MemberNews, "_most_do_without", at_once),
-        patch.object(MemberNews, "ask_without_leader", nothing),
-        patch.object(MemberNews, "spread", nothing),
+        patch.object(MembershipPropagation, "_majority_excludes_self", immediately),
+        patch.object(MembershipPropagation, "resolve_without_leader", nothing),
+        patch.object(MembershipPropagation, "wait_for_majority", nothing),
     ]
 
 
 @_mutant("M36", "a restored cluster reuses the old cluster's IDs", "disasters")
 def _restores_old_ids() -> Patches:
-    return [patch("kvstore.store.node.data.restore._history", lambda *_: "")]
+    return [patch("kvstore.store.node.data.restore._state_digest", lambda *_: "")]
 
 
 @_mutant("M37", "a member that lost its disk restarts empty under its old ID", "edges")
-def _forgets_who_has_run() -> Patches:
-    async def place(self: Newcomers, asker: int) -> Place:
-        return Place(Standing.EMPTY)
+def _restarts_empty_member() -> Patches:
+    async def place(self: JoinChecker, requester_id: int) -> JoinStatus:
+        return JoinStatus(JoinState.EMPTY)
 
-    return [patch.object(Newcomers, "place", place)]
+    return [patch.object(JoinChecker, "join_status", place)]
 
 
 @_mutant("M38", "--force-new-cluster takes effect at every start", "disasters")
@@ -417,8 +419,8 @@ def _always_obeys_force() -> Patches:
         return False
 
     return [
-        patch.object(MemberFiles, "has_obeyed_force", lambda self: False),
-        patch("kvstore.store.node.data.force_new_cluster._Others.have_leader", have_leader),
+        patch.object(MemberFiles, "was_forced", lambda self: False),
+        patch("kvstore.store.node.data.force_new_cluster._LeaderProbe.finds_leader", have_leader),
     ]
 
 
@@ -452,7 +454,7 @@ def _saves_stale_backups() -> Patches:
 @_mutant("M42", "the leader leaves a learner with its relay, however slow the relay is", "learners")
 def _learners_keep_slow_sources() -> Patches:
     def got_from_others(state: State, progress: Any, *_: Any) -> None:
-        progress.helped_until = state.ticks + state.config.election_ticks
+        progress.relayed_until = state.ticks + state.config.election_ticks
 
     return [patch.object(replication, "got_from_others", got_from_others)]
 

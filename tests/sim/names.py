@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.sim.medium import CrashPolicy, Inode, kept_of
+from tests.sim.medium import CrashPolicy, Inode, surviving_changes
 from tests.sim.prng import Prng
 
-__all__ = ("Names",)
+__all__ = ("DirectoryTree",)
 
 Node = Inode | None
 """A file, or None for a directory."""
@@ -30,52 +30,52 @@ class _Change(NamedTuple):
     inode: Node = None
 
 
-class Names:
+class DirectoryTree:
     """The directory tree of one disk."""
 
     def __init__(self) -> None:
-        self._seen: Tree = {root: {} for root in _ROOTS}
+        self._visible: Tree = {root: {} for root in _ROOTS}
         self._durable: Tree = {root: {} for root in _ROOTS}
         self._pending: list[_Change] = []
 
-    def copy(self, twin_of: Callable[[Inode], Inode]) -> Names:
+    def copy(self, clone_of: Callable[[Inode], Inode]) -> DirectoryTree:
         """Returns a copy of the tree that refers to the files of a copied disk."""
 
-        def twin(tree: Tree) -> Tree:
+        def clone(tree: Tree) -> Tree:
             return {
                 directory: {
-                    name: None if node is None else twin_of(node) for name, node in names.items()
+                    name: None if node is None else clone_of(node) for name, node in names.items()
                 }
                 for directory, names in tree.items()
             }
 
-        names = Names()
-        names._seen, names._durable = twin(self._seen), twin(self._durable)
+        names = DirectoryTree()
+        names._visible, names._durable = clone(self._visible), clone(self._durable)
         names._pending = [
-            change if change.inode is None else change._replace(inode=twin_of(change.inode))
+            change if change.inode is None else change._replace(inode=clone_of(change.inode))
             for change in self._pending
         ]
         return names
 
     def find(self, path: Path, *, durable: bool = False) -> Inode | None:
         """Returns the file at `path`, if any."""
-        tree = self._durable if durable else self._seen
+        tree = self._durable if durable else self._visible
         return tree.get(str(path.parent), {}).get(path.name)
 
     def exists(self, path: Path, *, durable: bool = False) -> bool:
         """Returns whether a file or directory exists at `path`."""
-        tree = self._durable if durable else self._seen
+        tree = self._durable if durable else self._visible
         return str(path) in tree or path.name in tree.get(str(path.parent), {})
 
     def list(self, directory: Path, *, durable: bool = False) -> list[str]:
         """Returns the sorted names in a directory."""
-        tree = self._durable if durable else self._seen
+        tree = self._durable if durable else self._visible
         return sorted(tree.get(str(directory), {}))
 
     def files(self) -> Iterator[Inode]:
         """Returns an iterator over the distinct visible files."""
         seen: dict[int, Inode] = {}
-        for names in self._seen.values():
+        for names in self._visible.values():
             for node in names.values():
                 if node is not None:
                     seen[node.number] = node
@@ -83,9 +83,9 @@ class Names:
 
     def paths(self) -> Iterator[tuple[str, Inode]]:
         """Yields every visible (path, file) in path order."""
-        for directory in sorted(self._seen):
-            for name in sorted(self._seen[directory]):
-                node = self._seen[directory][name]
+        for directory in sorted(self._visible):
+            for name in sorted(self._visible[directory]):
+                node = self._visible[directory][name]
                 if node is not None:
                     yield f"{directory.rstrip('/')}/{name}", node
 
@@ -99,7 +99,7 @@ class Names:
 
     def link(self, path: Path, node: Node) -> None:
         """Creates a file, or a directory if `node` is None."""
-        assert str(path.parent) in self._seen, f"directory {path.parent} does not exist"
+        assert str(path.parent) in self._visible, f"directory {path.parent} does not exist"
         self._change(_Change("link", str(path.parent), path.name, inode=node))
 
     def rename(self, source: Path, target: Path) -> None:
@@ -113,10 +113,10 @@ class Names:
 
     def sync(self, directory: Path) -> None:
         """Makes the names in one directory durable."""
-        wanted = str(directory)
+        target = str(directory)
         left = []
         for change in self._pending:
-            if change.directory == wanted:
+            if change.directory == target:
                 _apply(self._durable, change)
             else:
                 left.append(change)
@@ -125,9 +125,9 @@ class Names:
     def power_loss(self, policy: CrashPolicy, prng: Prng, fired: Counter[str]) -> None:
         """Retains the durable names and the unsynced changes that `policy` keeps."""
         if self._pending:
-            kept = kept_of(self._pending, policy, prng)
-            fired["name change lost"] += len(self._pending) - len(kept)
-            for change in kept:
+            surviving = surviving_changes(self._pending, policy, prng)
+            fired["name change lost"] += len(self._pending) - len(surviving)
+            for change in surviving:
                 _apply(self._durable, change)
             self._pending = []
         reached = list(_ROOTS)
@@ -135,10 +135,10 @@ class Names:
             names = self._durable[directory]
             reached += [_below(directory, name) for name, node in names.items() if node is None]
         self._durable = {directory: self._durable[directory] for directory in reached}
-        self._seen = {directory: names.copy() for directory, names in self._durable.items()}
+        self._visible = {directory: names.copy() for directory, names in self._durable.items()}
 
     def _change(self, change: _Change) -> None:
-        _apply(self._seen, change)
+        _apply(self._visible, change)
         self._pending.append(change)
 
 

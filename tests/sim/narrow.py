@@ -8,24 +8,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from kvstore.store.peers.limits import UNDER_WAY_S
+from kvstore.store.peers.limits import TARGET_DELAY_S
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("UNDER_WAY_NS", "Narrow")
+__all__ = ("WINDOW_NS", "Throttle")
 
 _SECOND: Final = 1_000_000_000
-UNDER_WAY_NS: Final = int(UNDER_WAY_S * _SECOND)
+WINDOW_NS: Final = int(TARGET_DELAY_S * _SECOND)
 
 
-class Narrow:
+class Throttle:
     """One direction of a throttled link."""
 
     def __init__(self, world: World, bytes_per_s: int) -> None:
         self._world = world
         self._bytes_per_s = bytes_per_s
-        self.window_bytes = int(bytes_per_s * UNDER_WAY_S)
+        self.window_bytes = int(bytes_per_s * TARGET_DELAY_S)
         """The maximum number of bytes of large messages in flight."""
         self._small_ns = 0
         self._large_ns = 0
@@ -39,7 +39,7 @@ class Narrow:
     @property
     def small_wait_ns(self) -> int:
         """The queuing delay for a small message."""
-        return max(0, self._small_ns - self._world.now_ns) + min(self.queue_ns, UNDER_WAY_NS)
+        return max(0, self._small_ns - self._world.now_ns) + min(self.queue_ns, WINDOW_NS)
 
     def clear(self) -> None:
         """Drops everything in flight."""
@@ -53,7 +53,7 @@ class Narrow:
         if not small:
             self._large_ns = max(self._large_ns, self._small_ns, now_ns) + takes_ns
             return self._large_ns
-        wait_ns = min(self.queue_ns, UNDER_WAY_NS)
+        wait_ns = min(self.queue_ns, WINDOW_NS)
         self._small_ns = max(self._small_ns, now_ns) + takes_ns
         self._large_ns = max(self._large_ns, now_ns) + takes_ns
         return self._small_ns + wait_ns

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.errors import Code, EtcdError
 from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster, LocalMember
+from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
 from kvstore.store.peers.limits import FORMER_PEERS_WAIT_S, QUERY_TIMEOUT_S
 from kvstore.store.peers.wire import FrameReader, cluster_frame, read_cluster, unpack
 from raft.messages import InstallSnapshot, Message
 from tests.sim.link import Link, settle
-from tests.sim.narrow import Narrow
+from tests.sim.narrow import Throttle
 from tests.sim.prng import Prng
 from tests.sim.streams import Transfers
 from tests.sim.world import MS, World
@@ -61,7 +61,7 @@ class SimNetwork:
     def __init__(self, world: World, params: NetworkParams) -> None:
         self.world = world
         self.params = params
-        self.chance: Prng = world.prng.fork("network")
+        self.rng: Prng = world.prng.fork("network")
         self.at_url: dict[str, Process] = {}
         self.listening: dict[str, SimTransport] = {}
         """Listening transports by process name."""
@@ -73,7 +73,7 @@ class SimNetwork:
         """The number of active faults that partition each direction."""
         self._clogged: dict[tuple[str, str], list[tuple[Callable[..., None], tuple[Any, ...]]]] = {}
         """The deferred deliveries in each clogged direction."""
-        self._narrow: dict[tuple[str, str], Narrow] = {}
+        self._throttles: dict[tuple[str, str], Throttle] = {}
         self.transfers = Transfers(self)
 
     def of(self, process: Process) -> _ProcessNetwork:
@@ -87,7 +87,7 @@ class SimNetwork:
         pair = (source, target)
         self._cut[pair] = self._cut.get(pair, 0) + 1
 
-    def mend(self, source: str, target: str) -> None:
+    def uncut(self, source: str, target: str) -> None:
         """Undoes one call to `cut`."""
         pair = (source, target)
         left = self._cut.get(pair, 0) - 1
@@ -117,12 +117,12 @@ class SimNetwork:
             self.world.fire("connection reset")
             link.disconnect("reset")
 
-    def narrow(self, source: str, target: str, bytes_per_s: int) -> None:
+    def throttle(self, source: str, target: str, bytes_per_s: int) -> None:
         """Limits the bandwidth in one direction. 0 removes the limit."""
         if bytes_per_s:
-            self._narrow[source, target] = Narrow(self.world, bytes_per_s)
+            self._throttles[source, target] = Throttle(self.world, bytes_per_s)
         else:
-            self._narrow.pop((source, target), None)
+            self._throttles.pop((source, target), None)
 
     def heal(self, names: Sequence[str]) -> None:
         """Removes all partitions and clogs between these members."""
@@ -147,20 +147,20 @@ class SimNetwork:
 
     # ---- delivery
 
-    def narrow_place(self, source: str, target: str) -> Narrow | None:
+    def throttle_of(self, source: str, target: str) -> Throttle | None:
         """Returns the throttle for this direction, if any."""
-        return self._narrow.get((source, target))
+        return self._throttles.get((source, target))
 
     def delay_ns(self) -> int:
         """Returns a random delay for one message between members."""
         params = self.params
-        chance = self.chance
-        if not self.calm and params.slow_rate and chance.below(10_000) < params.slow_rate:
+        rng = self.rng
+        if not self.calm and params.slow_rate and rng.below(10_000) < params.slow_rate:
             self.world.fire("message slow")
-            return chance.between(params.delay_ns[0], params.slow_ns)
-        return chance.between(*params.delay_ns)
+            return rng.between(params.delay_ns[0], params.slow_ns)
+        return rng.between(*params.delay_ns)
 
-    def carry(self, source: str, target: str, event: Callable[..., None], *args: Any) -> bool:
+    def deliver(self, source: str, target: str, event: Callable[..., None], *args: Any) -> bool:
         """Calls `event` at the target after a delay. Returns False if the direction is blocked."""
         if (source, target) in self._cut:
             return False
@@ -183,44 +183,44 @@ class _ProcessNetwork:
     def connect(self, local: LocalMember) -> SimTransport:
         return SimTransport(self._network, self._process, local)
 
-    async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> _WaitingPort:
+    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> _WaitingPort:
         """Opens the peer port of a process that has not finished starting."""
-        return _WaitingPort(self._network, self._process, answer)
+        return _WaitingPort(self._network, self._process, respond)
 
-    async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
+    async def fetch_cluster(self, url: str, requester_id: int = MEMBERS_QUERY) -> Cluster:
         """Requests the cluster's membership from a peer URL. Raises OSError or TimeoutError."""
         network, process = self._network, self._process
-        answer: asyncio.Future[bytes] = process.loop.create_future()
+        response: asyncio.Future[bytes] = process.loop.create_future()
         target = network.at_url.get(url)
         name = target.name if target is not None else ""
 
-        def asked() -> None:
+        def on_request() -> None:
             listener = network.listening.get(name) or network.waiting.get(name)
             if listener is None or listener.process.paused:
                 if listener is None:
-                    network.carry(name, process.name, process.later, 0, refused)
+                    network.deliver(name, process.name, process.later, 0, refused)
                 return
             loop = listener.process.loop
-            loop.call_soon(lambda: loop.create_task(told(listener)))
+            loop.call_soon(lambda: loop.create_task(respond(listener)))
 
-        async def told(listener: SimTransport | _WaitingPort) -> None:
-            cluster = await listener.cluster(asker)
+        async def respond(listener: SimTransport | _WaitingPort) -> None:
+            cluster = await listener.cluster(requester_id)
             if cluster is None:
-                network.carry(name, process.name, process.later, 0, refused)
+                network.deliver(name, process.name, process.later, 0, refused)
             else:
-                packed = cluster_frame(cluster)
-                network.carry(name, process.name, process.later, 0, answered, packed)
+                encoded = cluster_frame(cluster)
+                network.deliver(name, process.name, process.later, 0, on_response, encoded)
 
-        def answered(packed: bytes) -> None:
-            process.loop.call_soon(settle, answer, packed, None)
+        def on_response(encoded: bytes) -> None:
+            process.loop.call_soon(settle, response, encoded, None)
 
         def refused() -> None:
-            process.loop.call_soon(settle, answer, b"", ConnectionRefusedError(_REFUSED_DIAL))
+            process.loop.call_soon(settle, response, b"", ConnectionRefusedError(_REFUSED_DIAL))
 
-        network.carry(process.name, name, asked)
+        network.deliver(process.name, name, on_request)
         async with asyncio.timeout(QUERY_TIMEOUT_S):
-            packed = await answer
-        (frame,) = FrameReader(len(packed)).feed(packed)
+            encoded = await response
+        (frame,) = FrameReader(len(encoded)).feed(encoded)
         return read_cluster(unpack(frame)[1])
 
 
@@ -247,9 +247,9 @@ class _WaitingPort:
         await asyncio.sleep(FORMER_PEERS_WAIT_S)
         return self._dialers.get((cluster_id, member_id))
 
-    async def cluster(self, asker: int) -> Cluster | None:
+    async def cluster(self, requester_id: int) -> Cluster | None:
         """Returns the response to a cluster query, or None for discovery and leader queries."""
-        return None if asker in (ANYBODY, WHO_LEADS) else self._answer(asker)
+        return None if requester_id in (MEMBERS_QUERY, LEADER_QUERY) else self._answer(requester_id)
 
     async def stop(self) -> None:
         """Closes the port."""
@@ -266,7 +266,7 @@ class SimTransport:
         self.local = local
         self.member_id = local.member_id
         self.links: dict[int, Link] = {}
-        self.strangers: dict[int, Link] = {}
+        self.unknown_peers: dict[int, Link] = {}
         self._left: dict[int, None] = {}
 
     # ---- PeerTransport interface
@@ -283,17 +283,19 @@ class SimTransport:
         if self.network.listening.get(self.process.name) is self:
             self.network.died(self.process, notice=True)
 
-    async def cluster(self, asker: int) -> Cluster | None:
+    async def cluster(self, requester_id: int) -> Cluster | None:
         """Returns the response to a cluster query."""
-        place = None if asker == ANYBODY else await self.local.place(asker)
-        return replace(self.local.cluster(), place=place)
+        place = (
+            None if requester_id == MEMBERS_QUERY else await self.local.join_status(requester_id)
+        )
+        return replace(self.local.cluster(), join_status=place)
 
     def drop(self) -> None:
         """Closes all links immediately."""
-        for link in (*self.links.values(), *self.strangers.values()):
+        for link in (*self.links.values(), *self.unknown_peers.values()):
             link.close()
         self.links.clear()
-        self.strangers.clear()
+        self.unknown_peers.clear()
 
     def update(self, members: Sequence[Member]) -> None:
         """Sets the current peers and closes links to former ones."""
@@ -301,12 +303,12 @@ class SimTransport:
         present.pop(self.member_id, None)
         for member_id in [each for each in self.links if each not in present]:
             self._left[member_id] = None
-            gone = self.links.pop(member_id)
-            gone.close()
-            self._end_inbound(gone.target_name)
+            removed_link = self.links.pop(member_id)
+            removed_link.close()
+            self._end_inbound(removed_link.target_name)
         for member_id, member in present.items():
             self._left.pop(member_id, None)
-            link = self.links.get(member_id) or self.strangers.pop(member_id, None)
+            link = self.links.get(member_id) or self.unknown_peers.pop(member_id, None)
             if link is None:
                 link = Link(self, member_id, member.peer_urls)
             link.urls = tuple(member.peer_urls)
@@ -325,7 +327,7 @@ class SimTransport:
             return
         world = self.network.world
         for message in messages:
-            world.show("sent", self.process, message)
+            world.notify("sent", self.process, message)
         link = self.reach(peer_id)
         if link is None or not link.connected:
             self.process.loop.call_soon(self.local.on_unreachable, peer_id)
@@ -335,7 +337,7 @@ class SimTransport:
     def receive(self, messages: Sequence[Message]) -> None:
         """Delivers messages to the member, which may reply synchronously."""
         for message in messages:
-            self.network.world.show("received", self.process, message)
+            self.network.world.notify("received", self.process, message)
         self.local.on_messages(messages)
 
     async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
@@ -361,11 +363,11 @@ class SimTransport:
 
     def reach(self, peer_id: int) -> Link | None:
         """Returns the link to a member or to an unknown peer of this cluster."""
-        return self.links.get(peer_id) or self.strangers.get(peer_id)
+        return self.links.get(peer_id) or self.unknown_peers.get(peer_id)
 
     def link_to(self, name: str) -> Link | None:
         """Returns the link to the named host, if any."""
-        for link in (*self.links.values(), *self.strangers.values()):
+        for link in (*self.links.values(), *self.unknown_peers.values()):
             if link.target_name == name:
                 return link
         return None
@@ -386,21 +388,21 @@ class SimTransport:
         link = self.reach(sender.member_id)
         if link is None:
             urls = sender.local.config.advertise_peer_urls
-            self.strangers[sender.member_id] = Link(self, sender.member_id, urls)
+            self.unknown_peers[sender.member_id] = Link(self, sender.member_id, urls)
         else:
             link.nudge()
 
     def disconnected_by(self, sender_id: int) -> None:
         """Handles a closed inbound connection, and discards the link if the peer is unknown."""
-        stranger = self.strangers.pop(sender_id, None)
-        if stranger is not None:
-            stranger.close()
+        unknown_peer = self.unknown_peers.pop(sender_id, None)
+        if unknown_peer is not None:
+            unknown_peer.close()
 
-    async def answer(
+    async def handle_rpc(
         self, link: Link, serial: int, number: int, method: str, payload: bytes
     ) -> None:
         """Handles a peer RPC and sends the response."""
-        handler = self.local.answers.get(method)
+        handler = self.local.rpc_handlers.get(method)
         value, failure = b"", None
         if handler is None:
             failure = EtcdError(Code.UNIMPLEMENTED, f"unknown peer method {method!r}")
@@ -410,4 +412,6 @@ class SimTransport:
             except EtcdError as error:
                 failure = EtcdError(error.code, error.message)
         source = link.transport.process.name
-        self.network.carry(self.process.name, source, link.answered, serial, number, value, failure)
+        self.network.deliver(
+            self.process.name, source, link.deliver_response, serial, number, value, failure
+        )

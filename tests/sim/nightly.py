@@ -46,7 +46,7 @@ _MIX = {
     "learners": 1,
 }
 """The number of seeds of each profile per round."""
-_ENOUGH = {
+_FULL_RUN_SEEDS = {
     "long": 60,
     "short": 300,
     "users": 40,
@@ -86,9 +86,9 @@ def _finish(stage: Stage, directory: Path) -> None:
         day=time.strftime("%Y-%m-%d"),
         commit=" to ".join(dict.fromkeys((commits[0], commits[-1]))),
         minutes=f"{progress.minutes / stage.processes:.0f}",
-        tried=stage.told(counts.read(directory), tests, skipped),
+        tried=stage.summary(counts.read(directory), tests, skipped),
     )
-    nights.note(run)
+    nights.record(run)
 
 
 # ---- fresh seeds --------------------------------------------------------------------------------
@@ -99,7 +99,7 @@ def _jobs(*, endless: bool) -> Iterator[Job]:
     quota."""
     seed = int(time.time() // 60) * _SEEDS_A_MINUTE
     print(f"seeds from {seed}", flush=True)
-    left = dict(_ENOUGH)
+    left = dict(_FULL_RUN_SEEDS)
     while endless or any(count > 0 for count in left.values()):
         for profile, share in _MIX.items():
             for _ in range(share if endless else min(share, left[profile])):
@@ -124,7 +124,7 @@ def _seeds(directory: Path, until: float) -> bool:
             break
     reports.close()
     ended = {"commit": commit, "at": time.time(), "seconds": (time.time() - began) / len(campaigns)}
-    results = {profile: _judged(campaign) for profile, campaign in campaigns.items()}
+    results = {profile: _evaluate(campaign) for profile, campaign in campaigns.items()}
     note(directory / PROGRESS, wanted=[*results])
     for profile, result in results.items():
         if result != _TOO_FEW:
@@ -132,17 +132,17 @@ def _seeds(directory: Path, until: float) -> bool:
     return "failed" not in results.values()
 
 
-def _judged(campaign: Campaign) -> str:
+def _evaluate(campaign: Campaign) -> str:
     """Records a profile's counters, prints its failures, and returns its result."""
     campaign.count()
     print(campaign, flush=True)
     for each in campaign.void:
         print(f"too few successful operations: {each}", flush=True)
-    are_enough = len(campaign.outcomes) >= _ENOUGH[campaign.profile]
-    silent = campaign.silent() if are_enough else []
-    if silent:
-        print(f"faults that never fired: {', '.join(silent)}", flush=True)
-    if campaign.failed or campaign.void or silent:
+    are_enough = len(campaign.outcomes) >= _FULL_RUN_SEEDS[campaign.profile]
+    unfired = campaign.unfired_faults() if are_enough else []
+    if unfired:
+        print(f"faults that never fired: {', '.join(unfired)}", flush=True)
+    if campaign.failed or campaign.void or unfired:
         return "failed"
     return "passed" if are_enough else _TOO_FEW
 
@@ -155,25 +155,34 @@ def _tests(stage: Stage, directory: Path, until: float) -> bool:
     file = directory / PROGRESS
     if Progress.read(file).whole:
         shutil.rmtree(directory)
-    piece = directory / f"{time.time_ns()}"
+    run_directory = directory / f"{time.time_ns()}"
     tonight = os.environ.get(night.VARIABLE, f"{time.time() // 86_400:.0f}")
     print(f"{stage.name}: reproduce failures with {night.VARIABLE}={tonight}", flush=True)
-    more = {night.VARIABLE: tonight, effort.VARIABLE: _TIMES, counts.VARIABLE: str(piece)}
+    more = {night.VARIABLE: tonight, effort.VARIABLE: _TIMES, counts.VARIABLE: str(run_directory)}
     if stage.processes == 1:
         more[QUIET] = "1"
-    options = ("--progress", file, "--until", until, "--commit", _commit(), "--shared", piece)
+    options = (
+        "--progress",
+        file,
+        "--until",
+        until,
+        "--commit",
+        _commit(),
+        "--shared",
+        run_directory,
+    )
     command = [*_PYTEST, *map(str, options), *stage.tests]
     running = [
         subprocess.Popen(command, env={**os.environ, **more}) for _ in range(stage.processes)
     ]
     codes = {process.wait() for process in running}
     # A process that starts late may find no tests left to run.
-    if pytest.ExitCode.NO_TESTS_COLLECTED in codes and Progress.read(file).wanted:
+    if pytest.ExitCode.NO_TESTS_COLLECTED in codes and Progress.read(file).planned:
         codes.remove(pytest.ExitCode.NO_TESTS_COLLECTED)
     return codes <= {pytest.ExitCode.OK}
 
 
-def _chosen(names: list[str]) -> list[Stage]:
+def _select_stages(names: list[str]) -> list[Stage]:
     """Returns the named stages, or all stages ordered by their last full run, oldest first."""
     if names:
         return [stage for name in names for stage in STAGES if stage.name == name]
@@ -200,22 +209,22 @@ def main(arguments: list[str] | None = None) -> int:
         parser.error(f"unknown stage {', '.join(unknown)}; choose from {', '.join(names)}")
     began = time.time()
     until = began + 60 * options.minutes
-    good = True
-    for stage in _chosen(options.stages):
+    all_passed = True
+    for stage in _select_stages(options.stages):
         directory = (options.counts / stage.name).resolve()
         if stage is SEEDS:
             share = 1 if options.stages == [SEEDS.name] else _SEEDS_SHARE
-            held = _seeds(directory, began + share * (until - began))
+            passed = _seeds(directory, began + share * (until - began))
         elif time.time() < until:
-            held = _tests(stage, directory, until)
+            passed = _tests(stage, directory, until)
         else:
             continue
         _finish(stage, directory)
         print(f"{stage.name}: {Progress.read(directory / PROGRESS)}", flush=True)
-        if not held:
+        if not passed:
             print(f"{stage.name} FAILED", flush=True)
-        good &= held
-    return 0 if good else 1
+        all_passed &= passed
+    return 0 if all_passed else 1
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from tests.sim.stages import STAGES
 
-__all__ = ("PAGE", "FullRun", "last_runs", "note")
+__all__ = ("PAGE", "FullRun", "last_runs", "record")
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs/internals/reliability.md"
 _HEAD: Final = (
@@ -48,10 +48,10 @@ def last_runs(page: Path = PAGE) -> dict[str, FullRun]:
     return {run.stage: run for run in runs}
 
 
-def note(run: FullRun, page: Path = PAGE) -> None:
+def record(run: FullRun, page: Path = PAGE) -> None:
     """Replaces the stage's row with this run."""
-    before, _, behind = _split(page.read_text(encoding="utf-8"))
+    before, _, after = _split(page.read_text(encoding="utf-8"))
     runs = {**last_runs(page), run.stage: run}
     in_order = (runs[stage.name] for stage in STAGES if stage.name in runs)
     rows = "".join(f"| {' | '.join(each)} |\n" for each in in_order)
-    page.write_text(before + rows + behind, encoding="utf-8")
+    page.write_text(before + rows + after, encoding="utf-8")

@@ -1,7 +1,7 @@
 """The base class of invariants, which observe the simulated cluster.
 
 The kernel calls each hook on every registered invariant in order. A hook that detects a violation
-raises `Violated`, which ends the seed. Invariants track their own state, do not rely on the
+raises `ViolationError`, which ends the seed. Invariants track their own state, do not rely on the
 product's checks, and never modify what they observe.
 """
 
@@ -11,31 +11,37 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.messages import Message
     from raft.types import Entry
     from tests.linear.history import Operation, WatchRecord, WatchResponse
     from tests.sim.backups import Backup
-    from tests.sim.badges import Use
+    from tests.sim.badges import AccessRecord
     from tests.sim.process import Process
-    from tests.sim.registry_history import Call, Past, Reading, Watch, WatchAnswer
+    from tests.sim.registry_history import (
+        HistoryResult,
+        Reading,
+        RegistryCall,
+        RegistryWatch,
+        RegistryWatchResponse,
+    )
     from tests.sim.world import World
 
-__all__ = ("Invariant", "Violated")
+__all__ = ("Invariant", "ViolationError")
 
 
-class Violated(AssertionError):  # noqa: N818 - a verdict, named as one reads it
-    """An invariant violation. `number` identifies the invariant, and `sentence` gives the
+class ViolationError(AssertionError):
+    """An invariant violation. `number` identifies the invariant, and `message` gives the
     details."""
 
-    def __init__(self, number: str, sentence: str) -> None:
-        super().__init__(f"{number}: {sentence}")
+    def __init__(self, number: str, message: str) -> None:
+        super().__init__(f"{number}: {message}")
         self.number = number
-        self.sentence = sentence
+        self.message = message
 
-    def __reduce__(self) -> tuple[type[Violated], tuple[str, str]]:
+    def __reduce__(self) -> tuple[type[ViolationError], tuple[str, str]]:
         """Supports pickling, so that workers can return violations."""
-        return (Violated, (self.number, self.sentence))
+        return (ViolationError, (self.number, self.message))
 
 
 class Invariant:
@@ -54,9 +60,9 @@ class Invariant:
     def __init__(self, world: World) -> None:
         self.world = world
 
-    def violated(self, sentence: str) -> Violated:
+    def violated(self, message: str) -> ViolationError:
         """Returns the exception to raise: `raise self.violated("...")`."""
-        return Violated(self.number, sentence)
+        return ViolationError(self.number, message)
 
     def stepped(self, p: Process) -> None:
         """T: a process did work in a loop iteration."""
@@ -74,7 +80,7 @@ class Invariant:
     def received(self, p: Process, message: Message) -> None:
         """T: a process received a Raft message, which it handles in its next iteration."""
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         """A: a batch of entries was committed to the store of a process."""
 
     def installed(self, p: Process, index: int, term: int) -> None:
@@ -98,22 +104,22 @@ class Invariant:
     def lease_event(self, kind: str, lease_id: int, ttl_s: float, p: Process) -> None:
         """T: a client learned that a lease was "granted", "renewed" or "revoked"."""
 
-    def registry_invoked(self, call: Call) -> None:
+    def registry_invoked(self, call: RegistryCall) -> None:
         """T: a client sent a registry write or heartbeat."""
 
-    def registry_completed(self, call: Call) -> None:
+    def registry_completed(self, call: RegistryCall) -> None:
         """T: a registry write or heartbeat completed or timed out."""
 
     def registry_read(self, p: Process, reading: Reading) -> None:
         """T: the registry or its DNS front end served a lookup."""
 
-    def registry_watched(self, watch: Watch, answer: WatchAnswer) -> None:
+    def registry_watched(self, watch: RegistryWatch, response: RegistryWatchResponse) -> None:
         """T: a client received a registry watch response."""
 
-    def registry_history(self, past: Past) -> None:
+    def registry_history(self, past: HistoryResult) -> None:
         """T: the registry served a history request."""
 
-    def used(self, use: Use) -> None:
+    def used(self, use: AccessRecord) -> None:
         """T: a user completed an access that requires permissions."""
 
     def backup_saved(self, p: Process, backup: Backup) -> None:

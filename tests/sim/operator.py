@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.pb import rpc_pb2
-from tests.sim.clients import Ask, Clients, Script, Sleep, run_script
+from tests.sim.clients import Clients, Rpc, Script, Sleep, run_script
 from tests.sim.cluster import Cluster, config_of, url_of
-from tests.sim.frontdoor import Answer, Told
+from tests.sim.frontdoor import CallResult, CallStatus
 from tests.sim.process import Process
 from tests.sim.world import MS, SECOND
 
@@ -21,7 +21,7 @@ __all__ = ("Operator",)
 
 _CLUSTER: Final = "/etcdserverpb.Cluster/"
 _TIMEOUT_NS: Final = 10 * SECOND
-_LOOK_NS: Final = (300 * MS, 1_500 * MS)
+_INTERVAL_NS: Final = (300 * MS, 1_500 * MS)
 _SMALLEST, _LARGEST = 1, 7
 
 
@@ -32,9 +32,9 @@ class Operator:
         self.cluster = cluster
         self.stopped = False
         self.paused = False
-        self.waits = False
+        self.request_pending = False
         """Whether a membership request is in flight."""
-        self.wanted = cluster.params.nodes
+        self.desired_voters = cluster.params.nodes
         """The desired number of voters."""
         self._fewest = max(_SMALLEST, cluster.params.nodes - cluster.params.shrinks_by)
         self.to_replace: dict[int, None] = {}
@@ -44,49 +44,49 @@ class Operator:
         self.after_removal: Callable[[], None] | None = None
         """Called once after the next member removal."""
         self._clients = clients
-        self._chance = cluster.world.prng.fork("operator")
-        run_script(cluster.world, clients.door, self._work())
+        self._rng = cluster.world.prng.fork("operator")
+        run_script(cluster.world, clients.client_network, self._work())
 
     def stop(self) -> None:
         """Stops reconciling."""
         self.stopped = True
 
-    def churn(self, what: str = "") -> bool:
+    def churn(self, action: str = "") -> bool:
         """Schedules the given membership change, or a random one. Returns False if one is in
         progress."""
-        cluster, chance = self.cluster, self._chance
+        cluster, rng = self.cluster, self._rng
         voters = [m for m in cluster.members().values() if not m.is_learner]
-        if not voters or len(voters) != self.wanted or self.to_replace:
+        if not voters or len(voters) != self.desired_voters or self.to_replace:
             return False
-        what = what or chance.weighted([(3, "replace"), (2, "more"), (2, "fewer")])
-        if what == "more" and self.wanted < _LARGEST:
-            self.wanted += 1
-        elif what == "fewer" and self.wanted > self._fewest:
-            self.wanted -= 1
+        action = action or rng.weighted([(3, "replace"), (2, "more"), (2, "fewer")])
+        if action == "more" and self.desired_voters < _LARGEST:
+            self.desired_voters += 1
+        elif action == "fewer" and self.desired_voters > self._fewest:
+            self.desired_voters -= 1
         else:
-            self.to_replace[chance.pick(voters).id] = None
+            self.to_replace[rng.pick(voters).id] = None
         return True
 
     # ---- reconciliation
 
     def _work(self) -> Script:
         while not self.stopped:
-            yield Sleep(self._chance.between(*_LOOK_NS))
+            yield Sleep(self._rng.between(*_INTERVAL_NS))
             serving = [p for p in self.cluster.processes.values() if p.serving]
             if self.stopped or self.paused or not serving:
                 continue
             step = self._next_step()
             if step is None:
                 continue
-            method, request, what = step
-            process = self._chance.pick(serving)
-            self.waits = True
-            answer: Answer = yield Ask(
+            method, request, action = step
+            process = self._rng.pick(serving)
+            self.request_pending = True
+            result: CallResult = yield Rpc(
                 process, _CLUSTER + method, request.SerializeToString(), _TIMEOUT_NS
             )
-            self.waits = False
-            self.cluster.world.log(f"operator {what} at {process.name}: {answer.text}")
-            if answer.told is Told.OK:
+            self.request_pending = False
+            self.cluster.world.log(f"operator {action} at {process.name}: {result.text}")
+            if result.status is CallStatus.OK:
                 self.cluster.world.fire(method)
                 if method == "MemberRemove" and self.after_removal is not None:
                     after, self.after_removal = self.after_removal, None
@@ -99,18 +99,18 @@ class Operator:
         voters = [m for m in members.values() if not m.is_learner]
         learners = [m for m in members.values() if m.is_learner]
         for member in members.values():
-            process = self._machine_of(member.peer_urls[0])
-            joins = process.name not in cluster.founders
-            if joins and not process.alive and not process.begun:
+            process = self._host_of(member.peer_urls[0])
+            joins = process.name not in cluster.initial_members
+            if joins and not process.alive and not process.initialized:
                 self._launch(process)
                 return None
-            if process.spoilt or (process.removed and process.member_id != member.id):
+            if process.needs_replacement or (process.removed and process.member_id != member.id):
                 return self._remove(member.id, f"removes the lost {member.id:x}")
         if len(learners) < cluster.params.learners:
             add = rpc_pb2.MemberAddRequest(peerURLs=[url_of(cluster.new_name())], isLearner=True)
             return "MemberAdd", add, "adds a permanent learner"
         for learner in learners[cluster.params.learners :]:
-            process = self._machine_of(learner.peer_urls[0])
+            process = self._host_of(learner.peer_urls[0])
             if process.serving:
                 before, self.before_promotion = self.before_promotion, None
                 if before is not None:
@@ -121,30 +121,30 @@ class Operator:
         for member_id in list(self.to_replace):
             if member_id not in members:
                 del self.to_replace[member_id]
-            elif len(voters) > self.wanted:
+            elif len(voters) > self.desired_voters:
                 return self._remove(member_id, f"replaces {member_id:x}")
-        if len(voters) < self.wanted + (1 if self.to_replace else 0):
+        if len(voters) < self.desired_voters + (1 if self.to_replace else 0):
             return self._add()
-        if len(voters) > self.wanted and not self.to_replace:
-            victim = self._chance.pick(voters)
+        if len(voters) > self.desired_voters and not self.to_replace:
+            victim = self._rng.pick(voters)
             return self._remove(victim.id, f"removes {victim.id:x}")
         return None
 
-    def _remove(self, member_id: int, what: str) -> tuple[str, Any, str]:
-        return "MemberRemove", rpc_pb2.MemberRemoveRequest(ID=member_id), what
+    def _remove(self, member_id: int, action: str) -> tuple[str, Any, str]:
+        return "MemberRemove", rpc_pb2.MemberRemoveRequest(ID=member_id), action
 
     def _add(self) -> tuple[str, Any, str]:
         name = self.cluster.new_name()
-        learner = self._chance.chance(4, 5)
+        learner = self._rng.chance(4, 5)
         add = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=learner)
         return "MemberAdd", add, f"adds {name}"
 
-    def _machine_of(self, url: str) -> Process:
+    def _host_of(self, url: str) -> Process:
         """Returns the host at a peer URL, creating it if needed."""
         process = self.cluster.network.at_url.get(url)
         if process is None:
             name = url.removeprefix("http://").partition(":")[0]
-            process = self.cluster.add_machine(config_of(self.cluster.params, name, [name]))
+            process = self.cluster.add_host(config_of(self.cluster.params, name, [name]))
         return process
 
     def _launch(self, process: Process) -> None:

@@ -27,11 +27,11 @@ from tests.linear.history import (
     covers,
 )
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.writing import values_written
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -47,23 +47,23 @@ class Oracle(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._written: set[bytes] = set()
         self._session: dict[int, int] = {}
         """The highest revision that each client has received in a linearizable response."""
         self._waiting: list[Operation] = []
-        self._places: dict[int, int] = {}
+        self._request_indexes: dict[int, int] = {}
         """The log index of each request ID."""
-        self.judged = 0
+        self.checked = 0
         """The number of responses checked. A seed with few of them proves little."""
 
     # ---- the log ---------------------------------------------------------------------------
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for item in self._canon.read(p, entries, results):
             request_id = item.canon.request_id
             if item.first and request_id:
-                first = self._places.setdefault(request_id, item.entry.index)
+                first = self._request_indexes.setdefault(request_id, item.entry.index)
                 if first != item.entry.index:
                     raise self.violated(
                         f"request {request_id:x} appears in the log at both {first} and "
@@ -72,7 +72,7 @@ class Oracle(Invariant):
         if self._waiting:
             waiting, self._waiting = self._waiting, []
             for op in waiting:
-                self._judge_or_wait(op)
+                self._check_or_defer(op)
 
     # ---- the clients -----------------------------------------------------------------------
 
@@ -91,7 +91,7 @@ class Oracle(Invariant):
                     f"{op.response.revision}: {request!r:.200}"
                 )
             self._session[op.client] = op.response.revision
-        self._judge_or_wait(op)
+        self._check_or_defer(op)
 
     def phase_ended(self, name: str) -> None:
         if name == "safety" or not self._waiting:
@@ -105,47 +105,47 @@ class Oracle(Invariant):
 
     # ---- checks
 
-    def _judge_or_wait(self, op: Operation) -> None:
+    def _check_or_defer(self, op: Operation) -> None:
         if op.response.revision > self._canon.last_revision:
             self._waiting.append(op)
             return
-        self.judged += 1
+        self.checked += 1
         request, response = op.request, op.response
         if isinstance(request, Range):
-            self._judge_read(op, request, response, response.revision)
+            self._check_read(op, request, response, response.revision)
         elif isinstance(request, Put):
-            self._judge_puts(op, [request], response.revision)
+            self._check_puts(op, [request], response.revision)
         elif isinstance(request, Delete):
-            self._judge_delete(op, request, response)
+            self._check_delete(op, request, response)
         else:
-            self._judge_txn(op, request, response)
+            self._check_txn(op, request, response)
 
-    def _judge_read(self, op: Operation, request: Range, told: Response, revision: int) -> None:
+    def _check_read(self, op: Operation, request: Range, response: Response, revision: int) -> None:
         revision = request.revision or revision
         expected = list(self._pairs(request.key, request.end, revision))
         if request.count_only:
-            if told.count != len(expected):
+            if response.count != len(expected):
                 raise self.violated(
-                    f"client {op.client} counted {told.count} in {request!r} at revision "
+                    f"client {op.client} counted {response.count} in {request!r} at revision "
                     f"{revision}, expected {len(expected)}"
                 )
             return
         if request.limit:
             expected = expected[: request.limit]
-        found = list(told.kvs)
-        if found != expected:
+        actual = list(response.kvs)
+        if actual != expected:
             raise self.violated(
                 f"client {op.client} read {request!r} at revision {revision}: "
-                f"{self._how(found, expected)}"
+                f"{self._describe_mismatch(actual, expected)}"
             )
 
-    def _how(self, found: list[KV], expected: list[KV]) -> str:
-        for kv in found:
+    def _describe_mismatch(self, actual: list[KV], expected: list[KV]) -> str:
+        for kv in actual:
             if kv not in expected:
                 if kv.value not in self._written:
                     return f"{kv} is a phantom that no client wrote"
                 return f"{kv} was not there; the history has {expected[:4]}"
-        missing = [kv for kv in expected if kv not in found]
+        missing = [kv for kv in expected if kv not in actual]
         return f"{missing[:3]} is missing" if missing else "the order is wrong"
 
     def _pairs(self, key: bytes, end: bytes | None, revision: int) -> Iterator[KV]:
@@ -156,7 +156,7 @@ class Oracle(Invariant):
             if kv is not None:
                 yield kv
 
-    def _judge_puts(self, op: Operation, puts: Sequence[Put], revision: int) -> None:
+    def _check_puts(self, op: Operation, puts: Sequence[Put], revision: int) -> None:
         events = self._canon.events.get(revision, ())
         for put in puts:
             if not any(
@@ -168,35 +168,38 @@ class Oracle(Invariant):
                     f"revision {revision}, but the history has {events[:3]}"
                 )
 
-    def _judge_delete(self, op: Operation, request: Delete, told: Response) -> None:
+    def _check_delete(self, op: Operation, request: Delete, response: Response) -> None:
         happened = sum(
             event.kind == "delete" and covers(request.key, request.end, event.kv.key)
-            for event in self._canon.events.get(told.revision, ())
+            for event in self._canon.events.get(response.revision, ())
         )
-        left = list(self._pairs(request.key, request.end, told.revision))
+        left = list(self._pairs(request.key, request.end, response.revision))
         # A delete that matched no keys returns the revision of an earlier request.
-        if left or (told.deleted and happened != told.deleted):
+        if left or (response.deleted and happened != response.deleted):
             raise self.violated(
-                f"client {op.client} deleted {told.deleted} of {request!r} at revision "
-                f"{told.revision}; the history has {happened} deletions there, and leaves {left}"
+                f"client {op.client} deleted {response.deleted} of {request!r} at revision "
+                f"{response.revision}; the history has {happened} deletions there, and leaves "
+                f"{left}"
             )
 
-    def _judge_txn(self, op: Operation, request: Txn, told: Response) -> None:
-        branch = request.success if told.succeeded else request.failure
+    def _check_txn(self, op: Operation, request: Txn, response: Response) -> None:
+        branch = request.success if response.succeeded else request.failure
         if all(isinstance(part, Range) for part in branch):
-            for part, answer in zip(branch, told.parts, strict=False):
+            for part, part_response in zip(branch, response.parts, strict=False):
                 assert isinstance(part, Range)
-                self._judge_read(op, part, answer, told.revision)
+                self._check_read(op, part, part_response, response.revision)
             return
         deletes = any(isinstance(part, Delete | Txn) for part in branch)
         if not deletes:
-            self._judge_puts(op, [part for part in branch if isinstance(part, Put)], told.revision)
-        for answer in told.parts:
-            for kv in answer.kvs:
-                known = self._canon.state_of_key(kv.key, kv.mod)
+            self._check_puts(
+                op, [part for part in branch if isinstance(part, Put)], response.revision
+            )
+        for part_response in response.parts:
+            for kv in part_response.kvs:
+                expected = self._canon.state_of_key(kv.key, kv.mod)
                 # A pair that the transaction itself overwrote does not appear in the history.
-                if known != kv and kv.mod != told.revision:
+                if expected != kv and kv.mod != response.revision:
                     raise self.violated(
                         f"client {op.client} saw {kv} in a transaction of revision "
-                        f"{told.revision}; the history has {known}"
+                        f"{response.revision}; the history has {expected}"
                     )

@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvstore.registry.guard import GuardSettings
+from kvstore.registry.guard import SelfPreservationSettings
 from tests.sim.network import NetworkParams
 from tests.sim.prng import Prng
-from tests.sim.secrets import stand_ins
+from tests.sim.secrets import replacements
 from tests.sim.world import MS, TICK, US
 
 __all__ = (
@@ -31,7 +31,7 @@ __all__ = (
     "Params",
     "draw",
     "overridden",
-    "run_short",
+    "enable_low_disk_space",
 )
 
 PROFILES: Final = {
@@ -100,7 +100,7 @@ ENOUGH_FREE_BYTES: Final = 320 * 1024
 _CALM: Final = ("transfer leader", "campaign", "defragment", "snapshot", "membership", "wall clock")
 """Disruptive operations that are not faults."""
 
-_MENDS_ITSELF: Final = (
+_RECOVERABLE_FAULTS: Final = (
     *("kill", "power loss", "restart", "pause", "isolate", "isolate leader", "partial", "reset"),
     *("transfer leader", "snapshot", "defragment"),
 )
@@ -134,7 +134,7 @@ _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.watch.limits.SLICE_STEPS", (1, 10)),
     ("kvstore.store.watch.limits.LIVE_CHANGES_MAX", (1, 3)),
 )
-_ALONG_KEYS: Final[tuple[tuple[str, tuple[int, ...]], ...]] = (
+_KEY_SWEEP_LIMITS: Final[tuple[tuple[str, tuple[int, ...]], ...]] = (
     ("KEY_SWEEP_VERSIONS", (1,)),
     ("REMOVAL_LOOKS", (1_000,)),
     ("KEY_SWEEP_LOOKS", (1, 20)),
@@ -143,8 +143,8 @@ _ALONG_KEYS: Final[tuple[tuple[str, tuple[int, ...]], ...]] = (
     ("_LIST_ITEMS", (1, 2_500)),
 )
 _RARE_IN_REGISTRY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
-    ("kvstore.registry.limits.KEEPER_BATCH_ITEMS", (1, 3)),
-    ("kvstore.registry.limits.KEEPER_SLICE_ITEMS", (1, 2)),
+    ("kvstore.registry.limits.WRITE_BATCH_ITEMS", (1, 3)),
+    ("kvstore.registry.limits.WRITE_SLICE_ITEMS", (1, 2)),
     ("kvstore.registry.limits.HEARTBEAT_CHUNK", (1, 2)),
     ("kvstore.registry.heartbeats.HEARTBEAT_CHUNK", (1, 2)),
     ("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", (1, 3)),
@@ -228,8 +228,8 @@ class Params:
     registrants: int = 0
     registry_services: int = 2
     registry_watchers: int = 2
-    registry_askers: int = 2
-    registry_strangers: int = 1
+    registry_lookup_clients: int = 2
+    registry_etcd_clients: int = 1
     registry_operator: bool = True
     ttl_s: tuple[int, int] = (1, 4)
     grace_s: tuple[int, int] = (0, 5)
@@ -281,42 +281,42 @@ def draw(seed: int, profile: str = "long") -> Params:
     _choices(params, root.fork("choices"))
     space = root.fork(SHORT_DISKS)
     if profile == "long" and space.chance(1, 4):
-        run_short(params, space)
+        enable_low_disk_space(params, space)
     if profile != "canary" and root.fork("registry here").chance(1, 4):
         _registry(params, root.fork("registry"))
     return params
 
 
-def _network(chance: Prng, profile: str) -> NetworkParams:
-    fast = (100 * US, chance.pick((500 * US, 2 * MS, 10 * MS)))
-    if profile != "long" or chance.chance(1, 5):
+def _network(rng: Prng, profile: str) -> NetworkParams:
+    fast = (100 * US, rng.pick((500 * US, 2 * MS, 10 * MS)))
+    if profile != "long" or rng.chance(1, 5):
         return NetworkParams(delay_ns=fast)
-    ordered = chance.chance(1, 2)
+    ordered = rng.chance(1, 2)
 
     def rate(*choices: int) -> int:
-        return chance.pick((0, *choices))
+        return rng.pick((0, *choices))
 
     return NetworkParams(
         delay_ns=fast,
         slow_rate=rate(20, 200, 1_000),
-        slow_ns=chance.pick((20 * MS, 100 * MS, 500 * MS)),
+        slow_ns=rng.pick((20 * MS, 100 * MS, 500 * MS)),
         loss_rate=0 if ordered else rate(10, 200, 1_000),
         double_rate=0 if ordered else rate(100, 1_000),
         replay_rate=0 if ordered else rate(100, 1_000),
         reset_rate=rate(2, 20),
         damage_rate=rate(500),
         ordered=ordered,
-        capacity=chance.pick((4, 20, 4096, 4096)),
+        capacity=rng.pick((4, 20, 4096, 4096)),
     )
 
 
-def _members(params: Params, chance: Prng) -> None:
-    if chance.chance(1, 2):
-        params.snapshot_count = chance.pick((5, 20, 100))
-        params.snapshot_min_wal_bytes = chance.pick((0, 2_000))
-    params.catchup_entries = chance.pick((0, 5, 50, 5_000))
-    params.wal_segment_bytes = chance.pick((8, 16, 64)) * 1024
-    log = chance.fork("log")
+def _members(params: Params, rng: Prng) -> None:
+    if rng.chance(1, 2):
+        params.snapshot_count = rng.pick((5, 20, 100))
+        params.snapshot_min_wal_bytes = rng.pick((0, 2_000))
+    params.catchup_entries = rng.pick((0, 5, 50, 5_000))
+    params.wal_segment_bytes = rng.pick((8, 16, 64)) * 1024
+    log = rng.fork("log")
     if log.chance(2, 3):
         # Otherwise followers catch up from the log on disk and rarely need a snapshot.
         params.choices["log.forgotten"] = 10_000
@@ -324,129 +324,131 @@ def _members(params: Params, chance: Prng) -> None:
         params.bounds["kvstore.store.node.log_memory.MAX_RAFT_LOG_BYTES"] = log.pick(
             (1_000, 50_000)
         )
-    sweep = chance.fork("sweep")
+    sweep = rng.fork("sweep")
     if sweep.chance(1, 2):
         # Otherwise simulated stores are too small to use the key-order sweep.
-        for name, choices in _ALONG_KEYS:
+        for name, choices in _KEY_SWEEP_LIMITS:
             params.bounds[f"kvstore.store.machine.key_sweep.{name}"] = sweep.pick(choices)
-    params.slow_disk_per_mille = chance.pick((0, 0, 5, 50))
-    params.watch_progress_interval_s = chance.pick((0.5, 5.0, 600.0))
-    params.hash_check_s = chance.pick((1.0, 10.0))
+    params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
+    params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
+    params.hash_check_s = rng.pick((1.0, 10.0))
     for name, choices in _RARE:
-        if chance.chance(1, 5):
-            params.bounds[name] = chance.pick(choices)
+        if rng.chance(1, 5):
+            params.bounds[name] = rng.pick(choices)
     if "kvstore.store.watch.limits.BUFFERED_RESPONSES_MAX" in params.bounds:
         params.bounds["kvstore.store.watch.limits.RESUME_AT_RESPONSES"] = 2
 
 
-def _clients(params: Params, chance: Prng) -> None:
-    params.clients = chance.between(3, 12) if params.profile == "long" else chance.between(3, 6)
-    params.keys = chance.between(4, 10)
-    params.watchers = chance.between(1, 4)
-    params.lease_clients = chance.between(0, 2)
-    params.compactor = chance.chance(3, 4)
-    params.client_delay_ns = (50 * US, chance.pick((500 * US, 5 * MS)))
-    params.client_loss_rate = chance.pick((0, 20, 200))
-    params.client_timeout_ns = chance.pick((500, 2_000, 8_000)) * MS
-    params.value_bytes = chance.pick((8, 8, 100, 1_000))
+def _clients(params: Params, rng: Prng) -> None:
+    params.clients = rng.between(3, 12) if params.profile == "long" else rng.between(3, 6)
+    params.keys = rng.between(4, 10)
+    params.watchers = rng.between(1, 4)
+    params.lease_clients = rng.between(0, 2)
+    params.compactor = rng.chance(3, 4)
+    params.client_delay_ns = (50 * US, rng.pick((500 * US, 5 * MS)))
+    params.client_loss_rate = rng.pick((0, 20, 200))
+    params.client_timeout_ns = rng.pick((500, 2_000, 8_000)) * MS
+    params.value_bytes = rng.pick((8, 8, 100, 1_000))
     if params.profile == "long":
         # A fixed rate for the whole cluster, whatever the number of clients.
-        params.quiet_think_ns = params.clients * chance.pick((400, 800)) * MS
-        params.quiet_percent = chance.pick((50, 80))
-        params.busy_think_ns = chance.pick((1, 20, 100)) * MS
+        params.quiet_think_ns = params.clients * rng.pick((400, 800)) * MS
+        params.quiet_percent = rng.pick((50, 80))
+        params.busy_think_ns = rng.pick((1, 20, 100)) * MS
     else:
         params.quiet_think_ns = params.clients * 250 * MS
         params.quiet_percent = 40
-    params.stop_traffic_early = chance.chance(1, 4)
+    params.stop_traffic_early = rng.chance(1, 4)
 
 
-def _registry(params: Params, chance: Prng) -> None:
+def _registry(params: Params, rng: Prng) -> None:
     long = params.profile == "long"
-    params.registrants = chance.between(4, 12) if long else chance.between(3, 6)
-    params.registry_services = chance.between(1, 3)
-    params.registry_watchers = chance.between(1, 4)
-    params.registry_askers = chance.between(1, 3)
-    params.registry_strangers = chance.between(0, 2)
-    params.registry_operator = chance.chance(2, 3)
-    params.ttl_s = chance.pick(((1, 1), (1, 4), (2, 8))) if long else (1, 3)
-    params.grace_s = chance.pick(((0, 1), (0, 5), (2, 10))) if long else (0, 3)
-    params.guard_window_s = chance.pick((2, 5, 60))
-    params.guard_hold_s = chance.pick((1, 8, 20))
+    params.registrants = rng.between(4, 12) if long else rng.between(3, 6)
+    params.registry_services = rng.between(1, 3)
+    params.registry_watchers = rng.between(1, 4)
+    params.registry_lookup_clients = rng.between(1, 3)
+    params.registry_etcd_clients = rng.between(0, 2)
+    params.registry_operator = rng.chance(2, 3)
+    params.ttl_s = rng.pick(((1, 1), (1, 4), (2, 8))) if long else (1, 3)
+    params.grace_s = rng.pick(((0, 1), (0, 5), (2, 10))) if long else (0, 3)
+    params.guard_window_s = rng.pick((2, 5, 60))
+    params.guard_hold_s = rng.pick((1, 8, 20))
     for name, choices in _RARE_IN_REGISTRY:
-        if chance.chance(1, 4):
-            params.bounds[name] = chance.pick(choices)
+        if rng.chance(1, 4):
+            params.bounds[name] = rng.pick(choices)
 
 
-def _users(params: Params, chance: Prng) -> None:
-    params.users = chance.between(2, 5)
-    params.user_keys = chance.between(2, 5)
-    params.user_think_ns = chance.pick((20, 100, 300)) * MS
-    params.administrator_think_ns = chance.pick((50, 300, 1_000)) * MS
+def _users(params: Params, rng: Prng) -> None:
+    params.users = rng.between(2, 5)
+    params.user_keys = rng.between(2, 5)
+    params.user_think_ns = rng.pick((20, 100, 300)) * MS
+    params.administrator_think_ns = rng.pick((50, 300, 1_000)) * MS
     # Use few other clients and short timeouts, so that most activity exercises authorization.
-    params.clients, params.watchers, params.lease_clients = chance.between(1, 3), 1, 0
-    params.client_timeout_ns = chance.pick((200, 1_000)) * MS
+    params.clients, params.watchers, params.lease_clients = rng.between(1, 3), 1, 0
+    params.client_timeout_ns = rng.pick((200, 1_000)) * MS
 
 
-def _edges(params: Params, chance: Prng) -> None:
+def _edges(params: Params, rng: Prng) -> None:
     params.nodes = max(params.nodes, 3)
-    params.narrow_end = chance.pick((0, 0, 0, 20_000, 100_000))
+    params.narrow_end = rng.pick((0, 0, 0, 20_000, 100_000))
     if params.narrow_end:
         # Members keep half a second of data in flight, which suits a 1 s election timeout.
         params.heartbeat_ms = 100
         # The registry cannot meet its deadlines over throttled links.
         params.registrants = 0
-    params.shrinks_by = chance.pick((1, 2, 4))
+    params.shrinks_by = rng.pick((1, 2, 4))
     params.lease_clients = 3
     # Drop most other fault kinds, and keep the rates of the rest.
-    params.rates = {kind: rate for kind, rate in params.rates.items() if chance.chance(1, 3)}
-    for kind, often in EDGE_KINDS.items():
-        if chance.chance(1, 2):
-            params.rates[kind] = often * chance.pick((2.0, 4.0))
+    params.rates = {kind: rate for kind, rate in params.rates.items() if rng.chance(1, 3)}
+    for kind, max_rate in EDGE_KINDS.items():
+        if rng.chance(1, 2):
+            params.rates[kind] = max_rate * rng.pick((2.0, 4.0))
 
 
-def _disasters(params: Params, chance: Prng) -> None:
-    params.disaster = chance.pick(DISASTERS)
+def _disasters(params: Params, rng: Prng) -> None:
+    params.disaster = rng.pick(DISASTERS)
     params.nodes = max(params.nodes, 3)
     params.clients, params.watchers, params.lease_clients, params.registrants = 3, 2, 3, 0
     params.rates = {
         kind: rate
         for kind, rate in params.rates.items()
-        if kind in _MENDS_ITSELF and params.disaster != "force by mistake"
+        if kind in _RECOVERABLE_FAULTS and params.disaster != "force by mistake"
     }
 
 
 def _recoverable(params: Params) -> None:
     """Keeps only the faults that need no operator, and saves backups throughout."""
-    params.rates = {kind: rate for kind, rate in params.rates.items() if kind in _MENDS_ITSELF}
+    params.rates = {
+        kind: rate for kind, rate in params.rates.items() if kind in _RECOVERABLE_FAULTS
+    }
     params.down_ns = (50 * MS, 1_000 * MS)
     params.registrants = 0
     params.backups = True
 
 
-def _stalls(params: Params, chance: Prng) -> None:
+def _stalls(params: Params, rng: Prng) -> None:
     _recoverable(params)
-    params.nodes = chance.pick((1, 3, 3, 3))
-    params.heartbeat_ms = chance.pick((50, 100))
+    params.nodes = rng.pick((1, 3, 3, 3))
+    params.heartbeat_ms = rng.pick((50, 100))
     params.lease_clients = 6
     params.rates = {kind: rate / 2 for kind, rate in params.rates.items()} | STALL_KINDS
-    params.bounds["kvstore.store.node.timing.DISK_PATIENCE_S"] = chance.pick((1.5, 5.0))
+    params.bounds["kvstore.store.node.timing.DISK_PATIENCE_S"] = rng.pick((1.5, 5.0))
 
 
-def _growth(params: Params, chance: Prng) -> None:
+def _growth(params: Params, rng: Prng) -> None:
     _recoverable(params)
-    params.nodes, params.grows_to = 1, chance.pick((3, 3, 4))
-    params.heartbeat_ms = chance.pick((50, 100))
+    params.nodes, params.grows_to = 1, rng.pick((3, 3, 4))
+    params.heartbeat_ms = rng.pick((50, 100))
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 1.0
 
 
-def _learners(params: Params, chance: Prng) -> None:
+def _learners(params: Params, rng: Prng) -> None:
     _recoverable(params)
-    params.nodes, params.learners, params.heartbeat_ms = 3, chance.between(3, 4), 100
+    params.nodes, params.learners, params.heartbeat_ms = 3, rng.between(3, 4), 100
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.slow_disk_per_mille = params.client_loss_rate = 0
     params.clients, params.lease_clients = 3, 1
-    params.bounds["kvstore.store.node.following.LEARNERS_FED"] = chance.between(1, 2)
+    params.bounds["kvstore.store.node.following.LEARNERS_FED"] = rng.between(1, 2)
     # With few learners, the leader would otherwise reach each one before its source does.
     params.bounds["kvstore.store.node.loop.LEARNERS_AT_ONCE"] = 1
     params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
@@ -463,48 +465,48 @@ _VARIANTS: Final = {
 """Profiles that modify the long seed of the same number."""
 
 
-def _choices(params: Params, chance: Prng) -> None:
+def _choices(params: Params, rng: Prng) -> None:
     for name, rates in _CHOICES.items():
-        if chance.chance(1, 3):
-            params.choices[name] = chance.pick(rates)
+        if rng.chance(1, 3):
+            params.choices[name] = rng.pick(rates)
 
 
-def _faults(params: Params, chance: Prng) -> None:
+def _faults(params: Params, rng: Prng) -> None:
     long = params.profile == "long"
-    for kind, often in FAULT_KINDS.items():
+    for kind, max_rate in FAULT_KINDS.items():
         if not long and kind not in CRASH_KINDS:
             continue
-        on = chance.chance(1, 2) if long else chance.chance(4, 5)
+        on = rng.chance(1, 2) if long else rng.chance(4, 5)
         # Short seeds focus on crashes.
-        strength = chance.pick((0.3, 1.0)) if long else 4.0
+        strength = rng.pick((0.3, 1.0)) if long else 4.0
         if on:
-            params.rates[kind] = often * strength
+            params.rates[kind] = max_rate * strength
     if params.nodes == 1:
         for kind in ("isolate", "isolate leader", "cut one way", "partial", "swizzle", "reset"):
             params.rates.pop(kind, None)
-    params.clock_rates_percent = chance.pick(((100,), (100,), (95, 105), (90, 100, 110)))
+    params.clock_rates_percent = rng.pick(((100,), (100,), (95, 105), (90, 100, 110)))
     if long:
-        params.within_atlas = not chance.chance(1, 10)
-        params.down_ns = chance.pick(((50 * MS, 1_000 * MS), (500 * MS, 8_000 * MS)))
+        params.within_atlas = not rng.chance(1, 10)
+        params.down_ns = rng.pick(((50 * MS, 1_000 * MS), (500 * MS, 8_000 * MS)))
     else:
         params.down_ns = (20 * MS, 600 * MS)
 
 
-def run_short(params: Params, chance: Prng) -> None:
+def enable_low_disk_space(params: Params, rng: Prng) -> None:
     """Enables low disk space faults and the members' free space checks."""
-    params.rates[SHORT_DISKS] = chance.pick((0.3, 1.0))
-    look_s = chance.pick((0.1, 1.0))
+    params.rates[SHORT_DISKS] = rng.pick((0.3, 1.0))
+    check_s = rng.pick((0.1, 1.0))
     params.bounds["kvstore.store.node.data.free_space.MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
     params.bounds["kvstore.store.node.data.free_space.ENOUGH_FREE_DISK_BYTES"] = ENOUGH_FREE_BYTES
-    params.bounds["kvstore.store.node.data.free_space.DISK_CHECK_S"] = look_s
-    params.bounds["kvstore.store.node.data.free_space.DISK_NEWS_S"] = 5 * look_s
+    params.bounds["kvstore.store.node.data.free_space.DISK_CHECK_S"] = check_s
+    params.bounds["kvstore.store.node.data.free_space.DISK_NEWS_S"] = 5 * check_s
 
 
-def _guard(params: Params) -> list[tuple[str, Any]]:
+def _self_preservation_overrides(params: Params) -> list[tuple[str, Any]]:
     """Returns overrides that shorten self-preservation from ten minutes to seconds."""
     if not params.registrants:
         return []
-    settings = GuardSettings(window_s=params.guard_window_s, hold_s=params.guard_hold_s)
+    settings = SelfPreservationSettings(window_s=params.guard_window_s, hold_s=params.guard_hold_s)
     return [
         ("kvstore.registry.catalog._DEFAULTS", settings),
         ("kvstore.registry.limits.GUARD_HOLD_MAX_S", float(params.guard_hold_s)),
@@ -516,8 +518,13 @@ def overridden(params: Params) -> Iterator[None]:
     """Applies the seed's overrides of product limits for the duration of the context."""
     before: list[tuple[Any, str, Any]] = []
     try:
-        secrets = stand_ins(Prng(params.seed).fork("secrets")) if params.users else ()
-        for dotted, value in (*_ALWAYS, *_guard(params), *secrets, *params.bounds.items()):
+        secrets = replacements(Prng(params.seed).fork("secrets")) if params.users else ()
+        for dotted, value in (
+            *_ALWAYS,
+            *_self_preservation_overrides(params),
+            *secrets,
+            *params.bounds.items(),
+        ):
             path, _, name = dotted.rpartition(".")
             module = importlib.import_module(path)
             before.append((module, name, getattr(module, name)))

@@ -16,7 +16,7 @@ from tests.sim.world import MS, World
 
 __all__ = ("Points",)
 
-_TURN_NS: Final = 3 * MS
+_BACKLOG_ITERATION_NS: Final = 3 * MS
 """The extra time per loop iteration in a process with an apply backlog."""
 _BACKLOG_NS: Final = (10 * MS, 2_500 * MS)
 
@@ -28,7 +28,7 @@ class Points:
         self.world = world
         self.passed: Counter[str] = Counter(dict.fromkeys(faults.POINTS, 0))
         """The number of times that each point was reached."""
-        self._chances: dict[str, Prng] = {
+        self._rngs: dict[str, Prng] = {
             name: world.prng.fork(f"choice {name}") for name in faults.CHOICES
         }
         self._behind_until_ns: dict[str, int] = {}
@@ -61,7 +61,7 @@ class Points:
         return chosen
 
     def _coin(self, name: str, rate: int) -> bool:
-        return rate > 0 and self._chances[name].below(10_000) < rate
+        return rate > 0 and self._rngs[name].below(10_000) < rate
 
     def _is_behind(self, rate: int) -> bool:
         """Returns whether the process is overloaded, which delays applies and slows its loop."""
@@ -73,9 +73,9 @@ class Points:
         if now_ns >= until_ns:
             if not self._coin("apply.wait", rate):
                 return False
-            until_ns = now_ns + self._chances["apply.wait"].between(*_BACKLOG_NS)
+            until_ns = now_ns + self._rngs["apply.wait"].between(*_BACKLOG_NS)
             self._behind_until_ns[process.name] = until_ns
-        process.drag_ns = _TURN_NS
+        process.drag_ns = _BACKLOG_ITERATION_NS
         return True
 
     def end(self) -> None:

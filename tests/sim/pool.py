@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
 
-from tests.sim.mutants import planted
-from tests.sim.observer import Violated
-from tests.sim.run import Outcome, run_seed
+from tests.sim.mutants import injected
+from tests.sim.observer import ViolationError
+from tests.sim.run import SeedOutcome, run_seed
 
 __all__ = ("Job", "run_jobs")
 
@@ -41,17 +41,17 @@ class Job:
     profile: str
     mutant: str = ""
 
-    def run(self) -> Outcome:
+    def run(self) -> SeedOutcome:
         """Runs the seed in this process. Exceptions count as violations, because a bug can break
         the simulator's state before an invariant detects it."""
-        planting = planted(self.mutant) if self.mutant else nullcontext()
+        injection = injected(self.mutant) if self.mutant else nullcontext()
         try:
-            return run_seed(self.seed, self.profile, mutant=lambda: planting)
+            return run_seed(self.seed, self.profile, mutant=lambda: injection)
         except Exception as error:
-            return Outcome(self.seed, self.profile, Violated("raised", repr(error)))
+            return SeedOutcome(self.seed, self.profile, ViolationError("raised", repr(error)))
 
 
-def _begin() -> None:
+def _init_worker() -> None:
     """Initializes a worker: drops the parent's log handlers and keeps its garbage from being
     finalized."""
     os.nice(_NICE)
@@ -59,27 +59,27 @@ def _begin() -> None:
     gc.freeze()
 
 
-def _run(job: Job) -> tuple[Job, Outcome]:
+def _run(job: Job) -> tuple[Job, SeedOutcome]:
     return job, job.run()
 
 
-def run_jobs(jobs: Iterable[Job]) -> Generator[tuple[Job, Outcome], None, None]:
+def run_jobs(jobs: Iterable[Job]) -> Generator[tuple[Job, SeedOutcome], None, None]:
     """Runs the jobs and yields results in any order. Closing the generator cancels pending jobs."""
     waiting = iter(jobs)
     for first in waiting:
         yield from _run_some(chain((first,), islice(waiting, _JOBS_MAX - 1)))
 
 
-def _run_some(waiting: Iterator[Job]) -> Generator[tuple[Job, Outcome], None, None]:
+def _run_some(waiting: Iterator[Job]) -> Generator[tuple[Job, SeedOutcome], None, None]:
     # Forking is unsafe with other threads, because the child inherits their locks.
     is_alone = threading.active_count() == 1
     context = multiprocessing.get_context("fork" if is_alone else "spawn")
-    with ProcessPoolExecutor(_PROCESSES, context, _begin) as pool:
-        running: set[Future[tuple[Job, Outcome]]] = set()
+    with ProcessPoolExecutor(_PROCESSES, context, _init_worker) as pool:
+        running: set[Future[tuple[Job, SeedOutcome]]] = set()
         try:
             while True:
-                room = _PROCESSES + _AHEAD - len(running)
-                running |= {pool.submit(_run, job) for job in islice(waiting, room)}
+                capacity = _PROCESSES + _AHEAD - len(running)
+                running |= {pool.submit(_run, job) for job in islice(waiting, capacity)}
                 if not running:
                     return
                 done, running = wait(running, return_when=FIRST_COMPLETED)

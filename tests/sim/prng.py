@@ -38,9 +38,9 @@ class Prng:
 
     def copy(self) -> Prng:
         """Returns a stream that continues identically."""
-        twin = Prng(self.seed)
-        twin._state = self._state
-        return twin
+        clone = Prng(self.seed)
+        clone._state = self._state
+        return clone
 
     def next64(self) -> int:
         """Returns 64 random bits."""

@@ -17,22 +17,22 @@ from kvstore.doors.grpc.call import MethodTable
 from kvstore.doors.grpc.services.registration import build_api
 from kvstore.registry.registry import Registry
 from kvstore.server.stopping import until
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.free_space import DiskSpace
-from kvstore.store.node.data.recovery import Start
+from kvstore.store.node.data.free_space import DiskMonitor
+from kvstore.store.node.data.recovery import RaftStartState
 from kvstore.store.node.errors import (
-    BadConfiguration,
-    ClusterUnreachable,
-    DataDirUnusable,
-    NotAMember,
+    ClusterUnreachableError,
+    ConfigurationError,
+    DataDirUnusableError,
+    NotAMemberError,
     StartupError,
     StopKind,
 )
-from kvstore.store.node.lifecycle import Running
+from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.node import Node
-from kvstore.store.storage.errors import DiskFailed, StorageError
+from kvstore.store.storage.errors import DiskError, StorageError
 from kvstore.store.storage.wal import Wal
 from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
@@ -40,7 +40,7 @@ from tests.sim.clock import Clock
 from tests.sim.disk import CrashPolicy, DiskSession, Hang, ProcessDied, VirtualDisk
 from tests.sim.host import SimHost
 from tests.sim.loop import SimLoop
-from tests.sim.observer import Violated
+from tests.sim.observer import ViolationError
 from tests.sim.prng import Prng
 from tests.sim.tracking.inside import durable_log, fingerprint
 from tests.sim.world import SECOND, World
@@ -53,7 +53,7 @@ __all__ = ("Process",)
 _NEVER: Final = sys.maxsize
 _STOPPED_NS: Final = 60 * SECOND
 """The deadline for a graceful stop, regardless of the state of the disk and peers."""
-_DAMAGE: Final = (
+_FATAL_DISK_FAULTS: Final = (
     *("flipped", "zeroed", "stale", "misdirected", "EIO", "out of space", "cut short"),
     *("hung", "lost with all", "left on the machine"),
 )
@@ -68,7 +68,7 @@ class Process:
         self.name = config.name
         self.config = config
         self.clock = clock
-        self.chance = world.prng.fork(f"process {self.name}")
+        self.rng = world.prng.fork(f"process {self.name}")
         self.disk = VirtualDisk(world.prng.fork(f"disk {self.name}"))
         self.incarnation = 0
         self.alive = False
@@ -82,20 +82,20 @@ class Process:
         self.loop: SimLoop
         self.ended_with = ""
         """The reason for the last process's own exit, or an empty string."""
-        self.spoilt = False
+        self.needs_replacement = False
         """Whether the data is unusable, so that the member must be replaced."""
-        self.begun = False
+        self.initialized = False
         """Whether a process has created or recovered the data, so that it can be restarted
         unchanged."""
         self.emptied = False
         """Whether the disk was lost and replaced with an empty one."""
-        self.crowded = False
+        self.at_connection_limit = False
         """Whether the client connection limit has been reached."""
         self.unreachable = False
         """Whether peers cannot connect either."""
         self.removed = False
         """Whether the process has learned that its member was removed."""
-        self.guests: dict[int, Callable[[], None]] = {}
+        self.connections: dict[int, Callable[[], None]] = {}
         """Callbacks that notify the connected clients when the process dies."""
         self.iteration_ns = world.params.iteration_ns
         self.hung_until_ns = -_STOPPED_NS
@@ -109,22 +109,22 @@ class Process:
         self._network = network
         self._metrics = Metrics()
         self._session: DiskSession | None = None
-        self._found: Start | None = None
-        self._looked: tuple[Any, ...] = ()
+        self._recovered: RaftStartState | None = None
+        self._last_fingerprint: tuple[Any, ...] = ()
         self._armed_ns = _NEVER
         self._busy_until_ns = 0
         self._held: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
-        self._graves: list[SimLoop] = []
+        self._dead_loops: list[SimLoop] = []
         world.processes[self.name] = self
 
     # ---- accessors for observers
 
     @property
-    def running(self) -> Running | None:
+    def running(self) -> MemberRuntime | None:
         """The components of the started node, or None if it is not running."""
         return getattr(self.node, "running", None)
 
-    def _parts(self) -> Running:
+    def _parts(self) -> MemberRuntime:
         running = self.running
         assert running is not None, f"{self.name} is not running"
         return running
@@ -138,7 +138,7 @@ class Process:
         return self._parts().core.raft
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         return self._parts().core.machine
 
     @property
@@ -150,13 +150,13 @@ class Process:
         return self._parts().opened.wal
 
     @property
-    def start(self) -> Start:
+    def start(self) -> RaftStartState:
         """The state that the current process recovered, including all log entries."""
-        if self._found is None:
+        if self._recovered is None:
             scan, entries = durable_log(self)
             start = self._parts().opened.start
-            self._found = replace(start, base=scan.base, entries=entries)
-        return self._found
+            self._recovered = replace(start, base=scan.base, entries=entries)
+        return self._recovered
 
     @property
     def session(self) -> DiskSession:
@@ -167,12 +167,12 @@ class Process:
     @property
     def accepts(self) -> bool:
         """Whether a client can connect."""
-        return self.serving and not self.crowded
+        return self.serving and not self.at_connection_limit
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether this host can continue as the same member."""
-        return self.begun and not (self.spoilt or self.emptied or self.disk.hung)
+        return self.initialized and not (self.needs_replacement or self.emptied or self.disk.hung)
 
     @property
     def outdated(self) -> bool:
@@ -194,7 +194,7 @@ class Process:
         self.paused = False
         self.ended_with = ""
         self._session = session = self.disk.session()
-        self.loop = SimLoop(self.clock.now, self._wanted, self._failed)
+        self.loop = SimLoop(self.clock.now, self._on_scheduled, self._failed)
         self._armed_ns = _NEVER
         self._busy_until_ns = self.world.now_ns
         if self._crash_at_start is not None:
@@ -214,19 +214,19 @@ class Process:
         try:
             await node.start()
         except (StartupError, StorageError) as error:
-            self._refused(error)
+            self._start_failed(error)
             return
         self.registry = Registry(node)
         self.registry.start()
         api = build_api(node, self.registry.service)
-        await until(api.identities.begin(), node.wait_stopped())
+        await until(api.authenticator.start(), node.wait_stopped())
         if not node.stopped:
             self.table = api.table
             self.serving = True
             self.world.log(f"{self.name} serves")
         reason = await node.wait_stopped()
         self.serving = False
-        if reason.kind is not StopKind.ASKED:
+        if reason.kind is not StopKind.REQUESTED:
             await self._stop(node)
         if not self.alive:
             return
@@ -235,9 +235,9 @@ class Process:
     def wire_up(self) -> None:
         """Attaches the observers after recovery and before the first loop iteration."""
         running = self._parts()
-        self._found = None
+        self._recovered = None
         self.member_id = running.member_id
-        self.begun = True
+        self.initialized = True
         if self.emptied:
             self.emptied = False
             self.world.fire("empty disk taken back")
@@ -251,15 +251,15 @@ class Process:
             finish(batch)
             world.note_members(self, core.machine)
             world.log(f"{self.name} applied {entries[-1].index} revision {core.machine.revision}")
-            world.show("applied", self, entries, batch.results)
+            world.notify("applied", self, entries, batch.results)
 
-        def replaced(persist: Any, machine: Machine) -> Any:
+        def replaced(persist: Any, machine: StateMachine) -> Any:
             batch = installed(persist, machine)
             meta = persist.snapshot
             world.note_state(self, machine)
             world.log(f"{self.name} installed {meta.index} term {meta.term}")
             world.fire("snapshot installed")
-            world.show("installed", self, meta.index, meta.term)
+            world.notify("installed", self, meta.index, meta.term)
             return batch
 
         self._note_space(running.space)
@@ -272,26 +272,26 @@ class Process:
             f"applied {core.applier.applied_index}"
         )
         world.note_state(self, core.machine)
-        world.show("started", self)
+        world.notify("started", self)
 
-    def _note_space(self, space: DiskSpace) -> None:
+    def _note_space(self, space: DiskMonitor) -> None:
         """Traces the member's reactions to low disk space."""
-        weigh = space.weigh
+        weigh = space.reevaluate
 
         def weighed() -> Sequence[int]:
-            aside, lacking = space.aside, space.lacking
-            spare = weigh()
-            for what, is_new in (
-                ("stood aside", space.aside > aside),
-                ("took part again", space.aside < aside),
-                ("writes refused for want of space", space.lacking > lacking),
+            aside, lacking = space.fenced, space.low_on_space
+            cancel_crashes = weigh()
+            for description, is_new in (
+                ("stood aside", space.fenced > aside),
+                ("took part again", space.fenced < aside),
+                ("writes refused for want of space", space.low_on_space > lacking),
             ):
                 if is_new:
-                    self.world.log(f"{self.name} {what}")
-                    self.world.fire(what)
-            return spare
+                    self.world.log(f"{self.name} {description}")
+                    self.world.fire(description)
+            return cancel_crashes
 
-        space.weigh = weighed  # type: ignore[method-assign]
+        space.reevaluate = weighed  # type: ignore[method-assign]
 
     def stop(self) -> None:
         """Requests a graceful stop, which completes asynchronously."""
@@ -300,7 +300,7 @@ class Process:
             self.serving = False
             node = self.node
             self.loop.call_soon(lambda: self.loop.create_task(self._stop(node)))
-            self.later(_STOPPED_NS, self._still_there)
+            self.later(_STOPPED_NS, self._check_stopped)
 
     async def _stop(self, node: Node) -> None:
         """Stops the node. The process exits even if that fails."""
@@ -314,12 +314,12 @@ class Process:
         except Exception as error:
             self._failed("stopping", error)
 
-    def _still_there(self) -> None:
+    def _check_stopped(self) -> None:
         """Reports a violation if a graceful stop is overdue and no hung disk explains it."""
         if self.disk.hung or self.hung_until_ns + _STOPPED_NS > self.world.now_ns:
-            self.later(_STOPPED_NS, self._still_there)
+            self.later(_STOPPED_NS, self._check_stopped)
             return
-        self.world.violate(Violated("K5", f"{self.name} did not stop within a minute"))
+        self.world.violate(ViolationError("K5", f"{self.name} did not stop within a minute"))
 
     def kill(self) -> None:
         """Simulates SIGKILL, which preserves the page cache."""
@@ -335,7 +335,7 @@ class Process:
         self.clock.reboot()
         self.world.log(f"{self.name} power loss: {policy.value}")
         if was_alive:
-            self._tell_stopped(f"power loss: {policy.value}", notice=False)
+            self._notify_stopped(f"power loss: {policy.value}", notice=False)
 
     def crash_at(self, operations: int, *, after: bool, policy: CrashPolicy | None) -> None:
         """Crashes before or after the disk operation that follows `operations` others. With a
@@ -365,7 +365,7 @@ class Process:
         """Like `crash_at`, but for the next process, counting from its first disk operation."""
         self._crash_at_start = (operations, after, policy)
 
-    def spare(self) -> None:
+    def cancel_crashes(self) -> None:
         """Cancels all scheduled crashes."""
         self.crash_point = ("", 0)
         self.disk.on_operation = self.disk.after_operation = None
@@ -389,12 +389,12 @@ class Process:
         """Ends a disk hang."""
         self.hung_until_ns = self.world.now_ns
         self.world.log(f"{self.name} its disk goes on")
-        self.disk.go_on()
+        self.disk.unhang()
 
-    def _die(self, why: str) -> None:
+    def _die(self, reason: str) -> None:
         self._end_process()
-        self.world.log(f"{self.name} {why}")
-        self._tell_stopped(why, notice=True)
+        self.world.log(f"{self.name} {reason}")
+        self._notify_stopped(reason, notice=True)
 
     def _end_process(self) -> None:
         """Terminates the current process, which then has no further effects."""
@@ -406,40 +406,40 @@ class Process:
         assert self._session is not None
         self._session.end()
         self.loop.die()
-        self._graves.append(self.loop)
+        self._dead_loops.append(self.loop)
         self._held.clear()
 
     def admit(self, cut_off: Callable[[], None]) -> int:
         """Registers a client connection. `cut_off` is called if the process dies first."""
         self._tickets += 1
-        self.guests[self._tickets] = cut_off
+        self.connections[self._tickets] = cut_off
         return self._tickets
 
-    def _tell_stopped(self, why: str, *, notice: bool) -> None:
+    def _notify_stopped(self, reason: str, *, notice: bool) -> None:
         self._network.died(self, notice=notice)
-        guests, self.guests = self.guests, {}
-        for cut_off in guests.values():
+        connections, self.connections = self.connections, {}
+        for cut_off in connections.values():
             cut_off()
-        self.world.show("stopped", self, why)
+        self.world.notify("stopped", self, reason)
         self.node = None
         self.registry = None
         self.table = None
 
-    def _refused(self, error: Exception) -> None:
+    def _start_failed(self, error: Exception) -> None:
         """Handles a failed start, and reports a violation unless a fault explains it."""
         self.ended_with = f"{type(error).__name__}: {error}"
-        if isinstance(error, StorageError | DataDirUnusable):
+        if isinstance(error, StorageError | DataDirUnusableError):
             # A failed operation may succeed on the next start, but corruption is permanent.
-            self.spoilt = not isinstance(error, DiskFailed)
-            if not (self.damaged() or self.disk.refuses_files):
+            self.needs_replacement = not isinstance(error, DiskError)
+            if not (self.has_fatal_fault() or self.disk.open_errno):
                 self._unexplained(self.ended_with)
             self.world.fire("start refused")
-        elif not self.begun or isinstance(error, ClusterUnreachable):
+        elif not self.initialized or isinstance(error, ClusterUnreachableError):
             pass  # It reached no peer that knows of it yet. The start will be retried.
-        elif self.emptied and isinstance(error, NotAMember | BadConfiguration):
-            self.spoilt = True
+        elif self.emptied and isinstance(error, NotAMemberError | ConfigurationError):
+            self.needs_replacement = True
             self.world.fire("empty disk refused")
-        elif isinstance(error, NotAMember):
+        elif isinstance(error, NotAMemberError):
             self.removed = True
         else:
             self._unexplained(self.ended_with)
@@ -449,36 +449,40 @@ class Process:
         self.ended_with = f"{kind.value}: {message}"
         if kind is StopKind.REMOVED:
             self.removed = True
-        elif kind is StopKind.BUG or (kind is not StopKind.ASKED and not self.damaged()):
+        elif kind is StopKind.BUG or (
+            kind is not StopKind.REQUESTED and not self.has_fatal_fault()
+        ):
             self._unexplained(self.ended_with)
-        elif kind is not StopKind.ASKED:
+        elif kind is not StopKind.REQUESTED:
             self.world.fire("stopped by itself")
         self._die(f"ended, {self.ended_with}")
 
-    def damaged(self) -> bool:
+    def has_fatal_fault(self) -> bool:
         """Returns whether a disk fault or a replaced cluster justifies the member's exit."""
         if self.world.is_outdated(self):
             return True
-        return any(word in kind for kind in self.disk.fired for word in _DAMAGE)
+        return any(word in kind for kind in self.disk.fired for word in _FATAL_DISK_FAULTS)
 
-    def _unexplained(self, what: str) -> None:
+    def _unexplained(self, description: str) -> None:
         self.world.violate(
-            Violated("K1", f"{self.name} exited without a fault that explains it: {what}")
+            ViolationError(
+                "K1", f"{self.name} exited without a fault that explains it: {description}"
+            )
         )
 
-    def _failed(self, what: str, error: BaseException | None) -> None:
+    def _failed(self, description: str, error: BaseException | None) -> None:
         """Reports an unhandled exception on the loop."""
         if isinstance(error, ProcessDied) or not self.alive:
             return
-        self.world.violate(Violated("K2", f"{self.name}: {what}: {error!r}"))
+        self.world.violate(ViolationError("K2", f"{self.name}: {description}: {error!r}"))
 
-    def bury(self) -> None:
+    def dispose(self) -> None:
         """Disposes of the loops of all processes at the end of a seed."""
         if self.alive:
             self._end_process()
-        for loop in self._graves:
-            loop.bury()
-        self._graves.clear()
+        for loop in self._dead_loops:
+            loop.dispose()
+        self._dead_loops.clear()
 
     # ---- scheduling
 
@@ -495,7 +499,7 @@ class Process:
         else:
             event(*args)
 
-    def _wanted(self) -> None:
+    def _on_scheduled(self) -> None:
         if not self.paused:
             self._arm()
 
@@ -512,9 +516,9 @@ class Process:
         due_ns = max(due_ns, self._busy_until_ns, self.world.now_ns)
         if due_ns < self._armed_ns:
             self._armed_ns = due_ns
-            self.world.at(due_ns, self._turn, self.incarnation)
+            self.world.at(due_ns, self._run_iteration, self.incarnation)
 
-    def _turn(self, incarnation: int) -> None:
+    def _run_iteration(self, incarnation: int) -> None:
         world = self.world
         if incarnation != self.incarnation or world.now_ns != self._armed_ns:
             return  # Superseded by a restart or an earlier iteration.
@@ -531,11 +535,11 @@ class Process:
             self._busy_until_ns = world.now_ns + self.iteration_ns + self.drag_ns
             running = self.running
             if running is not None:
-                world.show("stepped", self)
-                looks = fingerprint(running.core)
-                if looks != self._looked:
-                    self._looked = looks
-                    world.show("changed", self)
+                world.notify("stepped", self)
+                current = fingerprint(running.core)
+                if current != self._last_fingerprint:
+                    self._last_fingerprint = current
+                    world.notify("changed", self)
         self._arm()
 
     # ---- pauses and clocks -----------------------------------------------------------------
@@ -568,12 +572,12 @@ class Process:
         self.clock.set_rate(percent)
         self._armed_ns = _NEVER
         if self.alive:
-            self._wanted()
+            self._on_scheduled()
 
-    def disk_ns(self, spent_ns: int, chance: Prng) -> int:
+    def disk_ns(self, spent_ns: int, rng: Prng) -> int:
         """Returns a random duration for disk work: 0.5 to 2 times its cost, and rarely much
         more."""
-        factor = chance.between(50, 200)
-        if chance.chance(self.world.params.slow_disk_per_mille, 1000):
-            factor *= chance.between(10, 100)
+        factor = rng.between(50, 200)
+        if rng.chance(self.world.params.slow_disk_per_mille, 1000):
+            factor *= rng.between(10, 100)
         return min(spent_ns * factor // 100, SECOND)

@@ -7,18 +7,26 @@ from typing import NamedTuple
 
 from tests.linear.history import Outcome
 
-__all__ = ("Call", "Past", "Reading", "Shown", "ToldEvent", "Watch", "WatchAnswer")
+__all__ = (
+    "RegistryCall",
+    "HistoryResult",
+    "Reading",
+    "Shown",
+    "RegistryEvent",
+    "RegistryWatch",
+    "RegistryWatchResponse",
+)
 
 
 @dataclass(slots=True)
-class Call:
+class RegistryCall:
     """One request about one instance (namespace/service/id)."""
 
     kind: str
     """One of register, beat, deregister, report, override or drain."""
     name: str
     invoked_ns: int
-    told_ns: int | None = None
+    completed_ns: int | None = None
     """The time of the response or timeout."""
     outcome: Outcome = Outcome.UNKNOWN
     revision: int = 0
@@ -52,7 +60,7 @@ class Reading:
     shown: dict[str, Shown]
 
 
-class ToldEvent(NamedTuple):
+class RegistryEvent(NamedTuple):
     """One change, as reported by a watch or the history."""
 
     revision: int
@@ -65,7 +73,7 @@ class ToldEvent(NamedTuple):
 
 
 @dataclass(slots=True)
-class WatchAnswer:
+class RegistryWatchResponse:
     """One response to a watch."""
 
     at_ns: int
@@ -73,11 +81,11 @@ class WatchAnswer:
     is_snapshot: bool
     is_progress: bool
     snapshot: dict[str, Shown]
-    events: tuple[ToldEvent, ...]
+    events: tuple[RegistryEvent, ...]
 
 
 @dataclass(slots=True)
-class Watch:
+class RegistryWatch:
     """One watch stream. Resuming creates a new one."""
 
     client: int
@@ -89,11 +97,11 @@ class Watch:
     state: dict[str, Shown]
     """The client's view, initially the one from before it resumed."""
     member: str
-    answers: list[WatchAnswer] = field(default_factory=list)
+    responses: list[RegistryWatchResponse] = field(default_factory=list)
 
 
 @dataclass(slots=True)
-class Past:
+class HistoryResult:
     """The response to a history request."""
 
     service: str
@@ -103,6 +111,6 @@ class Past:
     """The store revision of the response."""
     oldest: int
     """The oldest retained revision."""
-    events: tuple[ToldEvent, ...]
+    events: tuple[RegistryEvent, ...]
     whole: bool
     """False if the response was truncated by its limit."""

@@ -8,20 +8,27 @@ from typing import Any, Final
 import dns.message
 import dns.rdatatype
 
-from kvstore.doors.dns.counts import Counts
-from kvstore.doors.dns.responder import Later, Responder
+from kvstore.doors.dns.counts import DnsCounters
+from kvstore.doors.dns.responder import Deferred, Responder
 from kvstore.doors.dns.settings import make_settings
 from kvstore.errors import EtcdError
 from kvstore.pb import registry_pb2 as pb
-from tests.sim.clients import Ask, Clients, Script, Sleep, Wait, run_script
-from tests.sim.frontdoor import Answer, ServerStream, Told
+from tests.sim.clients import Clients, Rpc, Script, Sleep, Wait, run_script
+from tests.sim.frontdoor import CallResult, CallStatus, ServerStream
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.registrants import NAMESPACE, REGISTRY, service_of
-from tests.sim.registry_history import Past, Reading, Shown, ToldEvent, Watch, WatchAnswer
+from tests.sim.registry_history import (
+    HistoryResult,
+    Reading,
+    RegistryEvent,
+    RegistryWatch,
+    RegistryWatchResponse,
+    Shown,
+)
 from tests.sim.world import MS, SECOND
 
-__all__ = ("Asker", "ServiceWatcher", "start_readers")
+__all__ = ("LookupClient", "ServiceWatcher", "start_readers")
 
 _ZONE: Final = "kv.local"
 _HISTORY_EVENTS: Final = 500
@@ -32,12 +39,12 @@ def start_readers(clients: Clients) -> list[ServiceWatcher]:
     params, world = clients.cluster.params, clients.cluster.world
     if not params.registrants:
         return []
-    chance = world.prng.fork("registry readers")
-    for number in range(params.registry_askers):
-        asker = Asker(clients, chance.fork(f"asker {number}"))
-        run_script(world, clients.door, asker.script())
+    rng = world.prng.fork("registry readers")
+    for number in range(params.registry_lookup_clients):
+        lookup_client = LookupClient(clients, rng.fork(f"asker {number}"))
+        run_script(world, clients.client_network, lookup_client.script())
     return [
-        ServiceWatcher(clients, 500 + number, chance.fork(f"watcher {number}"))
+        ServiceWatcher(clients, 500 + number, rng.fork(f"watcher {number}"))
         for number in range(params.registry_watchers)
     ]
 
@@ -51,46 +58,46 @@ def _name(instance: Any) -> str:
     return f"{name.namespace}/{name.service}/{name.id}"
 
 
-def _event(told: Any) -> ToldEvent:
-    return ToldEvent(
-        told.revision,
-        _name(told.instance),
-        told.event,
-        told.reason.code,
-        told.reason.text,
-        _shown(told.instance),
-        told.left,
+def _event(response: Any) -> RegistryEvent:
+    return RegistryEvent(
+        response.revision,
+        _name(response.instance),
+        response.event,
+        response.reason.code,
+        response.reason.text,
+        _shown(response.instance),
+        response.left,
     )
 
 
 class ServiceWatcher:
     """A client with one registry watch at a time, which resumes from its last revision."""
 
-    def __init__(self, clients: Clients, client: int, chance: Prng) -> None:
+    def __init__(self, clients: Clients, client: int, rng: Prng) -> None:
         self.client = client
         self._clients = clients
         self._world = clients.cluster.world
-        self._chance = chance
+        self._rng = rng
         self._stream: ServerStream | None = None
         self._serial = 0
         self._scope = ""
         self._healthy = False
-        self._id = f"watcher{client}" if chance.chance(1, 2) else ""
+        self._id = f"watcher{client}" if rng.chance(1, 2) else ""
         self._after = 0
         self._state: dict[str, Shown] = {}
-        self._world.after(chance.below(3 * SECOND), self._open)
+        self._world.after(rng.below(3 * SECOND), self._open)
 
     def _open(self) -> None:
-        chance, clients = self._chance, self._clients
+        rng, clients = self._rng, self._clients
         self._serial += 1
         serial = self._serial
         if not self._after:
-            service = service_of(chance.below(clients.cluster.params.registry_services))
-            places = [(4, f"{NAMESPACE}/{service}"), (2, NAMESPACE), (1, "*")]
-            self._scope = chance.weighted(places)
-            self._healthy = chance.chance(1, 2)
+            service = service_of(rng.below(clients.cluster.params.registry_services))
+            scopes = [(4, f"{NAMESPACE}/{service}"), (2, NAMESPACE), (1, "*")]
+            self._scope = rng.weighted(scopes)
+            self._healthy = rng.chance(1, 2)
             self._state = {}
-        process = clients.some_process(chance)
+        process = clients.random_process(rng)
         namespace, _, service = self._scope.partition("/")
         request = pb.WatchRequest(
             service=pb.ServiceName(namespace=namespace, service=service),
@@ -100,7 +107,7 @@ class ServiceWatcher:
             after_revision=self._after,
             subscriber_id=self._id,
         )
-        watch = Watch(
+        watch = RegistryWatch(
             self.client,
             self._scope,
             self._healthy,
@@ -110,164 +117,168 @@ class ServiceWatcher:
         )
         self._world.log(f"rw{self.client} watches {self._scope} {self._after} at {process.name}")
         self._stream = ServerStream(
-            clients.door,
+            clients.client_network,
             process,
             REGISTRY + "Watch",
             request.SerializeToString(),
             lambda message: self._received(serial, watch, message),
             lambda error: self._ended(serial, error),
         )
-        self._world.after(chance.between(100, 6_000) * MS, self._disturb, serial)
+        self._world.after(rng.between(100, 6_000) * MS, self._disturb, serial)
 
     def _disturb(self, serial: int) -> None:
         """Randomly stalls, reconnects or restarts the watch."""
         if serial != self._serial or self._stream is None or self._clients.stopped:
             return
-        chance = self._chance
-        what = chance.weighted([(3, "stall"), (4, "leave"), (1, "restart"), (3, "")])
-        if what == "stall":
+        rng = self._rng
+        action = rng.weighted([(3, "stall"), (4, "leave"), (1, "restart"), (3, "")])
+        if action == "stall":
             self._stream.stalled = True
             self._world.fire("registry watch stalled")
-            self._world.after(chance.between(10, 4_000) * MS, self._read_on, serial)
-        elif what in ("leave", "restart"):
+            self._world.after(rng.between(10, 4_000) * MS, self._resume_reading, serial)
+        elif action in ("leave", "restart"):
             self._stream.close()
-            if what == "restart":
+            if action == "restart":
                 self._after = 0
-            self._again(serial)
+            self._reconnect(serial)
             return
-        self._world.after(chance.between(100, 6_000) * MS, self._disturb, serial)
+        self._world.after(rng.between(100, 6_000) * MS, self._disturb, serial)
 
-    def _read_on(self, serial: int) -> None:
+    def _resume_reading(self, serial: int) -> None:
         if serial == self._serial and self._stream is not None:
-            self._stream.read_on()
+            self._stream.resume_reading()
 
-    def _received(self, serial: int, watch: Watch, message: bytes) -> None:
+    def _received(self, serial: int, watch: RegistryWatch, message: bytes) -> None:
         if serial != self._serial:
             return
-        told = pb.WatchResponse.FromString(message)
-        answer = WatchAnswer(
+        response = pb.WatchResponse.FromString(message)
+        result = RegistryWatchResponse(
             self._world.now_ns,
-            told.revision,
-            told.is_snapshot,
-            told.is_progress,
-            {_name(each): _shown(each) for each in told.snapshot},
-            tuple(_event(each) for each in told.events),
+            response.revision,
+            response.is_snapshot,
+            response.is_progress,
+            {_name(each): _shown(each) for each in response.snapshot},
+            tuple(_event(each) for each in response.events),
         )
-        watch.answers.append(answer)
+        watch.responses.append(result)
         self._world.log(
-            f"rw{self.client} revision {answer.revision} snapshot {sorted(answer.snapshot)} "
-            f"events {[(each.revision, each.name, each.event) for each in answer.events]}"
+            f"rw{self.client} revision {result.revision} snapshot {sorted(result.snapshot)} "
+            f"events {[(each.revision, each.name, each.event) for each in result.events]}"
         )
-        self._world.show("registry_watched", watch, answer)
-        if answer.is_snapshot:
-            self._state = dict(answer.snapshot)
-        for event in answer.events:
+        self._world.notify("registry_watched", watch, result)
+        if result.is_snapshot:
+            self._state = dict(result.snapshot)
+        for event in result.events:
             self._state.pop(event.name, None)
             if not event.left:
                 self._state[event.name] = event.shown
-        self._after = answer.revision
-        if self._id and self._stream is not None and self._chance.chance(2, 3):
-            self._ack(self._stream.process, answer.revision)
+        self._after = result.revision
+        if self._id and self._stream is not None and self._rng.chance(2, 3):
+            self._ack(self._stream.process, result.revision)
 
     def _ack(self, process: Process, revision: int) -> None:
         namespace, _, service = self._scope.partition("/")
-        place = pb.ServiceName(namespace=namespace, service=service)
-        ack = pb.AckRequest(subscriber_id=self._id, service=place, revision=revision)
+        service_name = pb.ServiceName(namespace=namespace, service=service)
+        ack = pb.AckRequest(subscriber_id=self._id, service=service_name, revision=revision)
         timeout_ns = self._clients.cluster.params.client_timeout_ns
         payload = ack.SerializeToString()
-        self._clients.door.call(process, REGISTRY + "Ack", payload, timeout_ns, lambda _: None)
+        self._clients.client_network.call(
+            process, REGISTRY + "Ack", payload, timeout_ns, lambda _: None
+        )
 
     def _ended(self, serial: int, error: EtcdError | None) -> None:
         if serial == self._serial:
-            self._again(serial)
+            self._reconnect(serial)
 
-    def _again(self, serial: int) -> None:
+    def _reconnect(self, serial: int) -> None:
         self._stream = None
         self._serial += 1
         if not self._clients.stopped:
-            self._world.after(self._chance.between(5, 1_000) * MS, self._open)
+            self._world.after(self._rng.between(5, 1_000) * MS, self._open)
 
 
-class Asker:
+class LookupClient:
     """A client that sends lookups, history requests and DNS queries."""
 
-    def __init__(self, clients: Clients, chance: Prng) -> None:
+    def __init__(self, clients: Clients, rng: Prng) -> None:
         self._clients = clients
         self._world = clients.cluster.world
-        self._chance = chance
+        self._rng = rng
         self._responders: dict[str, tuple[int, Responder]] = {}
 
     def script(self) -> Script:
         """Sends random requests until the clients stop."""
-        chance, clients = self._chance, self._clients
+        rng, clients = self._rng, self._clients
         while not clients.stopped:
-            yield Sleep(chance.between(20, 1_500) * MS)
+            yield Sleep(rng.between(20, 1_500) * MS)
             if clients.stopped:
                 return
-            process = clients.some_process(chance)
-            service = service_of(chance.below(clients.cluster.params.registry_services))
-            what = chance.weighted([(5, "get"), (5, "dns"), (1, "history")])
-            if what == "get":
+            process = clients.random_process(rng)
+            service = service_of(rng.below(clients.cluster.params.registry_services))
+            action = rng.weighted([(5, "get"), (5, "dns"), (1, "history")])
+            if action == "get":
                 yield from self._get(process, service)
-            elif what == "dns":
-                kind = chance.pick(("A", "SRV", "TXT", "ANY"))
+            elif action == "dns":
+                kind = rng.pick(("A", "SRV", "TXT", "ANY"))
                 yield Wait(lambda resume, p=process, s=service, k=kind: self._dns(p, s, k, resume))
             else:
                 yield from self._history(process, service)
 
-    def _unary(self, process: Process, method: str, request: Any) -> Generator[Any, Any, Answer]:
+    def _unary(
+        self, process: Process, method: str, request: Any
+    ) -> Generator[Any, Any, CallResult]:
         timeout_ns = self._clients.cluster.params.client_timeout_ns
         payload = request.SerializeToString()
-        answer: Answer = yield Ask(process, REGISTRY + method, payload, timeout_ns)
-        return answer
+        result: CallResult = yield Rpc(process, REGISTRY + method, payload, timeout_ns)
+        return result
 
     def _get(self, process: Process, service: str) -> Script:
-        chance, now_ns = self._chance, self._world.now_ns
-        healthy, linearizable = chance.chance(1, 2), chance.chance(1, 3)
+        rng, now_ns = self._rng, self._world.now_ns
+        healthy, linearizable = rng.chance(1, 2), rng.chance(1, 3)
         incarnation = process.incarnation
         request = pb.GetInstancesRequest(
             service=pb.ServiceName(namespace=NAMESPACE, service=service),
             selection=pb.Selection(health=pb.Selection.HEALTHY if healthy else pb.Selection.ALL),
             linearizable=linearizable,
         )
-        answer = yield from self._unary(process, "GetInstances", request)
-        if answer.told is not Told.OK or process.incarnation != incarnation:
+        result = yield from self._unary(process, "GetInstances", request)
+        if result.status is not CallStatus.OK or process.incarnation != incarnation:
             return
-        told = pb.GetInstancesResponse.FromString(answer.body)
+        response = pb.GetInstancesResponse.FromString(result.body)
         reading = Reading(
             "get",
             f"{NAMESPACE}/{service}",
             healthy,
             now_ns,
-            told.header.revision,
-            told.service_revision,
+            response.header.revision,
+            response.service_revision,
             linearizable,
-            {_name(each): _shown(each) for each in told.instances},
+            {_name(each): _shown(each) for each in response.instances},
         )
         self._world.log(f"got {reading}")
-        self._world.show("registry_read", process, reading)
+        self._world.notify("registry_read", process, reading)
 
     def _history(self, process: Process, service: str) -> Script:
-        first = max(1, self._clients.revision - self._chance.below(200))
+        first = max(1, self._clients.revision - self._rng.below(200))
         request = pb.HistoryRequest(
             name=pb.InstanceName(namespace=NAMESPACE, service=service),
             from_revision=first,
             limit=_HISTORY_EVENTS,
         )
-        answer = yield from self._unary(process, "History", request)
-        if answer.told is not Told.OK:
+        result = yield from self._unary(process, "History", request)
+        if result.status is not CallStatus.OK:
             return
-        told = pb.HistoryResponse.FromString(answer.body)
-        past = Past(
+        response = pb.HistoryResponse.FromString(result.body)
+        past = HistoryResult(
             f"{NAMESPACE}/{service}",
             first,
-            told.header.revision,
-            told.oldest_revision,
-            tuple(_event(each.event) for each in told.events),
-            len(told.events) < _HISTORY_EVENTS,
+            response.header.revision,
+            response.oldest_revision,
+            tuple(_event(each.event) for each in response.events),
+            len(response.events) < _HISTORY_EVENTS,
         )
         self._world.log(f"past {past.service} {first} {len(past.events)}")
-        self._world.show("registry_history", past)
+        self._world.notify("registry_history", past)
 
     # ---- DNS -------------------------------------------------------------------------------
 
@@ -280,17 +291,17 @@ class Asker:
         wire = query.to_wire()
         invoked_ns = self._world.now_ns
 
-        def ask() -> None:
+        def send_query() -> None:
             registry = process.registry
             if registry is None:
                 return
             responder = self._responder(process)
-            answer = responder.respond(wire, udp=False)
-            if isinstance(answer, Later):
-                responder.when_read(answer, ask)
+            result = responder.respond(wire, udp=False)
+            if isinstance(result, Deferred):
+                responder.when_loaded(result, send_query)
                 return
-            assert answer is not None
-            shown = _named(dns.message.from_wire(answer))
+            assert result is not None
+            shown = _addresses_in(dns.message.from_wire(result))
             reading = Reading(
                 "dns",
                 f"{NAMESPACE}/{service}",
@@ -302,16 +313,16 @@ class Asker:
                 {address: Shown(0, "") for address in shown},
             )
             self._world.log(f"dns {process.name} {name} {kind} {reading.revision} {shown}")
-            self._world.show("registry_read", process, reading)
+            self._world.notify("registry_read", process, reading)
 
         if process.serving:
-            process.loop.call_soon(ask)
-        self._world.after(self._clients.door.delay_ns(), resume, None)
+            process.loop.call_soon(send_query)
+        self._world.after(self._clients.client_network.delay_ns(), resume, None)
 
     def _responder(self, process: Process) -> Responder:
-        known = self._responders.get(process.name)
-        if known is not None and known[0] == process.incarnation:
-            return known[1]
+        cached = self._responders.get(process.name)
+        if cached is not None and cached[0] == process.incarnation:
+            return cached[1]
         assert process.registry is not None
         loop = process.loop
 
@@ -320,23 +331,23 @@ class Asker:
                 loop.call_soon(run, steps)
 
         settings = make_settings(_ZONE, ttl_s=5)
-        responder = Responder(settings, process.registry.catalog, run, Counts())
+        responder = Responder(settings, process.registry.catalog, run, DnsCounters())
         responder.start()
         self._responders[process.name] = (process.incarnation, responder)
         return responder
 
 
-def _named(message: Any) -> list[str]:
+def _addresses_in(message: Any) -> list[str]:
     """Returns the sorted addresses in a DNS response."""
-    found: dict[str, None] = {}
+    addresses: dict[str, None] = {}
     for section in (message.answer, message.additional):
         for rrset in section:
             for record in rrset:
                 if rrset.rdtype == dns.rdatatype.A:
-                    found[record.address] = None
+                    addresses[record.address] = None
                 elif rrset.rdtype == dns.rdatatype.TXT:
                     for text in record.strings:
                         key, _, value = text.decode().partition("=")
                         if key == "address":
-                            found[value] = None
-    return sorted(found)
+                            addresses[value] = None
+    return sorted(addresses)

@@ -38,7 +38,7 @@ _LABEL_PX = 230
 _BAR_PX = 420
 
 
-def _figure(value: float) -> str:
+def _format_number(value: float) -> str:
     """Formats a number with thousands separators, and with two decimals unless it is whole."""
     return f"{value:,.0f}" if value == int(value) else f"{value:,.2f}"
 
@@ -62,11 +62,11 @@ def _tables(recorded: Counts) -> Iterable[tuple[str, list[tuple[str, str]]]]:
     for name in sorted(recorded):
         if _plotted(name) is None:
             numbers = recorded[name]
-            yield name, [(label, _figure(numbers[label])) for label in sorted(numbers)]
+            yield name, [(label, _format_number(numbers[label])) for label in sorted(numbers)]
     for kind, title in _PLOTTED.items():
         sums = _merged(recorded, kind)
         if sums:
-            yield title, [(label, _figure(sums[label])) for label in sorted(sums)]
+            yield title, [(label, _format_number(sums[label])) for label in sorted(sums)]
 
 
 def stages(directory: Path) -> list[tuple[str, str]]:
@@ -82,7 +82,7 @@ def stages(directory: Path) -> list[tuple[str, str]]:
     return rows
 
 
-def machine() -> list[str]:
+def environment() -> list[str]:
     """Describes the commit and platform."""
     commit = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False
@@ -96,7 +96,7 @@ def machine() -> list[str]:
 
 def text(recorded: Counts, title: str, stages: Iterable[tuple[str, str]] = ()) -> str:
     """Renders the report as plain text."""
-    lines = [title, "=" * len(title), *machine(), ""]
+    lines = [title, "=" * len(title), *environment(), ""]
     lines += [f"{name}: {state}" for name, state in stages]
     lines.append("")
     for name, rows in _tables(recorded):
@@ -117,12 +117,12 @@ def bars(sums: Mapping[str, float]) -> str:
     for number, (label, value) in enumerate(rows):
         y = number * _ROW_PX
         length = scale * math.log10(value + 1)
-        colour = "#3b6ea5" if value > 0 else "#b03a2e"
+        color = "#3b6ea5" if value > 0 else "#b03a2e"
         parts.append(
             f'<text x="{_LABEL_PX - 6}" y="{y + 13}" text-anchor="end">{html.escape(label)}</text>'
             f'<rect x="{_LABEL_PX}" y="{y + 3}" width="{max(length, 1):.1f}" height="12" '
-            f'fill="{colour}"/>'
-            f'<text x="{_LABEL_PX + length + 6:.1f}" y="{y + 13}">{_figure(value)}</text>'
+            f'fill="{color}"/>'
+            f'<text x="{_LABEL_PX + length + 6:.1f}" y="{y + 13}">{_format_number(value)}</text>'
         )
     height = len(rows) * _ROW_PX + 4
     width = _LABEL_PX + _BAR_PX + 110
@@ -131,7 +131,7 @@ def bars(sums: Mapping[str, float]) -> str:
 
 def page(recorded: Counts, title: str, stages: Iterable[tuple[str, str]] = ()) -> str:
     """Renders the report as one HTML page."""
-    parts = [f"<h1>{html.escape(title)}</h1><p>{html.escape('; '.join(machine()))}</p>"]
+    parts = [f"<h1>{html.escape(title)}</h1><p>{html.escape('; '.join(environment()))}</p>"]
     parts += [f"<p><b>{html.escape(name)}</b>: {html.escape(state)}</p>" for name, state in stages]
     for kind, name in _PLOTTED.items():
         sums = _merged(recorded, kind)
@@ -159,15 +159,15 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("counts", type=Path, help="directory that KVSTORE_COUNTS named")
     parser.add_argument("--html", type=Path, help="also write an HTML report to this file")
     parser.add_argument("--title", default="Test campaign report")
-    chosen = parser.parse_args(arguments)
-    recorded = counts.read(chosen.counts)
+    options = parser.parse_args(arguments)
+    recorded = counts.read(options.counts)
     if not recorded:
-        parser.error(f"no counters found in {chosen.counts}")
-    states = stages(chosen.counts)
-    print(text(recorded, chosen.title, states))
-    if chosen.html is not None:
-        chosen.html.write_text(page(recorded, chosen.title, states), encoding="utf-8")
-        print(f"Wrote the HTML report to {chosen.html}")
+        parser.error(f"no counters found in {options.counts}")
+    states = stages(options.counts)
+    print(text(recorded, options.title, states))
+    if options.html is not None:
+        options.html.write_text(page(recorded, options.title, states), encoding="utf-8")
+        print(f"Wrote the HTML report to {options.html}")
 
 
 if __name__ == "__main__":

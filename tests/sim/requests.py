@@ -60,8 +60,8 @@ def _delete(request: Delete) -> rpc_pb2.DeleteRangeRequest:
 def _compare(compare: Compare) -> rpc_pb2.Compare:
     target, field = _TARGETS[compare.target]
     relation = _RELATIONS[compare.relation]
-    known: dict[str, Any] = {field: compare.operand}
-    return rpc_pb2.Compare(key=compare.key, target=target, result=relation, **known)
+    operand: dict[str, Any] = {field: compare.operand}
+    return rpc_pb2.Compare(key=compare.key, target=target, result=relation, **operand)
 
 
 def _operation(request: Request) -> rpc_pb2.RequestOp:
@@ -117,13 +117,13 @@ def _kv(kv: kv_pb2.KeyValue) -> KV:
     return KV(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
-def _ranged(answer: rpc_pb2.RangeResponse) -> Response:
-    return Response(answer.header.revision, tuple(map(_kv, answer.kvs)), answer.count)
+def _ranged(response: rpc_pb2.RangeResponse) -> Response:
+    return Response(response.header.revision, tuple(map(_kv, response.kvs)), response.count)
 
 
-def _transacted(answer: rpc_pb2.TxnResponse) -> Response:
+def _transacted(response: rpc_pb2.TxnResponse) -> Response:
     parts = []
-    for each in answer.responses:
+    for each in response.responses:
         kind = each.WhichOneof("response")
         if kind == "response_range":
             parts.append(_ranged(each.response_range))
@@ -134,7 +134,7 @@ def _transacted(answer: rpc_pb2.TxnResponse) -> Response:
             parts.append(_transacted(each.response_txn))
         else:
             parts.append(Response(each.response_put.header.revision))
-    return Response(answer.header.revision, succeeded=answer.succeeded, parts=tuple(parts))
+    return Response(response.header.revision, succeeded=response.succeeded, parts=tuple(parts))
 
 
 def decode(request: Request, body: bytes) -> Response:

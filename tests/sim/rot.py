@@ -14,40 +14,42 @@ from tests.sim.cluster import Cluster
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 
-__all__ = ("Rot",)
+__all__ = ("Corruptor",)
 
 
-class Rot:
+class Corruptor:
     """Selects members to corrupt and corrupts their files."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.rotten: dict[str, None] = {}
+        self.corrupted: dict[str, None] = {}
         """Hosts whose disks have lost data."""
 
     def victims(self) -> list[Process]:
         """Returns the members that may be corrupted now."""
-        return [p for p in self.cluster.processes.values() if p.begun and self._may_rot(p)]
+        return [
+            p for p in self.cluster.processes.values() if p.initialized and self._may_corrupt(p)
+        ]
 
-    def _may_rot(self, victim: Process) -> bool:
+    def _may_corrupt(self, victim: Process) -> bool:
         """Returns whether a quorum of other, intact members has all of this member's entries on
         disk."""
-        if victim.spoilt:
+        if victim.needs_replacement:
             return False
         if not self.cluster.params.within_atlas:
             return True
-        machines = {m.id: self.cluster.of_member(m.id) for m in self.cluster.members().values()}
-        own = machines.get(victim.member_id)
+        hosts = {m.id: self.cluster.of_member(m.id) for m in self.cluster.members().values()}
+        own = hosts.get(victim.member_id)
         voters = [m.id for m in self.cluster.members().values() if not m.is_learner]
         if own is not victim or victim.running is None or not victim.alive:
             return False
         last = victim.core.raft.last_index
         clean = 0
         for member_id in voters:
-            process = machines[member_id]
-            if process is None or process is victim or process.name in self.rotten:
+            process = hosts[member_id]
+            if process is None or process is victim or process.name in self.corrupted:
                 continue
-            if not process.alive or process.running is None or process.spoilt:
+            if not process.alive or process.running is None or process.needs_replacement:
                 continue
             clean += process.core.raft.stable_index >= last
         pending = victim.core.raft.conf.voters
@@ -56,7 +58,7 @@ class Rot:
     def may_lose(self, victim: Process) -> bool:
         """Returns whether a majority, however far behind, keeps its disks if this one is lost."""
         cluster = self.cluster
-        if victim.running is None or victim.spoilt or victim.name in self.rotten:
+        if victim.running is None or victim.needs_replacement or victim.name in self.corrupted:
             return False
         changing = {p.core.raft.conf.voters for p in cluster.live()}
         voters = [m.id for m in cluster.members().values() if not m.is_learner]
@@ -64,23 +66,23 @@ class Rot:
 
     def _majority_without(self, victim: Process, voters: Iterable[int]) -> bool:
         voters = list(voters)
-        machines = [self.cluster.of_member(voter) for voter in voters]
-        sound = [
+        hosts = [self.cluster.of_member(voter) for voter in voters]
+        intact = [
             p
-            for p in machines
-            if p is not None and p is not victim and p.begun and not p.spoilt
-            if p.name not in self.rotten
+            for p in hosts
+            if p is not None and p is not victim and p.initialized and not p.needs_replacement
+            if p.name not in self.corrupted
         ]
-        return len(sound) > len(voters) // 2
+        return len(intact) > len(voters) // 2
 
-    def damage(self, victim: Process, chance: Prng) -> str:
+    def corrupt(self, victim: Process, rng: Prng) -> str:
         """Corrupts a random file. Returns a description, or an empty string if nothing changed."""
-        done = self._damage(victim, chance)
+        done = self._corrupt(victim, rng)
         if done:
-            self.rotten[victim.name] = None
+            self.corrupted[victim.name] = None
         return done
 
-    def _damage(self, victim: Process, chance: Prng) -> str:
+    def _corrupt(self, victim: Process, rng: Prng) -> str:
         disk = victim.disk
         files = {name: [] for name in ("wal", "snap", "store")}  # type: dict[str, list[Path]]
         for path, inode in disk.names.paths():
@@ -90,27 +92,27 @@ class Rot:
                 files["snap"].append(Path(path))
             elif path.endswith("store.mdb") and inode.image is not None:
                 files["store"].append(Path(path))
-        what = chance.weighted([(4, "wal"), (2, "snap"), (2, "store")])
-        if not files[what]:
+        file_kind = rng.weighted([(4, "wal"), (2, "snap"), (2, "store")])
+        if not files[file_kind]:
             return ""
-        if what == "store":
+        if file_kind == "store":
             inode = disk.names.find(files["store"][0])
             assert inode is not None
             inode.image_damaged = True
             disk.fired["store page flipped"] += 1
             disk.durable_changes += 1
             return "the store"
-        segments = sorted(files[what])
-        path = chance.pick(segments)
+        segments = sorted(files[file_kind])
+        path = rng.pick(segments)
         content = disk.content(path).rstrip(b"\0")
         if not content:
             return ""
-        if what == "snap" or path == segments[-1] or chance.chance(1, 2):
+        if file_kind == "snap" or path == segments[-1] or rng.chance(1, 2):
             # In the last segment, only a bit flip is always distinguishable from a torn write.
-            return f"{path} flipped" if disk.flip_bit(path, chance.below(8 * len(content))) else ""
-        sector = chance.below(len(content) // SECTOR_BYTES + 1)
-        other = chance.below(len(content) // SECTOR_BYTES + 1)
-        kind = chance.pick(("zero", "stale", "misdirect"))
+            return f"{path} flipped" if disk.flip_bit(path, rng.below(8 * len(content))) else ""
+        sector = rng.below(len(content) // SECTOR_BYTES + 1)
+        other = rng.below(len(content) // SECTOR_BYTES + 1)
+        kind = rng.pick(("zero", "stale", "misdirect"))
         if kind == "zero":
             done = disk.zero_sector(path, sector)
         elif kind == "stale":

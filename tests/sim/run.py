@@ -24,14 +24,14 @@ from tests.sim import canary
 from tests.sim.backups import start_backups
 from tests.sim.clients import Clients, Recorder
 from tests.sim.cluster import Cluster
-from tests.sim.complaints import Complaints
+from tests.sim.complaints import LoggedErrorHandler
 from tests.sim.disasters import Disasters
-from tests.sim.endgame import Endgame
+from tests.sim.endgame import LivenessPhase
 from tests.sim.faults import Faults, plan
-from tests.sim.frontdoor import FrontDoor
+from tests.sim.frontdoor import ClientNetwork
 from tests.sim.invariants import ALL
-from tests.sim.judging import judge
-from tests.sim.observer import Invariant, Violated
+from tests.sim.judging import check_histories
+from tests.sim.observer import Invariant, ViolationError
 from tests.sim.operator import Operator
 from tests.sim.params import PROFILES, Params, draw, overridden
 from tests.sim.points import Points
@@ -43,7 +43,7 @@ from tests.sim.users import Administrator, start_users
 from tests.sim.watchers import Watcher
 from tests.sim.world import TICK, World
 
-__all__ = ("Outcome", "Seed", "main", "run_seed")
+__all__ = ("SeedOutcome", "Seed", "main", "run_seed")
 
 Mutant = Callable[[], AbstractContextManager[Any]]
 """A factory for a context manager that injects a bug for the duration of a seed."""
@@ -54,12 +54,12 @@ run deterministically."""
 
 
 @dataclass(slots=True)
-class Outcome:
+class SeedOutcome:
     """The result of a seed."""
 
     seed: int
     profile: str
-    violation: Violated | None
+    violation: ViolationError | None
     ticks: int = 0
     """The simulated duration in ticks."""
     operations: int = 0
@@ -110,16 +110,18 @@ class Seed:
         self.params = params
         self.cluster = Cluster(params, keep_log=keep_log)
         self.world: World = self.cluster.world
-        wanted = ALL if invariants is None else invariants
+        invariant_types = ALL if invariants is None else invariants
         if params.profile == "canary":
-            wanted = [*wanted, canary.Canary]
-        self.world.watch([each(self.world) for each in wanted])
+            invariant_types = [*invariant_types, canary.Canary]
+        self.world.watch([each(self.world) for each in invariant_types])
         self.recorder = Recorder(self.world)
-        self.door = FrontDoor(self.world, params.client_delay_ns, params.client_loss_rate)
-        self.clients = Clients(self.cluster, self.door, self.recorder)
-        chance = self.world.prng.fork("watchers")
+        self.client_network = ClientNetwork(
+            self.world, params.client_delay_ns, params.client_loss_rate
+        )
+        self.clients = Clients(self.cluster, self.client_network, self.recorder)
+        rng = self.world.prng.fork("watchers")
         self.watchers = [
-            Watcher(self.clients, number, chance.fork(f"{number}"))
+            Watcher(self.clients, number, rng.fork(f"{number}"))
             for number in range(params.watchers)
         ]
         self.registrants = Registrants(self.clients)
@@ -129,7 +131,7 @@ class Seed:
         self.decisions = plan(params)
         self.points = Points(self.world)
         self.faults = Faults(
-            self.cluster, self.door, self.operator, self.points, self.decisions, skipped
+            self.cluster, self.client_network, self.operator, self.points, self.decisions, skipped
         )
         self.registers: Registers | None = None
         self.disasters: Disasters | None = None
@@ -169,18 +171,23 @@ class Seed:
             gc.collect(1)
         if world.violation is not None or last < params.safety_ns:
             return
-        endgame = Endgame(
-            self.cluster, self.clients, self.registrants, self.operator, self.faults, self.door
+        liveness = LivenessPhase(
+            self.cluster,
+            self.clients,
+            self.registrants,
+            self.operator,
+            self.faults,
+            self.client_network,
         )
-        endgame.end_faults()
-        world.show("phase_ended", "safety")
+        liveness.end_faults()
+        world.notify("phase_ended", "safety")
         if world.violation is None:
-            self.live = endgame.play()
+            self.live = liveness.run()
         if world.violation is None:
-            world.show("phase_ended", "end")
+            world.notify("phase_ended", "end")
         if world.violation is None:
             ended = self.disasters.ended if self.disasters else None
-            judge(world, self.history, self.watches, ended)
+            check_histories(world, self.history, self.watches, ended)
 
 
 def run_seed(
@@ -193,7 +200,7 @@ def run_seed(
     skipped: Collection[int] = (),
     change: Callable[[Params], None] | None = None,
     invariants: Sequence[type[Invariant]] | None = None,
-) -> Outcome:
+) -> SeedOutcome:
     """Runs one seed without the `skipped` faults. `change` may modify the parameters."""
     began = time.perf_counter()
     params = draw(seed, profile)
@@ -206,42 +213,42 @@ def run_seed(
     sys.set_asyncgen_hooks(finalizer=lambda _: None)
     try:
         broken = nullcontext() if mutant is None else mutant()
-        with overridden(params), broken, Complaints() as complaints:
-            made = Seed(params, skipped=skipped, keep_log=keep_log, invariants=invariants)
-            complaints.world = made.world
-            with made.points:
-                made.run(until_tick)
-            complaints.world = None
-            made.cluster.bury()
+        with overridden(params), broken, LoggedErrorHandler() as logged_errors:
+            simulation = Seed(params, skipped=skipped, keep_log=keep_log, invariants=invariants)
+            logged_errors.world = simulation.world
+            with simulation.points:
+                simulation.run(until_tick)
+            logged_errors.world = None
+            simulation.cluster.dispose()
             gc.collect(1)
     finally:
         sys.set_asyncgen_hooks(*hooks)
         if collecting:
             gc.enable()
-    return _outcome(made, time.perf_counter() - began)
+    return _outcome(simulation, time.perf_counter() - began)
 
 
-def _outcome(made: Seed, wall_s: float) -> Outcome:
-    world = made.world
+def _outcome(simulation: Seed, wall_s: float) -> SeedOutcome:
+    world = simulation.world
     faults = Counter(world.fired)
     for process in world.processes.values():
         faults.update({f"disk: {kind}": n for kind, n in process.disk.fired.items()})
-    return Outcome(
-        made.params.seed,
-        made.params.profile,
+    return SeedOutcome(
+        simulation.params.seed,
+        simulation.params.profile,
         world.violation,
         world.tick,
-        len(made.history),
-        made.recorder.succeeded,
+        len(simulation.history),
+        simulation.recorder.succeeded,
         world.events,
-        sum(len(response.events) for record in made.watches for response in record.responses),
+        sum(len(response.events) for record in simulation.watches for response in record.responses),
         faults,
-        made.points.passed,
+        simulation.points.passed,
         world.trace_sha256(),
         wall_s,
-        made.live,
-        made.params.nodes,
-        len(made.decisions),
+        simulation.live,
+        simulation.params.nodes,
+        len(simulation.decisions),
         world.lines or [],
     )
 

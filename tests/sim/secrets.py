@@ -12,17 +12,17 @@ from typing import Any
 
 from tests.sim.prng import Prng
 
-__all__ = ("stand_ins",)
+__all__ = ("replacements",)
 
 
 class _Hashes:
     """The subset of `bcrypt` that the product uses, with hashes of the same length."""
 
-    def __init__(self, chance: Prng) -> None:
-        self._chance = chance
+    def __init__(self, rng: Prng) -> None:
+        self._rng = rng
 
     def gensalt(self, rounds: int, prefix: bytes) -> bytes:
-        return b"$%s$%02d$%022x" % (prefix, rounds, self._chance.next64())
+        return b"$%s$%02d$%022x" % (prefix, rounds, self._rng.next64())
 
     def hashpw(self, password: bytes, salt: bytes) -> bytes:
         return salt + sha256(salt + password).hexdigest()[:31].encode()
@@ -31,10 +31,10 @@ class _Hashes:
         return self.hashpw(password, hashed[:-31]) == hashed
 
 
-def stand_ins(chance: Prng) -> Sequence[tuple[str, Any]]:
+def replacements(rng: Prng) -> Sequence[tuple[str, Any]]:
     """Returns (dotted name, replacement) pairs to patch while a seed runs."""
-    hashes = _Hashes(chance.fork("hashes"))
-    letters = chance.fork("letters")
+    hashes = _Hashes(rng.fork("hashes"))
+    letters = rng.fork("letters")
 
     async def library() -> _Hashes:
         return hashes
@@ -43,7 +43,7 @@ def stand_ins(chance: Prng) -> Sequence[tuple[str, Any]]:
         return "".join(letters.pick(string.ascii_letters) for _ in range(16))
 
     return (
-        ("kvstore.security.passwords._library", library),
+        ("kvstore.security.passwords._load_bcrypt", library),
         ("kvstore.doors.grpc.logins.new_letters", new_letters),
         ("kvstore.doors.grpc.services.tokens.new_secret", lambda: f"kvstore-{new_letters()}"),
     )

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvstore.store.storage.disk import Disk, File
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.limits import SECTOR_BYTES
 from tests.sim.medium import Inode
 
@@ -70,18 +70,18 @@ class DiskSession:
         if self.disk.after_operation is not None:
             self._call(self.disk.after_operation, kind, path)
 
-    def fail(self, kind: str, path: Path, number: int) -> DiskFailed:
+    def fail(self, kind: str, path: Path, number: int) -> DiskError:
         """Counts a failure and returns the error to raise."""
         what = _NAMES.get(number, "EIO")
         self.disk.fired[f"{kind}: {what}"] += 1
-        return DiskFailed(kind, path, f"made to fail: {errno.errorcode[number]}", errno=number)
+        return DiskError(kind, path, f"made to fail: {errno.errorcode[number]}", errno=number)
 
     def create(self, path: Path, size_bytes: int = 0) -> File:
         failure = self.begin("create", path)
         if self.disk.names.exists(path):
             raise FileExistsError(errno.EEXIST, "the file exists", str(path))
-        if self.disk.refuses_files:
-            raise self.fail("create", path, self.disk.refuses_files)
+        if self.disk.open_errno:
+            raise self.fail("create", path, self.disk.open_errno)
         if not failure and size_bytes > self.disk.free_bytes():
             failure = errno.ENOSPC
         if failure:
@@ -96,15 +96,15 @@ class DiskSession:
         inode = self.disk.names.find(path)
         if inode is None:
             raise FileNotFoundError(path)
-        if self.disk.refuses_files:
-            raise self.fail("open", path, self.disk.refuses_files)
+        if self.disk.open_errno:
+            raise self.fail("open", path, self.disk.open_errno)
         return SimFile(self, path, inode)
 
     @property
-    def gently(self) -> DiskSession:
+    def throttled(self) -> DiskSession:
         return self
 
-    def end_bulk(self) -> None:
+    def cancel_bulk_io(self) -> None:
         """Does nothing, because simulated I/O is not throttled."""
 
     def detach(self, path: Path) -> Callable[[], None]:
@@ -237,10 +237,10 @@ class DurableView:
         return self._disk.names.list(directory, durable=True)
 
     @property
-    def gently(self) -> Disk:
+    def throttled(self) -> Disk:
         raise AssertionError("a view")
 
-    def end_bulk(self) -> None:
+    def cancel_bulk_io(self) -> None:
         raise AssertionError("a view")
 
     def detach(self, path: Path) -> Callable[[], None]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from tests.sim.faults import plan
 from tests.sim.params import Params, draw
-from tests.sim.run import Mutant, Outcome, run_seed
+from tests.sim.run import Mutant, SeedOutcome, run_seed
 
 __all__ = ("Case", "main", "shrink")
 
@@ -35,7 +35,7 @@ class Case:
         for name, value in self.changes:
             setattr(params, name, value)
 
-    def run(self, mutant: Mutant | None = None, *, keep_log: bool = False) -> Outcome:
+    def run(self, mutant: Mutant | None = None, *, keep_log: bool = False) -> SeedOutcome:
         return run_seed(
             self.seed,
             self.profile,
@@ -63,8 +63,8 @@ def shrink(
     *,
     mutant: Mutant | None = None,
     budget: int = 200,
-    tell: Callable[[str], None] = lambda _line: None,
-) -> tuple[Case, Outcome]:
+    report: Callable[[str], None] = lambda _line: None,
+) -> tuple[Case, SeedOutcome]:
     """Returns the smallest case found in `budget` runs that violates the same invariant."""
     best = case.run(mutant)
     assert best.violation is not None, f"{case.command} does not fail"
@@ -80,7 +80,7 @@ def shrink(
         if outcome.violation is None or outcome.violation.number != number:
             return False
         case, best = candidate, outcome
-        tell(f"{runs} runs: {best.ticks} ticks, {case.command}")
+        report(f"{runs} runs: {best.ticks} ticks, {case.command}")
         return True
 
     if best.ticks < draw(case.seed, case.profile).ticks:
@@ -143,7 +143,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--profile", default="long")
     parser.add_argument("--runs", type=int, default=200, help="maximum number of candidates to run")
     options = parser.parse_args(arguments)
-    case, outcome = shrink(Case(options.seed, options.profile), budget=options.runs, tell=print)
+    case, outcome = shrink(Case(options.seed, options.profile), budget=options.runs, report=print)
     print(outcome)
     print(case.command)
     return 0

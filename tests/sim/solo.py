@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
 from kvstore.errors import EtcdError
-from kvstore.store.machine import Machine, View
+from kvstore.store.machine import StateMachine, StateView
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.bootstrap import open_member
 from kvstore.store.node.host import Host, Lock
-from kvstore.store.node.limits import SNAPSHOT_FILES_KEPT
+from kvstore.store.node.limits import SNAPSHOT_FILES_RETAINED
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.threads import Report
@@ -33,7 +33,7 @@ from raft.types import Entry, HardState
 from tests.sim.disk import DiskSession, VirtualDisk
 from tests.sim.store import SimStoreEngine
 
-__all__ = ("Solo", "SoloHost", "solo_config")
+__all__ = ("SoloMember", "SoloHost", "solo_config")
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ _ELECTION_TICKS: Final = 10
 _SWEEP_REVISIONS: Final = 4
 """A small slice size that splits a sweep into many transactions, so that crashes fall between
 them."""
-_ANSWERED_WITHIN_TURNS: Final = 10_000
+_ITERATIONS_MAX: Final = 10_000
 _REQUEST_BYTES: Final = 1 << 20
 
 
@@ -73,7 +73,7 @@ class _Inline:
         """Does nothing, because there is no thread."""
 
 
-class _Held:
+class _NoopLock:
     def release(self) -> None:
         """Does nothing, because the directory is not shared."""
 
@@ -90,7 +90,7 @@ class SoloHost:
         return self._session
 
     def lock(self, layout: Layout) -> Lock:
-        return _Held()
+        return _NoopLock()
 
     def cache_id(self, path: Path) -> str:
         return self._disk.cache_id(path)
@@ -101,7 +101,7 @@ class SoloHost:
     def worker(self, name: str) -> _Inline:
         return _Inline()
 
-    def expect_writes(self, log_rests: Callable[[], bool]) -> None:
+    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
         """Does nothing, because simulated time does not advance while the member runs."""
 
     def wall_s(self) -> float:
@@ -133,15 +133,15 @@ class _NoPeers:
         pass
 
 
-class Solo:
+class SoloMember:
     """One process incarnation. Its methods raise the product's errors and ProcessDied."""
 
     def __init__(self, host: Host, config: NodeConfig, note: Callable[[Entry], None]) -> None:
         """Opens or bootstraps the member. `note` receives every entry before it is logged."""
         self._note = note
         self._start = int(host.wall_s() * 1000)
-        nobody = cast("PeerNetwork", _NoPeers())
-        self._opened = _finished(open_member(config, host, _Inline(), nobody))
+        no_peers = cast("PeerNetwork", _NoPeers())
+        self._opened = _finished(open_member(config, host, _Inline(), no_peers))
         self.files = self._opened.files
         self.wal = self._opened.wal
         self.start = self._opened.start
@@ -186,10 +186,10 @@ class Solo:
         return self.wal.encode(hard_state, entries)
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         return self.core.machine
 
-    def view(self) -> View:
+    def view(self) -> StateView:
         """Returns a view of the last committed state, which the caller must close."""
         return self.core.machine.view()
 
@@ -204,7 +204,7 @@ class Solo:
     def settle(self) -> None:
         """Runs the core until it is idle."""
         core = self.core
-        for _ in range(_ANSWERED_WITHIN_TURNS):
+        for _ in range(_ITERATIONS_MAX):
             work = core.turn()
             if work.persist is not None:
                 assert work.batch is not None, "a single member receives no snapshots"
@@ -225,35 +225,35 @@ class Solo:
     def write(self, kind: CommandKind, payload: bytes, done: Callable[[], None]) -> None:
         """Proposes a command for `settle` to process. `done` is called on the response."""
 
-        def answered(_result: Any, error: EtcdError | None) -> None:
+        def on_result(_result: Any, error: EtcdError | None) -> None:
             assert error is None, error
             done()
 
-        self.core.write(kind, payload, answered)
+        self.core.write(kind, payload, on_result)
 
     # ---- maintenance
 
     def snapshot(self) -> None:
         """Writes a snapshot file and releases obsolete WAL segments."""
-        self.core.applier.settle()
+        self.core.applier.flush()
         self.files.write_snapshot(self._opened.cluster_id)
-        kept = self.files.prune(SNAPSHOT_FILES_KEPT)
-        self.wal.release(min(kept).index)
+        retained = self.files.prune(SNAPSHOT_FILES_RETAINED)
+        self.wal.release(min(retained).index)
 
     def defragment(self) -> None:
         """Replaces the store with a compacted copy."""
         self.core.pause()
         self.files.copy_store()
         store = self.files.take_next_store()
-        self.core.resume(Machine(store, self.files.machine_config))
+        self.core.resume(StateMachine(store, self.files.machine_config))
         self.core.hub.restored()
 
     def stop(self) -> None:
         """Stops the member gracefully."""
-        words = self.core.last_words()
+        final_batch = self.core.final_batch()
         self.core.close()
-        if words is not None:
-            self.wal.write(words, True)
+        if final_batch is not None:
+            self.wal.write(final_batch, True)
         self.wal.close()
         self.files.close(clean=True)
 
@@ -261,17 +261,17 @@ class Solo:
 class _History:
     """The watch hub's history source, which uses `core`'s state machine once it is set."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: StateMachine) -> None:
         self._first = machine
         self.core: MemberCore | None = None
 
     @property
-    def _machine(self) -> Machine:
+    def _machine(self) -> StateMachine:
         return self._first if self.core is None else self.core.machine
 
     @property
     def revision(self) -> int:
         return self._machine.revision
 
-    def view(self) -> View:
+    def view(self) -> StateView:
         return self._machine.view()

@@ -25,19 +25,19 @@ class Stage:
     """The name used in `make nightly STAGES=…`."""
     tests: tuple[str, ...]
     """The pytest arguments."""
-    tells: Mapping[str, str] = field(default_factory=dict)
+    summary_counters: Mapping[str, str] = field(default_factory=dict)
     """For each item of the summary, a pattern that matches the counters to sum."""
     processes: int = 1
     """The number of pytest processes: two for CPU-bound, single-process tests."""
 
-    def told(
+    def summary(
         self, recorded: Mapping[str, Mapping[str, float]], tests: int = 0, skipped: int = 0
     ) -> str:
         """Summarizes a run, for example as "12 tests: 92,000 recoveries"."""
         rows = [row for numbers in recorded.values() for row in numbers.items()]
         sums = {
             what: sum(number for label, number in rows if re.fullmatch(labels, label))
-            for what, labels in self.tells.items()
+            for what, labels in self.summary_counters.items()
         }
         words = ", ".join(f"{number:,.0f} {what}" for what, number in sums.items())
         skips = f", {skipped} more skipped" if skipped else ""

@@ -14,7 +14,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvstore.store.storage.errors import CopyStopped, StoreCorrupt, StoreFailed, StoreFull
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    StoreCorruptError,
+    StoreFailedError,
+    StoreFullError,
+)
 from kvstore.store.storage.store import TableSpec
 from tests.sim.medium import Inode
 from tests.sim.prng import Prng
@@ -78,11 +83,11 @@ class SimStore(MemoryStore):
         return self._session
 
     def read(self) -> MemoryReadTxn:
-        self._check_sound()
+        self._check_intact()
         return super().read()
 
     def write(self, *, long: bool = False) -> MemoryWriteTxn:
-        self._check_sound()
+        self._check_intact()
         return super().write(long=long)
 
     def commit(self, tables: dict[str, Any]) -> None:
@@ -95,10 +100,10 @@ class SimStore(MemoryStore):
         if not failure and growth > 0 and growth > self._session.disk.free_bytes():
             failure = errno.ENOSPC
         if failure:
-            why = str(self._session.fail("store commit", self._path, failure))
+            reason = str(self._session.fail("store commit", self._path, failure))
             if failure == errno.ENOSPC:
-                raise StoreFull(self._path, why)
-            raise StoreFailed(self._path, "committing", why)
+                raise StoreFullError(self._path, reason)
+            raise StoreFailedError(self._path, "committing", reason)
         super().commit(tables)
         self._inode.image = image
         self._session.finish("store commit", self._path)
@@ -106,8 +111,8 @@ class SimStore(MemoryStore):
     def sync(self) -> None:
         super().sync()
         if failure := self._session.begin("store sync", self._path):
-            why = str(self._session.fail("store sync", self._path, failure))
-            raise StoreFailed(self._path, "syncing", why)
+            reason = str(self._session.fail("store sync", self._path, failure))
+            raise StoreFailedError(self._path, "syncing", reason)
         self._inode.image_synced = self._inode.image
         self._session.finish("store sync", self._path)
 
@@ -116,25 +121,25 @@ class SimStore(MemoryStore):
         file = self._session.create(path)
         position = 0
 
-        def append(piece: bytes) -> None:
+        def append(chunk: bytes) -> None:
             nonlocal position
-            file.write_at(position, piece)
-            position += len(piece)
+            file.write_at(position, chunk)
+            position += len(chunk)
 
         try:
             self.copy_into(txn, append, stop=stop)
             file.datasync()
-        except CopyStopped:
+        except CopyCanceledError:
             self._session.unlink(path)
-            raise CopyStopped(path) from None
+            raise CopyCanceledError(path) from None
         finally:
             txn.close()
             file.close()
 
-    def _check_sound(self) -> None:
+    def _check_intact(self) -> None:
         self._session.check()
         if self._inode.image_damaged:
-            raise StoreCorrupt(self._path, "a record", "its checksum is wrong")
+            raise StoreCorruptError(self._path, "a record", "its checksum is wrong")
 
 
 class SimStoreEngine:
@@ -144,7 +149,7 @@ class SimStoreEngine:
         self._session = session
 
     def open(self, path: Path, tables: Sequence[TableSpec], quota_bytes: int = 0) -> SimStore:
-        """Opens or creates a store. Raises StoreCorrupt if the file is not a valid store.
+        """Opens or creates a store. Raises StoreCorruptError if the file is not a valid store.
 
         The quota is ignored, because there is no memory map to size.
         """
@@ -156,5 +161,5 @@ class SimStoreEngine:
             inode = names.find(path)
             assert inode is not None
         if inode.image_damaged:
-            raise StoreCorrupt(path, "its page structure", "not a page of a store")
+            raise StoreCorruptError(path, "its page structure", "not a page of a store")
         return SimStore(self._session, path, inode, tables)

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kvstore.store.peers.address import SnapshotRefusedError
-from kvstore.store.peers.connection import Framed
+from kvstore.store.peers.address import SnapshotRejectedError
+from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.limits import (
     CHUNK_BYTES,
     DIAL_TIMEOUT_S,
@@ -21,10 +21,10 @@ from kvstore.store.peers.limits import (
     HANDSHAKE_BYTES_MAX,
     SNAPSHOT_BYTES_PER_S,
 )
-from kvstore.store.peers.link import Outgoing
+from kvstore.store.peers.link import OutboundConnection
 from kvstore.store.peers.snapshot_transfer import (
-    Depot,
-    Reception,
+    SnapshotReception,
+    SnapshotSink,
     send_snapshot,
 )
 from kvstore.store.peers.wire import VERSION, Hello, Purpose
@@ -39,17 +39,17 @@ if TYPE_CHECKING:
 __all__ = ("Transfers",)
 
 
-class _End:
+class _StreamEnd:
     """One end of a stream, implementing the subset of `asyncio.Transport` that the product uses."""
 
-    def __init__(self, network: SimNetwork, process: Process, protocol: Framed) -> None:
+    def __init__(self, network: SimNetwork, process: Process, protocol: FramedConnection) -> None:
         self.process = process
         self.protocol = protocol
-        self.other: _End
+        self.other: _StreamEnd
         self._network = network
         self._incarnation = process.incarnation
         self._closing = False
-        self._silent = False
+        self._partitioned = False
         self._reading = True
         self._unread: list[bytes] = []
         self._last_ns = 0
@@ -58,18 +58,18 @@ class _End:
 
     def write(self, data: bytes) -> None:
         network = self._network
-        if self._closing or self._silent or not self.process.alive:
+        if self._closing or self._partitioned or not self.process.alive:
             return
         if not network.calm:
-            params, chance = network.params, network.chance
-            if params.reset_rate and chance.below(10_000) < params.reset_rate:
+            params, rng = network.params, network.rng
+            if params.reset_rate and rng.below(10_000) < params.reset_rate:
                 network.world.fire("transfer reset")
                 self.abort()
                 return
-            if params.damage_rate and chance.below(10_000) < params.damage_rate:
+            if params.damage_rate and rng.below(10_000) < params.damage_rate:
                 network.world.fire("transfer damaged")
-                at = chance.below(len(data))
-                data = data[:at] + bytes([data[at] ^ 1 << chance.below(8)]) + data[at + 1 :]
+                at = rng.below(len(data))
+                data = data[:at] + bytes([data[at] ^ 1 << rng.below(8)]) + data[at + 1 :]
         self._carry(self.other.arrived, data)
 
     def close(self) -> None:
@@ -110,11 +110,11 @@ class _End:
     def _carry(self, event: Any, *args: Any) -> None:
         network, own, target = self._network, self.process.name, self.other.process.name
         if network.is_cut(own, target):
-            self._silent = True
+            self._partitioned = True
             network.world.fire("transfer cut off")
             return
         size_bytes = sum(len(each) for each in args if isinstance(each, bytes))
-        narrow = network.narrow_place(own, target)
+        narrow = network.throttle_of(own, target)
         left_ns = network.world.now_ns if narrow is None else narrow.passed_ns(size_bytes)
         arrival_ns = max(left_ns + network.delay_ns(), self._last_ns + 1)
         self._last_ns = arrival_ns
@@ -140,13 +140,13 @@ class _End:
             )
 
 
-class _Incoming(Framed):
+class _Incoming(FramedConnection):
     """The receiver's connection, after the handshake."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.trust(CHUNK_BYTES + HANDSHAKE_BYTES_MAX)
-        self.reception: Reception | None = None
+        self.set_frame_limit(CHUNK_BYTES + HANDSHAKE_BYTES_MAX)
+        self.reception: SnapshotReception | None = None
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         assert self.reception is not None, "a frame before the handshake"
@@ -157,14 +157,14 @@ class _Incoming(Framed):
             self.reception.lost()
 
 
-class _Post:
+class _Receiver:
     """A member's snapshot receiver, which accepts one transfer at a time."""
 
     def __init__(self, transport: SimTransport) -> None:
         process, local = transport.process, transport.local
         self.transport = transport
-        self.reception: Reception | None = None
-        self.depot = Depot(
+        self.reception: SnapshotReception | None = None
+        self.depot = SnapshotSink(
             local.cluster_id,
             local.member_id,
             local.snapshot_dir,
@@ -174,18 +174,18 @@ class _Post:
             local.prepare_snapshot,
         )
 
-    def accept(self, sender: SimTransport, dialer: _Dialer, outgoing: Outgoing) -> None:
+    def accept(self, sender: SimTransport, dialer: _Dialer, outgoing: OutboundConnection) -> None:
         """Accepts or rejects a sender's connection. Runs on the receiver's loop."""
         network = dialer.network
         before = self.reception
         if before is not None and before.sender != sender.member_id:
-            dialer.answer(self.transport, outgoing, None)
+            dialer.respond(self.transport, outgoing, None)
             return
         if before is not None:
-            before.give_up("a newer transfer of the same sender took its place")
+            before.abort("a newer transfer of the same sender took its place")
         incoming = _Incoming()
-        near = _End(network, self.transport.process, incoming)
-        far = _End(network, sender.process, outgoing)
+        near = _StreamEnd(network, self.transport.process, incoming)
+        far = _StreamEnd(network, sender.process, outgoing)
         near.other, far.other = far, near
         network.transfers.ends += [near, far]
         incoming.connection_made(near)  # type: ignore[arg-type]
@@ -198,12 +198,12 @@ class _Post:
             self.transport.member_id,
             tuple(local.config.advertise_peer_urls),
         )
-        reception = Reception(incoming, hello, self.depot, before)
+        reception = SnapshotReception(incoming, hello, self.depot, before)
         incoming.reception = self.reception = reception
         reception.task.add_done_callback(lambda _task: self._ended(reception))
-        dialer.answer(self.transport, outgoing, far)
+        dialer.respond(self.transport, outgoing, far)
 
-    def _ended(self, reception: Reception) -> None:
+    def _ended(self, reception: SnapshotReception) -> None:
         if self.reception is reception:
             self.reception = None
 
@@ -221,42 +221,48 @@ class _Dialer:
         self.network = network
         self._sender = sender
         self._target = target
-        self._welcome: asyncio.Future[_End | None] = sender.process.loop.create_future()
+        self._welcome: asyncio.Future[_StreamEnd | None] = sender.process.loop.create_future()
 
-    async def dial(self, url: str, target: int, purpose: Purpose, connection: Outgoing) -> None:
+    async def dial(
+        self, url: str, target: int, purpose: Purpose, connection: OutboundConnection
+    ) -> None:
         """Connects to the receiver. Raises OSError or TimeoutError."""
         network, own = self.network, self._sender.process.name
-        network.carry(own, self._target, self._knock, target, connection)
+        network.deliver(own, self._target, self._on_dial, target, connection)
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             end = await self._welcome
         if end is None:
             raise ConnectionRefusedError("the other side takes no snapshot now")
         connection.connection_made(end)  # type: ignore[arg-type]
-        connection.trust(FRAME_BYTES_MAX)
+        connection.set_frame_limit(FRAME_BYTES_MAX)
         if not connection.welcome.done():
             connection.welcome.set_result((self._sender.local.cluster_id, target))
         await connection.welcome  # Raises ConnectionError if the connection already closed.
 
-    def _knock(self, target_id: int, connection: Outgoing) -> None:
+    def _on_dial(self, target_id: int, connection: OutboundConnection) -> None:
         listener = self.network.listening.get(self._target)
-        post = self.network.transfers.posts.get(self._target)
-        if listener is None or post is None or post.transport is not listener:
+        receiver = self.network.transfers.receivers.get(self._target)
+        if listener is None or receiver is None or receiver.transport is not listener:
             return
         if listener.refuses(self._sender, target_id):
-            self.answer(listener, connection, None)
+            self.respond(listener, connection, None)
             return
-        listener.process.loop.call_soon(post.accept, self._sender, self, connection)
+        listener.process.loop.call_soon(receiver.accept, self._sender, self, connection)
 
-    def answer(self, listener: SimTransport, connection: Outgoing, end: _End | None) -> None:
+    def respond(
+        self, listener: SimTransport, connection: OutboundConnection, end: _StreamEnd | None
+    ) -> None:
         """Sends the handshake result to the sender."""
-        self.network.carry(listener.process.name, self._sender.process.name, self._heard, end)
+        self.network.deliver(
+            listener.process.name, self._sender.process.name, self._on_handshake, end
+        )
 
-    def _heard(self, end: _End | None) -> None:
+    def _on_handshake(self, end: _StreamEnd | None) -> None:
         process = self._sender.process
         if process.alive:
             process.loop.call_soon(self._take, end)
 
-    def _take(self, end: _End | None) -> None:
+    def _take(self, end: _StreamEnd | None) -> None:
         if not self._welcome.done():
             self._welcome.set_result(end)
         elif end is not None:
@@ -267,24 +273,24 @@ class Transfers:
     """All snapshot transfers of the network."""
 
     def __init__(self, network: SimNetwork) -> None:
-        self.posts: dict[str, _Post] = {}
-        self.ends: list[_End] = []
+        self.receivers: dict[str, _Receiver] = {}
+        self.ends: list[_StreamEnd] = []
         self._network = network
 
     def listen(self, transport: SimTransport) -> None:
         """Starts accepting snapshots for a member."""
-        self.posts[transport.process.name] = _Post(transport)
+        self.receivers[transport.process.name] = _Receiver(transport)
 
     async def close(self, transport: SimTransport) -> None:
         """Stops a member's receiver gracefully."""
-        post = self.posts.get(transport.process.name)
-        if post is not None and post.transport is transport:
-            del self.posts[transport.process.name]
-            await post.close()
+        receiver = self.receivers.get(transport.process.name)
+        if receiver is not None and receiver.transport is transport:
+            del self.receivers[transport.process.name]
+            await receiver.close()
 
     def died(self, process: Process) -> None:
         """Closes the streams of a dead process."""
-        self.posts.pop(process.name, None)
+        self.receivers.pop(process.name, None)
         gone = [end for end in self.ends if end.process is process]
         self.ends = [end for end in self.ends if not (end._closing and end.other._closing)]
         for end in gone:
@@ -297,15 +303,15 @@ class Transfers:
         self, transport: SimTransport, link: Link, message: InstallSnapshot, path: Path
     ) -> bool:
         """Sends a snapshot file. Returns True if the peer received all of it."""
-        post = self.posts.get(transport.process.name)
-        if post is None:
+        receiver = self.receivers.get(transport.process.name)
+        if receiver is None:
             raise ConnectionError("this member is stopping")
         dialer: Any = _Dialer(self._network, transport, link.target_name)
         url = link.urls[0]
         try:
             await send_snapshot(
-                dialer, url, message, path, depot=post.depot, rate=SNAPSHOT_BYTES_PER_S
+                dialer, url, message, path, sink=receiver.depot, rate=SNAPSHOT_BYTES_PER_S
             )
-        except SnapshotRefusedError:
+        except SnapshotRejectedError:
             return False
         return True

@@ -1,7 +1,7 @@
 """Stub worlds and processes for testing invariants on constructed histories.
 
-A stub has only the attributes that invariants read. It uses a real `RaftLog` and a real `Machine`
-with an in-memory store.
+A stub has only the attributes that invariants read. It uses a real `RaftLog` and a real
+`StateMachine` with an in-memory store.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.machine import Machine, Member, Result
+from kvstore.store.machine import ApplyResult, Member, StateMachine
 from kvstore.store.machine.command import CommandKind, encode
 from raft.config import Config
 from raft.log import RaftLog
 from raft.state import ReadQueue
 from raft.types import NO_NODE, ConfState, Entry, EntryKind, HardState, Role
 from tests.linear.history import Operation, Outcome, Response, WatchRecord, WatchResponse
-from tests.sim.observer import Invariant, Violated
+from tests.sim.observer import Invariant, ViolationError
 from tests.sim.prng import Prng
 from tests.support.memory_store import MemoryStore
 
@@ -33,7 +33,7 @@ __all__ = (
     "done",
     "entry",
     "invoke",
-    "objection",
+    "expect_violation",
     "watch",
 )
 
@@ -48,7 +48,7 @@ class StubWorld:
         self.now_ns = 0
         self.prng = Prng(1)
         self.processes: dict[str, StubProcess] = {}
-        self.books: dict[Any, Any] = {}
+        self.shared_state: dict[Any, Any] = {}
         self.election_ns = 1_000_000_000
         self.decided: tuple[dict[int, Member], int] = ({}, 0)
 
@@ -115,9 +115,9 @@ class StubProcess:
         self.paused = False
         self.outdated = False
         self.raft = StubRaft(member_id)
-        self.machine = Machine(MemoryStore(Machine.TABLES))
-        founders = [Member(number, (f"http://n{number}",)) for number in (1, 2, 3)]
-        self.machine.bootstrap(founders, index=GENESIS, term=GENESIS)
+        self.machine = StateMachine(MemoryStore(StateMachine.TABLES))
+        members = [Member(number, (f"http://n{number}",)) for number in (1, 2, 3)]
+        self.machine.bootstrap(members, index=GENESIS, term=GENESIS)
         self.config = SimpleNamespace(
             unsafe_no_fsync=False,
             max_request_bytes=1024,
@@ -194,7 +194,7 @@ def command(kind: CommandKind, request: Any, *, member_id: int = 1) -> bytes:
 
 def apply(
     p: StubProcess, *datas: bytes, term: int = 2, watchers: Sequence[Invariant] = ()
-) -> tuple[list[Entry], list[Result]]:
+) -> tuple[list[Entry], list[ApplyResult]]:
     """Applies the data as one batch of entries and reports it to `watchers`."""
     first = p.machine.applied_index + 1
     entries = [entry(index, term, data) for index, data in enumerate(datas, first)]
@@ -207,12 +207,12 @@ def apply(
 
 
 @contextmanager
-def objection(number: str) -> Iterator[None]:
+def expect_violation(number: str) -> Iterator[None]:
     """Asserts that the block raises a violation of this invariant."""
-    with pytest.raises(Violated) as raised:
+    with pytest.raises(ViolationError) as raised:
         yield
     assert raised.value.number == number
-    assert len(raised.value.sentence) > 20
+    assert len(raised.value.message) > 20
 
 
 def invoke(invariant: Invariant, client: int, call: int, request: Any) -> Operation:

@@ -16,21 +16,21 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import COMPACTED, EtcdError
-from kvstore.store.machine import Machine, run
+from kvstore.store.machine import StateMachine, run
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.bootstrap import GENESIS, first_members
+from kvstore.store.node.data.bootstrap import GENESIS, initial_members
 from raft.types import Entry, EntryKind
 from tests.sim.disk import CrashPolicy, ProcessDied, VirtualDisk
 from tests.sim.prng import Prng
-from tests.sim.solo import Solo, SoloHost, solo_config
+from tests.sim.solo import SoloHost, SoloMember, solo_config
 from tests.sim.sweep_model import Model, draw, pairs_of
 from tests.support.memory_store import MemoryStore
 
-__all__ = ("CRASHES", "Life", "Moment", "record_workload", "sweep", "sweep_recoveries")
+__all__ = ("CRASHES", "MemberHistory", "CrashPoint", "record_workload", "sweep", "sweep_recoveries")
 
 CRASHES: Final = (None, *CrashPolicy)
 """All crash types. None is a process kill, which preserves the page cache."""
-_GO_ON_OPERATIONS: Final = 50
+_CONTINUE_OPERATIONS: Final = 50
 _RECOVERY_OPERATIONS: Final = 25
 _REPLAYED_IN: Final = 10
 """One in this many second recoveries is also compared with a replay of its log."""
@@ -56,13 +56,13 @@ class Journal:
 
     def cut(self, last: int) -> None:
         """Discards the entries after `last`."""
-        kept = last - GENESIS[0]
-        del self.entries[kept:], self.requests[kept + 1 :]
+        count = last - GENESIS[0]
+        del self.entries[count:], self.requests[count + 1 :]
 
     def at(self, index: int) -> Entry | None:
         """Returns the entry at `index`, if any."""
-        place = index - GENESIS[0] - 1
-        return self.entries[place] if 0 <= place < len(self.entries) else None
+        position = index - GENESIS[0] - 1
+        return self.entries[position] if 0 <= position < len(self.entries) else None
 
     def requests_through(self, index: int) -> int:
         """Returns the number of client requests up to `index`."""
@@ -73,63 +73,63 @@ class Journal:
 
 
 @dataclass
-class Life:
+class MemberHistory:
     """A member and its disk across all incarnations, with the expected state."""
 
     disk: VirtualDisk
-    chance: Prng
+    rng: Prng
     journal: Journal = field(default_factory=Journal)
     states: list[Model] = field(default_factory=lambda: [Model()])
     """`states[n]` is the immutable state after the first n requests."""
-    answered: int = 0
+    acknowledged: int = 0
     term: int = 0
     """The highest term known to be durable."""
     config: NodeConfig = _CONFIG
-    member: Solo | None = None
+    member: SoloMember | None = None
 
-    def branch(self, chance: Prng) -> Life:
+    def branch(self, rng: Prng) -> MemberHistory:
         """Returns a copy with the same history and disk contents, but no running process."""
-        return Life(
+        return MemberHistory(
             self.disk.copy(),
-            chance,
+            rng,
             self.journal.copy(),
             self.states.copy(),
-            self.answered,
+            self.acknowledged,
             max(self.term, self.member.persisted_term if self.member is not None else 0),
         )
 
     # ---- running ---------------------------------------------------------------------------
 
-    def begin(self) -> Solo:
+    def begin(self) -> SoloMember:
         """Starts a process on the current disk."""
-        self.member = Solo(SoloHost(self.disk), self.config, self.journal.note)
+        self.member = SoloMember(SoloHost(self.disk), self.config, self.journal.note)
         return self.member
 
     def write_some(self) -> None:
         """Writes a batch of one to three requests."""
         member = self._running()
-        for _ in range(self.chance.pick((1, 1, 2, 3))):
+        for _ in range(self.rng.pick((1, 1, 2, 3))):
             state = self.states[-1].copy()
-            request = draw(state, self.chance)
+            request = draw(state, self.rng)
             state.apply(request)
             self.states.append(state)
-            member.write(request.kind, request.payload(), self._answer)
+            member.write(request.kind, request.payload(), self._on_acknowledged)
         member.settle()
         self.term = member.persisted_term
 
-    def _answer(self) -> None:
-        self.answered += 1
+    def _on_acknowledged(self) -> None:
+        self.acknowledged += 1
 
     def restart(self) -> None:
         """Stops the member gracefully and starts it again."""
         self._running().stop()
         self.begin().lead()
 
-    def go_on(self, operations: int) -> None:
+    def run_for(self, operations: int) -> None:
         """Runs writes and occasional maintenance for `operations` disk operations."""
         end = self.disk.operations + operations
         while self.disk.operations < end:
-            dice = self.chance.below(40)
+            dice = self.rng.below(40)
             if dice == 0:
                 self.restart()
             elif dice <= 2:
@@ -139,7 +139,7 @@ class Life:
             else:
                 self.write_some()
 
-    def _running(self) -> Solo:
+    def _running(self) -> SoloMember:
         assert self.member is not None, "no process is running"
         return self.member
 
@@ -147,7 +147,7 @@ class Life:
 
     def arm(self, within: int) -> None:
         """Schedules a crash before or after one of the next `within` disk operations."""
-        self.die_at(self.chance.below(within), after=self.chance.chance(1, 2))
+        self.die_at(self.rng.below(within), after=self.rng.chance(1, 2))
 
     def die_at(self, operations: int, *, after: bool = False) -> None:
         """Schedules a crash at the disk operation that follows `operations` others."""
@@ -189,24 +189,24 @@ class Life:
         assert self.journal.at(last) or last == GENESIS[0], f"entry {last} was never written"
         first = start.filed.floor[0] + 1 if start.filed is not None else last + 1
         for entry in member.wal.reader.read(first, last, sys.maxsize):
-            known = self.journal.at(entry.index)
-            assert entry == known, f"entry {entry.index} is {entry}, expected {known}"
-        there = self.journal.requests_through(last)
-        assert there >= self.answered, (
-            f"{self.answered} writes were acknowledged, but only {there} were recovered"
+            expected = self.journal.at(entry.index)
+            assert entry == expected, f"entry {entry.index} is {entry}, expected {expected}"
+        recovered = self.journal.requests_through(last)
+        assert recovered >= self.acknowledged, (
+            f"{self.acknowledged} writes were acknowledged, but only {recovered} were recovered"
         )
-        assert there < len(self.states), "recovered requests that were never sent"
+        assert recovered < len(self.states), "recovered requests that were never sent"
         machine = member.machine
         assert machine.applied_index <= last, "the state is ahead of the log"
         self._compare(member, self.journal.requests_through(machine.applied_index))
         # Discard the entries that the crash lost.
         self.journal.cut(last)
-        del self.states[there + 1 :]
+        del self.states[recovered + 1 :]
         member.lead()
-        self.answered = there
-        self._compare(member, there)
+        self.acknowledged = recovered
+        self._compare(member, recovered)
 
-    def _compare(self, member: Solo, requests: int) -> None:
+    def _compare(self, member: SoloMember, requests: int) -> None:
         state = self.states[requests]
         machine = member.machine
         assert machine.compact_revision == state.compacted
@@ -214,7 +214,7 @@ class Life:
         assert frozenset(machine.leases) == state.leases
         oldest = max(state.compacted, 1)
         with member.view() as view:
-            for revision in (state.revision, self.chance.between(oldest, state.revision)):
+            for revision in (state.revision, self.rng.between(oldest, state.revision)):
                 assert pairs_of(view, revision) == state.history[revision], revision
             if oldest > 1:
                 try:
@@ -235,8 +235,8 @@ class Replay:
     """Reference hashes from applying the journal's entries one by one to an empty store."""
 
     def __init__(self, config: NodeConfig, journal: Journal) -> None:
-        members = first_members(config.initial_cluster, config.initial_cluster_token)
-        self._machine = Machine(MemoryStore(Machine.TABLES))
+        members = initial_members(config.initial_cluster, config.initial_cluster_token)
+        self._machine = StateMachine(MemoryStore(StateMachine.TABLES))
         self._machine.bootstrap(members.values(), index=GENESIS[0], term=GENESIS[1])
         self.hashes = dict([self._hash()])
         for entry in journal.entries:
@@ -255,57 +255,59 @@ class Replay:
 
 
 @dataclass
-class Moment:
+class CrashPoint:
     """A copy of the member just after a disk operation."""
 
     operation: int
     kind: str
-    life: Life
+    history: MemberHistory
 
 
-def record_workload(seed: int, operations: int) -> tuple[list[Moment], Life]:
+def record_workload(seed: int, operations: int) -> tuple[list[CrashPoint], MemberHistory]:
     """Runs a workload of about `operations` disk operations, and copies the member after each."""
-    chance = Prng(seed)
-    life = Life(VirtualDisk(chance.fork("disk")), chance.fork("requests"))
-    moments: list[Moment] = []
+    rng = Prng(seed)
+    history = MemberHistory(VirtualDisk(rng.fork("disk")), rng.fork("requests"))
+    moments: list[CrashPoint] = []
 
     def copied(kind: str, _path: Path) -> None:
         number = len(moments) + 1
-        moments.append(Moment(number, kind, life.branch(chance.fork(f"moment {number}"))))
+        moments.append(CrashPoint(number, kind, history.branch(rng.fork(f"moment {number}"))))
 
-    life.disk.after_operation = copied
-    life.begin().lead()
+    history.disk.after_operation = copied
+    history.begin().lead()
     for turn in range(1, operations):
-        life.write_some()
+        history.write_some()
         if turn % 18 == 0:
-            life._running().snapshot()
+            history._running().snapshot()
         if turn % 29 == 0:
-            life._running().defragment()
+            history._running().defragment()
         if turn % 41 == 0:
-            life.restart()
-        if life.disk.operations >= operations:
+            history.restart()
+        if history.disk.operations >= operations:
             break
-    life._running().stop()
-    life.disk.after_operation = None
-    return moments, life
+    history._running().stop()
+    history.disk.after_operation = None
+    return moments, history
 
 
-def sweep(moments: list[Moment], whole: Life) -> Counter[str]:
+def sweep(moments: list[CrashPoint], final: MemberHistory) -> Counter[str]:
     """Tests every crash point with every crash type, and returns the counters."""
-    replay = Replay(whole.config, whole.journal)
+    replay = Replay(final.config, final.journal)
     seen: Counter[str] = Counter()
     for moment in moments:
         for policy in CRASHES:
             name = policy.value if policy is not None else "kill"
             try:
-                seen.update(_one(moment.life.branch(moment.life.chance.fork(name)), policy, replay))
+                seen.update(
+                    _one(moment.history.branch(moment.history.rng.fork(name)), policy, replay)
+                )
             except Exception as error:
                 where = f"after operation {moment.operation} ({moment.kind}), {name}"
                 raise AssertionError(f"{where}: {error}") from error
     return seen
 
 
-def sweep_recoveries(moments: list[Moment]) -> Counter[str]:
+def sweep_recoveries(moments: list[CrashPoint]) -> Counter[str]:
     """Kills the process after each directory change, then cuts the power at every operation of the
     recovery. The second process sees the first one's unsynced data, but the third does not."""
     seen: Counter[str] = Counter()
@@ -314,18 +316,18 @@ def sweep_recoveries(moments: list[Moment]) -> Counter[str]:
             continue
         operations = 0
         while True:
-            life = moment.life.branch(Prng(operations))
-            life.crash(None)
-            life.die_at(operations)
+            history = moment.history.branch(Prng(operations))
+            history.crash(None)
+            history.die_at(operations)
             try:
-                life.begin().lead()
+                history.begin().lead()
             except ProcessDied:
                 died = True
             else:
                 died = False
-            life.crash(CrashPolicy.DROP_ALL)
+            history.crash(CrashPolicy.DROP_ALL)
             try:
-                life.recover()
+                history.recover()
             except Exception as error:
                 where = f"killed after operation {moment.operation} ({moment.kind})"
                 then = f"power lost at operation {operations} of the recovery"
@@ -337,33 +339,33 @@ def sweep_recoveries(moments: list[Moment]) -> Counter[str]:
     return seen
 
 
-def _one(life: Life, policy: CrashPolicy | None, replay: Replay) -> Iterator[str]:
+def _one(history: MemberHistory, policy: CrashPolicy | None, replay: Replay) -> Iterator[str]:
     """Tests a crash, further work and a second crash. Yields the names of counters to increment."""
-    chance = life.chance
-    life.disk.prng = chance.fork("disk")
-    life.crash(policy)
-    crashed_twice = chance.chance(1, 4)
+    rng = history.rng
+    history.disk.prng = rng.fork("disk")
+    history.crash(policy)
+    crashed_twice = rng.chance(1, 4)
     if crashed_twice:  # it may then have written entries that the replay lacks
-        life.arm(_RECOVERY_OPERATIONS)
+        history.arm(_RECOVERY_OPERATIONS)
         try:
-            life.begin().lead()
+            history.begin().lead()
         except ProcessDied:
             yield "crashes in a recovery"
-        life.crash(chance.pick(CRASHES))
-    life.recover(None if crashed_twice else replay)
+        history.crash(rng.pick(CRASHES))
+    history.recover(None if crashed_twice else replay)
     yield "recoveries"
-    life.arm(_GO_ON_OPERATIONS)
+    history.arm(_CONTINUE_OPERATIONS)
     try:
-        life.go_on(_GO_ON_OPERATIONS)
+        history.run_for(_CONTINUE_OPERATIONS)
     except ProcessDied:
         yield "second crashes"
     # The next process must not treat a killed process's unsynced data as durable.
-    life.crash(CrashPolicy.DROP_ALL if policy is None else chance.pick(CRASHES))
-    life.recover()
+    history.crash(CrashPolicy.DROP_ALL if policy is None else rng.pick(CRASHES))
+    history.recover()
     yield "recoveries"
-    if chance.chance(1, _REPLAYED_IN):
-        index, state_hash = life.state_hash()
-        assert Replay(life.config, life.journal).hashes[index] == state_hash
+    if rng.chance(1, _REPLAYED_IN):
+        index, state_hash = history.state_hash()
+        assert Replay(history.config, history.journal).hashes[index] == state_hash
         yield "replays compared"
-    for kind in life.disk.fired.elements():
+    for kind in history.disk.fired.elements():
         yield f"fault {kind}"

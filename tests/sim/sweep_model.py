@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.machine import run
 from kvstore.store.machine.command import CommandKind
-from kvstore.store.machine.view import View
+from kvstore.store.machine.view import StateView
 from tests.sim.prng import Prng
 
 __all__ = ("Model", "Request", "draw", "pairs_of")
@@ -55,10 +55,10 @@ class Request(NamedTuple):
             case CommandKind.DELETE_RANGE:
                 return delete.SerializeToString()
             case CommandKind.TXN:
-                gone = rpc_pb2.DeleteRangeRequest(key=self.other)
+                deleted = rpc_pb2.DeleteRangeRequest(key=self.other)
                 parts = (
                     rpc_pb2.RequestOp(request_put=put),
-                    rpc_pb2.RequestOp(request_delete_range=gone),
+                    rpc_pb2.RequestOp(request_delete_range=deleted),
                 )
                 return rpc_pb2.TxnRequest(success=parts).SerializeToString()
             case CommandKind.COMPACT:
@@ -94,8 +94,8 @@ class Model:
             case CommandKind.PUT:
                 self._change({}, {request.key: (request.value, request.number)})
             case CommandKind.TXN:
-                gone = {request.other: None} if request.other in self.pairs else {}
-                self._change(gone, {request.key: (request.value, request.number)})
+                deleted = {request.other: None} if request.other in self.pairs else {}
+                self._change(deleted, {request.key: (request.value, request.number)})
             case CommandKind.DELETE_RANGE:
                 end = request.other or request.key + b"\0"
                 self._change({key: None for key in self.pairs if request.key <= key < end}, {})
@@ -108,11 +108,11 @@ class Model:
                 held = {k: None for k, pair in self.pairs.items() if pair.lease == request.number}
                 self._change(held, {})
 
-    def _change(self, gone: dict[bytes, None], puts: dict[bytes, tuple[bytes, int]]) -> None:
-        if not gone and not puts:
+    def _change(self, deleted: dict[bytes, None], puts: dict[bytes, tuple[bytes, int]]) -> None:
+        if not deleted and not puts:
             return
         now = self.revision + 1
-        pairs = {key: pair for key, pair in self.pairs.items() if key not in gone}
+        pairs = {key: pair for key, pair in self.pairs.items() if key not in deleted}
         for key, (value, lease) in puts.items():
             old = pairs.get(key)
             create, version = (old.create, old.version + 1) if old else (now, 1)
@@ -153,12 +153,12 @@ def draw(model: Model, prng: Prng) -> Request:
     return Request(CommandKind.PUT, key, value, lease)
 
 
-def pairs_of(view: View, revision: int) -> Pairs:
+def pairs_of(view: StateView, revision: int) -> Pairs:
     """Reads all pairs at a revision from the product."""
     first, last = _EVERYTHING
-    answer = run(view.range(rpc_pb2.RangeRequest(key=first, range_end=last, revision=revision)))
-    found: list[kv_pb2.KeyValue] = list(rpc_pb2.RangeResponse.FromString(answer.body).kvs)
+    result = run(view.range(rpc_pb2.RangeRequest(key=first, range_end=last, revision=revision)))
+    kvs: list[kv_pb2.KeyValue] = list(rpc_pb2.RangeResponse.FromString(result.body).kvs)
     return {
         kv.key: Pair(kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
-        for kv in found
+        for kv in kvs
     }

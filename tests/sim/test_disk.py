@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.disk import Disk, File
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 from tests.sim.disk import CrashPolicy, DiskSession, Hang, ProcessDied, VirtualDisk
 from tests.sim.prng import Prng
 
@@ -100,9 +100,9 @@ def test_synced_data_survives_every_crash_policy() -> None:
             assert len(content) == 8 * SECTOR
             assert content[:SECTOR] == (bytes(100) + b"kept").ljust(SECTOR, b"\0")
             for sector in range(1, 8):
-                piece = content[sector * SECTOR : sector * SECTOR + SECTOR]
+                chunk = content[sector * SECTOR : sector * SECTOR + SECTOR]
                 new = (bytes(SECTOR) + b"maybe" * 300).ljust(8 * SECTOR, b"\0")
-                assert piece in (bytes(SECTOR), new[sector * SECTOR : sector * SECTOR + SECTOR])
+                assert chunk in (bytes(SECTOR), new[sector * SECTOR : sector * SECTOR + SECTOR])
 
 
 def outcomes(policy: CrashPolicy) -> tuple[set[str], Counter[str]]:
@@ -144,14 +144,14 @@ def test_a_cache_can_be_lost_without_a_boot(disk: VirtualDisk) -> None:
 
 
 def test_hung_disk_resumes_waiters_once(disk: VirtualDisk) -> None:
-    told: list[int] = []
+    calls: list[int] = []
     disk.hang(Hang.BEFORE)
-    disk.wait(lambda: told.append(1))
+    disk.wait(lambda: calls.append(1))
     assert disk.hung is Hang.BEFORE
-    assert not told
-    disk.go_on()
-    disk.go_on()
-    assert told == [1]
+    assert not calls
+    disk.unhang()
+    disk.unhang()
+    assert calls == [1]
     assert disk.hung is None
 
 
@@ -159,13 +159,13 @@ def test_without_a_descriptor_no_file_can_be_opened(
     disk: VirtualDisk, session: DiskSession
 ) -> None:
     file = durable_file(disk)
-    disk.refuses_files = errno.EMFILE
+    disk.open_errno = errno.EMFILE
     for call in (lambda: session.open(FILE), lambda: session.create(DIRECTORY / "new")):
-        with pytest.raises(DiskFailed) as raised:
+        with pytest.raises(DiskError) as raised:
             call()
         assert raised.value.errno == errno.EMFILE
     file.write_at(0, b"open already")
-    disk.refuses_files = 0
+    disk.open_errno = 0
     assert session.open(FILE).read_at(0, 4) == b"open"
 
 
@@ -218,7 +218,7 @@ def test_fsync_after_a_failed_fsync_falsely_succeeds(
         for page in range(3):
             file.write_at(page * 4096, b"precious")
         disk.arm("sync")
-        with pytest.raises(DiskFailed) as caught:
+        with pytest.raises(DiskError) as caught:
             file.datasync()
         assert caught.value.errno == errno.EIO
         file.datasync()  # falsely reports success
@@ -242,14 +242,14 @@ def test_armed_fault_fails_only_the_matching_operation(
     file = session.create(FILE, 4096)
     file.write_at(0, b"1" * 1024)
     other.write_at(0, b"x")
-    with pytest.raises(DiskFailed):
+    with pytest.raises(DiskError):
         file.write_at(1024, b"2" * 2048)
     written = file.read_at(1024, 2048).rstrip(b"\0")
     assert len(written) in (0, 512, 1024, 1536, 2048) and set(written) <= {ord("2")}
     file.write_at(0, b"x")
     for kind in ("create", "rename", "unlink", "sync dir", "make dir", "read"):
         disk.arm(kind)
-        with pytest.raises(DiskFailed):
+        with pytest.raises(DiskError):
             {
                 "create": lambda: session.create(DIRECTORY / "c"),
                 "rename": lambda: session.rename(FILE, DIRECTORY / "r"),
@@ -269,7 +269,7 @@ def test_faults_by_rate(disk: VirtualDisk, session: DiskSession) -> None:
     for at in range(400):
         try:
             file.write_at(at, b"x")
-        except DiskFailed:
+        except DiskError:
             failed += 1
     assert failed == disk.fired["write: EIO"]
     assert 60 < failed < 140
@@ -285,11 +285,11 @@ def test_full_disk_rejects_growth_but_allows_preallocated_writes() -> None:
     assert session.free_bytes(Path("/")) == 2_000
     growing = session.create(Path("/growing"))
     growing.write_at(0, bytes(1_500))
-    with pytest.raises(DiskFailed) as caught:
+    with pytest.raises(DiskError) as caught:
         growing.write_at(1_500, bytes(501))
     assert caught.value.errno == errno.ENOSPC
     assert growing.size() == 1_500
-    with pytest.raises(DiskFailed) as caught:
+    with pytest.raises(DiskError) as caught:
         session.create(Path("/large"), 501)
     assert caught.value.errno == errno.ENOSPC
     assert not session.exists(Path("/large"))
@@ -350,18 +350,18 @@ def test_copy_is_equal_and_independent(disk: VirtualDisk, session: DiskSession) 
     file.write_at(0, b"unsynced" * 500)
     session.rename(FILE, DIRECTORY / "moved")
     session.create(DIRECTORY / "new")
-    twin = disk.copy()
-    assert twin.fingerprint() == disk.fingerprint()
+    clone = disk.copy()
+    assert clone.fingerprint() == disk.fingerprint()
     for policy in CrashPolicy:
-        one, two = disk.copy(), twin.copy()
+        one, two = disk.copy(), clone.copy()
         one.power_loss(policy)
         two.power_loss(policy)
         assert one.fingerprint() == two.fingerprint()
         assert one.fired == two.fired
     before = disk.fingerprint()
-    twin.session().open(DIRECTORY / "moved").write_at(5, b"X")
-    twin.session().unlink(DIRECTORY / "new")
-    assert disk.fingerprint() == before != twin.fingerprint()
+    clone.session().open(DIRECTORY / "moved").write_at(5, b"X")
+    clone.session().unlink(DIRECTORY / "new")
+    assert disk.fingerprint() == before != clone.fingerprint()
     file.datasync()
     assert disk.fingerprint() != before
 
@@ -393,9 +393,9 @@ def test_huge_files_are_sparse(disk: VirtualDisk, session: DiskSession) -> None:
         file.write_at(at * 512, b"batch" * 100)
         file.datasync()
     session.sync_dir(DIRECTORY)
-    twin = disk.copy()
-    twin.power_loss(CrashPolicy.KEEP_SUBSET)
-    assert twin.session().open(FILE).read_at(199 * 512, 512) == b"batch" * 100 + bytes(12)
+    clone = disk.copy()
+    clone.power_loss(CrashPolicy.KEEP_SUBSET)
+    assert clone.session().open(FILE).read_at(199 * 512, 512) == b"batch" * 100 + bytes(12)
     assert file.size() == 1 << 40
     assert file.read_at((1 << 40) - 3, 9) == bytes(3)
 

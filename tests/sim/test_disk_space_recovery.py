@@ -8,7 +8,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.limits import DISK_CHECK_S
 from tests.sim.directed import KEY, directed
-from tests.sim.frontdoor import Told
+from tests.sim.frontdoor import CallStatus
 from tests.sim.params import ENOUGH_FREE_BYTES, MIN_FREE_BYTES
 
 _MODULE = "kvstore.store.node.data.free_space."
@@ -26,7 +26,7 @@ def test_writes_resume_within_one_disk_check(
         follower, unresponsive = (each for each in sim.members if each is not leader)
         put = rpc_pb2.PutRequest(key=KEY, value=b"w")
         for member in (leader, follower):
-            member.disk.leave(MIN_FREE_BYTES - 1)
+            member.disk.limit_free_space(MIN_FREE_BYTES - 1)
         sim.run(full_for_s - 1)
         # The connections stay open, so the other two wait for this member's responses.
         for member in (leader, follower):
@@ -35,8 +35,8 @@ def test_writes_resume_within_one_disk_check(
         assert "disk space" in sim.call(sim.leader, "KV/Put", put).text
 
         for member in (leader, follower):
-            member.disk.leave(None)
+            member.disk.limit_free_space(None)
         sim.run(DISK_CHECK_S + 0.1)
         for member in (leader, follower):
             response = sim.call(member, "KV/Put", put)
-            assert response.told is Told.OK, response.text
+            assert response.status is CallStatus.OK, response.text

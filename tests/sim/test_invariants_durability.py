@@ -14,7 +14,7 @@ from tests.sim.backups import Backup
 from tests.sim.invariants.i21_one_revision_per_write import OneRevisionPerWrite
 from tests.sim.invariants.i57_timely_renewals_protect import TimelyRenewalsProtect
 from tests.sim.invariants.i58_backups_are_complete import BackupsAreComplete
-from tests.sim.stubs import StubProcess, StubWorld, apply, command, done, invoke, objection
+from tests.sim.stubs import StubProcess, StubWorld, apply, command, done, expect_violation, invoke
 from tests.sim.world import SECOND
 
 LEASE, TERM = 7, 2
@@ -46,7 +46,7 @@ def test_a_timely_renewal_protects_a_lease_of_three_seconds(
     if allowed:
         apply(p, expiry, watchers=[invariant])
     else:
-        with objection("I57"):
+        with expect_violation("I57"):
             apply(p, expiry, watchers=[invariant])
     assert LEASE not in p.machine.leases
 
@@ -69,5 +69,5 @@ def test_a_backup_has_all_acknowledged_writes_or_a_warning() -> None:
         replace(complete, pairs={}),
         replace(complete, leases=frozenset({LEASE})),
     ):
-        with objection("I58"):
+        with expect_violation("I58"):
             invariant.backup_saved(p, backup)

@@ -23,30 +23,30 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.machine.command import CommandKind, expiry_payload
 from kvstore.store.machine.tables import LEASES, META, REVISIONS, lease_id, revision_key
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.messages import Append, AppendReply, Heartbeat, RequestVote, VoteReply
 from raft.types import HardState
 from tests.sim.disk import CrashPolicy, VirtualDisk
 from tests.sim.invariants.i17_promises_are_durable import PromisesAreDurable
 from tests.sim.invariants.i21_one_revision_per_write import OneRevisionPerWrite
-from tests.sim.invariants.i22_revisions_only_grow import RevisionsOnlyGrow
+from tests.sim.invariants.i22_revisions_only_grow import MonotonicRevisions
 from tests.sim.invariants.i23_versions_count_puts import VersionsCountPuts
-from tests.sim.invariants.i24_past_stays import PastStays
+from tests.sim.invariants.i24_past_stays import StableHistoricalReads
 from tests.sim.invariants.i25_nothing_after_a_failed_write import NothingAfterAFailedWrite
-from tests.sim.invariants.i26_state_is_its_entries import StateIsItsEntries
-from tests.sim.invariants.i27_damage_is_never_cut_away import DamageIsNeverCutAway
-from tests.sim.invariants.i28_same_on_all import SameOnAll
+from tests.sim.invariants.i26_state_is_its_entries import StateMatchesAppliedIndex
+from tests.sim.invariants.i27_damage_is_never_cut_away import NoSilentTruncation
+from tests.sim.invariants.i28_same_on_all import ReplicasAgree
 from tests.sim.invariants.i29_differences_raise_the_alarm import DifferencesRaiseTheAlarm
-from tests.sim.invariants.i30_all_or_nothing import AllOrNothing
-from tests.sim.invariants.i38_leases_live_out_their_time import LeasesLiveOutTheirTime
-from tests.sim.invariants.i39_expiry_of_one_term import ExpiryOfOneTerm
+from tests.sim.invariants.i30_all_or_nothing import AtomicTransactions
+from tests.sim.invariants.i38_leases_live_out_their_time import NoEarlyLeaseExpiry
+from tests.sim.invariants.i39_expiry_of_one_term import ExpiryInOwnTerm
 from tests.sim.invariants.i40_revocation_is_exact import RevocationIsExact
-from tests.sim.invariants.i54_gone_leases_are_not_renewed import GoneLeasesAreNotRenewed
+from tests.sim.invariants.i54_gone_leases_are_not_renewed import NoRenewalAfterRevocation
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
-from tests.sim.stubs import StubProcess, StubWorld, apply, command, entry, objection
-from tests.sim.tracking.canon import canon_of
+from tests.sim.stubs import StubProcess, StubWorld, apply, command, entry, expect_violation
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 from tests.unit.store.storage.wal_kit import DIRECTORY
 
@@ -94,7 +94,7 @@ def replace_pair(p: StubProcess, key: bytes, revision: int, value: bytes) -> Non
 # ---- the disk
 
 
-class Logged:
+class ProcessWithWal:
     """A process with a log on a virtual disk."""
 
     def __init__(self, world: StubWorld) -> None:
@@ -116,7 +116,7 @@ class Logged:
 
 
 def test_i17_promises_are_durable(world: StubWorld) -> None:
-    logged = Logged(world)
+    logged = ProcessWithWal(world)
     invariant, p = make(PromisesAreDurable, world), logged.p
     invariant.started(p)
     logged.write(HardState(2, 3, 1), 2, 3)
@@ -130,33 +130,33 @@ def test_i17_promises_are_durable(world: StubWorld) -> None:
         Heartbeat(1, 2, 3, 1, 0),
         AppendReply(1, 2, 2, 4, False, 0, 0),
     ):
-        with objection("I17"):
+        with expect_violation("I17"):
             invariant.sent(p, message)
     logged.write(None)
     invariant.sent(p, RequestVote(1, 2, 3, 4, 3, False))
-    with objection("I17"):
+    with expect_violation("I17"):
         invariant.sent(p, VoteReply(1, 2, 3, True))  # The durable vote is for another member.
 
 
 def test_i17_promised_entries_must_match_the_disk(world: StubWorld) -> None:
-    logged = Logged(world)
+    logged = ProcessWithWal(world)
     invariant, p = make(PromisesAreDurable, world), logged.p
     invariant.started(p)
     logged.write(HardState(2, 3, 1), 2, 3)
     p.raft.append(entry(3, 1))
-    with objection("I17"):
+    with expect_violation("I17"):
         invariant.sent(p, AppendReply(1, 3, 2, 3, False, 0, 0))
-    with objection("I17"):
+    with expect_violation("I17"):
         invariant.applied(p, [entry(4, 2)], [])
 
 
 def test_i17_tracked_log_matches_the_disk(world: StubWorld) -> None:
-    logged = Logged(world)
-    books = durable_logs(world)  # type: ignore[arg-type]
-    books.begin(logged.p)  # type: ignore[arg-type]
+    logged = ProcessWithWal(world)
+    recorder = durable_logs(world)  # type: ignore[arg-type]
+    recorder.begin(logged.p)  # type: ignore[arg-type]
     logged.write(HardState(2, 3, 1), 2, 3, 4)
     logged.write(HardState(3, 1, 1), 3)
-    log, image = books.of(logged.p), image_of(logged.p)  # type: ignore[arg-type]
+    log, image = recorder.of(logged.p), image_of(logged.p)  # type: ignore[arg-type]
     assert log is not None
     for each in (log, image):
         assert (each.hard_state, each.base, each.terms) == (HardState(3, 1, 1), (1, 1), [2, 3])
@@ -165,48 +165,48 @@ def test_i17_tracked_log_matches_the_disk(world: StubWorld) -> None:
 
 
 def test_i17_periodically_scans_the_durable_image(world: StubWorld) -> None:
-    logged = Logged(world)
+    logged = ProcessWithWal(world)
     invariant, p = make(PromisesAreDurable, world), logged.p
-    books = durable_logs(world)  # type: ignore[arg-type]
-    books.pretend(p, DurableLog(HardState(2, 3, 1), (1, 1), [2]))  # type: ignore[arg-type]
-    with objection("I17"):
+    recorder = durable_logs(world)  # type: ignore[arg-type]
+    recorder.set_for_test(p, DurableLog(HardState(2, 3, 1), (1, 1), [2]))  # type: ignore[arg-type]
+    with expect_violation("I17"):
         for _ in range(200):
             invariant.sent(p, VoteReply(1, 3, 2, True))
 
 
 def test_i25_nothing_after_a_failed_write(world: StubWorld) -> None:
-    logged = Logged(world)
+    logged = ProcessWithWal(world)
     invariant, p = make(NothingAfterAFailedWrite, world), logged.p
     invariant.started(p)
     logged.write(HardState(2, 3, 1), 2)
     invariant.sent(p, VoteReply(1, 3, 2, True))
     invariant.stepped(p)
     logged.disk.arm("sync")
-    with pytest.raises(DiskFailed):
+    with pytest.raises(DiskError):
         logged.write(HardState(3, 3, 1), 3)
     invariant.stepped(p)
     invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))  # The loop has not seen the error yet.
     p.running.loop._running = False
-    with objection("I25"):
+    with expect_violation("I25"):
         invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))
     p.running.loop._running = True
     for _ in range(21):
         world.now_ns += S // 10
         invariant.stepped(p)
-    with objection("I25"):
+    with expect_violation("I25"):
         invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))
     logged.wal._writer.sync()  # Bypass the WAL's own check for earlier failures.
-    with objection("I25"):
+    with expect_violation("I25"):
         invariant.stopped(p, "killed")
 
 
 def test_i27_durable_entries_are_never_truncated(world: StubWorld) -> None:
-    logged = Logged(world)
-    invariant, p = make(DamageIsNeverCutAway, world), logged.p
-    books = durable_logs(world)  # type: ignore[arg-type]
-    books.begin(p)  # type: ignore[arg-type]
+    logged = ProcessWithWal(world)
+    invariant, p = make(NoSilentTruncation, world), logged.p
+    recorder = durable_logs(world)  # type: ignore[arg-type]
+    recorder.begin(p)  # type: ignore[arg-type]
     logged.write(HardState(2, 3, 1), 2, 3, 4)
-    books.end(p)  # type: ignore[arg-type]
+    recorder.end(p)  # type: ignore[arg-type]
     p.restarted()
     invariant.started(p)
     whole = p.start.entries
@@ -214,22 +214,22 @@ def test_i27_durable_entries_are_never_truncated(world: StubWorld) -> None:
     invariant.started(p)
     for entries in (whole[:2], [entry(2, 1), *whole[1:]]):
         p.start.entries = entries
-        with objection("I27"):
+        with expect_violation("I27"):
             invariant.started(p)
     p.start.entries = whole
     p.start.hard_state = HardState(1, 0, 1)
-    with objection("I27"):
+    with expect_violation("I27"):
         invariant.started(p)
 
 
 def test_i27_power_losses_are_survived(world: StubWorld) -> None:
-    logged = Logged(world)
-    invariant, p = make(DamageIsNeverCutAway, world), logged.p
-    books = durable_logs(world)  # type: ignore[arg-type]
-    books.begin(p)  # type: ignore[arg-type]
+    logged = ProcessWithWal(world)
+    invariant, p = make(NoSilentTruncation, world), logged.p
+    recorder = durable_logs(world)  # type: ignore[arg-type]
+    recorder.begin(p)  # type: ignore[arg-type]
     logged.write(HardState(2, 3, 1), 2, 3)
     logged.write(None, 4, sync=False)
-    books.end(p)  # type: ignore[arg-type]
+    recorder.end(p)  # type: ignore[arg-type]
     logged.disk.power_loss(CrashPolicy.DROP_ALL)
     _, recovered = Wal.open(logged.disk.session(), DIRECTORY, keep_after=1)
     p.start = SimpleNamespace(
@@ -243,25 +243,25 @@ def test_i27_power_losses_are_survived(world: StubWorld) -> None:
 
 
 def test_i27_lost_disk_is_allowed_if_a_majority_has_the_entries(world: StubWorld) -> None:
-    logged = Logged(world)
-    invariant, p = make(DamageIsNeverCutAway, world), logged.p
-    books = durable_logs(world)  # type: ignore[arg-type]
-    books.begin(p)  # type: ignore[arg-type]
+    logged = ProcessWithWal(world)
+    invariant, p = make(NoSilentTruncation, world), logged.p
+    recorder = durable_logs(world)  # type: ignore[arg-type]
+    recorder.begin(p)  # type: ignore[arg-type]
     logged.write(HardState(2, 3, 1), 2, 3)
-    books.end(p)  # type: ignore[arg-type]
+    recorder.end(p)  # type: ignore[arg-type]
     world.decided = p.machine.members, 3
     p.start = SimpleNamespace(
         filed=None, hard_state=HardState(3, 1, 0), base=(0, 0), entries=[], votes_from_term=3
     )
     for other, last_term in ((2, 3), (3, 2)):
         log = DurableLog(HardState(3, 2, 1), (1, 1), [2, 2, last_term])
-        books.pretend(StubProcess(world, other), log)  # type: ignore[arg-type]
-    with objection("I27"):
+        recorder.set_for_test(StubProcess(world, other), log)  # type: ignore[arg-type]
+    with expect_violation("I27"):
         invariant.started(p)
-    log.take(None, [(4, 3)])
+    log.record_batch(None, [(4, 3)])
     invariant.started(p)
     p.start.votes_from_term = 0
-    with objection("I27"):
+    with expect_violation("I27"):
         invariant.started(p)
 
 
@@ -278,7 +278,7 @@ def test_i21_one_revision_per_write(world: StubWorld) -> None:
     apply(one, *datas, watchers=[invariant])
     entries, results = apply(two, *datas)
     results[4] = results[4]._replace(revision=results[4].revision + 1)
-    with objection("I21"):
+    with expect_violation("I21"):
         invariant.applied(two, entries, results)
 
 
@@ -289,24 +289,24 @@ def test_i21_subrevisions_are_in_order(world: StubWorld) -> None:
     entries, results = apply(one, put(b"a"))
     record = one.machine._store.read().get(REVISIONS, revision_key(2, 0))
     write_to_store(one, REVISIONS, revision_key(2, 2), record)
-    with objection("I21"):
+    with expect_violation("I21"):
         invariant.applied(one, entries, results)
 
 
 def test_i22_revisions_are_monotonic(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
-    invariant = make(RevisionsOnlyGrow, world)
-    canon_of(world).resume(one)  # type: ignore[arg-type]
+    invariant = make(MonotonicRevisions, world)
+    canonical_history_of(world).resume(one)  # type: ignore[arg-type]
     apply(one, put(b"a"), put(b"a"), watchers=[invariant])
     invariant.changed(one)
     apply(one, command(CommandKind.COMPACT, CompactionRequest(revision=3)), watchers=[invariant])
     invariant.changed(one)
     state = one.machine._state
     one.machine._state = state._replace(compact_revision=1)
-    with objection("I22"):
+    with expect_violation("I22"):
         invariant.changed(one)
     two.machine._state = state._replace(revision=2)
-    with objection("I22"):
+    with expect_violation("I22"):
         invariant.started(two)
     two.machine._state = state
     invariant.started(two)
@@ -321,30 +321,30 @@ def test_i23_versions_count_puts(world: StubWorld) -> None:
     record = one.machine._store.read().get(REVISIONS, at)
     assert record is not None
     write_to_store(one, REVISIONS, at, record.replace(b"\x20\x02", b"\x20\x05"))
-    with objection("I23"):
+    with expect_violation("I23"):
         invariant.applied(one, entries, results)
 
 
 def test_i24_historical_reads_are_stable(world: StubWorld) -> None:
     one = StubProcess(world)
-    invariant = make(PastStays, world)
-    books = make(OneRevisionPerWrite, world)
+    invariant = make(StableHistoricalReads, world)
+    recorder = make(OneRevisionPerWrite, world)
     datas = [put(b"a", b"%d" % number) for number in range(5)]
-    apply(one, *datas, put(b"b"), watchers=[books])
-    apply(one, command(CommandKind.COMPACT, CompactionRequest(revision=4)), watchers=[books])
+    apply(one, *datas, put(b"b"), watchers=[recorder])
+    apply(one, command(CommandKind.COMPACT, CompactionRequest(revision=4)), watchers=[recorder])
     invariant.phase_ended("safety")
     write_to_store(
         one, REVISIONS, revision_key(7, 0), b"\x0a\x01b\x10\x07\x18\x07\x20\x01\x2a\x01x"
     )
-    with objection("I24"):
+    with expect_violation("I24"):
         invariant.phase_ended("safety")
 
 
 def test_i24_compacted_and_future_revisions_are_rejected(world: StubWorld) -> None:
     one = StubProcess(world)
-    invariant = make(PastStays, world)
-    books = make(OneRevisionPerWrite, world)
-    apply(one, *[put(b"a", b"%d" % number) for number in range(5)], watchers=[books])
+    invariant = make(StableHistoricalReads, world)
+    recorder = make(OneRevisionPerWrite, world)
+    apply(one, *[put(b"a", b"%d" % number) for number in range(5)], watchers=[recorder])
     one.machine._state = one.machine._state._replace(compact_revision=3)
     invariant.phase_ended("safety")
     view = one.machine.view
@@ -359,33 +359,33 @@ def test_i24_compacted_and_future_revisions_are_rejected(world: StubWorld) -> No
                 one.machine._state = right
 
         one.machine.view = lying  # type: ignore[method-assign]
-        with objection("I24"):
+        with expect_violation("I24"):
             invariant.phase_ended("safety")
 
 
 def test_i26_state_matches_the_applied_index(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
-    invariant = make(StateIsItsEntries, world)
-    books = make(OneRevisionPerWrite, world)
+    invariant = make(StateMatchesAppliedIndex, world)
+    recorder = make(OneRevisionPerWrite, world)
     datas = [put(b"a"), put(b"b"), grant(7)]
-    apply(one, *datas, watchers=[books])
+    apply(one, *datas, watchers=[recorder])
     apply(two, *datas)
     invariant.started(two)
     invariant.installed(two, 4, 2)
-    with objection("I26"):
+    with expect_violation("I26"):
         invariant.installed(two, 5, 2)
     state = two.machine._state
     two.machine._state = state._replace(applied_index=3)
-    with objection("I26"):
+    with expect_violation("I26"):
         invariant.started(two)  # Entry 4 granted the lease.
     two.machine._state = state._replace(applied_index=2)
-    with objection("I26"):
+    with expect_violation("I26"):
         invariant.started(two)
     two.machine._state = state
     write_to_store(
         two, REVISIONS, revision_key(3, 0), b"\x0a\x01b\x10\x03\x18\x03\x20\x01\x2a\x01x"
     )
-    with objection("I26"):
+    with expect_violation("I26"):
         invariant.started(two)
 
 
@@ -394,43 +394,43 @@ def test_i26_state_matches_the_applied_index(world: StubWorld) -> None:
 
 def test_i28_results_are_equal_on_all_members(world: StubWorld) -> None:
     one, two, three = (StubProcess(world, number) for number in (1, 2, 3))
-    invariant = make(SameOnAll, world)
+    invariant = make(ReplicasAgree, world)
     datas = [put(b"a", b"1"), delete(b"x")]
     apply(one, *datas, watchers=[invariant])
     entries, results = apply(two, *datas, watchers=[invariant])
-    canon_of(world)._latest = None  # type: ignore[arg-type]
+    canonical_history_of(world)._latest = None  # type: ignore[arg-type]
     results[1] = results[1]._replace(error=errors.NO_SPACE)
-    canon_of(world).resume(three)  # type: ignore[arg-type]
+    canonical_history_of(world).resume(three)  # type: ignore[arg-type]
     two.incarnation = 2
-    canon_of(world)._revision[two.name] = 1  # type: ignore[arg-type]
-    with objection("I28"):
+    canonical_history_of(world)._revision[two.name] = 1  # type: ignore[arg-type]
+    with expect_violation("I28"):
         invariant.applied(two, entries, results)
-    with objection("I28"):
+    with expect_violation("I28"):
         apply(three, put(b"a", b"2"), datas[1], watchers=[invariant])
 
 
 def test_i28_changes_are_compared_in_the_store(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
-    invariant = make(SameOnAll, world)
+    invariant = make(ReplicasAgree, world)
     data = put(b"a", b"1")
     apply(one, data, watchers=[invariant])
     entries, results = apply(two, data)
     write_to_store(
         two, REVISIONS, revision_key(2, 0), b"\x0a\x01a\x10\x02\x18\x02\x20\x01\x2a\x012"
     )
-    with objection("I28"):
+    with expect_violation("I28"):
         invariant.applied(two, entries, results)
 
 
 def test_i28_whole_states_are_hashed(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
-    invariant = make(SameOnAll, world)
+    invariant = make(ReplicasAgree, world)
     data = put(b"a", b"1")
     for p in (one, two):
         apply(p, data)
     invariant.phase_ended("safety")
     write_to_store(two, META, b"cluster_version", b"9")
-    with objection("I28"):
+    with expect_violation("I28"):
         invariant.phase_ended("end")
     two.machine._state = two.machine._state._replace(alarms=frozenset({(2, int(CORRUPT))}))
     invariant.phase_ended("end")
@@ -452,7 +452,7 @@ def test_i29_differences_raise_the_alarm(world: StubWorld) -> None:
         two, REVISIONS, revision_key(2, 0), b"\x0a\x01a\x10\x02\x18\x02\x20\x01\x2a\x012"
     )
     pass_time(120)
-    with objection("I29"):
+    with expect_violation("I29"):
         pass_time(140)
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=2, alarm=CORRUPT)
     apply(one, command(CommandKind.ALARM, alarm))
@@ -464,7 +464,7 @@ def test_i29_differences_raise_the_alarm(world: StubWorld) -> None:
 
 def test_i30_all_or_nothing(world: StubWorld) -> None:
     one = StubProcess(world)
-    invariant = make(AllOrNothing, world)
+    invariant = make(AtomicTransactions, world)
     guarded = TxnRequest(
         compare=[Compare(key=b"a", target=Compare.VERSION, result=Compare.EQUAL, version=1)],
         success=[RequestOp(request_put=PutRequest(key=b"b"))],
@@ -476,22 +476,22 @@ def test_i30_all_or_nothing(world: StubWorld) -> None:
     wrong = TxnRequest(success=guarded.failure)
     entries, results = apply(one, put(b"a"), command(CommandKind.TXN, wrong))
     entries[1] = entry(entries[1].index, entries[1].term, data)
-    with objection("I30"):
+    with expect_violation("I30"):
         invariant.applied(one, entries, results)
 
 
 def test_i30_rejected_entry_changes_nothing(world: StubWorld) -> None:
     one = StubProcess(world)
-    invariant = make(AllOrNothing, world)
+    invariant = make(AtomicTransactions, world)
     entries, results = apply(one, put(b"a"))
     results[0] = results[0]._replace(error=errors.LEASE_NOT_FOUND)
-    with objection("I30"):
+    with expect_violation("I30"):
         invariant.applied(one, entries, results)
 
 
 def test_i30_response_matches_the_model(world: StubWorld) -> None:
     one = StubProcess(world)
-    invariant = make(AllOrNothing, world)
+    invariant = make(AtomicTransactions, world)
     txn = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"a"))])
     apply(one, command(CommandKind.TXN, txn), watchers=[invariant])
     entries, results = apply(one, command(CommandKind.TXN, txn))
@@ -499,7 +499,7 @@ def test_i30_response_matches_the_model(world: StubWorld) -> None:
     invariant.applied(one, entries, results)  # No response is built if no client is waiting.
     entries, results = apply(one, command(CommandKind.TXN, txn))
     results[0] = results[0]._replace(body=b"\x10\x00" + results[0].body[2:])
-    with objection("I30"):
+    with expect_violation("I30"):
         invariant.applied(one, entries, results)
 
 
@@ -510,7 +510,7 @@ def expire(number: int, term: int, member_id: int = 1) -> bytes:
 def test_i38_leases_do_not_expire_early(world: StubWorld) -> None:
     one = StubProcess(world)
     one.core.lessor.extend = lambda lease_id, now: 10
-    invariant = make(LeasesLiveOutTheirTime, world)
+    invariant = make(NoEarlyLeaseExpiry, world)
     invariant.started(one)
     apply(one, grant(7, 10), grant(8, 10), watchers=[invariant])
     for number in (7, 8):
@@ -521,31 +521,31 @@ def test_i38_leases_do_not_expire_early(world: StubWorld) -> None:
     world.now_ns = int(9.5 * S)  # A clock at 110 % shows more than 10 s.
     apply(one, expire(7, 2), watchers=[invariant])
     world.now_ns = 15 * S
-    with objection("I38"):
+    with expect_violation("I38"):
         apply(one, expire(8, 2), watchers=[invariant])
 
 
 def test_i38_unrenewed_lease_does_not_expire_early(world: StubWorld) -> None:
     one = StubProcess(world)
-    invariant = make(LeasesLiveOutTheirTime, world)
+    invariant = make(NoEarlyLeaseExpiry, world)
     apply(one, grant(7, 10), watchers=[invariant])
     invariant.lease_event("granted", 7, 10, one)
     world.now_ns = 9 * S
-    with objection("I38"):
+    with expect_violation("I38"):
         apply(one, expire(7, 2), watchers=[invariant])
 
 
 def test_i39_expiry_applies_only_in_its_term(world: StubWorld) -> None:
     one = StubProcess(world)
-    invariant = make(ExpiryOfOneTerm, world)
+    invariant = make(ExpiryInOwnTerm, world)
     one.raft.lead(2)
     invariant.changed(one)
     apply(one, grant(7), put(b"a", lease=7), expire(7, 1), watchers=[invariant])
     entries, results = apply(one, expire(7, 2))
     entries[0] = entries[0]._replace(data=expire(7, 1))
-    with objection("I39"):
+    with expect_violation("I39"):
         invariant.applied(one, entries, results)
-    with objection("I39"):
+    with expect_violation("I39"):
         apply(one, expire(7, 2, member_id=2), watchers=[invariant])
 
 
@@ -561,7 +561,7 @@ def test_i40_revocation_is_exact(world: StubWorld) -> None:
     # The revocation deletes the wrong key.
     entries, results = apply(one, delete(b"b"))
     entries[0] = entries[0]._replace(data=revoke)
-    with objection("I40"):
+    with expect_violation("I40"):
         invariant.applied(one, entries, results)
 
 
@@ -573,7 +573,7 @@ def test_i40_all_members_have_the_same_leases(world: StubWorld) -> None:
     entries, results = apply(two, data)
     write_to_store(two, LEASES, lease_id(7), None)
     del two.machine._leases[7]
-    with objection("I40"):
+    with expect_violation("I40"):
         invariant.applied(two, entries, results)
 
 
@@ -582,29 +582,29 @@ def test_i54_revoked_leases_are_not_renewed(world: StubWorld, many: bool) -> Non
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     waiting: list[Any] = []
     two.core.renew_lease = two.core.renew_many = lambda _which, done: waiting.append(done)
-    two.core.renew_at_once = lambda _lease_id: 0
-    invariant = make(GoneLeasesAreNotRenewed, world)
+    two.core.try_renew = lambda _lease_id: 0
+    invariant = make(NoRenewalAfterRevocation, world)
     invariant.started(two)
 
-    def ask() -> None:
+    def renew() -> None:
         if many:
             two.core.renew_many([8, 7], lambda ttls, error: None)
         else:
             two.core.renew_lease(7, lambda ttl, error: None)
 
-    def answer(ttl_s: int) -> None:
+    def respond(ttl_s: int) -> None:
         waiting.pop()([60, ttl_s] if many else ttl_s, None)
         invariant.stepped(two)
 
     apply(one, grant(7), grant(8), watchers=[invariant])
-    ask()
+    renew()
     world.now_ns = 1 * S
     revoke = command(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7))
     apply(one, revoke, watchers=[invariant])
-    answer(60)  # The renewal started before the revocation.
+    respond(60)  # The renewal started before the revocation.
     world.now_ns = 2 * S
-    ask()
-    answer(0)
-    ask()
-    with objection("I54"):
-        answer(60)
+    renew()
+    respond(0)
+    renew()
+    with expect_violation("I54"):
+        respond(60)

@@ -6,21 +6,21 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from tests.sim.cluster import config_of, url_of
-from tests.sim.directed import Directed, directed
-from tests.sim.frontdoor import Told
+from tests.sim.directed import DirectedCluster, directed
+from tests.sim.frontdoor import CallStatus
 from tests.sim.process import Process
 from tests.sim.test_lost_disks import link
 
 
-def add_unstarted(sim: Directed, *, learner: bool = False) -> tuple[Process, int]:
+def add_unstarted(sim: DirectedCluster, *, learner: bool = False) -> tuple[Process, int]:
     """Adds a member without starting it, and returns its process and ID."""
     name = sim.cluster.new_name()
     request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=learner)
     response = sim.call(sim.leader, "Cluster/MemberAdd", request)
-    assert response.told is Told.OK, response.text
+    assert response.status is CallStatus.OK, response.text
     config = config_of(sim.params, name, [*sim.cluster.processes, name], joins=True)
     member_id = rpc_pb2.MemberAddResponse.FromString(response.body).member.ID
-    return sim.cluster.add_machine(config), member_id
+    return sim.cluster.add_host(config), member_id
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -33,7 +33,7 @@ def test_the_second_member_starts_although_a_change_is_pending(change: str, rest
             "Remove": rpc_pb2.MemberRemoveRequest(ID=member_id),
             "Update": rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=[url_of(second.name)]),
         }[change]
-        assert sim.call(first, f"Cluster/Member{change}", request).told is not Told.OK
+        assert sim.call(first, f"Cluster/Member{change}", request).status is not CallStatus.OK
         assert first.raft.conf_in_doubt
         if restarts:
             first.kill()
@@ -53,5 +53,5 @@ def test_a_new_member_waits_while_it_reaches_only_a_peer_that_lags() -> None:
         new.launch()
         sim.run(30)
         assert new.alive, new.ended_with
-        link(sim, sim.network.mend, new, leader, other)
+        link(sim, sim.network.uncut, new, leader, other)
         sim.until(lambda: new.serving)

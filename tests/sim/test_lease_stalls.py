@@ -7,27 +7,31 @@ from dataclasses import replace
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.sim.directed import Directed, directed
+from tests.sim.directed import DirectedCluster, directed
 from tests.sim.disk import Hang
-from tests.sim.frontdoor import Stream, Told
+from tests.sim.frontdoor import CallStatus, Stream
 from tests.sim.process import Process
 from tests.sim.world import MS
 
 LEASE = 7
 
 
-def grant(sim: Directed, ttl_s: int, lease_id: int = LEASE) -> None:
+def grant(sim: DirectedCluster, ttl_s: int, lease_id: int = LEASE) -> None:
     request = rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=ttl_s)
-    assert sim.call(sim.leader, "Lease/LeaseGrant", request).told is Told.OK
+    assert sim.call(sim.leader, "Lease/LeaseGrant", request).status is CallStatus.OK
 
 
 class KeepAlives:
     """One keep-alive stream, and the TTLs of its responses."""
 
-    def __init__(self, sim: Directed, member: Process) -> None:
+    def __init__(self, sim: DirectedCluster, member: Process) -> None:
         self.ttls: list[int] = []
         self._stream = Stream(
-            sim.door, member, "/etcdserverpb.Lease/LeaseKeepAlive", self._received, lambda _: None
+            sim.client_network,
+            member,
+            "/etcdserverpb.Lease/LeaseKeepAlive",
+            self._received,
+            lambda _: None,
         )
 
     def _received(self, body: bytes) -> None:
@@ -67,7 +71,9 @@ def test_a_stall_of_the_leaders_disk_does_not_count_against_a_lease() -> None:
         grant(sim, 2, LEASE + 1)
         client = KeepAlives(sim, follower)
         leader.hang_disk(Hang.BEFORE)
-        assert sim.call(follower, "KV/Put", rpc_pb2.PutRequest(key=b"other")).told is Told.OK
+        assert (
+            sim.call(follower, "KV/Put", rpc_pb2.PutRequest(key=b"other")).status is CallStatus.OK
+        )
         client.send()
         sim.run(3)
         leader.free_disk()
@@ -117,7 +123,7 @@ def test_a_steady_round_trip_time_does_not_slow_the_lease_clock(renewed: bool) -
         grant(sim, 2)
         client = KeepAlives(sim, leader)
         for step in range(100):
-            sim.ask(leader, "KV/Range", rpc_pb2.RangeRequest(key=b"k"))
+            sim.send(leader, "KV/Range", rpc_pb2.RangeRequest(key=b"k"))
             if renewed and step % 12 == 0:
                 client.send()
             sim.run(0.05)

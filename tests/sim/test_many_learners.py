@@ -6,39 +6,39 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.limits import (
-    FOLLOWING_PAUSE_S,
-    LEARNERS_FED,
-    LEARNERS_PAUSE_S,
+    LEARNER_FAN_OUT,
+    LEARNER_ROUND_INTERVAL_S,
+    RELAY_POLL_INTERVAL_S,
 )
 from tests.sim.cluster import url_of
-from tests.sim.directed import Directed, directed
-from tests.sim.frontdoor import Told
+from tests.sim.directed import DirectedCluster, directed
+from tests.sim.frontdoor import CallStatus
 from tests.sim.process import Process
 
 LEARNERS = 30
-PATIENCE_S = 1.2 * (LEARNERS_PAUSE_S + FOLLOWING_PAUSE_S)
+MAX_LAG_S = 1.2 * (LEARNER_ROUND_INTERVAL_S + RELAY_POLL_INTERVAL_S)
 """The maximum learner lag during writes, as documented in docs/how-to/cluster-membership.md."""
 
 
-def add_learner(sim: Directed) -> Process:
+def add_learner(sim: DirectedCluster) -> Process:
     name = sim.cluster.new_name()
     request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=True)
-    answer = sim.call(sim.leader, "Cluster/MemberAdd", request)
-    assert answer.told is Told.OK, answer.text
+    result = sim.call(sim.leader, "Cluster/MemberAdd", request)
+    assert result.status is CallStatus.OK, result.text
     sim.run(0.2)  # The new member may query a learner, which must know of it first.
     return sim.join(name, learner_serves=True)
 
 
-def write(sim: Directed, asked: Process, count: int) -> float:
+def write(sim: DirectedCluster, via: Process, count: int) -> float:
     """Writes `count` values sequentially and returns the elapsed seconds."""
     began = sim.world.now_ns
     for _ in range(count):
-        answer = sim.call(asked, "KV/Put", rpc_pb2.PutRequest(key=b"k"))
-        assert answer.told is Told.OK, answer.text
+        result = sim.call(via, "KV/Put", rpc_pb2.PutRequest(key=b"k"))
+        assert result.status is CallStatus.OK, result.text
     return (sim.world.now_ns - began) / 1e9
 
 
-def level(sim: Directed) -> bool:
+def caught_up(sim: DirectedCluster) -> bool:
     """Returns whether all serving members have the same revision."""
     return len({each.machine.revision for each in sim.members if each.serving}) == 1
 
@@ -52,27 +52,27 @@ def test_thirty_learners_keep_up_through_crashes_promotion_and_failover() -> Non
         leader = sim.leader
         for _ in range(5):
             assert write(sim, leader, 50) < 1.2 * alone_s
-            sim.until(lambda: level(sim), PATIENCE_S)
+            sim.until(lambda: caught_up(sim), MAX_LAG_S)
 
         for learner in learners[:10]:
             learner.kill()
         request = rpc_pb2.MemberPromoteRequest(ID=learners[20].member_id)
-        answer = sim.call(leader, "Cluster/MemberPromote", request)
-        assert answer.told is Told.OK, answer.text
+        result = sim.call(leader, "Cluster/MemberPromote", request)
+        assert result.status is CallStatus.OK, result.text
         assert write(sim, leader, 50) < 1.2 * alone_s
         leader.kill()
         sim.until(lambda: sim.cluster.leader() not in (None, leader))
         write(sim, sim.leader, 50)
-        for gone in (*learners[:10], leader):
-            gone.launch()
+        for stopped in (*learners[:10], leader):
+            stopped.launch()
         sim.until(lambda: all(each.serving for each in sim.members))
-        sim.until(lambda: level(sim), 10)
+        sim.until(lambda: caught_up(sim), 10)
 
 
 def test_learner_partitioned_from_voters_replicates_through_a_relay() -> None:
-    with directed(3, max_learners=LEARNERS_FED + 1) as sim:
+    with directed(3, max_learners=LEARNER_FAN_OUT + 1) as sim:
         voters = sim.members
-        learners = [add_learner(sim) for _ in range(LEARNERS_FED + 1)]
+        learners = [add_learner(sim) for _ in range(LEARNER_FAN_OUT + 1)]
         sim.run(6)
         last = max(learners, key=lambda each: each.member_id)
         first = min(learners, key=lambda each: each.member_id)
@@ -80,20 +80,20 @@ def test_learner_partitioned_from_voters_replicates_through_a_relay() -> None:
             sim.network.cut(voter.name, last.name)
             sim.network.cut(last.name, voter.name)
         write(sim, sim.leader, 50)
-        sim.until(lambda: level(sim), 2 * PATIENCE_S)
+        sim.until(lambda: caught_up(sim), 2 * MAX_LAG_S)
         for voter in voters:
-            sim.network.mend(voter.name, last.name)
-            sim.network.mend(last.name, voter.name)
+            sim.network.uncut(voter.name, last.name)
+            sim.network.uncut(last.name, voter.name)
         sim.run(6)
         write(sim, sim.leader, 50)
         first.kill()
         write(sim, sim.leader, 50)
-        sim.until(lambda: level(sim), 2 * sim.params.election_ms / 1000)
+        sim.until(lambda: caught_up(sim), 2 * sim.params.election_ms / 1000)
 
 
 @pytest.mark.slow
 def test_the_leader_takes_over_learners_whose_source_falls_behind() -> None:
-    count = 2 * LEARNERS_FED + 4
+    count = 2 * LEARNER_FAN_OUT + 4
     with directed(3, max_learners=count, heartbeat_ms=100, election_ms=1_000) as sim:
         learners = [add_learner(sim) for _ in range(count)]
         source, *others = sorted(learners, key=lambda each: each.member_id)
@@ -102,8 +102,8 @@ def test_the_leader_takes_over_learners_whose_source_falls_behind() -> None:
         lag = 0
         for step in range(130):
             if step == 30:
-                sim.network.narrow(leader.name, source.name, 10_000)
-            assert sim.call(leader, "KV/Put", put).told is Told.OK
+                sim.network.throttle(leader.name, source.name, 10_000)
+            assert sim.call(leader, "KV/Put", put).status is CallStatus.OK
             sim.run(0.05)
             lag = max(lag, leader.machine.revision - min(each.machine.revision for each in others))
         assert leader.machine.revision - source.machine.revision > 45
@@ -119,5 +119,8 @@ def test_requests_through_a_learner_skip_the_replication_delay() -> None:
         for _ in range(20):
             write(sim, sim.leader, 1)
             began = sim.world.now_ns
-            assert sim.call(learner, "KV/Range", rpc_pb2.RangeRequest(key=b"k")).told is Told.OK
-            assert sim.world.now_ns - began < LEARNERS_PAUSE_S / 2 * 1e9
+            assert (
+                sim.call(learner, "KV/Range", rpc_pb2.RangeRequest(key=b"k")).status
+                is CallStatus.OK
+            )
+            assert sim.world.now_ns - began < LEARNER_ROUND_INTERVAL_S / 2 * 1e9

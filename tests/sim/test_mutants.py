@@ -14,7 +14,7 @@ from collections.abc import Iterable
 import pytest
 
 from tests.sim import counts
-from tests.sim.mutants import MUTANTS, planted
+from tests.sim.mutants import MUTANTS, injected
 from tests.sim.pool import Job, run_jobs
 
 KNOWN: dict[str, int] = {
@@ -98,7 +98,7 @@ def test_every_mutant_has_a_known_seed() -> None:
 def test_every_mutant_can_be_injected() -> None:
     """An error during injection would otherwise be counted as a detection."""
     for number in MUTANTS:
-        with planted(number):
+        with injected(number):
             pass
 
 

@@ -70,7 +70,7 @@ def test_passed_tests_are_not_run_again(tmp_path: Path) -> None:
 def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
     progress = run(tmp_path, f"--until={time.time() - 1}")
     assert not (tmp_path / "ran").exists()
-    assert len(progress.left) == len(progress.wanted) == 4
+    assert len(progress.left) == len(progress.planned) == 4
 
 
 def test_parallel_runs_execute_each_test_once(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_tests_claimed_by_a_parallel_run_do_not_block_module_teardown(tmp_path: 
 
 def test_truncated_lines_and_expired_results_are_ignored(tmp_path: Path) -> None:
     file = tmp_path / PROGRESS
-    pieces.note(file, wanted=["old", "new", "cut"])
+    pieces.note(file, planned=["old", "new", "cut"])
     ended = {"outcome": "passed", "seconds": 60, "commit": "abc"}
     pieces.note(file, test="old", at=time.time() - 8 * 86_400, **ended)
     pieces.note(file, test="new", at=time.time(), **ended)
@@ -107,9 +107,9 @@ def test_full_run_replaces_the_previous_row(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(nights.PAGE.read_text())
     before = last_runs(page)
-    nights.note(RUN, page)
+    nights.record(RUN, page)
     assert last_runs(page) == {**before, "fuzz": RUN}
-    nights.note(RUN._replace(minutes="8"), page)
+    nights.record(RUN._replace(minutes="8"), page)
     assert last_runs(page)["fuzz"].minutes == "8"
     rows = re.compile(r"^\| \w+ \| 2.*\n", re.MULTILINE)
     assert rows.sub("", page.read_text()) == rows.sub("", nights.PAGE.read_text())
@@ -125,11 +125,11 @@ def test_stage_with_the_oldest_full_run_is_scheduled_first(
     page = tmp_path / "page.md"
     page.write_text(nights.PAGE.read_text())
     for stage in STAGES:
-        nights.note(RUN._replace(stage=stage.name, day="2026-12-02"), page)
-    nights.note(RUN, page)
+        nights.record(RUN._replace(stage=stage.name, day="2026-12-02"), page)
+    nights.record(RUN, page)
     monkeypatch.setattr(nights, "last_runs", lambda: last_runs(page))
-    assert [stage.name for stage in nightly._chosen([])][:2] == ["seeds", "fuzz"]
-    assert [stage.name for stage in nightly._chosen(["logs", "fuzz"])] == ["logs", "fuzz"]
+    assert [stage.name for stage in nightly._select_stages([])][:2] == ["seeds", "fuzz"]
+    assert [stage.name for stage in nightly._select_stages(["logs", "fuzz"])] == ["logs", "fuzz"]
 
 
 def test_no_two_nights_share_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,9 +143,9 @@ def test_no_two_nights_share_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_stage_summary_sums_matching_counters() -> None:
     stage = Stage("x", ("tests",), {"bugs": r"M\d+", "recoveries": "recoveries"})
     recorded = {"mutants": {"M1": 3, "M20": 41}, "sweep": {"recoveries": 1200, "M": 5}}
-    assert stage.told(recorded) == "44 bugs, 1,200 recoveries"
-    assert stage.told(recorded, 12, 2) == "12 tests, 2 more skipped: 44 bugs, 1,200 recoveries"
-    assert Stage("x", ("tests",)).told(recorded, 12) == "12 tests"
+    assert stage.summary(recorded) == "44 bugs, 1,200 recoveries"
+    assert stage.summary(recorded, 12, 2) == "12 tests, 2 more skipped: 44 bugs, 1,200 recoveries"
+    assert Stage("x", ("tests",)).summary(recorded, 12) == "12 tests"
 
 
 def test_report_shows_the_progress_of_each_stage(
@@ -154,7 +154,7 @@ def test_report_shows_the_progress_of_each_stage(
     monkeypatch.setattr(nights, "last_runs", lambda: {"fuzz": RUN})
     ended = {"outcome": "passed", "seconds": 60, "commit": "abc", "at": time.time()}
     for stage, outcomes in {"fuzz": ["passed"], "logs": ["passed", "failed"]}.items():
-        pieces.note(tmp_path / stage / PROGRESS, wanted=["t0", "t1"])
+        pieces.note(tmp_path / stage / PROGRESS, planned=["t0", "t1"])
         for number, outcome in enumerate(outcomes):
             pieces.note(
                 tmp_path / stage / PROGRESS, test=f"t{number}", **{**ended, "outcome": outcome}

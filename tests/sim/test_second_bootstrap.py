@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.sim.directed import Directed, directed
-from tests.sim.frontdoor import Told
+from tests.sim.directed import DirectedCluster, directed
+from tests.sim.frontdoor import CallStatus
 from tests.sim.process import Process
-from tests.sim.test_lost_disks import WORTH_KEEPING, add, link, read, write
+from tests.sim.test_lost_disks import ACKNOWLEDGED_VALUE, add, link, read, write
 
 
-def grow(sim: Directed, count: int) -> list[Process]:
+def grow(sim: DirectedCluster, count: int) -> list[Process]:
     """Adds voters one at a time."""
     added = []
     for _ in range(count):
@@ -36,7 +36,7 @@ def test_start_fails_permanently_once_a_former_peer_has_dialed() -> None:
             assert not first.alive
             assert f"member replace {first.member_id:x}" in first.ended_with
             link(sim, sim.network.cut, first, *others)
-        assert read(sim, others[0]) == WORTH_KEEPING
+        assert read(sim, others[0]) == ACKNOWLEDGED_VALUE
 
 
 @pytest.mark.parametrize("replaced", [False, True])
@@ -57,7 +57,7 @@ def test_a_first_member_that_lags_accepts_a_leader_that_it_does_not_know(replace
             new.append(add(sim, learner=True, strict_reconfig_check=False))
             sim.run(6)
             promote = rpc_pb2.MemberPromoteRequest(ID=new[-1].member_id)
-            assert sim.call(sim.leader, "Cluster/MemberPromote", promote).told is Told.OK
+            assert sim.call(sim.leader, "Cluster/MemberPromote", promote).status is CallStatus.OK
         write(sim)
         for process in old:
             if replaced:
@@ -66,4 +66,4 @@ def test_a_first_member_that_lags_accepts_a_leader_that_it_does_not_know(replace
             else:
                 process.kill()
         first.launch()
-        assert read(sim, first) == WORTH_KEEPING
+        assert read(sim, first) == ACKNOWLEDGED_VALUE

@@ -11,7 +11,15 @@ from kvstore.base import faults
 from tests.sim.campaign import Campaign, campaign
 from tests.sim.counts import record
 from tests.sim.params import DISASTERS as ENDS
-from tests.sim.params import EDGE_KINDS, PROFILES, SHORT_DISKS, Params, draw, overridden, run_short
+from tests.sim.params import (
+    EDGE_KINDS,
+    PROFILES,
+    SHORT_DISKS,
+    Params,
+    draw,
+    enable_low_disk_space,
+    overridden,
+)
 from tests.sim.prng import Prng
 from tests.sim.run import run_seed
 from tests.sim.shrink import Case, shrink
@@ -23,22 +31,22 @@ USERS = int(os.environ.get("KVSTORE_SIM_USERS", "100"))
 EDGES = int(os.environ.get("KVSTORE_SIM_EDGES", "100"))
 DISASTERS = int(os.environ.get("KVSTORE_SIM_DISASTERS", "50"))
 
-HALF_DEAD = 11
+GRAY_FAILURE_SEED = 11
 """A seed in which every kind of gray failure occurs."""
 QUICK = (3, 6, 11, 12, 13, 16, 18)
 """Short seeds of one or two seconds each that together cover every kind of crash."""
 
 
-def _hold(done: Campaign) -> None:
+def _assert_passed(done: Campaign) -> None:
     done.count()
     assert not done.failed, "\n".join(f"{each}\n  {each.replay}" for each in done.failed)
     assert not done.void, "\n".join(f"too few successful operations: {each}" for each in done.void)
 
 
-def _demand(done: Campaign) -> None:
+def _assert_full_coverage(done: Campaign) -> None:
     """Checks a campaign that is large enough to require every fault kind."""
-    _hold(done)
-    assert not done.silent(), f"faults that never fired: {', '.join(done.silent())}"
+    _assert_passed(done)
+    assert not done.unfired_faults(), f"faults that never fired: {', '.join(done.unfired_faults())}"
 
 
 def test_a_short_seed() -> None:
@@ -96,7 +104,7 @@ def test_fault_points_and_rare_paths_are_exercised() -> None:
 def test_members_low_on_disk_space_step_down_and_recover() -> None:
     def change(params: Params) -> None:
         params.rates = {}
-        run_short(params, Prng(params.seed))
+        enable_low_disk_space(params, Prng(params.seed))
         params.rates[SHORT_DISKS] = 2.0
 
     outcome = run_seed(3, "short", change=change)
@@ -124,7 +132,7 @@ def test_gray_failures_lose_no_data() -> None:
         params.ticks, params.nodes, params.narrow_end = 2_500, 3, 0
         params.rates = dict.fromkeys(EDGE_KINDS, 2.0)
 
-    outcome = run_seed(HALF_DEAD, "edges", change=change)
+    outcome = run_seed(GRAY_FAILURE_SEED, "edges", change=change)
     assert outcome.ok, str(outcome)
     assert outcome.live
     assert all(outcome.faults[kind] for kind in EDGE_KINDS), outcome.faults
@@ -155,7 +163,7 @@ def test_worlds_are_garbage_collected() -> None:
 @pytest.mark.sim
 @pytest.mark.timeout(600)
 def test_short_seeds() -> None:
-    _demand(campaign("short", QUICK))
+    _assert_full_coverage(campaign("short", QUICK))
 
 
 @pytest.mark.sim
@@ -184,32 +192,32 @@ def test_no_canary_survives() -> None:
 @pytest.mark.sim
 @pytest.mark.timeout(36_000)
 def test_many_short_seeds() -> None:
-    _demand(campaign("short", range(1_000, 1_000 + SHORT)))
+    _assert_full_coverage(campaign("short", range(1_000, 1_000 + SHORT)))
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.timeout(36_000)
 def test_many_seeds_with_users() -> None:
-    _demand(campaign("users", range(1_000, 1_000 + USERS)))
+    _assert_full_coverage(campaign("users", range(1_000, 1_000 + USERS)))
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.timeout(36_000)
 def test_many_long_seeds() -> None:
-    _demand(campaign("long", range(1_000, 1_000 + LONG)))
+    _assert_full_coverage(campaign("long", range(1_000, 1_000 + LONG)))
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.timeout(36_000)
 def test_many_edges_seeds() -> None:
-    _demand(campaign("edges", range(1_000, 1_000 + EDGES)))
+    _assert_full_coverage(campaign("edges", range(1_000, 1_000 + EDGES)))
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.timeout(36_000)
 def test_many_disasters() -> None:
-    _demand(campaign("disasters", range(1_000, 1_000 + DISASTERS)))
+    _assert_full_coverage(campaign("disasters", range(1_000, 1_000 + DISASTERS)))

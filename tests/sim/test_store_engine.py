@@ -8,7 +8,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage import snapshot
-from kvstore.store.storage.errors import CopyStopped, StoreCorrupt, StoreFailed, StoreFull
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    StoreCorruptError,
+    StoreFailedError,
+    StoreFullError,
+)
 from kvstore.store.storage.snapshot import SnapshotHeader
 from kvstore.store.storage.store import Store, TableSpec
 from raft.types import ConfState
@@ -83,7 +88,7 @@ def test_power_loss_keeps_synced_commits_and_may_corrupt_the_rest() -> None:
             disk.power_loss(policy)
             try:
                 found.add((policy, state(opened(disk))))
-            except StoreCorrupt:
+            except StoreCorruptError:
                 found.add((policy, (b"corrupt", b"")))
     old, new = b"synced", b"newer"
     assert found == {
@@ -131,7 +136,7 @@ def test_copies_and_snapshots_can_be_opened(disk: VirtualDisk) -> None:
 def test_a_copy_can_be_stopped_and_leaves_nothing(disk: VirtualDisk) -> None:
     store = opened(disk)
     put(store, b"1")
-    with pytest.raises(CopyStopped):
+    with pytest.raises(CopyCanceledError):
         store.copy_to(Path("/copy"), stop=lambda: True)
     assert not disk.session().exists(Path("/copy"))
 
@@ -144,7 +149,7 @@ def test_invalid_store_file_is_rejected(disk: VirtualDisk) -> None:
     content = disk.content(copy)
     for broken in (content[:-1], content[:5], b"\xc1" + content, content + b"\x92"):
         disk.replace(copy, broken)
-        with pytest.raises(StoreCorrupt):
+        with pytest.raises(StoreCorruptError):
             opened(disk, copy)
     disk.replace(copy, content)
     opened(disk, copy)
@@ -157,22 +162,22 @@ def test_corruption_at_rest_is_detected(disk: VirtualDisk) -> None:
     disk.session().rename(Path("/copy"), PATH)
     store = opened(disk)
     assert disk.flip_bit(PATH, 100)
-    with pytest.raises(StoreCorrupt):
+    with pytest.raises(StoreCorruptError):
         store.read()
-    with pytest.raises(StoreCorrupt):
+    with pytest.raises(StoreCorruptError):
         opened(disk)
 
 
 def test_commits_and_syncs_can_fail(disk: VirtualDisk) -> None:
     store = durable_store(disk)
     disk.arm("store commit")
-    with pytest.raises(StoreFailed):
+    with pytest.raises(StoreFailedError):
         put(store, b"2")
     disk.arm("store commit", errno=errno.ENOSPC)
-    with pytest.raises(StoreFull):
+    with pytest.raises(StoreFullError):
         put(store, b"2")
     disk.arm("store sync")
-    with pytest.raises(StoreFailed):
+    with pytest.raises(StoreFailedError):
         store.sync()
     disk.arm("store commit")
     txn = store.write(long=True)
@@ -180,7 +185,7 @@ def test_commits_and_syncs_can_fail(disk: VirtualDisk) -> None:
     reported: list[BaseException | None] = []
     txn.commit_in_background(reported.append)
     txn.close()
-    assert [type(error) for error in reported] == [StoreFailed]
+    assert [type(error) for error in reported] == [StoreFailedError]
     assert state(store) == (b"synced", b"synced")
     put(store, b"3")
     assert state(store) == (b"3", b"3")
@@ -190,7 +195,7 @@ def test_full_disk_rejects_a_commit() -> None:
     disk = VirtualDisk(Prng(1), capacity_bytes=5_000)
     store = opened(disk)
     put(store, bytes(2_000))
-    with pytest.raises(StoreFull):
+    with pytest.raises(StoreFullError):
         put(store, bytes(4_000))
     assert state(store) == (bytes(2_000), bytes(2_000))
     put(store, b"small")

@@ -27,7 +27,7 @@ def run_workload(seed: int, step: int = 1) -> None:
     assert len(moments) >= OPERATIONS
     kinds = Counter(moment.kind for moment in moments)
     assert all(kinds[kind] for kind in KINDS), kinds
-    assert whole.answered == len(whole.states) - 1 > 50
+    assert whole.acknowledged == len(whole.states) - 1 > 50
     assert whole.states[-1].compacted > 1
     moments = moments[::step]
     seen = sweep(moments, whole)

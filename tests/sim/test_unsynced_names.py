@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.disk import make_directory
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import EMPTY_HARD_STATE, Entry, EntryKind
 from tests.sim.disk import CrashPolicy, ProcessDied, VirtualDisk
 from tests.sim.prng import Prng
-from tests.sim.solo import Solo, SoloHost, solo_config
+from tests.sim.solo import SoloHost, SoloMember, solo_config
 
 DIRECTORY = Path("/wal")
 ENTRY = Entry(1, 1, EntryKind.NORMAL, b"acknowledged" * 100)
@@ -62,7 +62,7 @@ def test_parent_directory_sync_ignores_eacces_but_not_eio() -> None:
     make_directory(disk.session(), Path("/a/b"))
     assert disk.session().exists(Path("/a/b"))
     disk.arm("sync dir")
-    with pytest.raises(DiskFailed):
+    with pytest.raises(DiskError):
         make_directory(disk.session(), Path("/a/b/c"))
 
 
@@ -83,8 +83,8 @@ def lost_power_in_the_next_start(kind: str, name: str, operations: int) -> bool:
     """
     disk, config = VirtualDisk(Prng(1)), solo_config(Path("/data"))
 
-    def start() -> Solo:
-        return Solo(SoloHost(disk), config, lambda entry: None)
+    def start() -> SoloMember:
+        return SoloMember(SoloHost(disk), config, lambda entry: None)
 
     killed_after(disk, kind, name, start)
     left = operations

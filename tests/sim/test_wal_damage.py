@@ -19,7 +19,7 @@ import pytest
 from tests.sim import counts
 from tests.sim.disk import VirtualDisk
 from tests.sim.prng import Prng
-from tests.sim.wal_damage import LOG_BYTES, LongLog, judged, kinds_of_log
+from tests.sim.wal_damage import LOG_BYTES, LongLog, actual_verdict, kinds_of_log
 
 KINDS = tuple(kinds_of_log())
 
@@ -44,7 +44,7 @@ def test_every_flipped_bit_gets_the_right_verdict(kind: str, step: int) -> None:
         damaged[bit // 8] ^= 1 << bit % 8
         content = bytes(damaged)
         disk.replace(path, content)
-        verdict = judged(disk)
+        verdict = actual_verdict(disk)
         assert verdict == log.flipped(bit // 8), bit
         if verdict.state is None:
             assert disk.content(path) == content, "a rejected log must not be modified"
@@ -66,7 +66,7 @@ def test_every_truncation_gets_the_right_verdict(kind: str, step: int) -> None:
     for left in range(0, LOG_BYTES + 1, step):
         for known in (0, applied):
             disk.replace(path, whole[:left])
-            verdict = judged(disk, applied=known)
+            verdict = actual_verdict(disk, applied=known)
             assert verdict == log.cut(left, applied=known), (left, known)
             if verdict.state is None:
                 seen["corrupt"] += 1
@@ -90,7 +90,7 @@ def test_every_lost_sector_gets_the_right_verdict(kind: str) -> None:
         if content == whole:
             continue  # the sector was already zero
         log.disk.replace(log.path, content)
-        verdict = judged(log.disk)
+        verdict = actual_verdict(log.disk)
         assert verdict == log.lost(sector), sector
         torn += verdict.torn is not None
     assert torn == (3 if kind == "unsynced" else 0)  # one batch spans three sectors
@@ -151,7 +151,7 @@ def run_faults(rounds: int, seed: int) -> Counter[str]:
         changed = [path for path in good if log.disk.content(path) != good[path]]
         # A member knows its applied index, unless it is rebuilding its store from the log.
         applied = log.applied if prng.chance(1, 2) else 0
-        verdict = judged(log.disk, applied=applied)
+        verdict = actual_verdict(log.disk, applied=applied)
         seen.update(fired)
         seen["faults"] += fired.total()
         if verdict.state is None:

@@ -13,11 +13,11 @@ from typing import Any, Final
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine.command import CommandKind
 from tests.linear.history import Put
-from tests.sim.clients import Ask, Clients, Script, Sleep, run_script
+from tests.sim.clients import Clients, Rpc, Script, Sleep, run_script
 from tests.sim.cluster import url_of
 from tests.sim.faults import Faults
-from tests.sim.frontdoor import Told
-from tests.sim.observer import Violated
+from tests.sim.frontdoor import CallStatus
+from tests.sim.observer import ViolationError
 from tests.sim.process import Process
 from tests.sim.world import MS, SECOND
 
@@ -47,14 +47,14 @@ class Topologies:
         self._world = clients.cluster.world
         self._rng = self._world.prng.fork("topologies")
         if self._cluster.params.grows_to:
-            run_script(self._world, clients.door, self._grow())
+            run_script(self._world, clients.client_network, self._grow())
         if self._cluster.params.learners:
-            run_script(self._world, clients.door, self._throttle_sources())
+            run_script(self._world, clients.client_network, self._throttle_sources())
 
     def _wait(self, condition: Callable[[], bool], timeout_ns: int = 10**18) -> Waiting:
         """Waits for the condition. Returns False on a timeout or at the end of the safety phase."""
         deadline_ns = self._world.now_ns + timeout_ns
-        while not self._faults.over and self._world.now_ns < deadline_ns:
+        while not self._faults.stopped and self._world.now_ns < deadline_ns:
             if condition():
                 return True
             yield Sleep(_POLL_NS)
@@ -68,12 +68,12 @@ class Topologies:
         return (
             leader is not None
             and self._faults.idle
-            and len(members) == self._operator.wanted + cluster.params.learners
+            and len(members) == self._operator.desired_voters + cluster.params.learners
             and all(
                 p is not None
                 and p.serving
                 and p.core.leader_id == leader.member_id
-                and len(p.raft.conf.voters) == self._operator.wanted
+                and len(p.raft.conf.voters) == self._operator.desired_voters
                 and p.machine.members.keys() == members.keys()
                 for p in processes
             )
@@ -87,20 +87,20 @@ class Topologies:
         return (yield from self._wait(self._is_healthy))
 
     def _fail(self, number: str, message: str) -> None:
-        if not self._faults.over:
-            self._world.violate(Violated(number, message))
+        if not self._faults.stopped:
+            self._world.violate(ViolationError(number, message))
 
     # ---- growth ----------------------------------------------------------------------------
 
     def _grow(self) -> Script:
         cluster, rng = self._cluster, self._rng
-        first = cluster.processes[cluster.founders[0]]
+        first = cluster.processes[cluster.initial_members[0]]
         yield Sleep(rng.between(1, 5) * SECOND)
         if rng.chance(1, 2) and (yield from self._pause_faults()):
             yield from self._cancel_second_member(first)
         self._faults.paused = False
-        self._operator.wanted = cluster.params.grows_to
-        yield from self._wait(lambda: len(cluster.members()) == self._operator.wanted)
+        self._operator.desired_voters = cluster.params.grows_to
+        yield from self._wait(lambda: len(cluster.members()) == self._operator.desired_voters)
         yield Sleep(rng.between(0, 5_000) * MS)
         if (yield from self._pause_faults()) and self._faults.may_lose(first):
             yield from self._bootstrap_again(first, isolated=rng.chance(1, 2))
@@ -110,13 +110,13 @@ class Topologies:
         """Adds a voter and requests its removal, which cannot commit until that voter starts."""
         self._operator.paused = True
         add = rpc_pb2.MemberAddRequest(peerURLs=[url_of(self._cluster.new_name())])
-        response = yield Ask(first, _CLUSTER + "MemberAdd", add.SerializeToString(), 5 * SECOND)
-        if response.told is Told.OK:
+        response = yield Rpc(first, _CLUSTER + "MemberAdd", add.SerializeToString(), 5 * SECOND)
+        if response.status is CallStatus.OK:
             added = rpc_pb2.MemberAddResponse.FromString(response.body).member
             remove = rpc_pb2.MemberRemoveRequest(ID=added.ID).SerializeToString()
-            yield Ask(first, _CLUSTER + "MemberRemove", remove, 2 * SECOND)
+            yield Rpc(first, _CLUSTER + "MemberRemove", remove, 2 * SECOND)
             self._world.fire("second member cancelled")
-            if self._rng.chance(1, 2) and not self._faults.over:
+            if self._rng.chance(1, 2) and not self._faults.stopped:
                 first.kill()
                 yield from self._wait(lambda: first.serving)
         self._operator.paused = False
@@ -139,20 +139,20 @@ class Topologies:
         first.kill()
         self._faults.lost(first)
         first.lose_disk()
-        first.crowded = True
+        first.at_connection_limit = True
         world.outdated.append(first)
         world.fire("first disk lost in a partition" if isolated else "first disk lost")
 
         def heal() -> None:
             while isolated and pairs:
-                network.mend(*pairs.pop())
+                network.uncut(*pairs.pop())
 
         def retire() -> None:
             heal()
             first.kill()
-            first.spoilt = True
+            first.needs_replacement = True
 
-        self._faults.for_a_while(10**18, retire)
+        self._faults.undo_after(10**18, retire)
         self._faults.stay_down(first, self._rng.between(0, 3_000) * MS)
         if isolated:
             for pair in pairs:
@@ -193,25 +193,25 @@ class Topologies:
         # A request through a learner makes the leader replicate to it, which would hide its lag.
         learners = [p for p in cluster.live() if p.member_id in ids]
         for learner in learners:
-            learner.crowded = True
+            learner.at_connection_limit = True
 
         def undo() -> None:
-            cluster.network.narrow(leader.name, slow.name, 0)
+            cluster.network.throttle(leader.name, slow.name, 0)
             for learner in learners:
-                learner.crowded = False
+                learner.at_connection_limit = False
 
-        self._faults.for_a_while(_WARM_UP_NS + _NARROW_NS, undo)
+        self._faults.undo_after(_WARM_UP_NS + _NARROW_NS, undo)
         end_ns, narrow = world.now_ns + _WARM_UP_NS + _NARROW_NS, False
         commits: deque[tuple[int, int]] = deque()
         """(time, the leader's commit index) that the learners need not have reached yet."""
-        while world.now_ns < end_ns and not self._faults.over:
+        while world.now_ns < end_ns and not self._faults.stopped:
             if not narrow and world.now_ns >= end_ns - _NARROW_NS:
                 narrow = True
-                cluster.network.narrow(leader.name, slow.name, self._rng.pick((8_000, 10_000)))
+                cluster.network.throttle(leader.name, slow.name, self._rng.pick((8_000, 10_000)))
                 world.fire("relaying learner throttled")
             put = Put(b"bulk", self._clients.value(_CLIENT).ljust(1_000, b"."))
             yield from self._clients.request(_CLIENT, leader, put)
-            if self._faults.over or cluster.leader() is not leader or leader.raft.term != term:
+            if self._faults.stopped or cluster.leader() is not leader or leader.raft.term != term:
                 return
             commits.append((world.now_ns, leader.raft.commit_index))
             while commits[0][0] < world.now_ns - _LAG_MAX_NS:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.store.storage.errors import WalCorrupt
+from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import EMPTY_HARD_STATE, Entry, EntryKind, HardState
 from tests.sim.disk import CrashPolicy, VirtualDisk
@@ -25,7 +25,7 @@ __all__ = (
     "LongLog",
     "State",
     "Verdict",
-    "judged",
+    "actual_verdict",
     "kinds_of_log",
 )
 
@@ -90,8 +90,8 @@ class Log:
         """Writes one batch, whose entries replace any conflicting suffix."""
         self.wal.write(self.wal.encode(hard_state, entries), sync)
         old = self.states[-1]
-        kept = old.entries[: entries[0].index - 1] if entries else old.entries
-        self.states.append(State(hard_state or old.hard_state, (*kept, *entries)))
+        retained = old.entries[: entries[0].index - 1] if entries else old.entries
+        self.states.append(State(hard_state or old.hard_state, (*retained, *entries)))
         self._measure()
         if sync:
             self.synced = self.batches[-1].end
@@ -147,19 +147,19 @@ class Log:
         return Verdict(state)
 
 
-def judged(disk: VirtualDisk, *, applied: int = 0) -> Verdict:
+def actual_verdict(disk: VirtualDisk, *, applied: int = 0) -> Verdict:
     """Opens the log with the product's code and returns the actual verdict."""
     try:
         _, recovered = Wal.open(
             disk.session(), DIRECTORY, keep_after=0, applied=applied, segment_bytes=LOG_BYTES
         )
-    except WalCorrupt:
+    except WalCorruptError:
         return CORRUPT
     torn = None if recovered.torn is None else recovered.torn.offset
     return Verdict(State(recovered.hard_state, tuple(recovered.entries)), torn)
 
 
-def some(first: int, last: int, term: int, size_bytes: int = 10) -> list[Entry]:
+def make_entries(first: int, last: int, term: int, size_bytes: int = 10) -> list[Entry]:
     """Returns entries with distinct contents."""
     return [
         Entry(index, term, EntryKind.NORMAL, (b"%d/%d " % (index, term) * size_bytes)[:size_bytes])
@@ -170,29 +170,29 @@ def some(first: int, last: int, term: int, size_bytes: int = 10) -> list[Entry]:
 def kinds_of_log() -> dict[str, Log]:
     """Returns 4 KiB logs in each relevant state."""
     closed = Log()
-    closed.write(some(1, 1, 1), HardState(1, 2, 0), sync=True)
-    closed.write(some(2, 3, 1, 300), sync=True)
+    closed.write(make_entries(1, 1, 1), HardState(1, 2, 0), sync=True)
+    closed.write(make_entries(2, 3, 1, 300), sync=True)
     closed.write([], HardState(1, 2, 2), sync=True)
-    closed.write(some(4, 6, 1, 200), HardState(1, 2, 4), sync=True)
+    closed.write(make_entries(4, 6, 1, 200), HardState(1, 2, 4), sync=True)
     closed.close()
 
     unsynced = Log()  # two unsynced batches, one spanning several sectors
-    unsynced.write(some(1, 2, 1, 100), HardState(1, 2, 0), sync=True)
-    unsynced.write(some(3, 3, 1, 20), sync=True)
-    unsynced.write(some(4, 5, 1, 500), sync=False)
-    unsynced.write(some(6, 6, 1), HardState(1, 2, 3), sync=False)
+    unsynced.write(make_entries(1, 2, 1, 100), HardState(1, 2, 0), sync=True)
+    unsynced.write(make_entries(3, 3, 1, 20), sync=True)
+    unsynced.write(make_entries(4, 5, 1, 500), sync=False)
+    unsynced.write(make_entries(6, 6, 1), HardState(1, 2, 3), sync=False)
 
     replaced = Log()  # later leaders overwrote some entries
-    replaced.write(some(1, 5, 1, 60), HardState(1, 2, 2), sync=True)
-    replaced.write(some(3, 4, 2, 250), HardState(2, 3, 2), sync=True)
-    replaced.write(some(4, 4, 3, 30), HardState(3, 1, 3), sync=True)
-    replaced.write(some(5, 7, 3, 100), sync=False)
+    replaced.write(make_entries(1, 5, 1, 60), HardState(1, 2, 2), sync=True)
+    replaced.write(make_entries(3, 4, 2, 250), HardState(2, 3, 2), sync=True)
+    replaced.write(make_entries(4, 4, 3, 30), HardState(3, 1, 3), sync=True)
+    replaced.write(make_entries(5, 7, 3, 100), sync=False)
 
     full = Log()  # completely full, with one all-zero value
-    full.write(some(1, 1, 1, 700), HardState(1, 2, 0), sync=True)
+    full.write(make_entries(1, 1, 1, 700), HardState(1, 2, 0), sync=True)
     full.write([Entry(2, 1, EntryKind.NORMAL, bytes(1300))], sync=True)
-    full.write(some(3, 3, 1, 400), sync=True)
-    full.write(some(4, 4, 1, 300), HardState(1, 2, 3), sync=False)
+    full.write(make_entries(3, 3, 1, 400), sync=True)
+    full.write(make_entries(4, 4, 1, 300), HardState(1, 2, 3), sync=False)
     assert full.batches[-1].end == LOG_BYTES
     return {"closed": closed, "unsynced": unsynced, "replaced": replaced, "full": full}
 
@@ -218,7 +218,7 @@ class LongLog:
             last, commit = len(old.entries), old.hard_state.commit
             first = last + 1 if prng.chance(3, 4) else max(last - 1, commit + 1)
             term = old.hard_state.term + (first <= last or step == 0)
-            new = some(first, first + prng.below(3), term, prng.pick((10, 200, 700)))
+            new = make_entries(first, first + prng.below(3), term, prng.pick((10, 200, 700)))
             hard_state = HardState(term, 1, prng.between(commit, first - 1))
             wal.write(wal.encode(hard_state, new), True)
             self.states.append(State(hard_state, (*old.entries[: first - 1], *new)))
@@ -232,7 +232,7 @@ class LongLog:
 
     def _crash_in_a_write(self, wal: Wal) -> Wal:
         old = self.states[-1]
-        torn = some(len(old.entries) + 1, len(old.entries) + 1, old.hard_state.term, 1300)
+        torn = make_entries(len(old.entries) + 1, len(old.entries) + 1, old.hard_state.term, 1300)
         wal.write(wal.encode(None, torn), False)
         self.unsynced.append(State(old.hard_state, (*old.entries, *torn)))
         self.past.append(self.files())

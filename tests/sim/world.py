@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.store.storage.errors import StorageError
-from tests.sim.chronicle import Chronicle
+from tests.sim.chronicle import EventLog
 from tests.sim.disk import ProcessDied
-from tests.sim.observer import Invariant, Violated
+from tests.sim.observer import Invariant, ViolationError
 from tests.sim.prng import Prng
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Machine, Member
+    from kvstore.store.machine import Member, StateMachine
     from tests.sim.params import Params
     from tests.sim.process import Process
 
@@ -67,17 +67,17 @@ class World:
         self.processes: dict[str, Process] = {}
         self.acting: Process | None = None
         """The process whose code is running now, on its loop or in a worker."""
-        self.chronicle = Chronicle(self)
+        self.event_log = EventLog(self)
         self.decided: tuple[Mapping[int, Member], int] = ({}, 0)
         """The membership on the process with the highest applied index, and that index."""
-        self.books: dict[Any, Any] = {}
+        self.shared_state: dict[Any, Any] = {}
         """The invariants' shared state; see `tests.sim.tracking.shelf`."""
         self.outdated: list[Process] = []
         """Processes left over from an earlier cluster, which clients may still contact."""
-        self.inherit: Callable[[Machine], None] | None = None
+        self.inherit: Callable[[StateMachine], None] | None = None
         """Set between the loss of a cluster and its successor's first start, and called with the
         successor's state. Responses in between come from the old cluster and are not reported."""
-        self.violation: Violated | None = None
+        self.violation: ViolationError | None = None
         self.fired: Counter[str] = Counter()
         """The number of faults of each kind that took effect."""
         self.lines: list[str] | None = [] if keep_log else None
@@ -131,18 +131,18 @@ class World:
     def note_changes(self, p: Process, changes: Iterable[Any]) -> None:
         """Records the changes that a process applied."""
         if not self.is_outdated(p):
-            self.chronicle.note(p.name, changes)
+            self.event_log.record(p.name, changes)
 
-    def note_state(self, p: Process, machine: Machine) -> None:
+    def note_state(self, p: Process, machine: StateMachine) -> None:
         """Records a process's state after a start or snapshot install."""
         if not self.is_outdated(p):
             inherit, self.inherit = self.inherit, None
             if inherit is not None:
                 inherit(machine)
-            self.chronicle.catch_up(p.name, machine)
+            self.event_log.catch_up(p.name, machine)
             self.note_members(p, machine)
 
-    def note_members(self, p: Process, machine: Machine) -> None:
+    def note_members(self, p: Process, machine: StateMachine) -> None:
         """Updates `decided` if this process has the highest applied index."""
         if machine.applied_index > self.decided[1] and not self.is_outdated(p):
             self.decided = machine.members, machine.applied_index
@@ -189,44 +189,44 @@ class World:
                 if getattr(type(invariant), name) is not getattr(Invariant, name):
                     self._hooks[name].append(getattr(invariant, name))
 
-    def begin_anew(self) -> None:
+    def reset_for_new_cluster(self) -> None:
         """Replaces all invariants and shared state when a new cluster starts."""
-        self.books.clear()
-        self.chronicle = Chronicle(self)
+        self.shared_state.clear()
+        self.event_log = EventLog(self)
         self.decided = ({}, 0)
         for hooks in self._hooks.values():
             hooks.clear()
         watching, self._watching = self._watching, []
         self.watch([kind(self) for kind in watching])
 
-    def is_outdated(self, what: object) -> bool:
+    def is_outdated(self, candidate: object) -> bool:
         """Returns whether this is a process of an earlier cluster."""
-        return any(what is process for process in self.outdated)
+        return any(candidate is process for process in self.outdated)
 
     def hooks(self, name: str) -> list[Callable[..., None]]:
         """Returns the live list of callbacks registered for a hook."""
         return self._hooks[name]
 
-    def show(self, name: str, *what: Any) -> None:
+    def notify(self, name: str, *args: Any) -> None:
         """Calls a hook on all invariants. The first violation ends the seed.
 
         Violations are recorded instead of raised, because the caller is often product code that
         would catch the exception.
         """
-        if self.outdated and what and self.is_outdated(what[0]):
+        if self.outdated and args and self.is_outdated(args[0]):
             return
         if self.inherit is not None:
             return
         for hook in self._hooks[name]:
             try:
-                hook(*what)
-            except Violated as violated:
+                hook(*args)
+            except ViolationError as violated:
                 self.violate(violated)
                 return
             except (StorageError, ProcessDied):
                 continue  # The observed store is corrupt or its process is dead.
 
-    def violate(self, violated: Violated) -> None:
+    def violate(self, violated: ViolationError) -> None:
         """Records a violation unless there already is one."""
         if self.violation is None:
             self.violation = violated

@@ -94,7 +94,7 @@ URL."""
 class Agent:
     """A `kvstore agent run` process. Its log and the application's output go to files."""
 
-    words: tuple[str, ...] = ("agent", "run")
+    subcommand: tuple[str, ...] = ("agent", "run")
     before: tuple[str, ...] = ()
     """Command prefix, for example to run the agent in another namespace."""
 
@@ -103,7 +103,7 @@ class Agent:
         self.directory = directory
         self._log = directory / "agent.log"
         self._out = directory / "agent.out"
-        command = [*self.before, sys.executable, "-m", "kvstore.cli.main", *self.words]
+        command = [*self.before, sys.executable, "-m", "kvstore.cli.main", *self.subcommand]
         with self._log.open("ab") as log, self._out.open("ab") as out:
             self.process = subprocess.Popen(
                 [*command, f"--endpoints={endpoints}", "--command-timeout=2s", *flags],
@@ -144,13 +144,13 @@ class Agent:
 class ContainersAgent(Agent):
     """A `kvstore agent containers` process."""
 
-    words = ("agent", "containers")
+    subcommand = ("agent", "containers")
 
 
 class GatewayAgent(Agent):
     """A `kvstore gateway run` process."""
 
-    words = ("gateway", "run")
+    subcommand = ("gateway", "run")
 
 
 def is_alive(pid: int) -> bool:

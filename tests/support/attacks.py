@@ -59,7 +59,7 @@ OPENINGS: dict[str, bytes] = {
 """Byte sequences that a non-gRPC client might send on a new connection."""
 
 
-def throw(port: int, data: bytes, *, linger_s: float = 0.0) -> socket.socket | None:
+def send_raw(port: int, data: bytes, *, linger_s: float = 0.0) -> socket.socket | None:
     """Connects and sends `data`. Returns the socket, or None if the server closed it."""
     sock = socket.create_connection(("127.0.0.1", port), timeout=within_s(2))
     sock.settimeout(2)
@@ -73,7 +73,7 @@ def throw(port: int, data: bytes, *, linger_s: float = 0.0) -> socket.socket | N
     return sock
 
 
-PAUSE_S = 0.005 if os.environ.get(QUIET) else 0.02
+INTERVAL_S = 0.005 if os.environ.get(QUIET) else 0.02
 """Delay between probe requests, long enough that the probe adds no real load."""
 
 
@@ -83,7 +83,9 @@ class Bystander:
     Puts also wait for the disk, which other tests share, so sync latency is measured too.
     """
 
-    def __init__(self, endpoint: str, *, pause_s: float = PAUSE_S, timeout_s: float = 10.0) -> None:
+    def __init__(
+        self, endpoint: str, *, pause_s: float = INTERVAL_S, timeout_s: float = 10.0
+    ) -> None:
         self.puts: list[float] = []
         self.gets: list[float] = []
         self.syncs: list[float] = []
@@ -99,40 +101,40 @@ class Bystander:
             threading.Thread(target=self._time_the_disk),
         ]
 
-    def _run(self, took: list[float], call: Callable[[Rpc], object]) -> None:
+    def _run(self, latencies: list[float], call: Callable[[Rpc], object]) -> None:
         with Rpc(self._endpoint, timeout_s=self._timeout_s) as rpc:
             while not self._stopping.is_set():
-                began = time.monotonic()
+                start = time.monotonic()
                 try:
                     call(rpc)
                 except Exception as error:
                     self.failures.append(error)
                     return
-                took.append(time.monotonic() - began)
+                latencies.append(time.monotonic() - start)
                 self._stopping.wait(self._pause_s)
 
     def _time_the_disk(self) -> None:
         with tempfile.TemporaryFile(buffering=0) as file:
             while not self._stopping.wait(4 * self._pause_s):
-                began = time.monotonic()
+                start = time.monotonic()
                 file.write(bytes(4096))
                 os.fdatasync(file.fileno())
-                self.syncs.append(time.monotonic() - began)
+                self.syncs.append(time.monotonic() - start)
 
     def __enter__(self) -> Bystander:
         for thread in self._threads:
             thread.start()
-        self.see_more(5, timeout_s=within_s(10))
+        self.wait_for_samples(5, timeout_s=within_s(10))
         return self
 
     def __exit__(self, *_: object) -> None:
         missing = 25 - min(len(self.gets), len(self.puts))  # minimum sample size
-        self.see_more(max(0, missing), timeout_s=within_s(10))
+        self.wait_for_samples(max(0, missing), timeout_s=within_s(10))
         self._stopping.set()
         for thread in self._threads:
             thread.join()
 
-    def see_more(self, calls: int, *, timeout_s: float) -> None:
+    def wait_for_samples(self, calls: int, *, timeout_s: float) -> None:
         """Waits for `calls` more puts and gets, or until the timeout."""
         puts, gets = len(self.puts) + calls, len(self.gets) + calls
         deadline = time.monotonic() + timeout_s
@@ -143,16 +145,16 @@ class Bystander:
         ):
             time.sleep(0.01)
 
-    def held_up_s(self) -> float:
+    def worst_p99_s(self) -> float:
         """Returns the larger of the get p99 and the put p99 minus the slowest disk sync."""
         enough = len(self.puts) > 20 and len(self.gets) > 20
         assert enough, f"{len(self.puts)} puts, {len(self.gets)} gets"
         return max(p99_s(self.gets), p99_s(self.puts) - max(self.syncs, default=0.0))
 
 
-def p99_s(took: Sequence[float]) -> float:
+def p99_s(latencies: Sequence[float]) -> float:
     """Returns the 99th percentile, which never exceeds the maximum even for small samples."""
-    return statistics.quantiles(took, n=100, method="inclusive")[98]
+    return statistics.quantiles(latencies, n=100, method="inclusive")[98]
 
 
 def _put(rpc: Rpc) -> object:

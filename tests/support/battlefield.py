@@ -26,12 +26,21 @@ from tests.support.servers import KVSTORE, Server, make_cluster
 
 _LOCAL_LIST = rpc_pb2.MemberListRequest(linearizable=False)
 
-__all__ = ("EXIT_DAMAGED", "FLAGS", "HEALTHY_S", "Field", "cli", "mounted", "occupied", "until")
+__all__ = (
+    "EXIT_CORRUPT",
+    "FLAGS",
+    "HEALTHY_S",
+    "FaultCluster",
+    "cli",
+    "mounted",
+    "fill_disk",
+    "until",
+)
 
 FLAGS = ("--snapshot-catchup-entries=100", "--snapshot-count=100")
 """Makes a member that missed slightly more than 100 writes need a snapshot."""
 
-EXIT_DAMAGED = 5
+EXIT_CORRUPT = 5
 
 HEALTHY_S = 30.0
 """Time limit on a two-core host for all members to serve and agree after a fault. An election takes
@@ -40,12 +49,12 @@ two seconds and a process start one or two."""
 
 def until(condition: Callable[[], object], what: str, timeout_s: float) -> float:
     """Waits for the condition and returns the elapsed seconds. Raises AssertionError on timeout."""
-    began = time.monotonic()
-    most_s = within_s(timeout_s)
+    start = time.monotonic()
+    limit_s = within_s(timeout_s)
     while not condition():
-        assert time.monotonic() - began < most_s, f"{what}: timed out after {most_s:g} s"
+        assert time.monotonic() - start < limit_s, f"{what}: timed out after {limit_s:g} s"
         time.sleep(0.05)
-    return time.monotonic() - began
+    return time.monotonic() - start
 
 
 @contextmanager
@@ -63,11 +72,11 @@ def mounted(directory: Path, *, mib: int) -> Iterator[None]:
         subprocess.run(["umount", str(directory)], check=True)
 
 
-def occupied(directory: Path, leave_bytes: int = 0) -> Path:
+def fill_disk(directory: Path, leave_bytes: int = 0) -> Path:
     """Fills the disk until `leave_bytes` remain and returns the ballast file."""
     ballast = directory / "ballast"
 
-    def fits() -> bool:
+    def try_allocate() -> bool:
         """Returns False if a concurrent write, such as a snapshot, used up the space."""
         with ballast.open("wb") as file:
             size_bytes = shutil.disk_usage(directory).free - leave_bytes
@@ -79,7 +88,7 @@ def occupied(directory: Path, leave_bytes: int = 0) -> Path:
                 return False
         return True
 
-    until(fits, "allocating the ballast file", 15.0)
+    until(try_allocate, "allocating the ballast file", 15.0)
     return ballast
 
 
@@ -95,20 +104,20 @@ def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-class Field:
+class FaultCluster:
     """The cluster that faults are injected into. A context manager that starts and stops it."""
 
     def __init__(self, directory: Path, *, size: int, seed: int, flags: Sequence[str] = ()) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.fired: Counter[str] = Counter()
         """Injected faults by kind, excluding those of the proxy."""
         self.checked = 0
         """Number of offline data directory checks that passed."""
         self.cluster = make_cluster(directory, size=size, extra=(*FLAGS, *flags))
         self.proxy = PeerProxy(random.Random(seed))
-        self._ending = ExitStack()
+        self._exit_stack = ExitStack()
 
-    def __enter__(self) -> Field:
+    def __enter__(self) -> FaultCluster:
         with ExitStack() as stack:
             stack.enter_context(self.proxy)
             for server in self.servers:
@@ -117,11 +126,11 @@ class Field:
             for server in self.servers:
                 server.cluster = members
             stack.enter_context(self.cluster)
-            self._ending = stack.pop_all()
+            self._exit_stack = stack.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ending.close()
+        self._exit_stack.close()
 
     # ---- member roles ----
 
@@ -137,15 +146,15 @@ class Field:
         """Waits for a member that a majority, including itself, reports as leader."""
         found: list[Server] = []
 
-        def look() -> bool:
+        def find_leader() -> bool:
             views = {server.name: self.view(server) for server in self.servers}
             for server in self.servers:
-                believers = list(views.values()).count(server.name)
-                if views[server.name] == server.name and believers > self.size // 2:
+                votes = list(views.values()).count(server.name)
+                if views[server.name] == server.name and votes > self.size // 2:
                     found.append(server)
             return found
 
-        until(look, "no leader", HEALTHY_S)
+        until(find_leader, "no leader", HEALTHY_S)
         return found[0]
 
     def view(self, server: Server) -> str | None:
@@ -162,7 +171,7 @@ class Field:
 
     def shuffled(self, servers: Sequence[Server] | None = None) -> list[Server]:
         chosen = list(self.servers if servers is None else servers)
-        self.chance.shuffle(chosen)
+        self.rng.shuffle(chosen)
         return chosen
 
     def followers(self) -> list[Server]:
@@ -216,9 +225,9 @@ class Field:
     def wait_healthy(self) -> float:
         """Waits until every member serves linearizable reads without alarms; returns the
         seconds."""
-        began = time.monotonic()
+        start = time.monotonic()
         for server in self.servers:
-            left_s = HEALTHY_S - (time.monotonic() - began)
+            left_s = HEALTHY_S - (time.monotonic() - start)
             server.wait_ready(max(left_s, 0.1))
         self.leader()
-        return time.monotonic() - began
+        return time.monotonic() - start

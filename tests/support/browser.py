@@ -43,30 +43,30 @@ class Browser:
         self._socket = socket
         self._last = 0
         self._waiting: dict[int, asyncio.Future[Any]] = {}
-        self.heard: dict[str, Callable[[str, Any], None]] = {}
+        self.handlers: dict[str, Callable[[str, Any], None]] = {}
         """Event handlers by session ID."""
 
     async def read(self) -> None:
         """Dispatches Chromium's messages until the connection closes."""
         async for message in self._socket:
-            told = json.loads(message.data)
-            if "id" not in told:
-                heard = self.heard.get(told.get("sessionId", ""))
-                if heard is not None:
-                    heard(told["method"], told["params"])
+            payload = json.loads(message.data)
+            if "id" not in payload:
+                handler = self.handlers.get(payload.get("sessionId", ""))
+                if handler is not None:
+                    handler(payload["method"], payload["params"])
                 continue
-            waiting = self._waiting.pop(told["id"])
-            if "error" in told:
-                waiting.set_exception(PageError(told["error"]["message"]))
+            waiting = self._waiting.pop(payload["id"])
+            if "error" in payload:
+                waiting.set_exception(PageError(payload["error"]["message"]))
             elif not waiting.done():
-                waiting.set_result(told["result"])
+                waiting.set_result(payload["result"])
 
     async def call(self, method: str, session: str = "", **params: Any) -> Any:
         """Sends a DevTools command and returns its result."""
         self._last += 1
         self._waiting[self._last] = waiting = asyncio.get_running_loop().create_future()
-        told: dict[str, Any] = {"id": self._last, "method": method, "params": params}
-        await self._socket.send_json(told | ({"sessionId": session} if session else {}))
+        command: dict[str, Any] = {"id": self._last, "method": method, "params": params}
+        await self._socket.send_json(command | ({"sessionId": session} if session else {}))
         return await asyncio.wait_for(waiting, within_s(_START_S))
 
     async def open(
@@ -81,7 +81,7 @@ class Browser:
         tab = Tab(self, attached["sessionId"])
         for domain in ("Page", "Runtime", "Log", "Network"):
             await tab.call(f"{domain}.enable")
-        await tab.look(width=width, height=height, dark=dark, scale=scale)
+        await tab.set_viewport(width=width, height=height, dark=dark, scale=scale)
         await tab.go(url)
         return tab
 
@@ -89,23 +89,27 @@ class Browser:
 class Tab:
     """A browser tab."""
 
-    def __init__(self, of: Browser, session: str) -> None:
-        self._browser = of
+    def __init__(self, owner: Browser, session: str) -> None:
+        self._browser = owner
         self._session = session
-        self.complaints: list[str] = []
+        self.console_errors: list[str] = []
         """Console errors, including content security policy violations."""
-        self.asked: list[str] = []
+        self.requested_urls: list[str] = []
         """All requested URLs."""
-        of.heard[session] = self._hear
+        owner.handlers[session] = self._on_event
 
-    def _hear(self, method: str, params: Any) -> None:
+    def _on_event(self, method: str, params: Any) -> None:
         if method == "Runtime.exceptionThrown":
             details = params["exceptionDetails"]
-            self.complaints.append(details.get("exception", {}).get("description", details["text"]))
+            self.console_errors.append(
+                details.get("exception", {}).get("description", details["text"])
+            )
         elif method == "Log.entryAdded" and params["entry"]["level"] == "error":
-            self.complaints.append(f"{params['entry']['text']} {params['entry'].get('url', '')}")
+            self.console_errors.append(
+                f"{params['entry']['text']} {params['entry'].get('url', '')}"
+            )
         elif method == "Network.requestWillBeSent":
-            self.asked.append(params["request"]["url"])
+            self.requested_urls.append(params["request"]["url"])
 
     async def call(self, method: str, **params: Any) -> Any:
         """Sends a DevTools command to this tab."""
@@ -115,7 +119,9 @@ class Tab:
         """Navigates to `url`."""
         await self.call("Page.navigate", url=url)
 
-    async def look(self, *, width: int, height: int, dark: bool = False, scale: int = 1) -> None:
+    async def set_viewport(
+        self, *, width: int, height: int, dark: bool = False, scale: int = 1
+    ) -> None:
         """Sets the viewport size and the preferred color scheme."""
         await self.call(
             "Emulation.setDeviceMetricsOverride",
@@ -129,23 +135,23 @@ class Tab:
 
     async def run(self, script: str) -> Any:
         """Evaluates an expression in the page, awaiting promises."""
-        told = await self.call(
+        result = await self.call(
             "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
         )
-        if "exceptionDetails" in told:
-            raise PageError(told["exceptionDetails"]["exception"]["description"])
-        return told["result"].get("value")
+        if "exceptionDetails" in result:
+            raise PageError(result["exceptionDetails"]["exception"]["description"])
+        return result["result"].get("value")
 
     async def until(self, script: str, timeout_s: float = _UNTIL_S) -> Any:
         """Waits until an expression is truthy in the page and returns its value."""
         clock = asyncio.get_running_loop().time
-        ends = clock() + within_s(timeout_s)
+        deadline = clock() + within_s(timeout_s)
         # DOM elements are serialized as {}.
         while (value := await self.run(script)) in (None, False, 0, ""):
-            if clock() > ends:
+            if clock() > deadline:
                 text = await self.run("document.body.innerText")
                 raise PageError(
-                    f"timed out waiting for: {script}\n{self.complaints}\n{text[:3000]}"
+                    f"timed out waiting for: {script}\n{self.console_errors}\n{text[:3000]}"
                 )
             await asyncio.sleep(0.02)
         return value
@@ -168,11 +174,11 @@ class Tab:
 
     async def click(self, selector: str) -> None:
         """Clicks the center of the first matching element."""
-        x, y = await self.middle(selector)
+        x, y = await self.center(selector)
         await self.mouse("mousePressed", x, y)
         await self.mouse("mouseReleased", x, y)
 
-    async def middle(self, selector: str) -> tuple[float, float]:
+    async def center(self, selector: str) -> tuple[float, float]:
         """Returns the coordinates of an element's center."""
         found = json.dumps(selector)
         box = await self.until(
@@ -187,7 +193,7 @@ class Tab:
         pressed = {} if kind == "mouseMoved" else {"button": "left", "clickCount": 1}
         await self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, **pressed)
 
-    async def picture(self, form: str = "png", quality: int = 90) -> bytes:
+    async def screenshot(self, form: str = "png", quality: int = 90) -> bytes:
         """Takes a screenshot of the viewport. `quality` applies to WebP and JPEG."""
         await self.run("new Promise(done => requestAnimationFrame(() => setTimeout(done, 100)))")
         fine = {} if form == "png" else {"quality": quality}
@@ -227,10 +233,10 @@ async def browser() -> AsyncIterator[Browser]:
                 aiohttp.ClientSession() as session,
                 session.ws_connect(address, max_msg_size=0) as socket,
             ):
-                made = Browser(socket)
-                reading = asyncio.create_task(made.read())
-                yield made
-                await made.call("Browser.close")
+                instance = Browser(socket)
+                reading = asyncio.create_task(instance.read())
+                yield instance
+                await instance.call("Browser.close")
                 await reading
         finally:
             if process.returncode is None:
@@ -241,8 +247,8 @@ async def browser() -> AsyncIterator[Browser]:
                     await process.wait()
 
 
-def _address(told: Path) -> str:
+def _address(port_file: Path) -> str:
     """Returns the DevTools URL from the port file that Chromium writes."""
-    until(lambda: told.exists() and told.read_text().count("\n"), "Chromium")
-    port, path = told.read_text().split("\n")[:2]
+    until(lambda: port_file.exists() and port_file.read_text().count("\n"), "Chromium")
+    port, path = port_file.read_text().split("\n")[:2]
     return f"ws://127.0.0.1:{port}{path}"

@@ -15,9 +15,9 @@ from itertools import islice
 from pathlib import Path
 
 from tests.linear.history import Outcome, Range
-from tests.linear.judge import judge
+from tests.linear.judge import check_run
 from tests.sim import counts
-from tests.support.battlefield import HEALTHY_S, Field, until
+from tests.support.battlefield import HEALTHY_S, FaultCluster, until
 from tests.support.load import Load, replayed
 from tests.support.nemesis import Fault
 from tests.support.rpc import Rpc
@@ -45,7 +45,7 @@ class Round:
     """Requests that succeeded during the fault and the recovery."""
     fault_s: float
     healthy_s: float
-    judged: int
+    checked_operations: int
     """Length of the checked history, including earlier rounds."""
     void: bool
 
@@ -54,14 +54,14 @@ class Round:
         return (
             f"{state:4} {self.fault} ({self.size} members): {self.requests} requests, "
             f"{self.unknown} unknown, {self.during} during {self.fault_s:.1f} s of fault, healthy "
-            f"{self.healthy_s:.1f} s later, {self.judged} operations checked"
+            f"{self.healthy_s:.1f} s later, {self.checked_operations} operations checked"
         )
 
 
 class Campaign:
     """A cluster with its traffic and completed rounds."""
 
-    def __init__(self, field: Field, *, seed: int) -> None:
+    def __init__(self, field: FaultCluster, *, seed: int) -> None:
         self.field = field
         self.load = Load([server.endpoint for server in field.servers], seed=seed)
         self.rounds: list[Round] = []
@@ -80,7 +80,7 @@ class Campaign:
             during = load.acknowledged - acknowledged
             enough &= load.wait_acknowledged(AFTER_MIN, WAIT_S)
         assert field.fired + field.proxy.fired != fired, f"{name}: no fault was injected"
-        self._judge()
+        self._verify()
         new = load.history[known:]
         result = Round(
             fault=name,
@@ -90,14 +90,14 @@ class Campaign:
             during=during,
             fault_s=ended - began,
             healthy_s=healthy_s,
-            judged=len(load.history),
+            checked_operations=len(load.history),
             void=not enough,
         )
         self.rounds.append(result)
         print(result, flush=True)
         return result
 
-    def _judge(self) -> None:
+    def _verify(self) -> None:
         """Asserts that all members agree on a final read and that the history is consistent."""
         load, field = self.load, self.field
         hashes = settled_hashes(field.cluster)
@@ -105,12 +105,12 @@ class Campaign:
         for server in field.servers:
             with Rpc(server.endpoint, timeout_s=HEALTHY_S) as rpc:
 
-                def answers(rpc: Rpc = rpc) -> bool:
-                    return load.ask(rpc, load.number(), Range(b"k", b"l")).outcome is Outcome.OK
+                def responds(rpc: Rpc = rpc) -> bool:
+                    return load.execute(rpc, load.number(), Range(b"k", b"l")).outcome is Outcome.OK
 
-                until(answers, f"{server.name} does not respond", HEALTHY_S)
+                until(responds, f"{server.name} does not respond", HEALTHY_S)
         log = replayed(field.shuffled()[0].endpoint, hashes[0][0])
-        judge(load.history, load.watches, log).demand()
+        check_run(load.history, load.watches, log).assert_ok()
 
     def finish(self) -> None:
         """Stops every member cleanly, then checks its data directory and its log for tracebacks."""
@@ -138,11 +138,11 @@ def run(
     waiting = iter(faults)
     cluster = 0
     while batch := list(islice(waiting, ROUNDS_PER_CLUSTER)):
-        with Field(directory / f"{name}{cluster}", size=size(cluster), seed=seed) as field:
+        with FaultCluster(directory / f"{name}{cluster}", size=size(cluster), seed=seed) as field:
             campaign = Campaign(field, seed=seed)
             try:
                 for label, fault in batch:
-                    _until_it_counts(campaign, label, fault)
+                    _run_until_conclusive(campaign, label, fault)
             except BaseException:
                 print(f"seed {seed}, after {[each.fault for each in campaign.rounds]}")
                 raise
@@ -154,7 +154,7 @@ def run(
     return total
 
 
-def _until_it_counts(campaign: Campaign, label: str, fault: Fault) -> None:
+def _run_until_conclusive(campaign: Campaign, label: str, fault: Fault) -> None:
     for _ in range(1 + VOID_MAX):
         if not campaign.round(label, fault).void:
             return

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-__all__ = ("Authority", "Issued")
+__all__ = ("CertificateAuthority", "IssuedCertificate")
 
 _numbers = itertools.count(1)
 _BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -36,35 +36,35 @@ def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 @dataclass
-class Issued:
+class IssuedCertificate:
     """A certificate file and its key file."""
 
     cert: Path
     key: Path
     certificate: x509.Certificate
 
-    def replace_by(self, other: Issued) -> None:
+    def replace_by(self, other: IssuedCertificate) -> None:
         """Atomically replaces the key file and then the certificate file."""
         for mine, new in ((self.key, other.key), (self.cert, other.cert)):
-            draft = mine.with_suffix(".draft")
-            draft.write_bytes(new.read_bytes())
-            draft.replace(mine)
+            temporary = mine.with_suffix(".draft")
+            temporary.write_bytes(new.read_bytes())
+            temporary.replace(mine)
 
 
-class Authority:
+class CertificateAuthority:
     """A certificate authority. Its own certificate is stored in `file`."""
 
     def __init__(
-        self, directory: Path, name: str = "authority", above: Authority | None = None
+        self, directory: Path, name: str = "authority", parent: CertificateAuthority | None = None
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
         self.name = _name(name)
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self.above = above
+        self.parent = parent
         """The parent CA. If set, issued certificates include this CA's certificate in their
         chain."""
-        self.certificate = (above or self)._sign(
+        self.certificate = (parent or self)._sign(
             self.name, self._key, [x509.BasicConstraints(ca=True, path_length=None)]
         )
         self.file = directory / f"{name}.pem"
@@ -103,7 +103,7 @@ class Authority:
         *,
         days: float = 2,
         uses: Sequence[x509.ObjectIdentifier] = _BOTH,
-    ) -> Issued:
+    ) -> IssuedCertificate:
         """Issues a client and server certificate. A negative `days` makes it expired."""
         key = ec.generate_private_key(ec.SECP256R1())
         extensions: list[x509.ExtensionType] = [x509.ExtendedKeyUsage(uses)]
@@ -111,8 +111,8 @@ class Authority:
             extensions.append(x509.SubjectAlternativeName([_host(each) for each in hosts]))
         certificate = self._sign(_name(common_name), key, extensions, days)
         stem = self.directory / f"{common_name or 'nameless'}-{next(_numbers)}"
-        issued = Issued(stem.with_suffix(".pem"), stem.with_suffix(".key"), certificate)
-        chain = [certificate, *([self.certificate] if self.above else [])]
+        issued = IssuedCertificate(stem.with_suffix(".pem"), stem.with_suffix(".key"), certificate)
+        chain = [certificate, *([self.certificate] if self.parent else [])]
         issued.cert.write_bytes(
             b"".join(each.public_bytes(serialization.Encoding.PEM) for each in chain)
         )
@@ -120,7 +120,9 @@ class Authority:
         issued.key.write_bytes(_key_pem(key))
         return issued
 
-    def revoke(self, *revoked: Issued | Authority, days: float = 2, form: str = "PEM") -> bytes:
+    def revoke(
+        self, *revoked: IssuedCertificate | CertificateAuthority, days: float = 2, form: str = "PEM"
+    ) -> bytes:
         """Returns a certificate revocation list."""
         now = datetime.now(UTC)
         builder = (

@@ -11,12 +11,12 @@ import pytest
 
 from tests.support.builds import ROOT
 
-__all__ = ("BEFORE_FOUNDERS_ASK", "FORMAT_1", "require", "sources")
+__all__ = ("BEFORE_BOOTSTRAP_CHECK", "FORMAT_1", "require", "sources")
 
 FORMAT_1 = "d7415ccdad91adcd39d1204b6bdcc70886c5d1fc"
 """The version whose data and members every later version must be compatible with."""
 
-BEFORE_FOUNDERS_ASK = "610a8519add923cb159f4808abf82fbfeb95fad5"
+BEFORE_BOOTSTRAP_CHECK = "610a8519add923cb159f4808abf82fbfeb95fad5"
 """A version whose initial members bootstrap after half a second without a peer response, and do not
 respond to peers until then."""
 
@@ -30,18 +30,18 @@ def require(commit: str, target: Path) -> Path:
     try:
         return sources(commit, target)
     except (OSError, subprocess.CalledProcessError) as error:
-        why = f"commit {commit[:7]} is not in the Git history ({error})"
+        reason = f"commit {commit[:7]} is not in the Git history ({error})"
         if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
-            pytest.fail(f"{why}, and KVSTORE_REQUIRE_ALL=1 requires it")
-        pytest.skip(why)
+            pytest.fail(f"{reason}, and KVSTORE_REQUIRE_ALL=1 requires it")
+        pytest.skip(reason)
 
 
 def sources(commit: str, target: Path) -> Path:
     """Extracts the commit's packages into `target`, for use in PYTHONPATH."""
     command = ["git", "archive", commit, "kvstore", "raft"]
-    packed = subprocess.run(command, cwd=ROOT, check=True, capture_output=True).stdout
+    archive = subprocess.run(command, cwd=ROOT, check=True, capture_output=True).stdout
     target.mkdir()
-    subprocess.run(["tar", "-x"], cwd=target, input=packed, check=True)
+    subprocess.run(["tar", "-x"], cwd=target, input=archive, check=True)
     # Compile the bytecode once instead of in every server that starts concurrently.
     importing = [sys.executable, "-c", "import kvstore.cli.main, kvstore.daemon"]
     subprocess.run(importing, env={**os.environ, "PYTHONPATH": str(target)}, check=True, cwd=target)

@@ -13,34 +13,34 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from kvstore.doors.xds.delta import DeltaDialogue, DeltaRequest
-from kvstore.doors.xds.dialogue import WILDCARD, Dialogue, Push
+from kvstore.doors.xds.delta import DeltaRequest, DeltaSession
+from kvstore.doors.xds.dialogue import WILDCARD, Push, XdsSession
 from kvstore.doors.xds.lanes import ABSENT
-from kvstore.doors.xds.whole import WholeDialogue, WholeRequest
+from kvstore.doors.xds.whole import SotwRequest, SotwSession
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 
 CLUSTER, ENDPOINTS, LISTENER, ROUTES = ResourceType
 WILD = (CLUSTER, LISTENER)
 
 
-class Made(NamedTuple):
+class ModelResource(NamedTuple):
     version: str
     refers_to: tuple[Reference, ...] = ()
     size_bytes: int = 100
 
 
-NOTHING = Made(ABSENT)
+NOTHING = ModelResource(ABSENT)
 
 
-class World:
+class ResourceModel:
     """The desired resources and the versions built from them some time later."""
 
     def __init__(self, random: Random, *, all_endpoints: bool = False) -> None:
         """With `all_endpoints`, every cluster always has endpoints."""
         self.random = random
         self._all_endpoints = all_endpoints
-        self.wanted: dict[Reference, Made] = {}
-        self.made: dict[Reference, Made] = {}
+        self.desired: dict[Reference, ModelResource] = {}
+        self.built: dict[Reference, ModelResource] = {}
         self.own: list[Reference] = []
         self._versions = 0
         for number in range(6 if all_endpoints else 0):
@@ -48,13 +48,13 @@ class World:
 
     def put(self, kind: ResourceType, name: str, *refers_to: Reference) -> None:
         self._versions += 1
-        self.wanted[Reference(kind, name)] = Made(f"v{self._versions}", refers_to)
+        self.desired[Reference(kind, name)] = ModelResource(f"v{self._versions}", refers_to)
 
     def drop(self, kind: ResourceType, name: str) -> None:
-        self.wanted.pop(Reference(kind, name), None)
+        self.desired.pop(Reference(kind, name), None)
 
-    def is_made(self, each: Reference) -> bool:
-        return self.made.get(each) == self.wanted.get(each, NOTHING)
+    def is_built(self, each: Reference) -> bool:
+        return self.built.get(each) == self.desired.get(each, NOTHING)
 
     def change(self) -> None:
         """Makes a random change."""
@@ -82,17 +82,17 @@ class World:
         ahead, found = list(roots), set()
         while ahead:
             each = ahead.pop()
-            if each in self.wanted and each not in found:
+            if each in self.desired and each not in found:
                 found.add(each)
-                ahead += self.wanted[each].refers_to
+                ahead += self.desired[each].refers_to
         return found
 
 
-class Sent(NamedTuple):
+class SentResponse(NamedTuple):
     """A response in flight."""
 
     push: Push
-    bodies: dict[str, Made]
+    bodies: dict[str, ModelResource]
     absent: set[str]
     """Names of resources that do not exist."""
 
@@ -100,73 +100,73 @@ class Sent(NamedTuple):
 class Client:
     """Base class of the model clients, which differ in what they subscribe to by name."""
 
-    def __init__(self, world: World, *, whole: bool, refuses: float = 0.0) -> None:
+    def __init__(self, world: ResourceModel, *, sotw: bool, nack_rate: float = 0.0) -> None:
         self.world = world
-        self.whole = whole
-        self.refuses = refuses
-        self.has: dict[ResourceType, dict[str, Made]] = {kind: {} for kind in ResourceType}
+        self.sotw = sotw
+        self.nack_rate = nack_rate
+        self.has: dict[ResourceType, dict[str, ModelResource]] = {kind: {} for kind in ResourceType}
         self.named: dict[ResourceType, set[str]] = {kind: set() for kind in ResourceType}
-        self.has_refused = False
+        self.has_nacked = False
         self.connect()
 
     def connect(self) -> None:
         """Opens a new stream, possibly to another server."""
-        kind = WholeDialogue if self.whole else DeltaDialogue
-        self.looked_for: set[Reference] = set()
-        self.inbox: deque[Sent] = deque()
+        kind = SotwSession if self.sotw else DeltaSession
+        self.looked_up: set[Reference] = set()
+        self.inbox: deque[SentResponse] = deque()
         self.outbox: deque[Any] = deque()
-        self.unanswered: Counter[ResourceType] = Counter()
-        self.anew: set[ResourceType] = set()
+        self.unacked: Counter[ResourceType] = Counter()
+        self.without_nonce: set[ResourceType] = set()
         """Types requested without a nonce, for which the server cannot know whether the client has
         seen a response."""
         self.nonces: dict[ResourceType, str] = {}
-        self.dialogue: Dialogue = kind(self.look, lambda: self.world.own, self.forget)
+        self.session: XdsSession = kind(self.lookup, lambda: self.world.own, self.forget)
         for each in ResourceType:
             if self.named[each] or each in self.wild:
-                self.say(each, more=self.named[each], begins=True)
+                self.send_request(each, more=self.named[each], begins=True)
 
     wild: tuple[ResourceType, ...] = ()
-    says_star = False
+    explicit_wildcard = False
     """A client that has ever subscribed by name must request the wildcard explicitly."""
 
     # ---- server side ----
 
-    def look(self, each: Reference) -> Made | None:
-        self.looked_for.add(each)
-        return self.world.made.get(each)
+    def lookup(self, each: Reference) -> ModelResource | None:
+        self.looked_up.add(each)
+        return self.world.built.get(each)
 
     def forget(self, dropped: Iterable[Reference]) -> None:
-        self.looked_for -= set(dropped)
+        self.looked_up -= set(dropped)
 
     def make(self, each: Reference) -> None:
-        made = self.world.made[each] = self.world.wanted.get(each, NOTHING)
-        at_once = each.type is ENDPOINTS and self.world.random.random() < 0.5
-        nonce = self.dialogue.show_endpoints(each.name, made.version) if at_once else ""
+        made = self.world.built[each] = self.world.desired.get(each, NOTHING)
+        immediately = each.type is ENDPOINTS and self.world.random.random() < 0.5
+        nonce = self.session.push_endpoints(each.name, made.version) if immediately else ""
         if nonce:
             self.send(Push(ENDPOINTS, nonce, [each.name]))
         else:
-            self.dialogue.show(each)
+            self.session.on_resource(each)
 
     def serve(self) -> None:
-        while (push := self.dialogue.next()) is not None:
+        while (push := self.session.next()) is not None:
             self.send(push)
 
     def send(self, push: Push) -> None:
-        made = self.world.made
-        assert push.kind in self.anew or not self.unanswered[push.kind]
-        self.unanswered[push.kind] += 1
-        self.anew.discard(push.kind)
+        made = self.world.built
+        assert push.kind in self.without_nonce or not self.unacked[push.kind]
+        self.unacked[push.kind] += 1
+        self.without_nonce.discard(push.kind)
         bodies = {name: made[Reference(push.kind, name)] for name in push.names}
         assert NOTHING not in bodies.values()
         absent = {
             name for (kind, name), each in made.items() if (kind, each) == (push.kind, NOTHING)
         }
-        self.inbox.append(Sent(push, bodies, absent))
+        self.inbox.append(SentResponse(push, bodies, absent))
 
     def run(self, steps: int = 100_000) -> None:
         """Runs up to `steps` steps in random order, stopping when idle."""
         for _ in range(steps):
-            unmade = (each for each in sorted(self.looked_for) if not self.world.is_made(each))
+            unmade = (each for each in sorted(self.looked_up) if not self.world.is_built(each))
             found: list[Callable[[], Any]] = [lambda each=each: self.make(each) for each in unmade]
             found += [self.receive] if self.inbox else []
             found += [self.deliver] if self.outbox else []
@@ -178,9 +178,9 @@ class Client:
 
     def deliver(self) -> None:
         request = self.outbox.popleft()
-        if self.whole and not request.nonce:
-            self.anew.add(request.kind)
-        self.dialogue.ask(request)  # type: ignore[attr-defined]
+        if self.sotw and not request.nonce:
+            self.without_nonce.add(request.kind)
+        self.session.handle_request(request)  # type: ignore[attr-defined]
 
     # ---- client side ----
 
@@ -188,28 +188,30 @@ class Client:
         sent = self.inbox.popleft()
         push = sent.push
         self.nonces[push.kind] = push.nonce
-        self.unanswered[push.kind] -= 1
+        self.unacked[push.kind] -= 1
         random = self.world.random
-        refused = {name for name in sent.bodies if random.random() < self.refuses}
-        self.has_refused |= bool(refused)
-        self.take(sent, refused)
-        self.say(push.kind, error=f"bad: {', '.join(sorted(refused))}" if refused else "")
-        self.want()
+        rejected = {name for name in sent.bodies if random.random() < self.nack_rate}
+        self.has_nacked |= bool(rejected)
+        self.take(sent, rejected)
+        self.send_request(
+            push.kind, error=f"bad: {', '.join(sorted(rejected))}" if rejected else ""
+        )
+        self.update_subscriptions()
 
-    def take(self, sent: Sent, refused: set[str]) -> None:
+    def take(self, sent: SentResponse, rejected: set[str]) -> None:
         kind, has = sent.push.kind, self.has[sent.push.kind]
         lost = set(sent.push.removed)
-        if self.whole and kind in WILD:
+        if self.sotw and kind in WILD:
             lost = has.keys() - sent.bodies.keys()
         for name in lost:
             has.pop(name, None)
         has.update(
             (name, made)
             for name, made in sent.bodies.items()
-            if name not in refused and (kind in self.wild or name in self.named[kind])
+            if name not in rejected and (kind in self.wild or name in self.named[kind])
         )
 
-    def want(self) -> None:
+    def update_subscriptions(self) -> None:
         """Subscribes to the resources that the current ones refer to."""
         raise AssertionError
 
@@ -223,9 +225,9 @@ class Client:
         if names != before:
             for gone in () if kind in self.wild else before - names:
                 self.has[kind].pop(gone, None)
-            self.say(kind, names - before, before - names)
+            self.send_request(kind, names - before, before - names)
 
-    def say(
+    def send_request(
         self,
         kind: ResourceType,
         more: Iterable[str] = (),
@@ -234,23 +236,23 @@ class Client:
         *,
         begins: bool = False,
     ) -> None:
-        if self.whole:
+        if self.sotw:
             names = sorted(self.named[kind])
-            if kind in self.wild and self.says_star:
+            if kind in self.wild and self.explicit_wildcard:
                 names.append(WILDCARD)
-            request: Any = WholeRequest(kind, names, self.nonces.get(kind, ""), error or None)
+            request: Any = SotwRequest(kind, names, self.nonces.get(kind, ""), error or None)
         else:
-            is_answer = not (more or less or begins)
+            is_ack = not (more or less or begins)
             known = self.known(kind) if begins else {}
             names = sorted(more)
             if begins and names and kind in self.wild:
                 names.append(WILDCARD)
-            nonce = self.nonces[kind] if is_answer else ""
+            nonce = self.nonces[kind] if is_ack else ""
             request = DeltaRequest(kind, names, sorted(less), known, nonce, error or None)
         self.outbox.append(request)
 
 
-def referred(has: Iterable[Made], kind: ResourceType) -> set[str]:
+def referred(has: Iterable[ModelResource], kind: ResourceType) -> set[str]:
     return {name for made in has for to, name in made.refers_to if to is kind}
 
 
@@ -260,21 +262,21 @@ class EnvoyLike(Client):
 
     wild = WILD
 
-    def __init__(self, world: World, *, whole: bool = False, refuses: float = 0.0) -> None:
-        self.waiting: dict[str, Made] = {}
+    def __init__(self, world: ResourceModel, *, sotw: bool = False, nack_rate: float = 0.0) -> None:
+        self.waiting: dict[str, ModelResource] = {}
         self.absent: set[str] = set()
         """Clusters that the server reported as nonexistent."""
-        super().__init__(world, whole=whole, refuses=refuses)
+        super().__init__(world, sotw=sotw, nack_rate=nack_rate)
 
     def demand(self, name: str) -> None:
         """Toggles the on-demand subscription to a cluster that no route refers to."""
-        self.says_star = True
+        self.explicit_wildcard = True
         self.name(CLUSTER, self.named[CLUSTER] ^ {name})
 
-    def take(self, sent: Sent, refused: set[str]) -> None:
+    def take(self, sent: SentResponse, rejected: set[str]) -> None:
         kind, before = sent.push.kind, dict(self.has[CLUSTER])
-        news = {name for name, made in sent.bodies.items() if made != self.has[kind].get(name)}
-        super().take(sent, refused)
+        changed = {name for name, made in sent.bodies.items() if made != self.has[kind].get(name)}
+        super().take(sent, rejected)
         clusters = self.has[CLUSTER]
         if kind is CLUSTER:
             self.absent = (self.absent | sent.absent) - sent.bodies.keys()
@@ -284,22 +286,22 @@ class EnvoyLike(Client):
                     if name in before:
                         clusters[name] = before[name]
             for name in self.waiting.keys() - sent.bodies.keys():
-                if self.whole or name in sent.push.removed:
+                if self.sotw or name in sent.push.removed:
                     del self.waiting[name]
         if kind is ENDPOINTS:
             for name, made in [*self.waiting.items()]:
                 if made.refers_to[0].name in (*sent.bodies, *sent.push.removed):
                     clusters[name] = self.waiting.pop(name)
         if kind is not ENDPOINTS:
-            self.check(sent, news - refused)
+            self.check(sent, changed - rejected)
 
-    def check(self, sent: Sent, news: set[str]) -> None:
+    def check(self, sent: SentResponse, changed: set[str]) -> None:
         if sent.push.kind is CLUSTER:
             found = {*self.has[LISTENER].values(), *self.has[ROUTES].values()}
             lost = set(sent.push.removed) - sent.absent
         else:
-            found = {sent.bodies[name] for name in news}
-            lost = set() if self.has_refused else referred(found, CLUSTER) - {*self.has[CLUSTER]}
+            found = {sent.bodies[name] for name in changed}
+            lost = set() if self.has_nacked else referred(found, CLUSTER) - {*self.has[CLUSTER]}
             lost -= self.absent
         assert not lost & referred(found, CLUSTER), (sent, lost)
 
@@ -307,11 +309,11 @@ class EnvoyLike(Client):
         waiting = self.waiting if kind is CLUSTER else {}
         return super().known(kind) | {name: made.version for name, made in waiting.items()}
 
-    def want(self) -> None:
+    def update_subscriptions(self) -> None:
         clusters = [*self.has[CLUSTER].values(), *self.waiting.values()]
         endpoints = referred(clusters, ENDPOINTS)
-        if self.whole and self.waiting and endpoints == self.named[ENDPOINTS]:
-            self.say(ENDPOINTS)
+        if self.sotw and self.waiting and endpoints == self.named[ENDPOINTS]:
+            self.send_request(ENDPOINTS)
         self.name(ENDPOINTS, endpoints)
         self.name(ROUTES, referred(self.has[LISTENER].values(), ROUTES))
 
@@ -319,14 +321,14 @@ class EnvoyLike(Client):
 class GrpcLike(Client):
     """Subscribes by name to its targets and to the resources they refer to."""
 
-    def __init__(self, world: World, *, refuses: float = 0.0) -> None:
-        super().__init__(world, whole=True, refuses=refuses)
+    def __init__(self, world: ResourceModel, *, nack_rate: float = 0.0) -> None:
+        super().__init__(world, sotw=True, nack_rate=nack_rate)
 
     def call(self, target: str) -> None:
         self.name(LISTENER, self.named[LISTENER] ^ {target})
-        self.want()
+        self.update_subscriptions()
 
-    def want(self) -> None:
+    def update_subscriptions(self) -> None:
         listeners = self.has[LISTENER].values()
         self.name(ROUTES, referred(listeners, ROUTES))
         self.name(CLUSTER, referred([*listeners, *self.has[ROUTES].values()], CLUSTER))

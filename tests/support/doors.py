@@ -16,19 +16,19 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from kvstore.doors.grpc.gateway_calls import Calls
-from kvstore.doors.grpc.services.registration import Api, build_api
-from kvstore.doors.http.callers import Callers
+from kvstore.doors.grpc.gateway_calls import InProcessCalls
+from kvstore.doors.grpc.services.registration import GrpcApi, build_api
+from kvstore.doors.http.callers import HttpAuthenticator
 from kvstore.doors.http.server import HttpServer
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.security.settings import LoginConfig
-from tests.unit.registry.world import World, world
+from tests.unit.registry.world import RegistryCluster, registry_cluster
 
-__all__ = ("Answered", "Doors", "doors")
+__all__ = ("HttpResponse", "Frontends", "http_frontends")
 
 
 @dataclass
-class Answered:
+class HttpResponse:
     """A fully read HTTP response."""
 
     status: int
@@ -40,63 +40,65 @@ class Answered:
         return self.body.decode()
 
 
-class Doors:
+class Frontends:
     """The running front ends, by member name."""
 
-    def __init__(self, made: World, session: aiohttp.ClientSession) -> None:
-        self.world = made
+    def __init__(self, cluster: RegistryCluster, session: aiohttp.ClientSession) -> None:
+        self.world = cluster
         self.session = session
         self.urls: dict[str, str] = {}
-        self.apis: dict[str, Api] = {}
+        self.apis: dict[str, GrpcApi] = {}
 
-    async def ask(self, method: str, path: str, *, member: str = "", **options: Any) -> Answered:
+    async def request(
+        self, method: str, path: str, *, member: str = "", **options: Any
+    ) -> HttpResponse:
         """Sends a request to `member`, by default the first. `options` are passed to aiohttp."""
         url = self.urls[member or next(iter(self.urls))]
         async with self.session.request(method, url + path, **options) as response:
-            return Answered(response.status, response.headers, await response.read())
+            return HttpResponse(response.status, response.headers, await response.read())
 
-    async def get(self, path: str, **options: Any) -> Answered:
-        return await self.ask("GET", path, **options)
+    async def get(self, path: str, **options: Any) -> HttpResponse:
+        return await self.request("GET", path, **options)
 
-    async def put(self, path: str, **options: Any) -> Answered:
-        return await self.ask("PUT", path, **options)
+    async def put(self, path: str, **options: Any) -> HttpResponse:
+        return await self.request("PUT", path, **options)
 
 
 @asynccontextmanager
-async def doors(
+async def http_frontends(
     directory: Path,
-    make_app: Callable[[Surroundings], web.Application],
+    make_app: Callable[[ServerContext], web.Application],
     *names: str,
     check_networks: Sequence[Any] | None = None,
     logins: LoginConfig | None = None,
     **fields: Any,
-) -> AsyncIterator[Doors]:
-    """Starts the named members, or one by default. `fields` are passed to `Surroundings`."""
+) -> AsyncIterator[Frontends]:
+    """Starts the named members, or one by default. `fields` are passed to `ServerContext`."""
     servers: list[HttpServer] = []
     async with (
-        world(directory, *(names or ("a",)), check_networks=check_networks) as made,
+        registry_cluster(directory, *(names or ("a",)), check_networks=check_networks) as cluster,
         aiohttp.ClientSession(auto_decompress=False) as session,
     ):
-        opened = Doors(made, session)
+        frontends = Frontends(cluster, session)
         try:
-            for name, registry in made.registries.items():
+            for name, registry in cluster.registries.items():
                 api = build_api(registry.node, registry.service, logins)
-                given = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
-                surroundings = Surroundings(
+                context_fields = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
+                context = ServerContext(
                     registry.node,
                     registry.service,
-                    Calls(api.table),
-                    Callers(api.identities),
-                    **given,
+                    InProcessCalls(api.table),
+                    HttpAuthenticator(api.authenticator),
+                    **context_fields,
                 )
-                server = HttpServer(make_app(surroundings))
+                server = HttpServer(make_app(context))
                 servers.append(server)
                 await server.prepare()
                 listener = socket.create_server(("127.0.0.1", 0))
                 await server.start([listener])
-                opened.urls[name] = f"http://127.0.0.1:{listener.getsockname()[1]}"
-                opened.apis[name] = api
-            yield opened
+                frontends.urls[name] = f"http://127.0.0.1:{listener.getsockname()[1]}"
+                frontends.apis[name] = api
+            yield frontends
         finally:
             for server in servers:
                 await server.stop()

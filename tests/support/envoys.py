@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from kvstore.agent import launch
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.quiet import until
 
 ORDER = ("Cluster", "ClusterLoadAssignment", "Listener", "RouteConfiguration")
@@ -41,7 +41,7 @@ def envoy() -> str:
     return str(path)
 
 
-class Discovery:
+class XdsServer:
     """An xDS server that serves a translation to proxies and proxyless gRPC clients."""
 
     def __init__(self, translation: Any, *others: Callable[[Any], None]) -> None:
@@ -50,7 +50,7 @@ class Discovery:
         from envoy.service.discovery.v3 import ads_pb2_grpc
 
         self.translation = translation
-        self.refused: list[str] = []
+        self.nacks: list[str] = []
         self.streams: list[_Stream] = []
         self._pool = ThreadPoolExecutor(16)
         self._server = grpc.server(self._pool)
@@ -78,7 +78,7 @@ class Discovery:
         yield from self._serve(_DeltaStream(self), requests)
 
     def StreamAggregatedResources(self, requests: Any, context: Any) -> Iterator[Any]:
-        yield from self._serve(_WholeStream(self), requests)
+        yield from self._serve(_SotwStream(self), requests)
 
     def _serve(self, stream: _Stream, requests: Any) -> Iterator[Any]:
         def read() -> None:
@@ -94,7 +94,7 @@ class Discovery:
         try:
             while (event := stream.inbox.get()) is not None:
                 yield from stream.take(event)
-                if stream.inbox.empty() and not stream.unanswered:
+                if stream.inbox.empty() and not stream.unacked:
                     stream.idle.set()
         finally:
             self.streams.remove(stream)
@@ -104,28 +104,28 @@ class Discovery:
 class _Stream:
     """Subscriptions and known versions of one client."""
 
-    def __init__(self, server: Discovery) -> None:
+    def __init__(self, server: XdsServer) -> None:
         self.server = server
-        self.asker: Any = None
+        self.xds_client: Any = None
         self.inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self.idle = threading.Event()
         self.end = ""
-        self.unanswered = 0
+        self.unacked = 0
         self.open: set[str] = set()
         """Resource types that the client has requested."""
-        self.asked: dict[str, set[str]] = {each: set() for each in ORDER}
+        self.subscribed: dict[str, set[str]] = {each: set() for each in ORDER}
         self.sent: dict[str, dict[str, str]] = {each: {} for each in ORDER}
 
     def take(self, request: Any) -> Iterator[Any]:
         raise AssertionError
 
-    def meet(self, request: Any, dialect: str) -> None:
+    def identify(self, request: Any, dialect: str) -> None:
         from google.protobuf.json_format import MessageToDict
 
-        from kvstore.mesh.envoy.askers import Dialect, asker_of_node
+        from kvstore.mesh.envoy.askers import Dialect, client_of_node
 
         node = request.node
-        self.asker = asker_of_node(
+        self.xds_client = client_of_node(
             node.id,
             MessageToDict(node.metadata),
             region=node.locality.region,
@@ -133,17 +133,17 @@ class _Stream:
             dialect=Dialect(dialect),
         )
 
-    def answer(self, kind: str, name: str) -> Any:
+    def lookup(self, kind: str, name: str) -> Any:
         from kvstore.mesh.envoy.resources import ResourceType
 
         (found,) = (each for each in ResourceType if each.endswith(f".{kind}"))
-        return self.server.translation.answer(found, name, self.asker)
+        return self.server.translation.build(found, name, self.xds_client)
 
-    def note(self, request: Any) -> None:
+    def record_ack(self, request: Any) -> None:
         """Records an ACK or NACK."""
-        self.unanswered -= 1
+        self.unacked -= 1
         if request.error_detail.message:
-            self.server.refused.append(request.error_detail.message)
+            self.server.nacks.append(request.error_detail.message)
 
 
 class _DeltaStream(_Stream):
@@ -153,18 +153,18 @@ class _DeltaStream(_Stream):
         if request == "publish":
             yield from self._changes()
             return
-        if self.asker is None:
-            self.meet(request, "envoy")
+        if self.xds_client is None:
+            self.identify(request, "envoy")
         kind = request.type_url.rpartition(".")[2]
         if request.response_nonce:
-            self.note(request)
+            self.record_ack(request)
         if kind == "Secret":
             yield from self._secrets(list(request.resource_names_subscribe))
             return
         self.open.add(kind)
         names = set(request.resource_names_subscribe) - {"*"}
-        self.asked[kind] |= names
-        self.asked[kind] -= set(request.resource_names_unsubscribe)
+        self.subscribed[kind] |= names
+        self.subscribed[kind] -= set(request.resource_names_unsubscribe)
         for name in names:
             self.sent[kind].pop(name, None)
         if names or not request.response_nonce:
@@ -176,18 +176,18 @@ class _DeltaStream(_Stream):
         from kvstore.doors.xds.messages import secrets
 
         for each in secrets(names, 1, "test"):
-            self.unanswered += 1
+            self.unacked += 1
             yield DeltaDiscoveryResponse.FromString(each)
 
     def _needed(self) -> Mapping[str, set[str]]:
-        found = {kind: set(names) for kind, names in self.asked.items()}
-        ahead = list(self.server.translation.own(self.asker))
+        found = {kind: set(names) for kind, names in self.subscribed.items()}
+        ahead = list(self.server.translation.own(self.xds_client))
         while ahead:
             kind, name = ahead.pop()
             short = kind.rpartition(".")[2]
             if short in WILD:
                 found[short].add(name)
-            ahead += self.answer(short, name).refers_to
+            ahead += self.lookup(short, name).refers_to
         return found
 
     def _changes(self) -> Iterator[Any]:
@@ -195,65 +195,65 @@ class _DeltaStream(_Stream):
 
         needed = self._needed()
         for kind in (each for each in ORDER if each in self.open):
-            changed, gone = [], []
+            changed, removed = [], []
             known = self.sent[kind]
             for name in sorted(needed[kind]):
-                answer = self.answer(kind, name)
-                found = answer.resource
+                result = self.lookup(kind, name)
+                found = result.resource
                 if found is None:
-                    gone.append(name)
+                    removed.append(name)
                 elif known.get(name) != found.version:
                     known[name] = found.version
                     body = {"type_url": found.type, "value": found.body}
                     changed.append(Resource(name=name, version=found.version, resource=body))
-                    for _, other in answer.refers_to if kind == "Cluster" else ():
+                    for _, other in result.refers_to if kind == "Cluster" else ():
                         # Otherwise the cluster warms for 15 s, waiting for endpoints that Envoy
                         # already has.
                         self.sent["ClusterLoadAssignment"].pop(other, None)
             for name in known.keys() - needed[kind]:
-                gone.append(name)
+                removed.append(name)
                 del known[name]
-            if changed or gone:
-                self.unanswered += 1
+            if changed or removed:
+                self.unacked += 1
                 yield DeltaDiscoveryResponse(
                     type_url=_URLS[kind],
-                    nonce=str(self.unanswered),
+                    nonce=str(self.unacked),
                     resources=changed,
-                    removed_resources=gone,
+                    removed_resources=removed,
                 )
 
 
-class _WholeStream(_Stream):
+class _SotwStream(_Stream):
     """State-of-the-world xDS, as used by gRPC."""
 
     def take(self, request: Any) -> Iterator[Any]:
         if request == "publish":
             for kind in ORDER:
-                if self.asked[kind]:
+                if self.subscribed[kind]:
                     yield from self._all(kind)
             return
-        if self.asker is None:
-            self.meet(request, "grpc")
+        if self.xds_client is None:
+            self.identify(request, "grpc")
         kind = request.type_url.rpartition(".")[2]
         if request.response_nonce:
-            self.note(request)
-        if set(request.resource_names) != self.asked[kind]:
-            self.asked[kind] = set(request.resource_names)
+            self.record_ack(request)
+        if set(request.resource_names) != self.subscribed[kind]:
+            self.subscribed[kind] = set(request.resource_names)
             self.sent[kind].clear()
             yield from self._all(kind)
 
     def _all(self, kind: str) -> Iterator[Any]:
         from envoy.service.discovery.v3.discovery_pb2 import DiscoveryResponse
 
-        found = [self.answer(kind, name).resource for name in sorted(self.asked[kind])]
+        found = [self.lookup(kind, name).resource for name in sorted(self.subscribed[kind])]
         versions = {each.name: each.version for each in found if each}
         if versions != self.sent[kind]:
             self.sent[kind] = versions
-            self.unanswered += 1
+            self.unacked += 1
             yield DiscoveryResponse(
                 type_url=_URLS[kind],
-                version_info=str(len(self.server.refused)),
-                nonce=str(self.unanswered),
+                version_info=str(len(self.server.nacks)),
+                nonce=str(self.unacked),
                 resources=[{"type_url": each.type, "value": each.body} for each in found if each],
             )
 
@@ -273,7 +273,7 @@ class Envoy:
         self,
         directory: Path,
         discovery: Any,
-        told: dict[str, Any],
+        metadata: dict[str, Any],
         node: str = "shop/order/1",
         collector: int = 0,
         listeners: list[dict[str, Any]] | None = None,
@@ -288,22 +288,22 @@ class Envoy:
         self._admin = directory / "admin"
         self._log = directory / "envoy.log"
         ports = getattr(discovery, "ports", None) or [discovery.port]
-        usual = _bootstrap(ports, told, node, collector)
-        bootstrap = {**bootstrap, "admin": usual["admin"]} if bootstrap else usual
+        default = _bootstrap(ports, metadata, node, collector)
+        bootstrap = {**bootstrap, "admin": default["admin"]} if bootstrap else default
         if listeners:
             del bootstrap["dynamic_resources"]
             bootstrap["static_resources"]["listeners"] = listeners
         (directory / "envoy.json").write_text(json.dumps(bootstrap))
-        words = ["-c", "envoy.json", "--concurrency", "1", "--admin-address-path", "admin"]
-        words += ["--disable-hot-restart", "-l", "info"]
+        arguments = ["-c", "envoy.json", "--concurrency", "1", "--admin-address-path", "admin"]
+        arguments += ["--disable-hot-restart", "-l", "info"]
         # After a listener changes, Envoy closes each open connection with a probability of
         # elapsed time / drain time. Tests that keep a connection open need that to be negligible.
-        words += ["--drain-time-s", "100000000"]
+        arguments += ["--drain-time-s", "100000000"]
         with self._log.open("w") as log:
             # The launcher terminates Envoy when the test process exits or is killed.
             parent = [sys.executable, launch.__file__, str(int(signal.SIGTERM)), str(os.getpid())]
             self.process = subprocess.Popen(
-                [*parent, envoy(), *words], cwd=directory, stdout=log, stderr=subprocess.STDOUT
+                [*parent, envoy(), *arguments], cwd=directory, stdout=log, stderr=subprocess.STDOUT
             )
         try:
             until(self._is_ready, "Envoy is ready")
@@ -320,26 +320,29 @@ class Envoy:
         self.process.terminate()
         self.process.wait()
 
-    def ask(self, path: str) -> str:
+    def admin_get(self, path: str) -> str:
         """Returns the body of an admin endpoint."""
         url = f"http://{self._admin.read_text().strip()}/{path}"
-        with urllib.request.urlopen(url, timeout=5) as answer:
-            text: str = answer.read().decode()
+        with urllib.request.urlopen(url, timeout=5) as response:
+            text: str = response.read().decode()
             return text
 
     def _is_ready(self) -> bool:
         assert self.process.poll() is None, f"Envoy exited:\n{self.log[-4000:]}"
         try:
-            return "LIVE" in self.ask("ready")
+            return "LIVE" in self.admin_get("ready")
         except OSError:
             return False
 
 
 def identity(
-    directory: Path, service: str, authority: Authority | None = None, namespace: str = "shop"
+    directory: Path,
+    service: str,
+    authority: CertificateAuthority | None = None,
+    namespace: str = "shop",
 ) -> Path:
     """Creates an identity directory like the agent's, with SDS files that Envoy watches."""
-    authority = authority or Authority(directory / "identity")
+    authority = authority or CertificateAuthority(directory / "identity")
     issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/{namespace}/sa/{service}"])
     certificate = {
         "certificate_chain": {"filename": str(issued.cert)},
@@ -351,19 +354,21 @@ def identity(
         ("default", {"tls_certificate": certificate}),
         ("ROOTCA", {"validation_context": trusted}),
     ):
-        told = {"resources": [{"@type": kind, "name": name, **secret}]}
-        (authority.directory / f"{name}.json").write_text(json.dumps(told))
+        sds_config = {"resources": [{"@type": kind, "name": name, **secret}]}
+        (authority.directory / f"{name}.json").write_text(json.dumps(sds_config))
     return authority.directory
 
 
-def _bootstrap(ports: list[int], told: dict[str, Any], node: str, collector: int) -> dict[str, Any]:
+def _bootstrap(
+    ports: list[int], metadata: dict[str, Any], node: str, collector: int
+) -> dict[str, Any]:
     ads = {"ads": {}, "resource_api_version": "V3"}
-    is_http2 = told.get("tracing", {}).get("format") == "otlp"
+    is_http2 = metadata.get("tracing", {}).get("format") == "otlp"
     return {
         "node": {
             "id": node,
             "cluster": node.split("/")[1],
-            "metadata": {"kvstore": told},
+            "metadata": {"kvstore": metadata},
         },
         "admin": {"address": {"socket_address": {"address": "127.0.0.1", "port_value": 0}}},
         "layered_runtime": {
@@ -390,15 +395,15 @@ def _bootstrap(ports: list[int], told: dict[str, Any], node: str, collector: int
     }
 
 
-def _cluster(name: str, places: Sequence[int | str], *, is_http2: bool) -> dict[str, Any]:
-    """Builds a static cluster. `places` are local ports or socket files in Envoy's directory."""
-    spoken = "http2_protocol_options" if is_http2 else "http_protocol_options"
+def _cluster(name: str, targets: Sequence[int | str], *, is_http2: bool) -> dict[str, Any]:
+    """Builds a static cluster. `targets` are local ports or socket files in Envoy's directory."""
+    protocol_key = "http2_protocol_options" if is_http2 else "http_protocol_options"
     options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
     addresses = [
         {"pipe": {"path": at}}
         if isinstance(at, str)
         else {"socket_address": {"address": "127.0.0.1", "port_value": at}}
-        for at in places
+        for at in targets
     ]
     return {
         "name": name,
@@ -406,7 +411,7 @@ def _cluster(name: str, places: Sequence[int | str], *, is_http2: bool) -> dict[
         "typed_extension_protocol_options": {
             options: {
                 "@type": f"type.googleapis.com/{options}",
-                "explicit_http_config": {spoken: {}},
+                "explicit_http_config": {protocol_key: {}},
             }
         },
         "load_assignment": {

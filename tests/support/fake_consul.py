@@ -16,7 +16,7 @@ from aiohttp import web
 
 from kvstore.doors.http.server import HttpServer
 
-__all__ = ("FakeConsul", "fake_consul", "nobody")
+__all__ = ("FakeConsul", "fake_consul", "unreachable_url")
 
 
 class FakeConsul:
@@ -26,14 +26,14 @@ class FakeConsul:
         self.services: dict[str, list[dict[str, Any]]] = {}
         self.indexes: dict[str, int] = {}
         self.index = 10
-        self.asked: list[web.Request] = []
+        self.requests: list[web.Request] = []
         self.bodies: list[bytes] = []
         self.waiting = 0
         self.pages: dict[str, web.Response] = {}
-        self.refusal: tuple[int, str] | None = None
+        self.error_response: tuple[int, str] | None = None
         self.delay_s = 0.0
         """Delay before each response."""
-        self._news = asyncio.Event()
+        self._change_event = asyncio.Event()
         self.url = ""
 
     @staticmethod
@@ -42,37 +42,37 @@ class FakeConsul:
     ) -> dict[str, Any]:
         """Builds a health entry. `service` holds extra fields of its Service object."""
         checks = [{"Status": each, "CheckID": "c"} for each in statuses or ("passing",)]
-        told = {"ID": id_, "Address": address, "Port": port, "Tags": [], **service}
-        return {"Node": {"Node": "n2", "Address": "10.2.9.9"}, "Service": told, "Checks": checks}
+        fields = {"ID": id_, "Address": address, "Port": port, "Tags": [], **service}
+        return {"Node": {"Node": "n2", "Address": "10.2.9.9"}, "Service": fields, "Checks": checks}
 
     def put(self, service: str, *instances: dict[str, Any]) -> None:
         """Replaces the instances of a service."""
         self.index += 1
         self.services[service] = list(instances)
         self.indexes[service] = self.index
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        event, self._change_event = self._change_event, asyncio.Event()
+        event.set()
 
     def count(self, service: str) -> int:
         """Returns the number of requests for a service."""
-        return sum(each.path.endswith(f"/{service}") for each in self.asked)
+        return sum(each.path.endswith(f"/{service}") for each in self.requests)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        self.asked.append(request)
+        self.requests.append(request)
         self.bodies.append(await request.read())
         await asyncio.sleep(self.delay_s)
-        if self.refusal is not None:
-            return web.Response(status=self.refusal[0], text=self.refusal[1])
+        if self.error_response is not None:
+            return web.Response(status=self.error_response[0], text=self.error_response[1])
         if request.path in self.pages:
-            made = self.pages[request.path]
-            return web.Response(status=made.status, body=made.body, headers=made.headers)
+            page = self.pages[request.path]
+            return web.Response(status=page.status, body=page.body, headers=page.headers)
         name = request.path.removeprefix("/v1/health/service/")
         index = int(request.query.get("index", "0"))
         self.waiting += 1
         try:
             async with asyncio.timeout(float(request.query.get("wait", "60s")[:-1])):
                 while index and self.indexes.get(name, 1) <= index:
-                    await self._news.wait()
+                    await self._change_event.wait()
         except TimeoutError:
             pass
         finally:
@@ -99,7 +99,7 @@ async def fake_consul(port: int = 0) -> AsyncIterator[FakeConsul]:
 
 
 @contextmanager
-def nobody() -> Iterator[str]:
+def unreachable_url() -> Iterator[str]:
     """Yields a URL that refuses connections."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))

@@ -16,10 +16,10 @@ from typing import Any
 
 from aiohttp import web
 
-__all__ = ("FakeEngine", "described")
+__all__ = ("FakeEngine", "container_info")
 
 
-def described(
+def container_info(
     name: str,
     labels: Mapping[str, str],
     *,
@@ -116,15 +116,15 @@ class FakeEngine:
 
     def run(self, name: str, labels: Mapping[str, str], **options: Any) -> str:
         """Starts a container and returns its ID."""
-        container = described(name, labels, **options)
+        container = container_info(name, labels, **options)
         self.containers[container["Id"]] = container
-        self.tell(container["Id"], "start")
+        self.emit(container["Id"], "start")
         return str(container["Id"])
 
     def change(self, id_: str, change: Callable[[dict[str, Any]], None], action: str) -> None:
         """Changes the state of a container and emits an event."""
         change(self.containers[id_]["State"])
-        self.tell(id_, action)
+        self.emit(id_, action)
 
     def die(self, id_: str, exit_code: int = 0) -> None:
         self.change(
@@ -133,7 +133,7 @@ class FakeEngine:
             "die",
         )
 
-    def tell(self, id_: str, action: str, **attributes: str) -> None:
+    def emit(self, id_: str, action: str, **attributes: str) -> None:
         """Emits a container event."""
         container = self.containers[id_]
         labels = container["Config"]["Labels"]

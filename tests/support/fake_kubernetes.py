@@ -34,21 +34,21 @@ class FakeKubernetes(_Fake):
         self.oldest = 0
         """Watches from before this version fail, as after a compaction."""
         self._events: list[tuple[int, str, str, Object]] = []
-        self._news = asyncio.Condition()
+        self._change_condition = asyncio.Condition()
 
     def _route(self, router: web.UrlDispatcher) -> None:
-        router.add_route("*", "/{path:.*}", self._answer)
+        router.add_route("*", "/{path:.*}", self._handle)
 
-    async def put(self, kind: str, name: str, document: Object, namespace: str = "shop") -> Object:
+    async def put(self, kind: str, name: str, resource: Object, namespace: str = "shop") -> Object:
         """Creates or replaces an object, like `kubectl apply`."""
-        document = copy.deepcopy(document)
-        document.setdefault("metadata", {}).update(name=name, namespace=namespace)
+        resource = copy.deepcopy(resource)
+        resource.setdefault("metadata", {}).update(name=name, namespace=namespace)
         known = (kind, namespace, name) in self.objects
-        return await self._happened("MODIFIED" if known else "ADDED", kind, document)
+        return await self._record_event("MODIFIED" if known else "ADDED", kind, resource)
 
     async def delete(self, kind: str, name: str, namespace: str = "shop") -> None:
         """Deletes an object, like `kubectl delete`."""
-        await self._happened("DELETED", kind, self.objects.pop((kind, namespace, name)))
+        await self._record_event("DELETED", kind, self.objects.pop((kind, namespace, name)))
 
     def named(self, kind: str, namespace: str = "shop") -> dict[str, Object]:
         """Returns all objects of a kind in a namespace."""
@@ -58,25 +58,25 @@ class FakeKubernetes(_Fake):
             if (k, ns) == (kind, namespace)
         }
 
-    async def forget(self) -> None:
+    async def compact(self) -> None:
         """Terminates all watches with 410 Gone."""
         self.oldest = self.version = self.version + 1
-        async with self._news:
-            self._news.notify_all()
+        async with self._change_condition:
+            self._change_condition.notify_all()
 
-    async def _happened(self, what: str, kind: str, document: Object) -> Object:
+    async def _record_event(self, what: str, kind: str, resource: Object) -> Object:
         self.version += 1
-        document = copy.deepcopy(document)
-        document["metadata"]["resourceVersion"] = str(self.version)
+        resource = copy.deepcopy(resource)
+        resource["metadata"]["resourceVersion"] = str(self.version)
         if what != "DELETED":
-            metadata = document["metadata"]
-            self.objects[kind, metadata["namespace"], metadata["name"]] = document
-        async with self._news:
-            self._events.append((self.version, what, kind, document))
-            self._news.notify_all()
-        return document
+            metadata = resource["metadata"]
+            self.objects[kind, metadata["namespace"], metadata["name"]] = resource
+        async with self._change_condition:
+            self._events.append((self.version, what, kind, resource))
+            self._change_condition.notify_all()
+        return resource
 
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
+    async def _handle(self, request: web.Request) -> web.StreamResponse:
         found = _PATH.fullmatch(request.path)
         assert found is not None, request.path
         kind, namespace, name = found["kind"], found["ns"] or "", found["name"] or ""
@@ -86,22 +86,22 @@ class FakeKubernetes(_Fake):
         if request.method == "GET":
             return self._list(request, kind, namespace)
         if request.method == "POST":
-            document = await request.json()
-            name = document["metadata"]["name"]
+            resource = await request.json()
+            name = resource["metadata"]["name"]
             if namespace not in self.namespaces:
-                return _refusal(404, f'namespaces "{namespace}" not found')
+                return _error_response(404, f'namespaces "{namespace}" not found')
             if (kind, namespace, name) in self.objects:
-                return _refusal(409, f"{kind} {name} already exists")
-            return web.json_response(await self._happened("ADDED", kind, document), status=201)
+                return _error_response(409, f"{kind} {name} already exists")
+            return web.json_response(await self._record_event("ADDED", kind, resource), status=201)
         if before is None:
-            return _refusal(404, f"{kind} {name} not found")
+            return _error_response(404, f"{kind} {name} not found")
         if request.method == "DELETE":
             await self.delete(kind, name, namespace)
             return web.json_response({"status": "Success"})
-        document = await request.json()
-        if document["metadata"].get("resourceVersion") != before["metadata"]["resourceVersion"]:
-            return _refusal(409, "the object has been modified")
-        return web.json_response(await self._happened("MODIFIED", kind, document))
+        resource = await request.json()
+        if resource["metadata"].get("resourceVersion") != before["metadata"]["resourceVersion"]:
+            return _error_response(409, "the object has been modified")
+        return web.json_response(await self._record_event("MODIFIED", kind, resource))
 
     def _list(self, request: web.Request, kind: str, namespace: str) -> web.Response:
         items = [
@@ -111,26 +111,26 @@ class FakeKubernetes(_Fake):
         ]
         first = int(request.query.get("continue", 0))
         # Use smaller pages than requested, so that every test paginates.
-        behind = first + min(int(request.query["limit"]), 2)
+        end = first + min(int(request.query["limit"]), 2)
         metadata = {"resourceVersion": str(self.version)}
-        if behind < len(items):
-            metadata["continue"] = str(behind)
-        return web.json_response({"metadata": metadata, "items": items[first:behind]})
+        if end < len(items):
+            metadata["continue"] = str(end)
+        return web.json_response({"metadata": metadata, "items": items[first:end]})
 
     async def _watch(self, request: web.Request, kind: str, namespace: str) -> web.StreamResponse:
         seen = int(request.query["resourceVersion"])
         response = web.StreamResponse()
         await response.prepare(request)
-        while seen >= self.oldest and not self.away:
-            for version, what, of, document in list(self._events):
-                within = namespace in ("", document["metadata"]["namespace"])
+        while seen >= self.oldest and not self.unavailable:
+            for version, what, of, resource in list(self._events):
+                within = namespace in ("", resource["metadata"]["namespace"])
                 if version > seen and of == kind and within:
-                    await _send(response, {"type": what, "object": document})
+                    await _send(response, {"type": what, "object": resource})
             seen = self.version
-            async with self._news:
-                while self.version == seen and not self.away:
-                    await self._news.wait()
-        if not self.away:
+            async with self._change_condition:
+                while self.version == seen and not self.unavailable:
+                    await self._change_condition.wait()
+        if not self.unavailable:
             await _send(response, {"type": "ERROR", "object": {"code": 410, "message": "too old"}})
         return response
 
@@ -142,5 +142,5 @@ async def _send(response: web.StreamResponse, event: Object) -> None:
     await response.write(line[30:])
 
 
-def _refusal(status: int, message: str) -> web.Response:
+def _error_response(status: int, message: str) -> web.Response:
     return web.json_response({"kind": "Status", "message": message}, status=status)

@@ -42,7 +42,7 @@ class FakeRegistry:
         self.fail: dict[str, tuple[grpc.StatusCode, str]] = {}
         """Error status to return, by method name."""
         self.watches_opened: list[Any] = []
-        self.kept_deltas = True
+        self.retains_deltas = True
         """Whether a watch resumes from its revision instead of starting with a snapshot."""
         self.subscribers: set[str] = set()
         """IDs of the subscribers whose acknowledgments a deregistration waits for."""
@@ -101,7 +101,7 @@ class FakeRegistry:
             instance.routable = instance.status in _ROUTABLE
             instance.name.namespace = instance.name.namespace or "default"
             self.instances[instance.name.id] = instance
-            self._tell(instance, event, gone=False)
+            self._publish(instance, event, removed=False)
         return instance
 
     def remove(self, id: str, event: str = "deregistered") -> Any:
@@ -110,18 +110,18 @@ class FakeRegistry:
             last = self.instances.pop(id, None)
             if last is not None:
                 self.revision += 1
-                self._tell(last, event, gone=True)
+                self._publish(last, event, removed=True)
         return last
 
-    def _tell(self, instance: Any, event: str, *, gone: bool) -> None:
-        told = pb.InstanceEvent(
+    def _publish(self, instance: Any, event: str, *, removed: bool) -> None:
+        instance_event = pb.InstanceEvent(
             event=event,
             reason=pb.Reason(code=event),
             revision=self.revision,
             instance=instance,
-            left=gone or not instance.routable,
+            left=removed or not instance.routable,
         )
-        self._history.append(told)
+        self._history.append(instance_event)
         self._changed.notify_all()
 
     def _header(self) -> Any:
@@ -167,16 +167,16 @@ class FakeRegistry:
         )
 
     def _Register(self, request: Any, context: Any) -> Any:
-        wanted = request.instance
-        if not wanted.ports:
+        requested = request.instance
+        if not requested.ports:
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, "instance has no port")
         with self._changed:
             self.registering += 1
             self._changed.wait_for(lambda: not self.busy or not context.is_active())
             self.registering -= 1
-            self.registered.append(wanted)
+            self.registered.append(requested)
             instance = pb.Instance()
-            instance.CopyFrom(wanted)
+            instance.CopyFrom(requested)
             name = instance.name
             name.id = name.id or f"{name.service}-{len(self.registered):016x}"
             instance.ttl_s = instance.ttl_s or 10
@@ -257,9 +257,9 @@ class FakeRegistry:
             epoch = self._epoch
             if request.subscriber_id:
                 self.subscribers.add(request.subscriber_id)
-            told = len(self._history)
-            goes_on = bool(request.after_revision) and self.kept_deltas
-            if goes_on:
+            sent = len(self._history)
+            resumes = bool(request.after_revision) and self.retains_deltas
+            if resumes:
                 missed = [e for e in self._history if e.revision > request.after_revision]
                 first = pb.WatchResponse(
                     header=self._header(),
@@ -280,13 +280,13 @@ class FakeRegistry:
             while context.is_active():
                 with self._changed:
                     while (
-                        len(self._history) == told and self._epoch == epoch and context.is_active()
+                        len(self._history) == sent and self._epoch == epoch and context.is_active()
                     ):
                         self._changed.wait()
                     if self._epoch != epoch:
                         return
-                    events = self._history[told:]
-                    told = len(self._history)
+                    events = self._history[sent:]
+                    sent = len(self._history)
                     response = pb.WatchResponse(
                         header=self._header(), revision=self.revision, events=events
                     )

@@ -21,7 +21,7 @@ from tests.support.servers import Cluster, Server
 from tests.support.tools import require
 
 SOURCES = ROOT / "tests" / "compat" / "clients"
-KEPT = ROOT / "build" / "clients"
+BUILD_CACHE = ROOT / "build" / "clients"
 
 
 def sources(name: str, directory: Path) -> Path:
@@ -29,17 +29,17 @@ def sources(name: str, directory: Path) -> Path:
     return Path(shutil.copytree(SOURCES / name, directory / name))
 
 
-def build(directory: Path, tool: str, *words: str, **variables: str) -> None:
+def build(directory: Path, tool: str, *arguments: str, **variables: str) -> None:
     """Runs a package manager or compiler. On failure, the error includes its last output."""
     done = subprocess.run(
-        [require(tool), *words],
+        [require(tool), *arguments],
         cwd=directory,
         env={**os.environ, **variables},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
     )
-    assert done.returncode == 0, f"{tool} {' '.join(words)}:\n{done.stdout[-4_000:]}"
+    assert done.returncode == 0, f"{tool} {' '.join(arguments)}:\n{done.stdout[-4_000:]}"
 
 
 def install(package: str) -> None:
@@ -52,40 +52,40 @@ def install(package: str) -> None:
 
 def build_go(name: str, directory: Path) -> str:
     """Builds the Go main package in the named subdirectory of SOURCES and returns the binary."""
-    place = sources(name, directory)
-    build(place, "go", "build", "-o", "program", ".", GOFLAGS="-mod=mod")
-    return str(place / "program")
+    build_dir = sources(name, directory)
+    build(build_dir, "go", "build", "-o", "program", ".", GOFLAGS="-mod=mod")
+    return str(build_dir / "program")
 
 
-def kept(name: str, make: Callable[[Path], None]) -> Path:
+def cached_build(name: str, make: Callable[[Path], None]) -> Path:
     """Returns a cached build directory, rebuilding it when the sources change."""
-    place, digest = KEPT / name, hashlib.sha256()
+    build_dir, digest = BUILD_CACHE / name, hashlib.sha256()
     for path in sorted((SOURCES / name).rglob("*")):
         if path.is_file():
             digest.update(f"{path.relative_to(SOURCES)}\n".encode() + path.read_bytes())
-    mark = place / ".made"
+    mark = build_dir / ".made"
     if not mark.exists() or mark.read_text() != digest.hexdigest():
-        shutil.rmtree(place, ignore_errors=True)
-        make(sources(name, KEPT))
+        shutil.rmtree(build_dir, ignore_errors=True)
+        make(sources(name, BUILD_CACHE))
         mark.write_text(digest.hexdigest())
-    return place
+    return build_dir
 
 
-def kept_go(name: str, package: str = ".") -> str:
+def cached_go_build(name: str, package: str = ".") -> str:
     """Like `build_go`, but cached. `package` may be a dependency of the sources."""
 
-    def make(place: Path) -> None:
-        build(place, "go", "build", "-o", "program", package, GOFLAGS="-mod=mod")
+    def make(build_dir: Path) -> None:
+        build(build_dir, "go", "build", "-o", "program", package, GOFLAGS="-mod=mod")
 
-    return str(kept(name, make) / "program")
+    return str(cached_build(name, make) / "program")
 
 
 def libraries(name: str, *packages: str) -> Path:
     """Returns a cached directory with the given third-party Python packages installed."""
-    directory = KEPT / name
+    directory = BUILD_CACHE / name
     mark = directory / ".installed"
-    wanted = "\n".join(packages)
-    if not mark.exists() or mark.read_text() != wanted:
+    requirements = "\n".join(packages)
+    if not mark.exists() or mark.read_text() != requirements:
         pip = [sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check"]
         pip += ["--upgrade", "--no-compile", "--target", str(directory)]
         installed = subprocess.run([*pip, *packages], capture_output=True, text=True)
@@ -94,7 +94,7 @@ def libraries(name: str, *packages: str) -> Path:
             if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
                 pytest.fail(text)
             pytest.skip(text)
-        mark.write_text(wanted)
+        mark.write_text(requirements)
     return directory
 
 
@@ -109,12 +109,12 @@ def started(command: Sequence[str], log: Path, **variables: str) -> Iterator[sub
             stderr=subprocess.STDOUT,
             text=True,
             env={**os.environ, **variables},
-        ) as program,
+        ) as process,
     ):
         try:
-            yield program
+            yield process
         finally:
-            program.kill()
+            process.kill()
 
 
 def leads(server: Server) -> bool:
@@ -153,7 +153,7 @@ def run(
 
     The last argument is `address`, or by default the cluster's client endpoints.
     """
-    said = ""
+    output = ""
     with subprocess.Popen(
         [*command, address or cluster.endpoints],
         env={**os.environ, **variables},
@@ -161,19 +161,19 @@ def run(
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-    ) as program:
-        assert program.stdin is not None and program.stdout is not None
-        patience = threading.Timer(timeout_s, program.kill)
-        patience.start()
+    ) as process:
+        assert process.stdin is not None and process.stdout is not None
+        watchdog = threading.Timer(timeout_s, process.kill)
+        watchdog.start()
         try:
-            for line in program.stdout:
-                said += line
+            for line in process.stdout:
+                output += line
                 if line == "kill the leader\n":
                     kill_the_leader(cluster)
-                    program.stdin.write("it is killed\n")
-                    program.stdin.flush()
+                    process.stdin.write("it is killed\n")
+                    process.stdin.flush()
         finally:
-            patience.cancel()
-            program.kill()
-    assert program.returncode == 0, said
-    return said
+            watchdog.cancel()
+            process.kill()
+    assert process.returncode == 0, output
+    return output

@@ -44,10 +44,10 @@ def front(directory: Path, *addresses: str) -> Iterator[str]:
     settings = directory / "front.cfg"
     settings.write_text(_SETTINGS.format(port=port) + "".join(servers))
 
-    def answers() -> bool:
+    def is_listening() -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     with started([require("haproxy"), "-f", str(settings)], directory / "front.log"):
-        until(answers, "haproxy listens")
+        until(is_listening, "haproxy listens")
         yield f"127.0.0.1:{port}"

@@ -8,14 +8,14 @@ from typing import Any
 import yaml
 
 from kvstore.model.instances import Instance
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.gateways import Gateway
 from tests.support.grpc_programs import Shop
 from tests.support.servers import free_ports
-from tests.support.web_programs import Answer, Program
+from tests.support.web_programs import BackendResponse, EchoBackend
 
 __all__ = (
-    "Front",
+    "GatewayFixture",
     "document",
     "gateway",
     "header",
@@ -40,18 +40,18 @@ def document(kind: str, name: str, /, namespace: str = "shop", **spec: Any) -> d
 
 
 def listener(name: str = "http", hostname: str = "", port: int = 80, **more: Any) -> dict[str, Any]:
-    told = {"name": name, "port": port, "protocol": "HTTP", **more}
-    return told | ({"hostname": hostname} if hostname else {})
+    fields = {"name": name, "port": port, "protocol": "HTTP", **more}
+    return fields | ({"hostname": hostname} if hostname else {})
 
 
 def gateway(*listeners: dict[str, Any], name: str = "edge", **more: Any) -> dict[str, Any]:
-    told = list(listeners or (listener(),))
-    return document("Gateway", name, gatewayClassName="any", listeners=told, **more)
+    fields = list(listeners or (listener(),))
+    return document("Gateway", name, gatewayClassName="any", listeners=fields, **more)
 
 
 def route(name: str, *rules: Any, kind: str = "HTTPRoute", **more: Any) -> dict[str, Any]:
-    told = {"parentRefs": [{"name": "edge"}], "rules": list(rules), **more}
-    return document(kind, name, **told)
+    fields = {"parentRefs": [{"name": "edge"}], "rules": list(rules), **more}
+    return document(kind, name, **fields)
 
 
 def rule(to: Any, *matches: dict[str, Any], **more: Any) -> dict[str, Any]:
@@ -73,19 +73,19 @@ def query(**values: str) -> dict[str, Any]:
     return {"queryParams": [{"name": name, "value": value} for name, value in values.items()]}
 
 
-class Front:
+class GatewayFixture:
     """A gateway in front of four applications. `away` is in another namespace."""
 
     def __init__(self, directory: Path) -> None:
-        self.programs = {name: Program(name) for name in NAMES}
+        self.applications = {name: EchoBackend(name) for name in NAMES}
         self.shops = {name: Shop(name) for name in ("calls", "more")}
-        self.authority = Authority(directory / "authority")
+        self.authority = CertificateAuthority(directory / "authority")
         issued = self.authority.issue(hosts=["a.example.com"])
-        self.secure = Program("secure", issued)
+        self.secure = EchoBackend("secure", issued)
         (self.https_port,) = free_ports(1)
         """The port that terminates TLS, which resources refer to as 443."""
         files = {"certificate": str(issued.cert), "key": str(issued.key)}
-        ports = {name: each.server_port for name, each in self.programs.items()}
+        ports = {name: each.server_port for name, each in self.applications.items()}
         ports |= {name: each.port for name, each in self.shops.items()}
         ports["secure"] = self.secure.server_port
         listen = [{"at": f"127.0.0.1:{self.https_port}", **files}]
@@ -94,25 +94,25 @@ class Front:
 
     def publish(self, *documents: dict[str, Any]) -> None:
         self.gateway.discovery.publish(self.gateway.translation(yaml.dump_all(documents)))
-        assert self.gateway.discovery.refused == []
+        assert self.gateway.discovery.nacks == []
 
-    def ask(self, line: str) -> Answer:
+    def request(self, line: str) -> BackendResponse:
         """Sends `POST shop.example.com/pay?x=1 color=blue`: method, host and path, headers."""
         method, url, *headers = line.split()
         host, slash, path = url.partition("/")
         named = dict(each.split("=", 1) for each in headers)
-        return self.gateway.ask(host, slash + path, method, **named)
+        return self.gateway.request(host, slash + path, method, **named)
 
     def reset(self) -> None:
-        for each in self.programs.values():
+        for each in self.applications.values():
             each.reset()
 
     def stop(self) -> None:
         self.gateway.stop()
-        for each in (*self.programs.values(), *self.shops.values(), self.secure):
+        for each in (*self.applications.values(), *self.shops.values(), self.secure):
             each.stop()
 
 
-def outcome(answer: Answer) -> str | int:
+def outcome(response: BackendResponse) -> str | int:
     """Returns the name of the application that responded, or the status if it is not 200."""
-    return answer.program if answer.status == 200 else answer.status
+    return response.program if response.status == 200 else response.status

@@ -14,28 +14,28 @@ from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
 from kvstore.model.instances import Instance
-from tests.support.envoys import Discovery, Envoy
+from tests.support.envoys import Envoy, XdsServer
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
-from tests.support.web_programs import Answer, ask
+from tests.support.web_programs import BackendResponse, http_request
 
-__all__ = ("ZONE", "Gateway", "KeyDesk", "told")
+__all__ = ("ZONE", "Gateway", "FakeAuthorizer", "gateway_metadata")
 
 ZONE = "kvstore.local"
 
 
-def told(*listen: str | Mapping[str, str], **more: Any) -> dict[str, Any]:
+def gateway_metadata(*listen: str | Mapping[str, str], **more: Any) -> dict[str, Any]:
     """Returns the `kvstore` node metadata of a gateway with these listen addresses."""
-    places = [{"at": each} if isinstance(each, str) else dict(each) for each in listen]
-    return {"gateway": {"listen": places, "zone": ZONE, **more}}
+    addresses = [{"at": each} if isinstance(each, str) else dict(each) for each in listen]
+    return {"gateway": {"listen": addresses, "zone": ZONE, **more}}
 
 
-class KeyDesk:
+class FakeAuthorizer:
     """Fake authorizer that accepts the API key `good` for every service except `secrets`."""
 
     def __init__(self) -> None:
-        self.asked: list[Any] = []
-        self.is_away = False
+        self.requests: list[Any] = []
+        self.is_down = False
 
     def register(self, server: Any) -> None:
         from envoy.service.auth.v3 import external_auth_pb2_grpc
@@ -45,20 +45,20 @@ class KeyDesk:
     def Check(self, request: Any, context: Any) -> Any:
         from envoy.service.auth.v3.external_auth_pb2 import CheckResponse
 
-        if self.is_away:
+        if self.is_down:
             context.abort(StatusCode.UNAVAILABLE, "not today")
-        self.asked.append(request.attributes)
-        given = request.attributes.request.http.headers.get("x-api-key", "")
+        self.requests.append(request.attributes)
+        api_key = request.attributes.request.http.headers.get("x-api-key", "")
         service = request.attributes.context_extensions.get("service", "")
-        answer = CheckResponse()
-        if given == "good" and service != "shop/secrets":
-            answer.ok_response.headers.add(header={"key": "x-api-client", "value": "alice"})
-            answer.ok_response.headers_to_remove.append("x-api-key")
-            return answer
-        answer.status.code = 16
-        answer.denied_response.status.code = 403 if given == "good" else 401
-        answer.denied_response.body = '{"error": "no-key"}'
-        return answer
+        response = CheckResponse()
+        if api_key == "good" and service != "shop/secrets":
+            response.ok_response.headers.add(header={"key": "x-api-client", "value": "alice"})
+            response.ok_response.headers_to_remove.append("x-api-key")
+            return response
+        response.status.code = 16
+        response.denied_response.status.code = 403 if api_key == "good" else 401
+        response.denied_response.body = '{"error": "no-key"}'
+        return response
 
 
 class Gateway:
@@ -77,7 +77,7 @@ class Gateway:
         `ports` maps each service to a local port or to its instances. `collector` is the port of a
         trace collector. `more` holds extra fields of the node's `gateway` object.
         """
-        self.keys = KeyDesk()
+        self.keys = FakeAuthorizer()
         self.services = services(
             *(
                 each
@@ -89,10 +89,10 @@ class Gateway:
                 )
             )
         )
-        self.discovery = Discovery(self.translation(documents), self.keys.register)
+        self.discovery = XdsServer(self.translation(documents), self.keys.register)
         (self.port,) = free_ports(1)
         listen = (f"127.0.0.1:{self.port}", *more.pop("listen", ()))
-        node = told(*listen, **more)
+        node = gateway_metadata(*listen, **more)
         if collector:
             node["tracing"] = {"format": "zipkin", "cluster": "tracing"}
         self.envoy = Envoy(directory, self.discovery, node, "shop/gateway/1", collector)
@@ -101,18 +101,18 @@ class Gateway:
         found: tuple[AnyDocument, ...] = ()
         if documents:
             reading = read(documents, "documents.yaml", Scope("shop"))
-            assert not reading.mistakes, "\n".join(map(str, reading.mistakes))
+            assert not reading.errors, "\n".join(map(str, reading.errors))
             found = reading.documents
         return Translation(Policies(found), self.services)
 
-    def ask(
+    def request(
         self, host: str, path: str = "/", method: str = "GET", port: int = 0, **headers: str
-    ) -> Answer:
+    ) -> BackendResponse:
         """Sends a request. A host without dots means `HOST.lb.ZONE`; `x_user` sets `x-user`."""
         host = host if "." in host else f"{host}.lb.{ZONE}"
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         at = ("127.0.0.1", port or self.port)
-        return ask(at, path, {"host": host, **named}, method)
+        return http_request(at, path, {"host": host, **named}, method)
 
     def stop(self) -> None:
         self.envoy.stop()

@@ -18,10 +18,10 @@ from typing import Any
 import grpc
 import grpc.experimental
 
-from kvstore.mesh.grpc.bootstrap import Files, Member, bootstrap
-from tests.support.certificates import Issued
+from kvstore.mesh.grpc.bootstrap import CertificatePaths, XdsServer, bootstrap
+from tests.support.certificates import IssuedCertificate
 
-__all__ = ("Caller", "Shop", "buy")
+__all__ = ("ProxylessClient", "Shop", "buy")
 
 METHOD = "/tests.Shop/Buy"
 
@@ -29,20 +29,20 @@ METHOD = "/tests.Shop/Buy"
 class Shop(grpc.GenericRpcHandler):
     """A gRPC server that responds with its name and can be made to fail or delay."""
 
-    def __init__(self, name: str, guarded_port: int = 0) -> None:
-        """With `guarded_port`, enforces the mesh's policies, which requires an xDS bootstrap."""
+    def __init__(self, name: str, xds_port: int = 0) -> None:
+        """With `xds_port`, enforces the mesh's policies, which requires an xDS bootstrap."""
         self.name = name
         self.fails = 0
         """Number of upcoming calls that fail."""
         self.wait_s = 0.0
         self._pool = ThreadPoolExecutor(4)
-        self._server = grpc.server(self._pool, xds=bool(guarded_port))
+        self._server = grpc.server(self._pool, xds=bool(xds_port))
         self._server.add_generic_rpc_handlers((self,))
-        if guarded_port:
+        if xds_port:
             plain = grpc.insecure_server_credentials()
             secure = grpc.xds_server_credentials(plain)
-            self._server.add_secure_port(f"127.0.0.1:{guarded_port}", secure)
-            self.port = guarded_port
+            self._server.add_secure_port(f"127.0.0.1:{xds_port}", secure)
+            self.port = xds_port
         else:
             self.port = self._server.add_insecure_port("127.0.0.1:0")
         self._server.start()
@@ -70,21 +70,21 @@ def buy(address: str) -> str:
         return name.decode()
 
 
-class Caller:
+class ProxylessClient:
     """Controls the client subprocess. With an identity, it uses mutual TLS when configured to."""
 
     def __init__(
         self,
         port: int,
         node: str = "shop/order/1",
-        identity: Issued | None = None,
+        identity: IssuedCertificate | None = None,
         authority: Path | None = None,
     ) -> None:
         file = bootstrap(
-            [Member(f"127.0.0.1:{port}")],
+            [XdsServer(f"127.0.0.1:{port}")],
             node,
-            told={"identity": "yes"} if identity else {},
-            identity=Files(str(authority), str(identity.cert), str(identity.key))
+            node_metadata={"identity": "yes"} if identity else {},
+            identity=CertificatePaths(str(authority), str(identity.cert), str(identity.key))
             if identity
             else None,
         )
@@ -106,7 +106,7 @@ class Caller:
     ) -> list[str]:
         """Returns the results of the calls, in order."""
         named = {name.replace("_", "-"): value for name, value in metadata.items()}
-        found: list[str] = self._tell(
+        found: list[str] = self._send(
             {
                 "target": target,
                 "times": times,
@@ -119,11 +119,11 @@ class Caller:
 
     def serve(self, port: int) -> None:
         """Starts an xDS-enabled server in the subprocess."""
-        assert self._tell({"serve": port}) == port
+        assert self._send({"serve": port}) == port
 
-    def _tell(self, told: dict[str, Any]) -> Any:
+    def _send(self, command: dict[str, Any]) -> Any:
         assert self._process.stdin and self._process.stdout
-        self._process.stdin.write(json.dumps(told) + "\n")
+        self._process.stdin.write(json.dumps(command) + "\n")
         self._process.stdin.flush()
         return json.loads(self._process.stdout.readline())
 
@@ -135,36 +135,36 @@ class Caller:
 def main() -> None:
     channels: dict[str, Any] = {}
     for line in sys.stdin:
-        told = json.loads(line)
-        answer = _serve(told["serve"]) if "serve" in told else _call(channels, told)
-        print(json.dumps(answer), flush=True)
+        command = json.loads(line)
+        result = _serve(command["serve"]) if "serve" in command else _call(channels, command)
+        print(json.dumps(result), flush=True)
 
 
-def _call(channels: dict[str, Any], told: dict[str, Any]) -> list[str]:
-    target = told["target"]
+def _call(channels: dict[str, Any], command: dict[str, Any]) -> list[str]:
+    target = command["target"]
     if target not in channels:
         # Use TLS if xDS configures it. The plaintext fallback is only in `grpc.experimental`.
         plain = grpc.experimental.insecure_channel_credentials()
         secure = grpc.xds_channel_credentials(plain)
         channels[target] = grpc.secure_channel(f"xds:///{target}", secure)
-    call = channels[target].unary_unary(told["method"])
+    call = channels[target].unary_unary(command["method"])
     found = []
-    for _ in range(told["times"]):
+    for _ in range(command["times"]):
         try:
-            metadata = list(told["metadata"].items())
-            found.append(call(b"", timeout=told["timeout_s"], metadata=metadata).decode())
+            metadata = list(command["metadata"].items())
+            found.append(call(b"", timeout=command["timeout_s"], metadata=metadata).decode())
         except grpc.RpcError as error:
             found.append(error.code().name)
     return found
 
 
-_kept: list[Any] = []
+_servers: list[Any] = []
 
 
 def _serve(port: int) -> int:
     """Starts a server and returns `port`. gRPC itself reports -1 until it has its listener."""
     shop = Shop("guarded", port)
-    _kept.append(shop)
+    _servers.append(shop)
     return port
 
 

@@ -13,12 +13,12 @@ from kvstore.doors.grpc.http2.dispatch import Dispatcher
 from kvstore.doors.grpc.http2.frames import FrameSplitter
 from tests.unit.doors.grpc.http2.server import Methods
 
-__all__ = ("World", "cut")
+__all__ = ("Http2Harness", "split_at")
 
 MAX_MESSAGE = 2000
 
 
-class World:
+class Http2Harness:
     """A server connection that the test feeds directly."""
 
     def __init__(self, methods: Methods | None = None) -> None:
@@ -33,13 +33,13 @@ class World:
     async def feed(self, data: bytes) -> None:
         connection = self.connection
         connection.feed(data)
-        while connection.postponed and not connection.finished:
+        while connection.deferred_frames and not connection.finished:
             connection.feed(b"")
         await asyncio.sleep(0)
         for _ in range(3):
             connection.pump()
             written = b"".join(connection.out)
-            connection.taken()
+            connection.flushed()
             for kind, _, _, payload in self.sent.feed(written):
                 assert not self.goaways, "nothing may follow a GOAWAY"
                 assert len(payload) <= frames.MAX_FRAME
@@ -47,7 +47,7 @@ class World:
         assert not self.sent.oversized
         assert self.goaways == connection.finished
         assert connection.queued_bytes >= 0
-        assert 0 <= connection.held_bytes <= limits.HELD_BYTES + frames.MAX_FRAME
+        assert 0 <= connection.buffered_bytes <= limits.BUFFERED_REQUEST_BYTES + frames.MAX_FRAME
 
     async def end(self) -> None:
         """Closes the connection and asserts that no call leaks state."""
@@ -57,12 +57,12 @@ class World:
             await asyncio.sleep(0)
         assert not connection.streams
         assert connection.queued_bytes == 0
-        assert connection.held_bytes == 0
+        assert connection.buffered_bytes == 0
         assert all(session.closes == 1 for session in self.methods.sessions)
         for method in self.table:
             assert method.started == sum(method.handled), method.path
 
 
-def cut(data: bytes, cuts: list[int]) -> list[bytes]:
+def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
     edges = [0, *sorted(min(each, len(data)) for each in cuts), len(data)]
     return [data[start:end] for start, end in pairwise(edges)]

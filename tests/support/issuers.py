@@ -13,7 +13,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 
-from tests.support.certificates import Issued
+from tests.support.certificates import IssuedCertificate
 
 __all__ = ("Issuer",)
 
@@ -23,7 +23,9 @@ class Issuer(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, port: int = 0, issued: Issued | None = None, path: str = "") -> None:
+    def __init__(
+        self, port: int = 0, issued: IssuedCertificate | None = None, path: str = ""
+    ) -> None:
         """Serves HTTPS if given a certificate. `path` is appended to the issuer name."""
         super().__init__(("127.0.0.1", port), _Handler)
         if issued:
@@ -34,14 +36,17 @@ class Issuer(ThreadingHTTPServer):
         self.name = self.origin + path
         self.requests: list[str] = []
         """Requested paths, in order."""
-        self.answers: dict[str, tuple[int, bytes]] = {}
+        self.overrides: dict[str, tuple[int, bytes]] = {}
         """Response overrides by path."""
-        self.told: dict[str, Any] = {"issuer": self.name, "jwks_uri": f"{self.origin}/keys"}
+        self.configuration: dict[str, Any] = {
+            "issuer": self.name,
+            "jwks_uri": f"{self.origin}/keys",
+        }
         """The OpenID configuration."""
-        self.renew("one")
+        self.rotate_key("one")
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
-    def renew(self, kid: str) -> None:
+    def rotate_key(self, kid: str) -> None:
         """Replaces the signing key."""
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._kid = kid
@@ -49,8 +54,8 @@ class Issuer(ThreadingHTTPServer):
         self.keys: list[dict[str, Any]] = [{**public, "kid": kid}]
 
     def token(self, subject: str = "alice", **claims: Any) -> str:
-        told = {"iss": self.name, "sub": subject, "exp": int(time.time()) + 3_600, **claims}
-        return jwt.encode(told, self._key, "ES256", headers={"kid": self._kid})
+        payload = {"iss": self.name, "sub": subject, "exp": int(time.time()) + 3_600, **claims}
+        return jwt.encode(payload, self._key, "ES256", headers={"kid": self._kid})
 
     def bearer(self, subject: str = "alice", **claims: Any) -> dict[str, str]:
         """Returns request headers with a new token."""
@@ -71,12 +76,12 @@ class _Handler(BaseHTTPRequestHandler):
         issuer.requests.append(self.path)
         pages = {
             f"{issuer.name.removeprefix(issuer.origin).rstrip('/')}"
-            "/.well-known/openid-configuration": issuer.told,
+            "/.well-known/openid-configuration": issuer.configuration,
             "/keys": {"keys": issuer.keys},
         }
         found = pages.get(self.path)
-        usual = (200 if found else 404, json.dumps(found).encode())
-        status, body = issuer.answers.get(self.path, usual)
+        default = (200 if found else 404, json.dumps(found).encode())
+        status, body = issuer.overrides.get(self.path, default)
         self.send_response(status)
         self.send_header("content-type", "application/json")
         if 300 <= status < 400:

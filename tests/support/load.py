@@ -102,41 +102,41 @@ class Load:
 
     # ---- clients ---------------------------------------------------------------------------
 
-    def _client(self, chance: random.Random) -> None:
+    def _client(self, rng: random.Random) -> None:
         callers = [Rpc(endpoint, timeout_s=TIMEOUT_S) for endpoint in self._endpoints]
-        turn = chance.randrange(len(callers))
+        member_index = rng.randrange(len(callers))
         client, serial, seen = self.number(), 0, dict.fromkeys(KEYS, 0)
         while not self._stopping.is_set():
             serial += 1
-            request = _drawn(chance, b"%d-%d" % (client, serial), seen)
-            op = self.ask(callers[turn], client, request)
+            request = _random_request(rng, b"%d-%d" % (client, serial), seen)
+            op = self.execute(callers[member_index], client, request)
             for kv in op.response.kvs if op.outcome is Outcome.OK else ():
                 seen[kv.key] = kv.mod
             if op.outcome is Outcome.OK:
                 self._stopping.wait(PAUSE_S)
                 continue
-            turn = chance.randrange(len(callers))
+            member_index = rng.randrange(len(callers))
             client, serial = self.number(), 0
             self._stopping.wait(RETRY_S)
         for caller in callers:
             caller.close()
 
-    def ask(self, caller: Rpc, client: int, request: Request) -> Operation:
+    def execute(self, caller: Rpc, client: int, request: Request) -> Operation:
         """Sends one request and records its outcome."""
         method, message = _encoded(request)
         op = Operation(client, time.monotonic_ns(), request)
         try:
-            answer = caller.call("KV", method, message)
+            reply = caller.call("KV", method, message)
         except grpc.RpcError as error:
             op.error = error.details() or ""
             known = errors.lookup(error.code().value[0], op.error)
             # The server guarantees that the request had no effect, and the checkers verify that.
-            promised = known is not None and known.outcome_known
-            if promised or op.error.startswith("failed to connect"):
+            had_no_effect = known is not None and known.outcome_known
+            if had_no_effect or op.error.startswith("failed to connect"):
                 op.outcome, op.ret = Outcome.REFUSED, time.monotonic_ns()
         else:
             op.ret, op.outcome = time.monotonic_ns(), Outcome.OK
-            op.response = _decoded(answer)
+            op.response = _decoded(reply)
         with self._lock:
             self.history.append(op)
             self.acknowledged += op.outcome is Outcome.OK
@@ -145,13 +145,13 @@ class Load:
     # ---- watchers --------------------------------------------------------------------------
 
     def _watcher(self, number: int, key: bytes, end: bytes | None) -> None:
-        start, turn = 0, number
+        start, member_index = 0, number
         while not self._stopping.is_set():
             record = WatchRecord(-1 - number, key, end, start, prev_kv=number == 0)
             with self._lock:
                 self.watches.append(record)
-            turn += 1
-            endpoint = self._endpoints[turn % len(self._endpoints)]
+            member_index += 1
+            endpoint = self._endpoints[member_index % len(self._endpoints)]
             watch(endpoint, record, self._stopping.is_set)
             last = max((each.revision for each in record.responses if each.events), default=0)
             start = last + 1 if last else start
@@ -167,11 +167,11 @@ def watch(endpoint: str, record: WatchRecord, enough: Callable[[], bool]) -> Non
         prev_kv=record.prev_kv,
         progress_notify=True,
     )
-    asked = threading.Event()
+    finished = threading.Event()
 
     def requests() -> Iterator[rpc_pb2.WatchRequest]:
         yield rpc_pb2.WatchRequest(create_request=request)
-        asked.wait()
+        finished.wait()
 
     with Rpc(endpoint) as rpc:
         stream = rpc.channel.stream_stream(
@@ -179,8 +179,8 @@ def watch(endpoint: str, record: WatchRecord, enough: Callable[[], bool]) -> Non
             request_serializer=rpc_pb2.WatchRequest.SerializeToString,
             response_deserializer=rpc_pb2.WatchResponse.FromString,
         )(requests())
-        guard = threading.Thread(target=_cancel_when, args=(enough, stream))
-        guard.start()
+        canceler = threading.Thread(target=_cancel_when, args=(enough, stream))
+        canceler.start()
         try:
             for response in stream:
                 record.responses.append(_watch_response(response))
@@ -189,9 +189,9 @@ def watch(endpoint: str, record: WatchRecord, enough: Callable[[], bool]) -> Non
         except grpc.RpcError:
             pass
         finally:
-            asked.set()
+            finished.set()
             stream.cancel()
-            guard.join()
+            canceler.join()
 
 
 def _cancel_when(enough: Callable[[], bool], stream: Any) -> None:
@@ -220,10 +220,10 @@ def replayed(endpoint: str, revision: int) -> list[tuple[int, tuple[Event, ...]]
 # ---- requests and responses ----
 
 
-def _drawn(chance: random.Random, value: bytes, seen: dict[bytes, int]) -> Request:
+def _random_request(rng: random.Random, value: bytes, seen: dict[bytes, int]) -> Request:
     """Returns a random request. `seen` holds the key revisions that the client has read."""
-    key = chance.choice(KEYS)
-    draw = chance.random()
+    key = rng.choice(KEYS)
+    draw = rng.random()
     if draw < 0.35:
         return Put(key, value)
     if draw < 0.60:
@@ -233,7 +233,7 @@ def _drawn(chance: random.Random, value: bytes, seen: dict[bytes, int]) -> Reque
     if draw < 0.74:
         return Range(key, serializable=True)
     if draw < 0.84:
-        return Delete(key) if chance.random() < 0.7 else Delete(key, key + b"0")
+        return Delete(key) if rng.random() < 0.7 else Delete(key, key + b"0")
     compare = Compare(key, "mod", "=", seen[key])
     return Txn((compare,), (Put(key, value), Range(key)), (Range(key), Delete(KEYS[0])))
 
@@ -271,20 +271,20 @@ def _operation(request: Request) -> rpc_pb2.RequestOp:
     return rpc_pb2.RequestOp(**{f"request_{names[method]}": message})
 
 
-def _decoded(answer: Any, *, part: bool = False) -> Response:
-    revision = 0 if part else answer.header.revision
-    match answer:
+def _decoded(reply: Any, *, part: bool = False) -> Response:
+    revision = 0 if part else reply.header.revision
+    match reply:
         case rpc_pb2.RangeResponse():
-            kvs = tuple(_kv(kv) for kv in answer.kvs)
-            return Response(revision, kvs, count=answer.count)
+            kvs = tuple(_kv(kv) for kv in reply.kvs)
+            return Response(revision, kvs, count=reply.count)
         case rpc_pb2.DeleteRangeResponse():
-            return Response(revision, deleted=answer.deleted)
+            return Response(revision, deleted=reply.deleted)
         case rpc_pb2.TxnResponse():
             parts = tuple(
                 _decoded(getattr(each, each.WhichOneof("response")), part=True)
-                for each in answer.responses
+                for each in reply.responses
             )
-            return Response(revision, succeeded=answer.succeeded, parts=parts)
+            return Response(revision, succeeded=reply.succeeded, parts=parts)
     return Response(revision)
 
 

@@ -11,14 +11,14 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
-from kvstore.doors.grpc.services.registration import Api, build_api
-from kvstore.doors.quotas.service import LimitsService
+from kvstore.doors.grpc.services.registration import GrpcApi, build_api
+from kvstore.doors.quotas.service import QuotaService
 from kvstore.mesh.proxies import Proxy
 from kvstore.mesh.shapes import GATEWAY_LABELS, TLS_MODE
 from kvstore.model.names import ServiceName
 from kvstore.security.settings import LoginConfig
 from tests.unit.doors.grpc.serving import LoopThread, transport
-from tests.unit.registry.world import payment, register, world
+from tests.unit.registry.world import payment, register, registry_cluster
 
 __all__ = ("MemberThread", "member_thread")
 
@@ -26,9 +26,9 @@ __all__ = ("MemberThread", "member_thread")
 class MemberThread:
     """A member and its registry."""
 
-    def __init__(self, thread: LoopThread, made: Any, api: Api, address: str) -> None:
+    def __init__(self, thread: LoopThread, cluster: Any, api: GrpcApi, address: str) -> None:
         self.thread = thread
-        self.registry = made.registries["a"]
+        self.registry = cluster.registries["a"]
         self.api = api
         self.address = address
 
@@ -38,10 +38,10 @@ class MemberThread:
         metadata = dict((TLS_MODE,)) if identity else {}
         if service == "gateway":
             metadata |= GATEWAY_LABELS
-        wanted = payment(
+        instance = payment(
             int(number), ttl_s=3600, service=service, version=version, metadata=metadata
         )
-        self.thread.run(register(self.registry.node, wanted))
+        self.thread.run(register(self.registry.node, instance))
 
     def connect(self, called: str, *proxies: Proxy) -> None:
         """Simulates proxies that are connected to the member and call the given service."""
@@ -50,29 +50,29 @@ class MemberThread:
             return proxies if service is None or service.service == called else ()
 
         assert self.api.mesh is not None
-        self.api.mesh.proxies.here = here
+        self.api.mesh.proxies.local = here
 
-    def type(self, command: str, given: str = "") -> Result:
+    def type(self, command: str, stdin: str = "") -> Result:
         """Runs a CLI command, given without the leading `kvstore`, and returns its result."""
         arguments = [f"--endpoints={self.address}", "--command-timeout=30s", *shlex.split(command)]
-        return CliRunner().invoke(cli, arguments, input=given, prog_name="kvstore")
+        return CliRunner().invoke(cli, arguments, input=stdin, prog_name="kvstore")
 
 
 @contextmanager
 def member_thread(directory: Path, **settings: Any) -> Iterator[MemberThread]:
     """Runs a member for the duration of the block. `settings` are passed to `NodeConfig`."""
     thread = LoopThread()
-    context = world(directory, "a", **settings)
-    made = thread.run(context.__aenter__())
+    context = registry_cluster(directory, "a", **settings)
+    cluster = thread.run(context.__aenter__())
     try:
-        registry = made.registries["a"]
+        registry = cluster.registries["a"]
         api = thread.call(build_api, registry.node, registry.service, LoginConfig(bcrypt_cost=4))
-        limits = thread.call(LimitsService, registry.service, api)
+        limits = thread.call(QuotaService, registry.service, api)
         thread.call(limits.register)
         front = thread.call(transport, api.table)
         (address,) = thread.run(front.listen("127.0.0.1:0"))
         thread.run(front.start())
-        yield MemberThread(thread, made, api, address)
+        yield MemberThread(thread, cluster, api, address)
         thread.run(front.stop(0))
         thread.run(limits.close())
     finally:

@@ -17,11 +17,11 @@ from typing import Final
 import msgpack
 
 from kvstore.store.storage.errors import (
-    CopyStopped,
+    CopyCanceledError,
     StorageError,
-    StoreCorrupt,
-    StoreFailed,
-    StoreFull,
+    StoreCorruptError,
+    StoreFailedError,
+    StoreFullError,
 )
 from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, KEY_BYTES_MAX
@@ -110,8 +110,10 @@ class MemoryReadTxn:
             return iter(())
         return _down(source, start, stop) if reverse else _up(source, start, stop)
 
-    def last_keys(self, table: str, stop: bytes | None, most: int) -> tuple[list[bytes], list[int]]:
-        items = list(islice(self.scan(table, stop=stop, reverse=True), most))
+    def last_keys(
+        self, table: str, stop: bytes | None, max_keys: int
+    ) -> tuple[list[bytes], list[int]]:
+        items = list(islice(self.scan(table, stop=stop, reverse=True), max_keys))
         return [key for key, _ in items], [len(value) for _, value in items]
 
     def count(self, table: str) -> int:
@@ -229,7 +231,7 @@ class MemoryStore:
     """An ordered store without a file (see `store.Store`)."""
 
     def __init__(self, tables: Sequence[TableSpec], *, capacity_bytes: int | None = None) -> None:
-        """A commit that would exceed `capacity_bytes` fails with StoreFull."""
+        """A commit that would exceed `capacity_bytes` fails with StoreFullError."""
         self._specs = {spec.name: spec for spec in tables}
         self._tables = {spec.name: _Table() for spec in tables}
         self._capacity_bytes = capacity_bytes
@@ -237,23 +239,23 @@ class MemoryStore:
         self._closed = False
 
     @classmethod
-    def from_image(cls, tables: Sequence[TableSpec], pieces: Iterable[bytes]) -> MemoryStore:
-        """Loads an image written by `copy_into`. Raises StoreCorrupt if it is invalid."""
+    def from_image(cls, tables: Sequence[TableSpec], chunks: Iterable[bytes]) -> MemoryStore:
+        """Loads an image written by `copy_into`. Raises StoreCorruptError if it is invalid."""
         store = cls(tables)
         txn = store.write()
         unpacker = msgpack.Unpacker(use_list=False)
         size_bytes = read_bytes = 0
         try:
-            for piece in pieces:
-                unpacker.feed(piece)
-                size_bytes += len(piece)
+            for chunk in chunks:
+                unpacker.feed(chunk)
+                size_bytes += len(chunk)
                 for table, records in unpacker:
                     txn.put_many(table, records)
                     read_bytes = unpacker.tell()
         except (ValueError, TypeError, KeyError) as error:
-            raise StoreCorrupt("<image>", "an image chunk", str(error)) from error
+            raise StoreCorruptError("<image>", "an image chunk", str(error)) from error
         if read_bytes != size_bytes:
-            raise StoreCorrupt("<image>", "its end", "the last chunk is truncated")
+            raise StoreCorruptError("<image>", "its end", "the last chunk is truncated")
         txn.commit()
         return store
 
@@ -298,13 +300,13 @@ class MemoryStore:
             for record in txn.scan(name):
                 records.append(record)
                 if len(records) == _IMAGE_RECORDS:
-                    _write_piece(name, records, write, stop)
-            _write_piece(name, records, write, stop)
+                    _write_chunk(name, records, write, stop)
+            _write_chunk(name, records, write, stop)
 
     def image(self, txn: ReadTxn) -> _Image:
-        pieces: list[bytes] = []
-        self.copy_into(txn, pieces.append)
-        return _Image(b"".join(pieces), lambda: self._closed)
+        chunks: list[bytes] = []
+        self.copy_into(txn, chunks.append)
+        return _Image(b"".join(chunks), lambda: self._closed)
 
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
         store_point("store.before_copy", path)
@@ -313,9 +315,9 @@ class MemoryStore:
             with path.open("xb") as file:
                 self.copy_into(txn, file.write, stop=stop)
             store_point("store.after_copy", path)
-        except CopyStopped:
+        except CopyCanceledError:
             path.unlink(missing_ok=True)
-            raise CopyStopped(path) from None
+            raise CopyCanceledError(path) from None
         finally:
             txn.close()
 
@@ -338,7 +340,7 @@ class MemoryStore:
         if self._capacity_bytes is not None:
             size_bytes = sum(table.size_bytes for table in tables.values())
             if size_bytes > max(self._capacity_bytes, self.size_bytes()):
-                raise StoreFull("<memory>", f"{size_bytes} bytes of {self._capacity_bytes}")
+                raise StoreFullError("<memory>", f"{size_bytes} bytes of {self._capacity_bytes}")
         self._tables = tables
 
     def write_ended(self) -> None:
@@ -347,7 +349,7 @@ class MemoryStore:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise StoreFailed("<memory>", "using the store", "it is closed")
+            raise StoreFailedError("<memory>", "using the store", "it is closed")
 
 
 def _up(table: _Table, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
@@ -388,22 +390,22 @@ class _Image:
 
     def read(self) -> bytes:
         if self._closed():
-            raise CopyStopped("<image>")
-        piece, self._left = self._left[:COPY_CHUNK_BYTES], self._left[COPY_CHUNK_BYTES:]
-        return piece
+            raise CopyCanceledError("<image>")
+        chunk, self._left = self._left[:COPY_CHUNK_BYTES], self._left[COPY_CHUNK_BYTES:]
+        return chunk
 
     def close(self) -> None:
         self._closed = lambda: True
 
 
-def _write_piece(
+def _write_chunk(
     table: str,
     records: list[tuple[bytes, bytes]],
     write: Callable[[bytes], object],
     stop: Callable[[], bool],
 ) -> None:
     if stop():
-        raise CopyStopped("<image>")
+        raise CopyCanceledError("<image>")
     store_point("store.copy_piece", "<memory>")
     if records:
         write(msgpack.packb([table, records]))

@@ -2,7 +2,7 @@
 
 A fault is a function that takes the cluster, injects the failure, waits, and reverts it. The
 round's runner restarts members that are still down afterward. Injected faults are counted in
-`Field.fired`, and byte-level ones in `PeerProxy.fired`.
+`FaultCluster.fired`, and byte-level ones in `PeerProxy.fired`.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from itertools import combinations, permutations
 import grpc
 
 from kvstore.errors import STANDS_ASIDE
-from tests.support.battlefield import Field, occupied, until
-from tests.support.proxy import STRANGER, Cut, Rules
+from tests.support.battlefield import FaultCluster, fill_disk, until
+from tests.support.proxy import UNKNOWN_PEER, Cut, Rules
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
 
 __all__ = ("BAD_LINKS", "DISKS", "KILLS", "PARTITIONS", "PAUSES", "Fault")
 
-Fault = Callable[[Field], None]
+Fault = Callable[[FaultCluster], None]
 
 
 # ---- kill -9 ----------------------------------------------------------------------------------
 
 
-def kill(field: Field, victims: Sequence[Server]) -> None:
+def kill(field: FaultCluster, victims: Sequence[Server]) -> None:
     """Kills the members simultaneously and checks their data directories."""
     for server in victims:
         server.signal(signal.SIGKILL)
@@ -40,44 +40,44 @@ def kill(field: Field, victims: Sequence[Server]) -> None:
         field.check_offline(server)
 
 
-def kill_leader(field: Field) -> None:
+def kill_leader(field: FaultCluster) -> None:
     kill(field, [field.leader()])
     field.leader()
 
 
-def kill_follower(field: Field) -> None:
+def kill_follower(field: FaultCluster) -> None:
     kill(field, field.followers()[:1])
-    time.sleep(field.chance.uniform(0.2, 1.5))
+    time.sleep(field.rng.uniform(0.2, 1.5))
 
 
-def kill_majority(field: Field) -> None:
+def kill_majority(field: FaultCluster) -> None:
     """Kills the leader and enough other members to lose quorum."""
     kill(field, field.by_rank()[: field.size // 2 + 1])
-    time.sleep(field.chance.uniform(0.0, 1.0))
+    time.sleep(field.rng.uniform(0.0, 1.0))
 
 
-def kill_all(field: Field) -> None:
+def kill_all(field: FaultCluster) -> None:
     kill(field, field.servers)
 
 
-def restart_storm(field: Field) -> None:
+def restart_storm(field: FaultCluster) -> None:
     """Kills and restarts members faster than the cluster can stabilize."""
     for server in [*field.shuffled(), *field.shuffled()][: field.size + 2]:
         if server.running:
             kill(field, [server])
         server.start(wait=False)
         field.fired["storm restart"] += 1
-        time.sleep(field.chance.uniform(0.05, 0.6))
+        time.sleep(field.rng.uniform(0.05, 0.6))
 
 
-def kill_leader_until_a_snapshot_is_needed(field: Field) -> None:
+def kill_leader_until_a_snapshot_is_needed(field: FaultCluster) -> None:
     """Keeps the leader down until the others have compacted the entries it is missing."""
     leader = field.leader()
     kill(field, [leader])
     wait_for_entries(field, 150)
 
 
-def wait_for_entries(field: Field, count: int) -> None:
+def wait_for_entries(field: FaultCluster, count: int) -> None:
     """Waits until the cluster has applied `count` more entries."""
     with Rpc(field.leader().endpoint) as rpc:
         goal = rpc.status().raftAppliedIndex + count
@@ -98,7 +98,7 @@ KILLS: dict[str, Fault] = {
 
 
 @contextmanager
-def stopped(field: Field, servers: Sequence[Server]) -> Iterator[None]:
+def stopped(field: FaultCluster, servers: Sequence[Server]) -> Iterator[None]:
     """Suspends the members during the block. Incoming data queues in their sockets."""
     try:
         for server in servers:
@@ -110,29 +110,29 @@ def stopped(field: Field, servers: Sequence[Server]) -> Iterator[None]:
             server.signal(signal.SIGCONT)
 
 
-def pause_leader(field: Field) -> None:
+def pause_leader(field: FaultCluster) -> None:
     """Suspends the leader until a new one is elected. Its pending reads complete on resume."""
     leader = field.leader()
     with stopped(field, [leader]):
         until(lambda: field.leader() is not leader, "no other leader", 20)
-        time.sleep(field.chance.uniform(0.2, 2.0))
+        time.sleep(field.rng.uniform(0.2, 2.0))
 
 
-def pause_leader_shortly(field: Field) -> None:
+def pause_leader_briefly(field: FaultCluster) -> None:
     """Suspends the leader for about an election timeout, so it may or may not keep leadership."""
     for _ in range(3):
         with stopped(field, [field.leader()]):
-            time.sleep(field.chance.uniform(0.5, 2.2))
-        time.sleep(field.chance.uniform(0.0, 0.5))
+            time.sleep(field.rng.uniform(0.5, 2.2))
+        time.sleep(field.rng.uniform(0.0, 0.5))
 
 
-def pause_follower(field: Field) -> None:
+def pause_follower(field: FaultCluster) -> None:
     with undisturbed(field), stopped(field, field.followers()[:1]):
-        time.sleep(field.chance.uniform(1.0, 10.0))
+        time.sleep(field.rng.uniform(1.0, 10.0))
 
 
 @contextmanager
-def undisturbed(field: Field) -> Iterator[None]:
+def undisturbed(field: FaultCluster) -> Iterator[None]:
     """Asserts that the leader and term do not change during the block."""
     with Rpc(field.leader().endpoint) as rpc:
         before = rpc.status()
@@ -141,19 +141,19 @@ def undisturbed(field: Field) -> Iterator[None]:
     assert (after.leader, after.raftTerm) == (before.leader, before.raftTerm)
 
 
-def pause_majority(field: Field) -> None:
+def pause_majority(field: FaultCluster) -> None:
     with stopped(field, field.by_rank()[: field.size // 2 + 1]):
-        time.sleep(field.chance.uniform(1.0, 4.0))
+        time.sleep(field.rng.uniform(1.0, 4.0))
 
 
-def pause_all(field: Field) -> None:
+def pause_all(field: FaultCluster) -> None:
     with stopped(field, field.servers):
-        time.sleep(field.chance.uniform(1.5, 5.0))
+        time.sleep(field.rng.uniform(1.5, 5.0))
 
 
 PAUSES: dict[str, Fault] = {
     "pause leader": pause_leader,
-    "pause leader briefly, repeatedly": pause_leader_shortly,
+    "pause leader briefly, repeatedly": pause_leader_briefly,
     "pause majority": pause_majority,
     "pause follower": pause_follower,
     "pause all": pause_all,
@@ -163,103 +163,105 @@ PAUSES: dict[str, Fault] = {
 # ---- partitions -------------------------------------------------------------------------------
 
 
-def cut(field: Field, source: str, target: str, how: Cut) -> None:
+def block_link(field: FaultCluster, source: str, target: str, how: Cut) -> None:
     """Blocks the connections that `source` opens to `target`."""
     field.proxy.set(source, target, Rules(cut=how))
     field.fired["link cut"] += 1
 
 
-def cut_between(field: Field, some: Sequence[Server], others: Sequence[Server], how: Cut) -> None:
+def partition(
+    field: FaultCluster, some: Sequence[Server], others: Sequence[Server], how: Cut
+) -> None:
     """Blocks both directions between every member of `some` and every member of `others`."""
     for one in some:
         for other in others:
-            cut(field, one.name, other.name, how)
-            cut(field, other.name, one.name, how)
+            block_link(field, one.name, other.name, how)
+            block_link(field, other.name, one.name, how)
 
 
-def halves(field: Field, minority: Sequence[Server], how: Cut) -> None:
+def halves(field: FaultCluster, minority: Sequence[Server], how: Cut) -> None:
     rest = [server for server in field.servers if server not in minority]
-    with field.proxy.hurting():
-        cut_between(field, minority, rest, how)
+    with field.proxy.injecting_faults():
+        partition(field, minority, rest, how)
         field.fired["partition"] += 1
-        stay(field)
+        hold_fault(field)
 
 
-def stay(field: Field) -> None:
+def hold_fault(field: FaultCluster) -> None:
     """Waits long enough for an isolated leader to step down and a new one to be elected."""
-    time.sleep(field.chance.uniform(2.5, 5.0))
+    time.sleep(field.rng.uniform(2.5, 5.0))
 
 
-def minority_with_leader(field: Field) -> None:
+def minority_with_leader(field: FaultCluster) -> None:
     """Drops traffic silently, so that each side at first considers the other merely slow."""
     count = max(1, (field.size - 1) // 2)
     halves(field, field.by_rank()[:count], Cut.SWALLOW)
 
 
-def minority_without_leader(field: Field) -> None:
+def minority_without_leader(field: FaultCluster) -> None:
     halves(field, field.followers()[: max(1, (field.size - 1) // 2)], Cut.REFUSE)
 
 
-def late_messages(field: Field) -> None:
+def late_messages(field: FaultCluster) -> None:
     """Isolates the leader and delivers the held messages when the partition heals."""
     halves(field, [field.leader()], Cut.HOLD)
 
 
-def mute_leader(field: Field) -> None:
+def mute_leader(field: FaultCluster) -> None:
     """Drops the leader's outgoing messages; it still receives those of the others."""
     leader = field.leader()
-    with field.proxy.hurting():
+    with field.proxy.injecting_faults():
         for other in field.servers:
             if other is not leader:
-                cut(field, leader.name, other.name, Cut.SWALLOW)
+                block_link(field, leader.name, other.name, Cut.SWALLOW)
         field.fired["one-way partition"] += 1
-        stay(field)
+        hold_fault(field)
 
 
-def deaf_leader(field: Field) -> None:
+def deaf_leader(field: FaultCluster) -> None:
     """Drops the leader's incoming messages, so that it receives no acknowledgments."""
     leader = field.leader()
-    with field.proxy.hurting():
+    with field.proxy.injecting_faults():
         for other in field.servers:
             if other is not leader:
-                cut(field, other.name, leader.name, Cut.SWALLOW)
-        cut(field, STRANGER, leader.name, Cut.SWALLOW)
+                block_link(field, other.name, leader.name, Cut.SWALLOW)
+        block_link(field, UNKNOWN_PEER, leader.name, Cut.SWALLOW)
         field.fired["one-way partition"] += 1
-        stay(field)
+        hold_fault(field)
 
 
-def deaf_follower(field: Field) -> None:
+def deaf_follower(field: FaultCluster) -> None:
     """Holds a follower's incoming messages. Its vote requests must not depose the leader."""
     follower = field.followers()[0]
-    with undisturbed(field), field.proxy.hurting():
+    with undisturbed(field), field.proxy.injecting_faults():
         for other in field.servers:
             if other is not follower:
-                cut(field, other.name, follower.name, Cut.HOLD)
+                block_link(field, other.name, follower.name, Cut.HOLD)
         field.fired["one-way partition"] += 1
-        stay(field)
+        hold_fault(field)
 
 
-def bridge(field: Field) -> None:
+def bridge(field: FaultCluster) -> None:
     """Splits the cluster into two halves that only one follower can both reach."""
     leader, _, *rest = field.by_rank()
     rest.append(leader)
     half = len(rest) // 2
-    with field.proxy.hurting():
-        cut_between(field, rest[:half], rest[half:], Cut.SWALLOW)
+    with field.proxy.injecting_faults():
+        partition(field, rest[:half], rest[half:], Cut.SWALLOW)
         field.fired["partition"] += 1
-        stay(field)
+        hold_fault(field)
 
 
-def ring(field: Field) -> None:
+def ring(field: FaultCluster) -> None:
     """Lets each member reach only its two neighbors. Three members form a chain instead."""
     circle = field.shuffled()
-    with field.proxy.hurting():
+    with field.proxy.injecting_faults():
         for one, other in combinations(range(field.size), 2):
             closes_it = field.size > 3 and other - one == field.size - 1
             if other - one > 1 and not closes_it:
-                cut_between(field, [circle[one]], [circle[other]], Cut.SWALLOW)
+                partition(field, [circle[one]], [circle[other]], Cut.SWALLOW)
         field.fired["partition"] += 1
-        stay(field)
+        hold_fault(field)
 
 
 PARTITIONS: dict[str, Fault] = {
@@ -280,13 +282,13 @@ PARTITIONS: dict[str, Fault] = {
 def on_every_link(rules: Rules) -> Fault:
     """Returns a fault that applies `rules` to every link in both directions."""
 
-    def fault(field: Field) -> None:
+    def fault(field: FaultCluster) -> None:
         names = [server.name for server in field.servers]
-        with field.proxy.hurting():
+        with field.proxy.injecting_faults():
             for source, target in permutations(names, 2):
                 field.proxy.set(source, target, rules, rules)
             field.fired["bad links"] += 1
-            stay(field)
+            hold_fault(field)
 
     return fault
 
@@ -303,13 +305,13 @@ BAD_LINKS: dict[str, Fault] = {
 # ---- a full disk ------------------------------------------------------------------------------
 
 
-def full_disk(field: Field) -> None:
+def full_disk(field: FaultCluster) -> None:
     """Fills the small dedicated disk of one member.
 
     The member stops serving or exits while the others continue. It recovers once space is freed.
     """
     victim = next(server for server in field.servers if server.data_dir.is_mount())
-    ballast = occupied(victim.data_dir)
+    ballast = fill_disk(victim.data_dir)
     field.fired["disk full"] += 1
 
     def noticed() -> bool:
@@ -321,7 +323,7 @@ def full_disk(field: Field) -> None:
         return False
 
     until(noticed, "the full disk was not detected", 30)
-    time.sleep(field.chance.uniform(0.5, 2.0))
+    time.sleep(field.rng.uniform(0.5, 2.0))
     ballast.unlink()
     field.start_all()
     field.leader()

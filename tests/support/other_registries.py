@@ -20,17 +20,17 @@ __all__ = ("FakeConsul", "FakeEureka")
 
 
 class _Fake:
-    """Base class of the fakes. While `away` is set, every request fails."""
+    """Base class of the fakes. While `unavailable` is set, every request fails."""
 
     def __init__(self) -> None:
         self.url = ""
-        self.away = False
-        self.asked: list[str] = []
+        self.unavailable = False
+        self.requests: list[str] = []
         """Requested paths, with query strings."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
-        app = web.Application(middlewares=[self._noted])
+        app = web.Application(middlewares=[self._record_request])
         self._route(app.router)
         runner = web.AppRunner(app, shutdown_timeout=0.1)
         await runner.setup()
@@ -44,14 +44,14 @@ class _Fake:
             await runner.cleanup()
 
     @web.middleware
-    async def _noted(self, request: web.Request, handler: Any) -> web.StreamResponse:
-        self.asked.append(request.path_qs)
-        if self.away:
+    async def _record_request(self, request: web.Request, handler: Any) -> web.StreamResponse:
+        self.requests.append(request.path_qs)
+        if self.unavailable:
             return web.Response(status=500, text="No cluster leader")
-        refused = self._refused(request)
-        return refused if refused is not None else await handler(request)
+        rejection = self._rejection(request)
+        return rejection if rejection is not None else await handler(request)
 
-    def _refused(self, request: web.Request) -> web.Response | None:
+    def _rejection(self, request: web.Request) -> web.Response | None:
         return None
 
     def _route(self, router: web.UrlDispatcher) -> None:
@@ -69,10 +69,10 @@ class FakeConsul(_Fake):
         self.pairs: dict[str, tuple[bytes, int]] = {}
         """Value and flags by key."""
         self._indexes = {"catalog": 10, "checks": 10}
-        self._news = asyncio.Condition()
+        self._change_condition = asyncio.Condition()
 
     async def register(
-        self, id_: str, name: str, *, node: str = "10.0.0.1", status: str = "passing", **told: Any
+        self, id_: str, name: str, *, node: str = "10.0.0.1", status: str = "passing", **fields: Any
     ) -> None:
         """Registers a service with one check on a node."""
         service = {
@@ -84,7 +84,7 @@ class FakeConsul(_Fake):
             "Address": "",
             "Weights": {"Passing": 1, "Warning": 1},
             "EnableTagOverride": False,
-            **told,
+            **fields,
         }
         agent = {"CheckID": "serfHealth", "Status": "passing", "ServiceID": "", "ServiceName": ""}
         check = {"CheckID": f"service:{id_}", "Status": status, "ServiceID": id_}
@@ -105,14 +105,14 @@ class FakeConsul(_Fake):
         await self._changed("checks")
 
     async def _changed(self, *what: str) -> None:
-        async with self._news:
+        async with self._change_condition:
             for each in what:
                 self._indexes[each] += 1
-            self._news.notify_all()
+            self._change_condition.notify_all()
 
-    def _refused(self, request: web.Request) -> web.Response | None:
-        given = request.headers.get("X-Consul-Token", "")
-        if given and self.token and given != self.token:
+    def _rejection(self, request: web.Request) -> web.Response | None:
+        credentials = request.headers.get("X-Consul-Token", "")
+        if credentials and self.token and credentials != self.token:
             return web.Response(status=403, text="ACL not found")
         return None
 
@@ -125,40 +125,40 @@ class FakeConsul(_Fake):
     def _may_read(self, request: web.Request) -> bool:
         return request.headers.get("X-Consul-Token", "") == self.token
 
-    def _answer(self, request: web.Request, told: Any, index: int) -> web.Response:
+    def _respond(self, request: web.Request, body: Any, index: int) -> web.Response:
         headers = {"X-Consul-Index": str(index)}
         if not self._may_read(request):
             headers["X-Consul-Results-Filtered-By-ACLs"] = "true"
-            told = type(told)()
-        return web.json_response(told, headers=headers)
+            body = type(body)()
+        return web.json_response(body, headers=headers)
 
     async def _wait(self, request: web.Request, what: str) -> int:
         known = int(request.query.get("index", 0))
-        async with self._news:
+        async with self._change_condition:
             if known:
-                await self._news.wait_for(lambda: self._indexes[what] > known)
+                await self._change_condition.wait_for(lambda: self._indexes[what] > known)
             return self._indexes[what]
 
     async def _services(self, request: web.Request) -> web.Response:
         index = await self._wait(request, "catalog")
         names = {each["Service"]["Service"]: [] for each in self.entries.values()}
-        return self._answer(request, {"consul": [], **names}, index)
+        return self._respond(request, {"consul": [], **names}, index)
 
     async def _checks(self, request: web.Request) -> web.Response:
         index = await self._wait(request, "checks")
         checks = [check for each in self.entries.values() for check in each["Checks"]]
-        return self._answer(request, checks, index)
+        return self._respond(request, checks, index)
 
     async def _service(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         found = [each for each in self.entries.values() if each["Service"]["Service"] == name]
-        return self._answer(request, found, self._indexes["checks"])
+        return self._respond(request, found, self._indexes["checks"])
 
     async def _keys(self, request: web.Request) -> web.Response:
         assert "recurse" in request.query
         if not self.pairs:
             return web.Response(status=404, headers={"X-Consul-Index": "1"})
-        told = [
+        body = [
             {
                 "LockIndex": 0,
                 "Key": key,
@@ -169,7 +169,7 @@ class FakeConsul(_Fake):
             }
             for key, (value, flags) in sorted(self.pairs.items())
         ]
-        return self._answer(request, told, 5)
+        return self._respond(request, body, 5)
 
 
 class FakeEureka(_Fake):
@@ -207,14 +207,14 @@ class FakeEureka(_Fake):
     def remove(self, id_: str) -> None:
         self.deltas[id_] = {**self.records.pop(id_), "actionType": "DELETED"}
 
-    def forget(self) -> None:
+    def restart(self) -> None:
         """Simulates a restart."""
         self.records.clear()
         self.deltas.clear()
 
-    def _refused(self, request: web.Request) -> web.Response | None:
-        given = request.headers.get("Authorization", "").removeprefix("Basic ")
-        if base64.b64decode(given).decode() != self.user:
+    def _rejection(self, request: web.Request) -> web.Response | None:
+        credentials = request.headers.get("Authorization", "").removeprefix("Basic ")
+        if base64.b64decode(credentials).decode() != self.user:
             return web.Response(status=401)
         return None
 
@@ -223,21 +223,21 @@ class FakeEureka(_Fake):
         router.add_get("/eureka/apps/delta", self._delta)
 
     async def _apps(self, request: web.Request) -> web.Response:
-        return self._answer(self.records)
+        return self._respond(self.records)
 
     async def _delta(self, request: web.Request) -> web.Response:
-        return self._answer(self.deltas)
+        return self._respond(self.deltas)
 
-    def _answer(self, records: dict[str, dict[str, Any]]) -> web.Response:
+    def _respond(self, records: dict[str, dict[str, Any]]) -> web.Response:
         apps: dict[str, list[Any]] = {}
         for record in records.values():
             apps.setdefault(record["app"], []).append(record)
         counts = Counter(record["status"] for record in self.records.values())
-        told = {
+        body = {
             "versions__delta": "1",
             "apps__hashcode": "".join(f"{name}_{count}_" for name, count in sorted(counts.items())),
             "application": [{"name": name, "instance": each} for name, each in apps.items()],
         }
         return web.Response(
-            text=json.dumps({"applications": told}), content_type="application/json"
+            text=json.dumps({"applications": body}), content_type="application/json"
         )

@@ -15,15 +15,15 @@ from pathlib import Path
 
 from tests.support.quiet import within_s
 
-__all__ = ("Command", "Page", "Pairs", "plain")
+__all__ = ("Command", "Page", "OutputMatcher", "normalize")
 
-_GOES_ON = re.compile(
+_LONG_RUNNING = re.compile(
     r"kvstore (?:local|(?:agent|gateway) run|(?:service )?watch|service top)\b|--heartbeat\b|&$"
 )
 _TWO_TERMINALS = re.compile(r"^\$ .*? {2,}(?=\$ )")
 _IN_TABLE = re.compile(r"^\| `(kvstore [^`]+)` \|")
 _HERE_DOCUMENT = re.compile(r"<<'(\w+)'")
-_CHANGING = re.compile(
+_VARIABLE = re.compile(
     r"""
     (?P<TIME>\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z)
   | (?P<REVISION>(?<=revision\ )\d+ | (?<=\dZ\ \ )\d+(?=\ ))
@@ -34,32 +34,32 @@ _CHANGING = re.compile(
     """,
     re.VERBOSE,
 )
-_BOUND = ("TIME", "REVISION", "ID")
+_CONSISTENT_KINDS = ("TIME", "REVISION", "ID")
 """Kinds of values that must be consistent across a page."""
 
 
 @dataclass(frozen=True)
 class Command:
-    """A documented command. `said` is its expected output, or None if the page shows none."""
+    """A documented command. `output` is its expected output, or None if the page shows none."""
 
     page: str
     line: int
-    typed: str
-    said: tuple[str, ...] | None = None
+    text: str
+    output: tuple[str, ...] | None = None
 
     @property
-    def goes_on(self) -> bool:
+    def is_long_running(self) -> bool:
         """Whether the command runs until it is interrupted."""
-        return _GOES_ON.search(re.sub(r"\s+# .*", "", self.typed)) is not None
+        return _LONG_RUNNING.search(re.sub(r"\s+# .*", "", self.text)) is not None
 
-    def begins(self, words: str) -> bool:
+    def starts_with(self, words: str) -> bool:
         """Returns whether the command has this prefix. An empty prefix matches output without a
         command."""
-        return self.typed.startswith(words) if words else not self.typed
+        return self.text.startswith(words) if words else not self.text
 
     @property
-    def place(self) -> str:
-        return f"{self.page}:{self.line}: `{self.typed or '…'}`"
+    def location(self) -> str:
+        return f"{self.page}:{self.line}: `{self.text or '…'}`"
 
 
 class Page:
@@ -71,30 +71,30 @@ class Page:
     def __init__(self, path: Path) -> None:
         self.name = path.name
         self.text = path.read_text(encoding="utf-8")
-        self._left = list(_commands(self.name, self.text.split("\n")))
+        self._remaining = list(_commands(self.name, self.text.split("\n")))
 
     def take(self, beginning: str) -> Command:
         """Removes and returns the first command with this prefix."""
-        for command in self._left:
-            if command.begins(beginning):
-                self._left.remove(command)
+        for command in self._remaining:
+            if command.starts_with(beginning):
+                self._remaining.remove(command)
                 return command
         raise AssertionError(f"{self.name} has no remaining command `{beginning}`")
 
     def before(self, beginning: str) -> list[Command]:
         """Removes and returns all commands before the first one with this prefix."""
-        ends = [n for n, each in enumerate(self._left) if each.begins(beginning)]
+        ends = [n for n, each in enumerate(self._remaining) if each.starts_with(beginning)]
         assert ends, f"{self.name} has no remaining command `{beginning}`"
-        taken, self._left = self._left[: ends[0]], self._left[ends[0] :]
+        taken, self._remaining = self._remaining[: ends[0]], self._remaining[ends[0] :]
         return taken
 
-    def command(self, typed: str, words: str) -> Command:
+    def command(self, text: str, words: str) -> Command:
         """Returns a command that the page mentions inline as `words`."""
-        return Command(self.name, self.text[: self.text.index(words)].count("\n") + 1, typed)
+        return Command(self.name, self.text[: self.text.index(words)].count("\n") + 1, text)
 
     def rest(self) -> list[Command]:
         """Removes and returns all remaining commands."""
-        taken, self._left = self._left, []
+        taken, self._remaining = self._remaining, []
         return taken
 
 
@@ -135,17 +135,17 @@ def _console(page: str, numbered: Sequence[tuple[int, str]]) -> Iterator[Command
 
 def _one_terminal(page: str, numbered: Iterable[tuple[int, str]]) -> Iterator[Command]:
     """Parses one terminal. Output before the first `$` belongs to an empty command."""
-    typed, begin, said = "", 0, list[str]()
+    typed, begin, output = "", 0, list[str]()
     for number, line in numbered:
         if line.startswith("$ "):
             if begin:
-                yield Command(page, begin, typed, tuple(said))
-            typed, begin, said = line[2:].rstrip(), number, []
+                yield Command(page, begin, typed, tuple(output))
+            typed, begin, output = line[2:].rstrip(), number, []
         elif line.strip():
             begin = begin or number
-            said.append(line.rstrip())
+            output.append(line.rstrip())
     if begin:
-        yield Command(page, begin, typed, tuple(said))
+        yield Command(page, begin, typed, tuple(output))
 
 
 def _indented(page: str, first: int, lines: Sequence[str]) -> Iterator[Command]:
@@ -162,12 +162,12 @@ def _indented(page: str, first: int, lines: Sequence[str]) -> Iterator[Command]:
             yield Command(page, first + begin, typed)
 
 
-def plain(line: str) -> str:
+def normalize(line: str) -> str:
     """Replaces the variable parts of a line with placeholders."""
-    return re.sub(r" {2,}", "  ", _CHANGING.sub(lambda found: found.lastgroup or "", line)).rstrip()
+    return re.sub(r" {2,}", "  ", _VARIABLE.sub(lambda found: found.lastgroup or "", line)).rstrip()
 
 
-class Pairs:
+class OutputMatcher:
     """Compares documented and actual output, mapping each documented value to one actual value."""
 
     def __init__(self) -> None:
@@ -175,10 +175,10 @@ class Pairs:
 
     def differences(self, shown: Sequence[str], printed: Sequence[str]) -> str:
         """Returns a description of the differences, or an empty string if there are none."""
-        wanted, found = [plain(each) for each in shown], [plain(each) for each in printed]
-        if wanted != found:
-            return "\n".join(difflib.unified_diff(wanted, found, "shown", "printed", lineterm=""))
-        there, here = ([*_bound(lines)] for lines in (shown, printed))
+        expected, found = [normalize(each) for each in shown], [normalize(each) for each in printed]
+        if expected != found:
+            return "\n".join(difflib.unified_diff(expected, found, "shown", "printed", lineterm=""))
+        there, here = ([*_consistent_values(lines)] for lines in (shown, printed))
         return "\n".join(
             f"{key[0]} {key[1]} is {before} elsewhere and {value} here"
             for key, (kind, value) in zip(there, here, strict=True)
@@ -186,10 +186,10 @@ class Pairs:
         )
 
 
-def _bound(lines: Iterable[str]) -> Iterator[tuple[str, str]]:
+def _consistent_values(lines: Iterable[str]) -> Iterator[tuple[str, str]]:
     for line in lines:
-        for found in _CHANGING.finditer(line):
-            if found.lastgroup in _BOUND:
+        for found in _VARIABLE.finditer(line):
+            if found.lastgroup in _CONSISTENT_KINDS:
                 yield found.lastgroup, found[0]
 
 

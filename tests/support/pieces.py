@@ -29,7 +29,7 @@ its campaign from ever running again."""
 class Progress:
     """The progress of a campaign."""
 
-    wanted: frozenset[str] = frozenset()
+    planned: frozenset[str] = frozenset()
     """All tests of the campaign."""
     ended: dict[str, dict[str, Any]] = field(default_factory=dict)
     """Results of the finished tests: `outcome`, `seconds`, `commit` and `at`."""
@@ -37,7 +37,7 @@ class Progress:
     @classmethod
     def read(cls, path: Path) -> Progress:
         """Reads a progress file, ignoring a truncated last line."""
-        wanted: frozenset[str] = frozenset()
+        planned: frozenset[str] = frozenset()
         ended: dict[str, dict[str, Any]] = {}
         lines = path.read_text().splitlines(keepends=True) if path.exists() else []
         for line in lines:
@@ -45,10 +45,10 @@ class Progress:
                 break
             match json.loads(line):
                 case {"wanted": names}:
-                    wanted = frozenset(names)
+                    planned = frozenset(names)
                 case {"test": name, "at": at, **rest} if at > time.time() - _PASSED_FOR_S:
                     ended[name] = {"at": at, **rest}
-        return cls(wanted, {name: ended[name] for name in sorted(wanted & ended.keys())})
+        return cls(planned, {name: ended[name] for name in sorted(planned & ended.keys())})
 
     def named(self, outcome: str) -> list[str]:
         """Returns the tests with the given outcome."""
@@ -57,21 +57,21 @@ class Progress:
     @property
     def left(self) -> list[str]:
         """The tests that have not run yet or have failed."""
-        return sorted(self.wanted - self.ended.keys()) + self.named("failed")
+        return sorted(self.planned - self.ended.keys()) + self.named("failed")
 
     @property
     def whole(self) -> bool:
         """Whether every test has passed or was skipped because a tool is missing."""
-        return bool(self.wanted) and not self.left
+        return bool(self.planned) and not self.left
 
     def __str__(self) -> str:
-        if not self.wanted:
+        if not self.planned:
             return "left out"
         if self.whole:
             return "whole"
         if failed := self.named("failed"):
             return f"FAILED: {', '.join(failed)}"
-        return f"cut short behind {len(self.ended)} of {len(self.wanted)}"
+        return f"cut short behind {len(self.ended)} of {len(self.planned)}"
 
     @property
     def minutes(self) -> float:
@@ -86,13 +86,13 @@ class Progress:
 
 
 def note(path: Path, **what: Any) -> None:
-    """Appends a record: either the test list (`wanted`) or the result of one `test`."""
+    """Appends a record: either the test list (`planned`) or the result of one `test`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("ab", buffering=0) as file:  # single write: the file is shared
         file.write(json.dumps(what).encode() + b"\n")
 
 
-class _Pieces:
+class _ProgressPlugin:
     """Writes the progress file and skips the tests that it lists as passed."""
 
     def __init__(self, path: Path, options: Any) -> None:
@@ -108,7 +108,7 @@ class _Pieces:
         self, config: pytest.Config, items: list[pytest.Item]
     ) -> None:
         """Keeps only the remaining tests. Runs after selection by marker."""
-        note(self._path, wanted=[item.nodeid for item in items])
+        note(self._path, planned=[item.nodeid for item in items])
         left = set(Progress.read(self._path).left)
         config.hook.pytest_deselected(items=[each for each in items if each.nodeid not in left])
         items[:] = [each for each in items if each.nodeid in left]
@@ -165,4 +165,4 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Registers the plugin if a progress file is given."""
     if path := config.option.progress:
-        config.pluginmanager.register(_Pieces(path, config.option))
+        config.pluginmanager.register(_ProgressPlugin(path, config.option))

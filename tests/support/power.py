@@ -8,7 +8,14 @@ from pathlib import Path
 import google_crc32c
 import msgpack
 
-__all__ = ("another_boot", "log_end", "newest_segment", "scramble_store", "store_path", "tear_log")
+__all__ = (
+    "simulate_reboot",
+    "log_end",
+    "newest_segment",
+    "scramble_store",
+    "store_path",
+    "tear_log",
+)
 
 _PAGE_BYTES = 4096
 _SECTOR_BYTES = 512
@@ -18,7 +25,7 @@ def store_path(data_dir: Path) -> Path:
     return data_dir / "member" / "db" / "store.mdb"
 
 
-def another_boot(data_dir: Path) -> None:
+def simulate_reboot(data_dir: Path) -> None:
     """Simulates a host reboot by writing a different boot ID into the store's marker file."""
     mark = data_dir / "member" / "db" / "store.mark"
     state, boot = msgpack.unpackb(mark.read_bytes()[4:])
@@ -29,11 +36,11 @@ def another_boot(data_dir: Path) -> None:
 
 def scramble_store(data_dir: Path, seed: int = 5) -> None:
     """Overwrites random pages, as a power loss can do to a file that was not synced."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     data = bytearray(store_path(data_dir).read_bytes())
     pages = range(0, len(data) - _PAGE_BYTES, _PAGE_BYTES)
-    for at in chance.sample(pages, max(1, len(pages) // 3)):
-        other = chance.choice(pages)
+    for at in rng.sample(pages, max(1, len(pages) // 3)):
+        other = rng.choice(pages)
         data[at : at + _PAGE_BYTES] = data[other : other + _PAGE_BYTES]
     store_path(data_dir).write_bytes(data)
 

@@ -28,13 +28,13 @@ from tests.support import preloader
 __all__ = ("fresh", "install", "install_copying", "shell_command")
 
 _COMMAND = [sys.executable, "-m", preloader.COMMAND]
-_INTERPRETERS_OWN = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC")
+_STARTUP_VARIABLES = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC")
 """Prefixes of variables that Python reads at startup. Changing one requires a new interpreter."""
 
 _Popen = subprocess.Popen
 _arguments = inspect.signature(_Popen._execute_child)  # type: ignore[attr-defined]
-_turn = threading.Lock()
-_wanted = True
+_lock = threading.Lock()
+_enabled = True
 
 
 class _Preloader:
@@ -54,11 +54,11 @@ class _Preloader:
             )
         atexit.register(self._end)
 
-    def suits(self, variables: Mapping[str, str]) -> bool:
+    def is_compatible(self, variables: Mapping[str, str]) -> bool:
         """Returns whether the startup variables match the preloader's."""
         return _read_at_start(variables) == self.variables
 
-    def ask(self, request: dict[str, Any], streams: list[int]) -> int:
+    def spawn(self, request: dict[str, Any], streams: list[int]) -> int:
         """Starts the command as a child of this process and returns its PID."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(self.path)
@@ -74,17 +74,17 @@ class _Preloader:
         self._process.wait()
 
 
-class _Itself:
+class _SelfForker:
     """Forks the current process. Used when a preloaded command starts other commands."""
 
-    def suits(self, _: Mapping[str, str]) -> bool:
+    def is_compatible(self, _: Mapping[str, str]) -> bool:
         return True
 
-    def ask(self, request: dict[str, Any], streams: list[int]) -> int:
+    def spawn(self, request: dict[str, Any], streams: list[int]) -> int:
         return os.fork() or preloader.become(request, streams)
 
 
-_preloader: _Preloader | _Itself | None = None
+_preloader: _Preloader | _SelfForker | None = None
 
 
 class _Preloaded(_Popen):  # type: ignore[type-arg]
@@ -92,7 +92,7 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
 
     def _execute_child(self, *arguments: Any) -> None:
         call = _arguments.bind(self, *arguments).arguments
-        if not _suits(call):
+        if not _can_preload(call):
             super()._execute_child(*arguments)  # type: ignore[misc]
             return
         streams = [
@@ -107,7 +107,7 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
             "adopt": True,
         }
         try:
-            self.pid = _started().ask(request, streams)
+            self.pid = _started().spawn(request, streams)
             self._child_created = True
         finally:
             ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
@@ -122,19 +122,19 @@ def install() -> None:
 def install_copying() -> None:
     """Makes this preloaded command fork itself to start further commands."""
     global _preloader
-    _preloader = _Itself()
+    _preloader = _SelfForker()
     install()
 
 
 @contextmanager
 def fresh() -> Iterator[None]:
     """Starts commands in new interpreters for the duration of the block."""
-    global _wanted
-    _wanted, before = False, _wanted
+    global _enabled
+    _enabled, before = False, _enabled
     try:
         yield
     finally:
-        _wanted = before
+        _enabled = before
 
 
 def shell_command() -> str:
@@ -150,22 +150,22 @@ def shell_command() -> str:
     return shlex.join(words)
 
 
-def _started() -> _Preloader | _Itself:
+def _started() -> _Preloader | _SelfForker:
     global _preloader
-    with _turn:
+    with _lock:
         if _preloader is None:
             _preloader = _Preloader()
         return _preloader
 
 
 def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
-    return {name: text for name, text in variables.items() if name.startswith(_INTERPRETERS_OWN)}
+    return {name: text for name, text in variables.items() if name.startswith(_STARTUP_VARIABLES)}
 
 
-def _suits(call: Mapping[str, Any]) -> bool:
+def _can_preload(call: Mapping[str, Any]) -> bool:
     """Returns whether this is a `kvstore` command with no options that need a new process."""
     args = call["args"]
-    if not _wanted or not isinstance(args, list | tuple) or list(args[:3]) != _COMMAND:
+    if not _enabled or not isinstance(args, list | tuple) or list(args[:3]) != _COMMAND:
         return False
     if not preloader.SUPPORTED:
         return False
@@ -176,4 +176,4 @@ def _suits(call: Mapping[str, Any]) -> bool:
     ):
         return False
     variables = os.environ if call["env"] is None else call["env"]
-    return _started().suits(variables)
+    return _started().is_compatible(variables)

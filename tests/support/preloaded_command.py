@@ -18,8 +18,8 @@ message = (
     f'"directory":{quoted(os.getcwd())},"session":false,"adopt":false}}\n'
 ).encode()
 streams = b"".join(number.to_bytes(4, sys.byteorder) for number in (0, 1, 2))
-rights = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, streams)]
-sent = connection.sendmsg([message], rights)
+ancillary = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, streams)]
+sent = connection.sendmsg([message], ancillary)
 if sent < len(message):  # after a full send, the preloader may have closed
     connection.sendall(message[sent:])
 pid, *rest = connection.recv(20).split()

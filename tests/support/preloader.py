@@ -122,7 +122,7 @@ def fork_a_sibling() -> int:
     return pid
 
 
-def take(connection: socket.socket) -> int | None:
+def handle_request(connection: socket.socket) -> int | None:
     """Starts the requested command and replies with its PID.
 
     Returns the PID if the client cannot adopt the process and waits for its exit code instead.
@@ -144,7 +144,7 @@ def take(connection: socket.socket) -> int | None:
     return None if request["adopt"] else pid
 
 
-def tell(connection: socket.socket, pid: int) -> None:
+def send_exit_code(connection: socket.socket, pid: int) -> None:
     """Sends the command's exit code to the waiting client."""
     _, status = os.waitpid(pid, 0)
     with connection, suppress(ConnectionError):
@@ -168,7 +168,7 @@ def main() -> None:
             if connection in ready or ended in ready:
                 del waiting[ended]
                 os.close(ended)
-                tell(connection, pid)
+                send_exit_code(connection, pid)
         if 0 in ready:
             shutil.rmtree(os.path.dirname(calls.getsockname()), ignore_errors=True)
             for _, pid in waiting.values():
@@ -178,7 +178,7 @@ def main() -> None:
             connection, _ = calls.accept()
             pid_to_wait_for = None
             with suppress(ConnectionError):
-                pid_to_wait_for = take(connection)
+                pid_to_wait_for = handle_request(connection)
             if pid_to_wait_for is None:
                 connection.close()
             else:

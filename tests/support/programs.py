@@ -16,7 +16,7 @@ from kvstore.client.recipes.steps import (
     Bounded,
     Grant,
     Limits,
-    Program,
+    RecipeGenerator,
     Revoke,
     WaitChange,
     WaitDeleted,
@@ -84,14 +84,14 @@ class Store:
             "TxnRequest": CommandKind.TXN,
         }.get(type(request).__name__)
         if isinstance(request, pb.RangeRequest):
-            answer = _answer(lambda done: self._node.range(request, done))
+            result = _call_sync(lambda done: self._node.range(request, done))
         elif kind is CommandKind.TXN and call.effect.value == "read":
-            answer = _answer(lambda done: self._node.read_txn(request, False, done))
+            result = _call_sync(lambda done: self._node.read_txn(request, False, done))
         else:
             assert kind is not None, request
-            answer = self._write(kind, request)
-        header = self._node.header(answer.revision)
-        return call.convert(call.method.response.FromString(header + answer.body))
+            result = self._write(kind, request)
+        header = self._node.header(result.revision)
+        return call.convert(call.method.response.FromString(header + result.body))
 
     def happened(self, wait: WaitDeleted | WaitChange) -> bool:
         """Returns whether a watch would have completed the wait."""
@@ -109,16 +109,16 @@ class Store:
         return False
 
     def _write(self, kind: CommandKind, request: Any) -> Any:
-        return _answer(lambda done: self._node.write(kind, request.SerializeToString(), done))
+        return _call_sync(lambda done: self._node.write(kind, request.SerializeToString(), done))
 
 
-def _answer(ask: Callable[[Any], None]) -> Any:
-    answers: list[Any] = []
-    ask(lambda answer, error: answers.append(error or answer))
-    answer = answers[0]
-    if isinstance(answer, EtcdError):
-        raise from_status(int(answer.code), answer.message, write=True)
-    return answer
+def _call_sync(start: Callable[[Any], None]) -> Any:
+    results: list[Any] = []
+    start(lambda result, error: results.append(error or result))
+    result = results[0]
+    if isinstance(result, EtcdError):
+        raise from_status(int(result.code), result.message, write=True)
+    return result
 
 
 class Actor:
@@ -126,7 +126,7 @@ class Actor:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._program: Program[Any] | None = None
+        self._program: RecipeGenerator[Any] | None = None
         self._step: Any = None
         self._limits = UNLIMITED
         self.lease: FakeLease | None = None
@@ -153,7 +153,7 @@ class Actor:
         step = self._step
         return not isinstance(step, WaitDeleted | WaitChange) or self._store.happened(step)
 
-    def begin(self, program: Program[Any]) -> None:
+    def begin(self, program: RecipeGenerator[Any]) -> None:
         assert not self.busy
         self._program, self.result, self.error = program, None, None
         self._advance(lambda: next(program))
@@ -163,12 +163,12 @@ class Actor:
         program = self._program
         assert program is not None
         try:
-            answer = self._do()
+            result = self._do()
         except KvError as error:
             failed = error
             self._advance(lambda: program.throw(failed))
         else:
-            self._advance(lambda: program.send(answer))
+            self._advance(lambda: program.send(result))
 
     def die(self) -> None:
         """Expires the actor's lease. The actor notices at its next step."""
@@ -177,9 +177,9 @@ class Actor:
         self.lease.lost = True
 
     def _do(self) -> Any:
-        why = self._limits.reason()
-        if why is not None:
-            raise why
+        reason = self._limits.reason()
+        if reason is not None:
+            raise reason
         match self._step:
             case Unary():
                 return self._store.call(self._step)

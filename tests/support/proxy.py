@@ -23,15 +23,15 @@ from enum import Enum
 from typing import Final
 
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
-from kvstore.store.peers.wire import FrameError, FrameReader, Kind, read_hello, unpack
+from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, read_hello, unpack
 
-__all__ = ("CLEAN", "STRANGER", "Cut", "PeerProxy", "Rules")
+__all__ = ("CLEAN", "UNKNOWN_PEER", "Cut", "PeerProxy", "Rules")
 
-STRANGER: Final = ""
+UNKNOWN_PEER: Final = ""
 """The source of connections that do not identify a member, such as cluster membership queries."""
 
-_PIECE_BYTES: Final = 64 * 1024
-_PIECES_UNDER_WAY_MAX: Final = 64
+_CHUNK_BYTES: Final = 64 * 1024
+_QUEUED_CHUNKS_MAX: Final = 64
 """Maximum number of delayed chunks. Beyond it the proxy stops reading, like a full pipe."""
 _RESET: Final = struct.pack("ii", 1, 0)
 
@@ -72,7 +72,7 @@ class _Link:
 
     def __init__(self) -> None:
         self.forward = CLEAN
-        self.answers = CLEAN
+        self.reverse = CLEAN
         self.changed = asyncio.Event()
         self.connections: set[_Connection] = set()
         self._busy_until = {True: 0.0, False: 0.0}
@@ -83,24 +83,24 @@ class _Link:
         self._busy_until[forward] = max(self._busy_until[forward], ready) + takes_s
         return self._busy_until[forward]
 
-    def apply(self, forward: Rules, answers: Rules) -> None:
-        self.forward, self.answers = forward, answers
+    def apply(self, forward: Rules, reverse: Rules) -> None:
+        self.forward, self.reverse = forward, reverse
         self.changed.set()
         self.changed = asyncio.Event()
         for connection in list(self.connections):
-            refused = Cut.REFUSE in (forward.cut, answers.cut)
-            mended = connection.holed and Cut.SWALLOW not in (forward.cut, answers.cut)
-            if refused or mended:
+            refused = Cut.REFUSE in (forward.cut, reverse.cut)
+            healed = connection.lost_bytes and Cut.SWALLOW not in (forward.cut, reverse.cut)
+            if refused or healed:
                 connection.reset()
 
 
 class PeerProxy:
     """The proxy, running in its own thread. Its methods may be called from any thread."""
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, rng: random.Random) -> None:
         self.fired: Counter[str] = Counter()
         """Injected faults by kind."""
-        self.chance = chance
+        self.rng = rng
         self._links: dict[tuple[str, str], _Link] = {}
         self._names: dict[int, str] = {}
         """Member names by advertised port."""
@@ -114,16 +114,16 @@ class PeerProxy:
         """Proxies to the member listening on `port` and returns the port that it must advertise."""
         return asyncio.run_coroutine_threadsafe(self._add(name, port), self._loop).result(10)
 
-    def set(self, source: str, target: str, rules: Rules, answers: Rules = CLEAN) -> None:
+    def set(self, source: str, target: str, rules: Rules, reverse: Rules = CLEAN) -> None:
         """Sets the rules of the link from `source` to `target`."""
-        self._call(lambda: self.link(source, target).apply(rules, answers))
+        self._call(lambda: self.link(source, target).apply(rules, reverse))
 
     def heal(self) -> None:
         """Clears all faults and resets the connections that lost bytes."""
         self._call(lambda: [link.apply(CLEAN, CLEAN) for link in self._links.values()])
 
     @contextmanager
-    def hurting(self) -> Iterator[None]:
+    def injecting_faults(self) -> Iterator[None]:
         """Clears all faults at the end of the block."""
         try:
             yield
@@ -169,7 +169,7 @@ class PeerProxy:
     def source_of(self, peer_urls: tuple[str, ...]) -> str:
         """Returns the name of the member that advertises these URLs."""
         ports = [int(url.rpartition(":")[2]) for url in peer_urls]
-        return next((self._names[port] for port in ports if port in self._names), STRANGER)
+        return next((self._names[port] for port in ports if port in self._names), UNKNOWN_PEER)
 
     async def _close(self) -> None:
         for server in self._servers:
@@ -186,7 +186,7 @@ class _Connection:
         self, proxy: PeerProxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.proxy = proxy
-        self.holed = False
+        self.lost_bytes = False
         """Whether bytes were dropped."""
         self._reader = reader
         self._writers = [writer]
@@ -198,17 +198,17 @@ class _Connection:
         link = None
         tasks: list[asyncio.Task[None]] = []
         try:
-            first, source = await self._introduction()
+            first, source = await self._read_hello()
             link = self.proxy.link(source, target)
             link.connections.add(self)
-            if Cut.REFUSE in (link.forward.cut, link.answers.cut):
+            if Cut.REFUSE in (link.forward.cut, link.reverse.cut):
                 self.proxy.fired[Cut.REFUSE.value] += 1
                 self.reset()
                 return
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             self._writers.append(writer)
-            there = _Way(self, link, self._reader, writer, forward=True)
-            back = _Way(self, link, reader, self._writers[0], forward=False)
+            there = _Direction(self, link, self._reader, writer, forward=True)
+            back = _Direction(self, link, reader, self._writers[0], forward=False)
             tasks += map(asyncio.create_task, (there.read(first), there.write()))
             tasks += map(asyncio.create_task, (back.read(b""), back.write()))
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -234,23 +234,23 @@ class _Connection:
         assert self._task is not None
         self._task.cancel()
 
-    async def _introduction(self) -> tuple[bytes, str]:
+    async def _read_hello(self) -> tuple[bytes, str]:
         """Returns the first bytes received and the member that sent them."""
         frames, first = FrameReader(HANDSHAKE_BYTES_MAX), b""
-        while data := await self._reader.read(_PIECE_BYTES):
+        while data := await self._reader.read(_CHUNK_BYTES):
             first += data
             try:
                 for packed in frames.feed(data):
                     kind, fields = unpack(packed)
-                    if kind == Kind.HELLO:
+                    if kind == FrameKind.HELLO:
                         return first, self.proxy.source_of(read_hello(fields).peer_urls)
-                    return first, STRANGER
+                    return first, UNKNOWN_PEER
             except FrameError:
-                return first, STRANGER
+                return first, UNKNOWN_PEER
         raise ConnectionError("connection closed before the first frame")
 
 
-class _Way:
+class _Direction:
     """One direction of a connection: reads chunks, applies faults, and writes them when due."""
 
     def __init__(
@@ -267,81 +267,81 @@ class _Way:
         self._link = link
         self._reader = reader
         self._writer = writer
-        self._pieces: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_PIECES_UNDER_WAY_MAX)
+        self._chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_QUEUED_CHUNKS_MAX)
         self._due = 0.0
 
     async def read(self, first: bytes) -> None:
         """Reads until EOF and waits for all chunks to be written."""
-        data = first or await self._reader.read(_PIECE_BYTES)
+        data = first or await self._reader.read(_CHUNK_BYTES)
         while data:
             rules = await self._rules()
             if rules.cut is Cut.SWALLOW:
-                self._connection.holed = True
+                self._connection.lost_bytes = True
                 self._count(Cut.SWALLOW.value)
             else:
-                data, is_last = self._hurt(data, rules)
-                await self._pieces.put((self._when(rules, len(data)), data))
+                data, is_last = self._apply_faults(data, rules)
+                await self._chunks.put((self._due_time(rules, len(data)), data))
                 if is_last:
-                    await self._pieces.join()
+                    await self._chunks.join()
                     self._connection.reset()
                     return
-            data = await self._reader.read(_PIECE_BYTES)
-        await self._pieces.join()
+            data = await self._reader.read(_CHUNK_BYTES)
+        await self._chunks.join()
 
     async def write(self) -> None:
         """Writes each chunk at its due time."""
         loop = asyncio.get_running_loop()
         while True:
-            due, data = await self._pieces.get()
+            due, data = await self._chunks.get()
             if (left_s := due - loop.time()) > 0:
                 await asyncio.sleep(left_s)
             self._writer.write(data)
             await self._writer.drain()
-            self._pieces.task_done()
+            self._chunks.task_done()
 
     async def _rules(self) -> Rules:
         """Returns the current rules, waiting while the link is on hold."""
         counted = False
         link = self._link
-        while (rules := link.forward if self.forward else link.answers).cut is Cut.HOLD:
+        while (rules := link.forward if self.forward else link.reverse).cut is Cut.HOLD:
             if not counted:
                 counted = True
                 self._count(Cut.HOLD.value)
             await link.changed.wait()
         return rules
 
-    def _when(self, rules: Rules, size_bytes: int) -> float:
+    def _due_time(self, rules: Rules, size_bytes: int) -> float:
         """Returns the due time of a new chunk, which is never before that of the previous one."""
         due = asyncio.get_running_loop().time()
         if rules.delay_s:
             self._count("delayed")
-            due += rules.delay_s + self._chance.uniform(-rules.jitter_s, rules.jitter_s)
+            due += rules.delay_s + self._rng.uniform(-rules.jitter_s, rules.jitter_s)
         if rules.bytes_per_s is not None:
             self._count("throttled")
             due = self._link.passes(self.forward, due, size_bytes / rules.bytes_per_s)
         self._due = max(self._due, due)
         return self._due
 
-    def _hurt(self, data: bytes, rules: Rules) -> tuple[bytes, bool]:
+    def _apply_faults(self, data: bytes, rules: Rules) -> tuple[bytes, bool]:
         """Applies faults to a chunk. Returns the bytes to forward and whether to reset
         afterward."""
-        chance = self._chance
-        if chance.random() < rules.reset_chance:
+        rng = self._rng
+        if rng.random() < rules.reset_chance:
             self._count("reset")
             return b"", True
-        if chance.random() < rules.tear_chance:
+        if rng.random() < rules.tear_chance:
             self._count("torn")
             return data[: len(data) // 2], True
-        if chance.random() < rules.flip_chance:
+        if rng.random() < rules.flip_chance:
             self._count("flipped")
-            at = chance.randrange(len(data))
-            flipped = data[at] ^ 1 << chance.randrange(8)
+            at = rng.randrange(len(data))
+            flipped = data[at] ^ 1 << rng.randrange(8)
             return b"".join((data[:at], bytes((flipped,)), data[at + 1 :])), False
         return data, False
 
     @property
-    def _chance(self) -> random.Random:
-        return self._connection.proxy.chance
+    def _rng(self) -> random.Random:
+        return self._connection.proxy.rng
 
     def _count(self, kind: str) -> None:
         self._connection.proxy.fired[kind] += 1

@@ -16,12 +16,12 @@ from typing import Any
 from kvstore.base.metrics import Metrics
 from kvstore.errors import Code
 from kvstore.store.node.following import source_of
-from kvstore.store.peers.connection import Framed
+from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialling import Dialer
 from kvstore.store.peers.limits import FRAME_BYTES_MAX
 from kvstore.store.peers.link import Link
-from kvstore.store.peers.window import Reports
-from kvstore.store.peers.wire import Kind, MessageFrames, Purpose, frame, read_hello
+from kvstore.store.peers.window import Acknowledger
+from kvstore.store.peers.wire import FrameKind, MessageFrames, Purpose, frame, read_hello
 from raft.messages import AppendReply, HeartbeatReply, Message
 from tests.support.joining import change_members
 
@@ -44,30 +44,32 @@ class QuickLearner:
         self.appends = 0
         self.leader = (0, 0)
         """The leader and its term, as of the last message."""
-        self.told = asyncio.Event()
+        self.got_entries = asyncio.Event()
         """Set when the first entries arrive."""
         self.url = ""
         self._links: dict[int, Link] = {}
-        self._ears: set[_Ear] = set()
+        self._inbound: set[_InboundConnection] = set()
         self._server: asyncio.Server | None = None
 
     async def listen(self) -> None:
         """Binds a port. The member can be added to the cluster afterward."""
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: _Ear(self), "127.0.0.1", 0)
+        self._server = await loop.create_server(lambda: _InboundConnection(self), "127.0.0.1", 0)
         self.url = f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
     async def close(self) -> None:
         """Aborts all connections, as if the host were powered off."""
         assert self._server is not None
         self._server.close()
-        for ear in list(self._ears):
-            ear.abort("switched off")
+        for inbound in list(self._inbound):
+            inbound.abort("switched off")
         await asyncio.gather(*(link.close() for link in self._links.values()))
 
-    def met(self, ear: _Ear, cluster_id: int, sender: int, urls: Sequence[str]) -> None:
+    def on_connect(
+        self, inbound: _InboundConnection, cluster_id: int, sender: int, urls: Sequence[str]
+    ) -> None:
         """Registers a member's connection and opens a link for replies."""
-        self._ears.add(ear)
+        self._inbound.add(inbound)
         if sender not in self._links:
             dialer = Dialer(cluster_id, self.member_id, (self.url,), None, lambda: None, _FRAMES)
             self._links[sender] = Link(
@@ -79,71 +81,71 @@ class QuickLearner:
                 on_unreachable=lambda _peer: None,
             )
 
-    def parted(self, ear: _Ear) -> None:
+    def on_disconnect(self, inbound: _InboundConnection) -> None:
         """Unregisters a closed connection."""
-        self._ears.discard(ear)
+        self._inbound.discard(inbound)
 
     def take(self, packed: Sequence[Any]) -> None:
         """Replies to a message, decoding only the fields that the reply needs."""
         kind, sender, own, term = packed[:4]
         self.leader = sender, term
-        answer: Message
+        reply: Message
         if kind == _APPEND:
             prev_index, _, commit, entries = packed[4:]
             index = prev_index + len(entries)
             self.appends += 1
-            self.told.set()
+            self.got_entries.set()
             self.last = max(self.last, index)
             self.commit = max(self.commit, min(commit, index))
-            answer = AppendReply(own, sender, term, index, False, 0, 0)
+            reply = AppendReply(own, sender, term, index, False, 0, 0)
         elif kind == _HEARTBEAT:
-            answer = HeartbeatReply(own, sender, term, packed[5], self.commit)
+            reply = HeartbeatReply(own, sender, term, packed[5], self.commit)
         else:
             return
-        self._links[sender].send([answer])
+        self._links[sender].send([reply])
 
     def follow(self, source: QuickLearner) -> None:
         """Copies another learner's progress and reports it to the leader."""
         leader, term = self.leader
         if leader and source.last > self.last:
             self.last = source.last
-            answer = AppendReply(self.member_id, leader, term, self.last, False, 0, 0)
-            self._links[leader].send([answer])
+            reply = AppendReply(self.member_id, leader, term, self.last, False, 0, 0)
+            self._links[leader].send([reply])
 
 
-class _Ear(Framed):
+class _InboundConnection(FramedConnection):
     """A connection from a member."""
 
     def __init__(self, learner: QuickLearner) -> None:
         super().__init__()
         self._learner = learner
-        self._reports: Reports | None = None
+        self._reports: Acknowledger | None = None
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
         if self._reports is not None:
-            self._reports.took(len(data))
+            self._reports.on_received(len(data))
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         learner = self._learner
-        if kind == Kind.MESSAGES:
+        if kind == FrameKind.MESSAGES:
             for packed in fields[0]:
                 learner.take(packed)
-        elif kind == Kind.PING:
-            self.write(frame(Kind.PONG, fields[0]))
-        elif kind == Kind.CALL:
-            self.write(frame(Kind.FAILURE, fields[0], int(Code.UNIMPLEMENTED), ""))
-        elif kind == Kind.HELLO:
+        elif kind == FrameKind.PING:
+            self.write(frame(FrameKind.PONG, fields[0]))
+        elif kind == FrameKind.CALL:
+            self.write(frame(FrameKind.FAILURE, fields[0], int(Code.UNIMPLEMENTED), ""))
+        elif kind == FrameKind.HELLO:
             hello = read_hello(fields)
-            self.trust(FRAME_BYTES_MAX)
+            self.set_frame_limit(FRAME_BYTES_MAX)
             learner.member_id = hello.target
-            learner.met(self, hello.cluster_id, hello.sender, hello.peer_urls)
+            learner.on_connect(self, hello.cluster_id, hello.sender, hello.peer_urls)
             if hello.purpose == Purpose.BULK:
-                self._reports = Reports(self.write)
-            self.write(frame(Kind.WELCOME, hello.cluster_id, hello.target))
+                self._reports = Acknowledger(self.write)
+            self.write(frame(FrameKind.WELCOME, hello.cluster_id, hello.target))
 
     def ended(self, reason: str) -> None:
-        self._learner.parted(self)
+        self._learner.on_disconnect(self)
 
 
 _METRICS = Metrics()
@@ -172,7 +174,7 @@ async def _main(endpoint: str, count: int) -> None:
         await learner.listen()
         await asyncio.to_thread(_add, endpoint, learner.url)
     for learner in learners:
-        await learner.told.wait()
+        await learner.got_entries.wait()
     following = asyncio.create_task(_follow(learners))
     print("ready", flush=True)
     await asyncio.to_thread(sys.stdin.read)

@@ -14,12 +14,12 @@ E = TypeVar("E", bound=Exception)
 
 QUIET = "KVSTORE_QUIET_MACHINE"
 """Set by `make nightly`, which runs one test at a time."""
-PATIENCE = 10
+BUSY_HOST_FACTOR = 10
 
 
 def within_s(seconds: float) -> float:
     """Scales a time limit meant for an idle host to the current test run."""
-    return seconds if os.environ.get(QUIET) else seconds * PATIENCE
+    return seconds if os.environ.get(QUIET) else seconds * BUSY_HOST_FACTOR
 
 
 def until(holds: Callable[[], object], what: str = "condition", timeout_s: float = 15.0) -> None:
@@ -32,7 +32,7 @@ def until(holds: Callable[[], object], what: str = "condition", timeout_s: float
         pause_s = min(1.5 * pause_s, 0.05)
 
 
-def failure(work: Callable[[float], object], wanted: type[E], match: str = "") -> E:
+def failure(work: Callable[[float], object], expected: type[E], match: str = "") -> E:
     """Returns the expected error raised by `work(timeout_s)`.
 
     Retries with longer timeouts, because a short one can expire before the real cause is known.
@@ -41,7 +41,7 @@ def failure(work: Callable[[float], object], wanted: type[E], match: str = "") -
         try:
             work(timeout_s)
         except Exception as error:
-            if isinstance(error, wanted) and re.search(match, str(error)):
+            if isinstance(error, expected) and re.search(match, str(error)):
                 return error
             last = error
         else:

@@ -28,9 +28,9 @@ class Registries:
         return ",".join(f"http://{self.eureka[name]}/eureka/" for name in names)
 
     @contextmanager
-    def in_front(self, doors: dict[str, str], directory: Path) -> Iterator[str]:
+    def in_front(self, addresses: dict[str, str], directory: Path) -> Iterator[str]:
         """Yields one proxy address for clients that accept only one. It also prefers the leader."""
-        with front(directory, *(doors[name] for name in leader_first(self.cluster))) as address:
+        with front(directory, *(addresses[name] for name in leader_first(self.cluster))) as address:
             yield address
 
 

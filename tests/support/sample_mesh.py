@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from kvstore.mesh.envoy.askers import Asker, Dialect, asker_of_node
+from kvstore.mesh.envoy.askers import Dialect, XdsClient, client_of_node
 from kvstore.mesh.envoy.world import TLS_MODE
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
@@ -13,7 +13,7 @@ from kvstore.model.names import ServiceName
 IN_MESH = dict((TLS_MODE,))
 
 
-class Some:
+class FakeService:
     """A minimal registry service."""
 
     def __init__(self, instances: Iterable[Instance]) -> None:
@@ -34,10 +34,10 @@ def instance(service: str, number: int, place: str, version: str = "", **more: A
     )  # fmt: skip
 
 
-def services(*instances: Instance) -> Mapping[ServiceName, Some]:
-    found: dict[ServiceName, Some] = {}
+def services(*instances: Instance) -> Mapping[ServiceName, FakeService]:
+    found: dict[ServiceName, FakeService] = {}
     for each in instances:
-        found.setdefault(each.name.of, Some([])).all.append(each)
+        found.setdefault(each.name.of, FakeService([])).all.append(each)
     return found
 
 
@@ -52,14 +52,14 @@ SHOP = services(
 )
 
 
-def sidecar(service: str = "order", identity: str = "/id", **told: Any) -> Asker:
+def sidecar(service: str = "order", identity: str = "/id", **metadata: Any) -> XdsClient:
     """Returns the xDS client of a service's sidecar in zone eu/a."""
-    told = {"identity": identity, **told}
-    return asker_of_node(f"shop/{service}/1", {"kvstore": told}, region="eu", zone="a")
+    metadata = {"identity": identity, **metadata}
+    return client_of_node(f"shop/{service}/1", {"kvstore": metadata}, region="eu", zone="a")
 
 
-def grpc_program(service: str = "order", identity: str = "yes") -> Asker:
+def proxyless_client(service: str = "order", identity: str = "yes") -> XdsClient:
     """Returns the xDS client of a proxyless gRPC instance."""
-    told = {"kvstore": {"identity": identity}}
+    metadata = {"kvstore": {"identity": identity}}
     node = f"shop/{service}/1"
-    return asker_of_node(node, told, region="eu", zone="a", dialect=Dialect.GRPC)
+    return client_of_node(node, metadata, region="eu", zone="a", dialect=Dialect.GRPC)

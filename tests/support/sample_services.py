@@ -7,15 +7,15 @@ from typing import Any, Final
 from kvstore.client.registry import answers
 from kvstore.client.registry.values import (
     CheckResult,
-    Guard,
     Instance,
     InstanceEvent,
     InstanceName,
+    InvalidEntry,
     Reason,
+    SelfPreservationState,
     ServiceName,
     Settings,
     Status,
-    Stray,
 )
 
 NOW_MS: Final = 1_767_268_800_000
@@ -77,14 +77,16 @@ SET: Final = instance(
     drain_s=5,
     check_results=(CheckResult("http", Status.UP, "200 OK\nready:\tyes\nqueue:\t0"),),
 )
-EVERYONE: Final = (UP, DOWN, STALE, SET)
-GUARD: Final = Guard(NOW_MS - 20_000, NOW_MS + 580_000, 3, 4, "engaged")
+ALL_INSTANCES: Final = (UP, DOWN, STALE, SET)
+GUARD: Final = SelfPreservationState(NOW_MS - 20_000, NOW_MS + 580_000, 3, 4, "engaged")
 PAYMENT: Final = ServiceName("default", "payment")
 SHOP: Final = ServiceName("shop", "cart")
-STRAY: Final = Stray("/kvstore/services/default/payment/x", "value is not JSON")
+STRAY: Final = InvalidEntry("/kvstore/services/default/payment/x", "value is not JSON")
 
-INSTANCES: Final = answers.InstancesResult(HEADER, EVERYONE, 38, GUARD, (STRAY,), fell_back=False)
-NOBODY: Final = answers.InstancesResult(
+INSTANCES: Final = answers.InstancesResult(
+    HEADER, ALL_INSTANCES, 38, GUARD, (STRAY,), fell_back=False
+)
+NO_INSTANCES: Final = answers.InstancesResult(
     answers.RegistryHeader(revision=41, no_leader=True), (), 0, None, (), fell_back=False
 )
 SERVICES: Final = answers.ServicesResult(
@@ -141,14 +143,14 @@ EXPLANATION: Final = answers.Explanation(
     DOWN,
     routable=False,
     findings=(
-        answers.Finding("registered", True, "since 2026-01-01T09:55:00.000Z"),
-        answers.Finding("heartbeat", False, "none for 14 s; its TTL is 10 s"),
-        answers.Finding("selection", False, "DOWN is not healthy"),
+        answers.RuleResult("registered", True, "since 2026-01-01T09:55:00.000Z"),
+        answers.RuleResult("heartbeat", False, "none for 14 s; its TTL is 10 s"),
+        answers.RuleResult("selection", False, "DOWN is not healthy"),
     ),
     recent=(UNHEALTHY,),
     verdict="payment-2 receives no traffic: it has missed its heartbeats",
 )
-ACKNOWLEDGED: Final = answers.Acknowledged(
+ACKNOWLEDGED: Final = answers.AckSummary(
     complete=False,
     acknowledged=2,
     laggards=(answers.Subscriber("cart-7", 0xA2, "n2", 37),),

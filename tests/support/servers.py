@@ -29,7 +29,7 @@ READY = "ready to serve client requests"
 _PORTS = range(10_000, 32_000, 4)
 """Below the ephemeral range, so that a restarted server finds its port free. Only every fourth port
 is used, because by default a member also binds its client port plus two."""
-_STRETCHES = 8
+_PORT_RANGES = 8
 _taken = itertools.count(random.randrange(len(_PORTS)))
 
 
@@ -39,8 +39,8 @@ def _own_ports() -> tuple[Sequence[int], socket.socket | None]:
 
     Test runs execute in parallel, and any of them could take a port before its server binds it.
     """
-    size = len(_PORTS) // _STRETCHES
-    for first in range(0, size * _STRETCHES, size):
+    size = len(_PORTS) // _PORT_RANGES
+    for first in range(0, size * _PORT_RANGES, size):
         lock = socket.socket()
         try:
             lock.bind(("127.0.0.1", _PORTS[first]))
@@ -159,8 +159,8 @@ class Server:
         import urllib.request
 
         try:
-            with urllib.request.urlopen(f"{self.http}/health", timeout=2) as answer:
-                return bool(answer.status == 200)
+            with urllib.request.urlopen(f"{self.http}/health", timeout=2) as response:
+                return bool(response.status == 200)
         except OSError:
             return False
 

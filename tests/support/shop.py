@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from kvstore.mesh.figures import Callee, Calls, Report, report_key, write_report
+from kvstore.mesh.figures import Callee, RequestStats, TrafficReport, report_key, write_report
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from kvstore.model.times import rfc3339
@@ -21,7 +21,7 @@ from kvstore.registry.registry import Registry
 from kvstore.store.machine import CommandKind
 from kvstore.store.node.host import OsHost
 
-__all__ = ("SERVICES", "WallClock", "open_shop", "tell_calls", "wall_clock")
+__all__ = ("SERVICES", "WallClock", "open_shop", "write_traffic_reports", "wall_clock")
 
 _NAMES = """
 accounts basket billing catalog checkout coupons delivery fraud frontend images invoices ledger mail
@@ -29,7 +29,7 @@ notifications orders payment prices recommendations reports returns reviews sear
 suppliers tax tickets translations warehouse wishlist
 """
 SERVICES = tuple(_NAMES.split())
-_STAYS_S = 86_400
+_TTL_S = 86_400
 """A long TTL, because the sample instances send no heartbeats."""
 
 
@@ -65,8 +65,8 @@ def _instances(service: str, at: int) -> list[Instance]:
             version="2.4.0" if number > 8 else f"2.{at % 4}.1",
             tags=("blue",) if number % 2 else (),
             metadata={"team": "money"} if service in ("payment", "billing", "ledger") else {},
-            ttl_s=_STAYS_S,
-            grace_s=_STAYS_S,
+            ttl_s=_TTL_S,
+            grace_s=_TTL_S,
         )
         for number in range(1, count + 1)
     ]
@@ -80,12 +80,12 @@ async def open_shop(registry: Registry, clock: WallClock) -> None:
         return InstanceName("default", id_.rpartition("-")[0], id_)
 
     async def check(id_: str, status: Status, output: str, text: str) -> None:
-        told = {"name": "ready", "output": output, "checked_at": rfc3339(registry.node.wall_ms())}
-        await service.check_result(named(id_), status, told, text)
+        result = {"name": "ready", "output": output, "checked_at": rfc3339(registry.node.wall_ms())}
+        await service.check_result(named(id_), status, result, text)
 
     clock.minutes_ago = 400
-    wanted = [each for at, name in enumerate(SERVICES) for each in _instances(name, at)]
-    await asyncio.gather(*map(service.register, wanted))
+    instances = [each for at, name in enumerate(SERVICES) for each in _instances(name, at)]
+    await asyncio.gather(*map(service.register, instances))
     busy = (
         "HTTP 503 from http://10.0.2.25:8080/ready\n\n"
         '{\n  "database": "FATAL: sorry, too many clients already",\n  "cache": "ok"\n}'
@@ -109,7 +109,7 @@ async def open_shop(registry: Registry, clock: WallClock) -> None:
     clock.minutes_ago = 0
 
 
-_WAYS = (
+_TRAFFIC = (
     # caller, callee, requests per second, failures per 1,000, slowest latency in ms
     ("frontend", "search", 80, 0, 25),
     ("frontend", "basket", 31, 0, 10),
@@ -126,18 +126,18 @@ _WAYS = (
 )
 
 
-async def tell_calls(registry: Registry) -> None:
+async def write_traffic_reports(registry: Registry) -> None:
     """Writes the traffic reports that sidecar agents would write."""
-    told: dict[str, dict[Callee, Calls]] = {}
-    for caller, callee, rate, failed, slowest in _WAYS:
+    reports: dict[str, dict[Callee, RequestStats]] = {}
+    for caller, callee, rate, failed, slowest in _TRAFFIC:
         bad = round(rate * failed / 100)
-        answers = {"2xx": 10 * rate - bad, "5xx": bad}
+        statuses = {"2xx": 10 * rate - bad, "5xx": bad}
         times = {1.0 if slowest < 50 else 5.0: 9 * rate, float(slowest): rate}
-        calls = Calls({kind: count for kind, count in answers.items() if count}, times)
-        told.setdefault(caller, {})[Callee(f"{callee}.default", 8080)] = calls
-    for caller, some in told.items():
+        calls = RequestStats({kind: count for kind, count in statuses.items() if count}, times)
+        reports.setdefault(caller, {})[Callee(f"{callee}.default", 8080)] = calls
+    for caller, some in reports.items():
         request = PutRequest(
             key=report_key("default", caller, f"{caller}-1"),
-            value=write_report(Report(10.0, some)).encode(),
+            value=write_report(TrafficReport(10.0, some)).encode(),
         )
         await registry.node.submit(CommandKind.PUT, request.SerializeToString())

@@ -44,18 +44,18 @@ def run(session: pytest.Session) -> bool | None:
     queues = [_queue(waiting), _queue(sorted({*range(len(parts))} - {*waiting}))]
     workers: list[_Worker] = []
     for number in range(min(count, len(parts))):
-        results, told = Pipe(duplex=False)
+        results, sender = Pipe(duplex=False)
         if pid := os.fork():
-            told.close()
+            sender.close()
             workers.append(_Worker(pid, results))
         else:
             for each in (results, *(worker.results for worker in workers)):
                 each.close()
-            _work(session, parts, queues if number % 3 else queues[::-1], told)
+            _work(session, parts, queues if number % 3 else queues[::-1], sender)
             return True  # let pytest run its normal cleanup in the worker
     for queue in queues:
         os.close(queue)
-    _follow(session, parts, workers)
+    _collect_results(session, parts, workers)
     return True
 
 
@@ -80,7 +80,7 @@ def _queue(numbers: Iterable[int]) -> int:
 
 
 def _work(
-    session: pytest.Session, parts: list[Part], queues: Iterable[int], told: Connection
+    session: pytest.Session, parts: list[Part], queues: Iterable[int], sender: Connection
 ) -> None:
     config = session.config
     config.workerinput = {}  # type: ignore[attr-defined]  # so plugins leave reports to the first
@@ -91,30 +91,30 @@ def _work(
     reporter = config.pluginmanager.unregister(name="terminalreporter")
     assert reporter is not None
     reporter._tw._file = open(os.devnull, "w")  # noqa: SIM115 - until the process ends
-    config.pluginmanager.register(_Teller(reporter._tw, told), "terminalreporter")
+    config.pluginmanager.register(_ResultSender(reporter._tw, sender), "terminalreporter")
     numbers = chain.from_iterable(
         iter(partial(os.read, each, _NUMBER_BYTES), b"") for each in queues
     )
     for at in map(int.from_bytes, numbers):
-        told.send(at)
+        sender.send(at)
         for item, following in zip(parts[at], [*parts[at][1:], None], strict=True):
             config.hook.pytest_runtest_protocol(item=item, nextitem=following)
-        told.send(None)
+        sender.send(None)
 
 
-class _Teller:
+class _ResultSender:
     """Replaces the terminal reporter and sends each test's results to the main process."""
 
-    def __init__(self, writer: Any, told: Connection) -> None:
+    def __init__(self, writer: Any, sender: Connection) -> None:
         self._tw = writer  # pytest uses it for colors
-        self._told = told
+        self._sender = sender
         self._reports: list[pytest.TestReport] = []
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._reports.append(report)
 
     def pytest_runtest_logfinish(self) -> None:
-        self._told.send(self._reports)
+        self._sender.send(self._reports)
         self._reports = []
 
 
@@ -131,7 +131,7 @@ class _Worker:
         self.reports: list[pytest.TestReport] = []
 
 
-def _follow(session: pytest.Session, parts: list[Part], workers: list[_Worker]) -> None:
+def _collect_results(session: pytest.Session, parts: list[Part], workers: list[_Worker]) -> None:
     """Reports each finished group until all workers have exited."""
     running = {worker.results: worker for worker in workers}
     try:
@@ -139,16 +139,16 @@ def _follow(session: pytest.Session, parts: list[Part], workers: list[_Worker]) 
             for results in wait([*running]):
                 worker = running[results]  # type: ignore[index]
                 try:
-                    told = worker.results.recv()
+                    message = worker.results.recv()
                 except EOFError:
                     del running[worker.results]
                     if worker.part is not None:
                         _show(session, parts[worker.part], worker.reports)
                     continue
-                if isinstance(told, int):
-                    worker.part = told
-                elif told is not None:
-                    worker.reports += told
+                if isinstance(message, int):
+                    worker.part = message
+                elif message is not None:
+                    worker.reports += message
                 else:
                     _show(session, parts[worker.part or 0], worker.reports)
                     worker.part, worker.reports = None, []
@@ -162,10 +162,10 @@ def _follow(session: pytest.Session, parts: list[Part], workers: list[_Worker]) 
             os.waitpid(worker.pid, 0)
 
 
-def _show(session: pytest.Session, part: Part, told: Iterable[pytest.TestReport]) -> None:
+def _show(session: pytest.Session, part: Part, received: Iterable[pytest.TestReport]) -> None:
     hook = session.config.hook
     reports: dict[str, list[pytest.TestReport]] = {item.nodeid: [] for item in part}
-    for report in told:
+    for report in received:
         reports[report.nodeid].append(report)
     for item in part:
         hook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)

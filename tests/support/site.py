@@ -15,29 +15,31 @@ from aiohttp import web
 
 from kvstore.doors.http.app import make_app
 from kvstore.doors.http.health import HealthChecks
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.web.door import PageDoor
-from tests.support.doors import Doors, doors
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.web.door import WebUiMount
+from tests.support.doors import Frontends, http_frontends
 
 __all__ = ("site",)
 
 
 @asynccontextmanager
-async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Doors]:
-    """Starts the members. `fields` are passed to `doors`."""
-    opened: list[PageDoor] = []
+async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Frontends]:
+    """Starts the members. `fields` are passed to `http_frontends`."""
+    ui_frontends: list[WebUiMount] = []
 
-    def make(surroundings: Surroundings) -> web.Application:
-        door = PageDoor(surroundings)
-        opened.append(door)
-        node = surroundings.node
+    def make(context: ServerContext) -> web.Application:
+        frontend = WebUiMount(context)
+        ui_frontends.append(frontend)
+        node = context.node
         checks = HealthChecks(node, node.metrics, 1.0)
-        return make_app(node, node.metrics, checks, hosts=surroundings.hosts, more=door.handlers)
+        return make_app(
+            node, node.metrics, checks, hosts=context.hosts, extra_routes=frontend.handlers
+        )
 
-    async with doors(directory, make, *names, **fields) as made:
-        made.stop = lambda: [door.stop() for door in opened]
+    async with http_frontends(directory, make, *names, **fields) as cluster:
+        cluster.stop = lambda: [frontend.stop() for frontend in ui_frontends]
         try:
-            yield made
+            yield cluster
         finally:
-            for door in opened:
-                door.stop()
+            for frontend in ui_frontends:
+                frontend.stop()

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 from itertools import islice
 
 from kvstore.store.machine.journal import JournalRecord
-from kvstore.store.machine.view import View
+from kvstore.store.machine.view import StateView
 from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
 
 
-def journal_since(view: View, revision: int, limit: int) -> list[JournalRecord]:
+def journal_since(view: StateView, revision: int, limit: int) -> list[JournalRecord]:
     """Returns the first `limit` journal records at or after `revision`, oldest first."""
     return list(islice(view.journal(revision), limit))
 

@@ -25,16 +25,16 @@ import pytest
 from kvstore.server.local_ports import LayoutError, MemberPorts, choose_layout
 from tests.support import preloaded
 from tests.support.builds import on_path
-from tests.support.pages import Command, Pairs
+from tests.support.pages import Command, OutputMatcher
 from tests.support.quiet import until
 from tests.support.servers import free_ports
 from tests.support.traffic import watchers
 
-__all__ = ("Running", "Screen", "Terminals")
+__all__ = ("BackgroundCommand", "Screen", "Terminals")
 
 WAIT_S = 30.0
 """Timeout for any step; generous because the host may be busy."""
-FOREIGN = ("dig", "etcdctl", "jq")
+OPTIONAL_TOOLS = ("dig", "etcdctl", "jq")
 """Optional external tools."""
 
 
@@ -47,14 +47,14 @@ class Terminals:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.members = _free_members(directory)
-        usual = choose_layout(directory, len(self.members), None, lambda _: True).members
+        defaults = choose_layout(directory, len(self.members), None, lambda _: True).members
         self._ports = {
-            str(there): str(here)
-            for one, other in zip(usual, self.members, strict=True)
-            for there, here in zip((*one.all, one.dns), (*other.all, other.dns), strict=True)
+            str(there): str(map_ports)
+            for one, other in zip(defaults, self.members, strict=True)
+            for there, map_ports in zip((*one.all, one.dns), (*other.all, other.dns), strict=True)
         }
-        self._pairs = Pairs()
-        self._begun: list[Running] = []
+        self._pairs = OutputMatcher()
+        self._running: list[BackgroundCommand] = []
         self._numbers = itertools.count()
         self.missing: set[str] = set()
         """Missing tools whose commands were skipped."""
@@ -78,25 +78,25 @@ class Terminals:
     def endpoints(self) -> str:
         return ",".join(f"127.0.0.1:{each.client}" for each in self.members)
 
-    def move(self, *ports: int) -> None:
+    def remap(self, *ports: int) -> None:
         """Maps additional documented ports to free ports."""
         self._ports |= dict(zip(map(str, ports), map(str, free_ports(len(ports))), strict=True))
 
-    def here(self, text: str) -> str:
+    def map_ports(self, text: str) -> str:
         """Replaces the documented ports in `text` with the actual ports."""
         return re.sub(r"\b\d+\b", lambda found: self._ports.get(found[0], found[0]), text)
 
-    def play(self, command: Command, given: str = "") -> str:
+    def play(self, command: Command, stdin: str = "") -> str:
         """Runs or starts a command, checks its output and returns the output so far.
 
         A key watch prints nothing until a key changes, so `finish` checks its output.
         """
-        if not command.goes_on:
-            return self.run(command, given)
+        if not command.is_long_running:
+            return self.run(command, stdin)
         running = self.begin(command)
-        return running.text() if running.silent else running.says().text()
+        return running.text() if running.is_key_watch else running.expect_output().text()
 
-    def run(self, command: Command, given: str = "") -> str:
+    def run(self, command: Command, stdin: str = "") -> str:
         """Runs a command to completion. Its output and success or failure must match the page."""
         if missing := {each for each in _tools(command) if shutil.which(each) is None}:
             self.missing |= missing
@@ -105,25 +105,25 @@ class Terminals:
             ["bash", "-o", "pipefail", "-c", self._typed(command)],
             env=self.environment,
             cwd=self.directory,
-            input=given,
+            input=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
             timeout=WAIT_S,
             check=False,
         )
-        refused = any(line.startswith("Error: ") for line in command.said or ())
-        self.compare(command, command.said, _lines(done.stdout), done.stdout)
-        if (done.returncode != 0) is not refused:
+        expects_error = any(line.startswith("Error: ") for line in command.output or ())
+        self.compare(command, command.output, _lines(done.stdout), done.stdout)
+        if (done.returncode != 0) is not expects_error:
             self.fail(command, f"exited with code {done.returncode}", done.stdout)
         return done.stdout
 
-    def begin(self, command: Command) -> Running:
+    def begin(self, command: Command) -> BackgroundCommand:
         """Starts a long-running command. For a key watch, waits until the watch is established."""
-        before = self._watchers() if self._begun else 0
-        running = Running(self, command, next(self._numbers))
-        self._begun.append(running)
-        if running.silent:
+        before = self._watchers() if self._running else 0
+        running = BackgroundCommand(self, command, next(self._numbers))
+        self._running.append(running)
+        if running.is_key_watch:
             until(lambda: self._watchers() > before, "the watch is established")
         return running
 
@@ -133,20 +133,20 @@ class Terminals:
         """Fails if the output differs from the page. The order of `dig` records is ignored."""
         if shown is None:
             return
-        wanted = [self.here(line) for line in shown]
-        if command.typed.startswith("dig "):
-            wanted, printed = sorted(wanted), sorted(printed)
-        if differences := self._pairs.differences(wanted, printed):
+        expected = [self.map_ports(line) for line in shown]
+        if command.text.startswith("dig "):
+            expected, printed = sorted(expected), sorted(printed)
+        if differences := self._pairs.differences(expected, printed):
             self.fail(command, f"unexpected output:\n{differences}", text)
 
     @staticmethod
     def fail(command: Command, why: str, text: str) -> None:
-        pytest.fail(f"{command.place}: {why}\n\nfull output:\n{text}", pytrace=False)
+        pytest.fail(f"{command.location}: {why}\n\nfull output:\n{text}", pytrace=False)
 
     @property
-    def cluster(self) -> Running:
+    def cluster(self) -> BackgroundCommand:
         """The `kvstore local` command, which is started first."""
-        return self._begun[0]
+        return self._running[0]
 
     def member(self, name: str) -> int:
         """Returns a member's process ID."""
@@ -160,7 +160,7 @@ class Terminals:
         """Returns the shell command to run. etcdctl gets a flag, as it rejects a flag plus a
         variable."""
         flag = f"etcdctl --endpoints={self.endpoint} "
-        return re.sub(r"\betcdctl (?!--endpoints)", flag, self.here(command.typed))
+        return re.sub(r"\betcdctl (?!--endpoints)", flag, self.map_ports(command.text))
 
     def _watchers(self) -> int:
         """Returns the number of watchers on the first member."""
@@ -169,20 +169,20 @@ class Terminals:
     def finish(self) -> None:
         """Interrupts all commands except the cluster and checks their output. None may have
         exited."""
-        for running in self._begun[1:]:
+        for running in self._running[1:]:
             running.interrupt()
-        for running in self._begun[1:]:
+        for running in self._running[1:]:
             running.finish()
 
     def end(self) -> None:
         """Stops all commands except the cluster, without checks."""
-        _end(self._begun[1:])
-        del self._begun[1:]
+        _end(self._running[1:])
+        del self._running[1:]
 
     def close(self) -> None:
         """Stops all commands, and then the cluster."""
         self.end()
-        _end(self._begun)
+        _end(self._running)
 
 
 def _command(directory: Path, program: str) -> Path:
@@ -193,7 +193,7 @@ def _command(directory: Path, program: str) -> Path:
     return directory
 
 
-def _end(begun: Sequence[Running]) -> None:
+def _end(begun: Sequence[BackgroundCommand]) -> None:
     for running in begun:
         running.process.send_signal(signal.SIGINT)
     for running in begun:
@@ -211,22 +211,22 @@ def _free_members(directory: Path) -> tuple[MemberPorts, ...]:
 
 
 def _tools(command: Command) -> set[str]:
-    return {tool for tool in FOREIGN if re.search(rf"(?:^|\| ){tool} ", command.typed)}
+    return {tool for tool in OPTIONAL_TOOLS if re.search(rf"(?:^|\| ){tool} ", command.text)}
 
 
 def _lines(text: str) -> list[str]:
     return [line.rstrip() for line in text.split("\n") if line.strip()]
 
 
-class Running:
+class BackgroundCommand:
     """A long-running command and its output."""
 
     def __init__(self, terminals: Terminals, command: Command, number: int) -> None:
         self.command = command
-        self._told_to_end = False
+        self._stop_requested = False
         self._terminals = terminals
         self._log = terminals.directory / f"terminal-{number}.log"
-        typed = terminals.here(command.typed).removesuffix("&")
+        typed = terminals.map_ports(command.text).removesuffix("&")
         words = ["bash", "-c", f"exec {typed}"]
         if typed.startswith("kvstore local"):  # `member` searches this process's children.
             words = [sys.executable, "-m", "kvstore.cli.main", *shlex.split(typed)[1:]]
@@ -241,47 +241,47 @@ class Running:
             )
 
     @property
-    def silent(self) -> bool:
+    def is_key_watch(self) -> bool:
         """Whether this is a key watch, which prints nothing until a key changes."""
-        return self.command.typed.startswith("kvstore watch")
+        return self.command.text.startswith("kvstore watch")
 
     def text(self) -> str:
         return self._log.read_text(errors="replace")
 
-    def says(self, upto: int | None = None) -> Running:
+    def expect_output(self, upto: int | None = None) -> BackgroundCommand:
         """Waits for the first `upto` documented lines, or any output if none is shown, and checks
         them."""
-        said = (self.command.said or ())[:upto]
-        wanted = len(said) or 1
+        documented = (self.command.output or ())[:upto]
+        expected = len(documented) or 1
         deadline = time.monotonic() + WAIT_S
-        while len(printed := self._printed()) < wanted and time.monotonic() < deadline:
+        while len(printed := self._printed()) < expected and time.monotonic() < deadline:
             if self.process.poll() is not None:
                 self._terminals.fail(self.command, "exited unexpectedly", self.text())
             time.sleep(0.05)
-        if not said and len(printed) < wanted:
+        if not documented and len(printed) < expected:
             self._terminals.fail(self.command, "printed nothing", self.text())
-        self._terminals.compare(self.command, said or None, printed[:wanted], self.text())
+        self._terminals.compare(self.command, documented or None, printed[:expected], self.text())
         return self
 
     def _printed(self) -> list[str]:
         """Returns the output lines, without the members' startup logs for `kvstore local`."""
         text = self.text()
-        if self.command.typed.startswith("kvstore local"):
+        if self.command.text.startswith("kvstore local"):
             text = text.partition("\n\n")[2]
         return _lines(text)
 
     def kill(self) -> None:
-        self._told_to_end = True
+        self._stop_requested = True
         self.process.kill()
         self.process.wait()
 
     def interrupt(self) -> None:
         """Sends SIGINT once, and fails if the command has already exited."""
-        if self._told_to_end:
+        if self._stop_requested:
             return
         if self.process.poll() is not None:
             self._terminals.fail(self.command, "exited unexpectedly", self.text())
-        self._told_to_end = True
+        self._stop_requested = True
         self.process.send_signal(signal.SIGINT)
 
     def finish(self) -> None:
@@ -290,9 +290,9 @@ class Running:
         self.wait()
         if "Traceback" in self.text():
             self._terminals.fail(self.command, "printed a traceback", self.text())
-        if " watch " in self.command.typed and self.command.said:
+        if " watch " in self.command.text and self.command.output:
             self._terminals.compare(
-                self.command, self.command.said, _lines(self.text()), self.text()
+                self.command, self.command.output, _lines(self.text()), self.text()
             )
 
     def wait(self) -> None:
@@ -313,7 +313,7 @@ class Screen:
         self._ours, theirs = pty.openpty()
         fcntl.ioctl(self._ours, termios.TIOCSWINSZ, struct.pack("HHHH", height, width, 0, 0))
         self._process = subprocess.Popen(
-            command.typed.split(),
+            command.text.split(),
             env={**terminals.environment, "TERM": "xterm", "NO_COLOR": "1"},
             cwd=terminals.directory,
             stdin=theirs,
@@ -337,13 +337,13 @@ class Screen:
         drawn = self._seen.rpartition(b"\x1b[J")[0].rpartition(b"\x1b[H")[2].decode()
         return _lines(re.sub(r"\x1b\[[\d?]*[a-zA-Z]", "", drawn).replace("\r", ""))
 
-    def shows(self) -> None:
+    def check_screen(self) -> None:
         """Waits until the screen has as many lines as the page shows, and compares them."""
-        said = self._command.said or ()
+        documented = self._command.output or ()
         deadline = time.monotonic() + WAIT_S
-        while len(picture := self.picture()) < len(said) and time.monotonic() < deadline:
+        while len(picture := self.picture()) < len(documented) and time.monotonic() < deadline:
             pass
-        self._terminals.compare(self._command, said, picture, "\n".join(picture))
+        self._terminals.compare(self._command, documented, picture, "\n".join(picture))
 
     def press(self, key: bytes) -> None:
         os.write(self._ours, key)

@@ -34,14 +34,14 @@ class Writers:
 
     def run(self, number: int) -> None:
         callers = [Rpc(endpoint, timeout_s=TIMEOUT_S) for endpoint in self.endpoints]
-        turn = serial = 0
+        member_index = serial = 0
         while not self.stopping.is_set():
             serial += 1
             key, value = f"w{number}/{serial}", f"{number}-{serial}"
             try:
-                callers[turn % len(callers)].put(key, value)
+                callers[member_index % len(callers)].put(key, value)
             except grpc.RpcError:
-                turn += 1
+                member_index += 1
                 continue
             self.acked[key] = value
             self.times.append(time.monotonic())
@@ -96,8 +96,8 @@ def leads(server: Server) -> bool:
 
 def metric(http: str, name: str) -> float:
     """Returns a metric's value. `name` is a regular expression that includes the labels."""
-    with urllib.request.urlopen(f"{http}/metrics", timeout=30) as answer:
-        found = re.search(rf"^{name} (\S+)$", answer.read().decode(), re.MULTILINE)
+    with urllib.request.urlopen(f"{http}/metrics", timeout=30) as response:
+        found = re.search(rf"^{name} (\S+)$", response.read().decode(), re.MULTILINE)
     assert found, name
     return float(found[1])
 
@@ -121,8 +121,8 @@ def settled_hashes(cluster: Cluster) -> list[tuple[int, int]]:
         hashes = []
         for server in cluster.servers:
             with Rpc(server.endpoint, timeout_s=10) as rpc:
-                answer = rpc.hash_kv()
-                hashes.append((answer.header.revision, answer.hash))
+                response = rpc.hash_kv()
+                hashes.append((response.header.revision, response.hash))
         if len(set(hashes)) == 1 or time.monotonic() > deadline:
             return hashes
         time.sleep(0.1)

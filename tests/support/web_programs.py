@@ -10,15 +10,15 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
-from tests.support.certificates import Issued
+from tests.support.certificates import IssuedCertificate
 
 
-class Program(ThreadingHTTPServer):
+class EchoBackend(ThreadingHTTPServer):
     """Responds to every request with its own name and the request's path and headers."""
 
     daemon_threads = True
 
-    def __init__(self, name: str, issued: Issued | None = None) -> None:
+    def __init__(self, name: str, issued: IssuedCertificate | None = None) -> None:
         """Serves HTTPS if given a certificate."""
         super().__init__(("127.0.0.1", 0), _Handler)
         if issued:
@@ -56,20 +56,20 @@ class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
-        program = self.server
-        assert isinstance(program, Program)
+        backend = self.server
+        assert isinstance(backend, EchoBackend)
         self.rfile.read(int(self.headers.get("content-length", 0)))
-        program.requests.append(self.path)
-        if program.hang_ups:
-            program.hang_ups -= 1
+        backend.requests.append(self.path)
+        if backend.hang_ups:
+            backend.hang_ups -= 1
             self.close_connection = True
             return
-        time.sleep(program.wait_s)
+        time.sleep(backend.wait_s)
         headers = {name.lower(): ",".join(self.headers.get_all(name, [])) for name in self.headers}
-        told = {"program": program.name, "path": self.path, "headers": headers}
-        body = json.dumps(told).encode()
-        self.send_response(program.status)
-        for name, text in program.headers.items():
+        echo = {"program": backend.name, "path": self.path, "headers": headers}
+        body = json.dumps(echo).encode()
+        self.send_response(backend.status)
+        for name, text in backend.headers.items():
             self.send_header(name, text)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
@@ -85,7 +85,7 @@ class _Handler(BaseHTTPRequestHandler):
         """Suppresses the request log."""
 
 
-class Answer(NamedTuple):
+class BackendResponse(NamedTuple):
     """An HTTP response."""
 
     status: int
@@ -93,27 +93,27 @@ class Answer(NamedTuple):
     headers: dict[str, str]
 
     @property
-    def told(self) -> Any:
+    def payload(self) -> Any:
         return json.loads(self.text)
 
     @property
     def program(self) -> str:
         """The name of the backend that responded, or an empty string."""
-        return str(self.told["program"]) if self.text.startswith("{") else ""
+        return str(self.payload["program"]) if self.text.startswith("{") else ""
 
 
-def ask(
+def http_request(
     address: tuple[str, int],
     path: str = "/",
     headers: dict[str, str] | None = None,
     method: str = "GET",
-) -> Answer:
+) -> BackendResponse:
     """Sends one request on a new connection."""
     connection = HTTPConnection(*address, timeout=20)
     try:
         connection.request(method, path, headers=headers or {})
-        answer = connection.getresponse()
-        told = {name.lower(): value for name, value in answer.getheaders()}
-        return Answer(answer.status, answer.read().decode(), told)
+        response = connection.getresponse()
+        response_headers = {name.lower(): value for name, value in response.getheaders()}
+        return BackendResponse(response.status, response.read().decode(), response_headers)
     finally:
         connection.close()

@@ -61,7 +61,7 @@ class Writers:
                 else:
                     self.seconds[key] = time.monotonic() - began
 
-    def judge(self, cluster: Cluster) -> None:
+    def verify(self, cluster: Cluster) -> None:
         """Asserts that every write succeeded exactly once without waiting for an election.
 
         Also prints the worst latency, which is about 0.2 s on an idle host.

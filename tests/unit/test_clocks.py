@@ -47,7 +47,7 @@ ALLOWED = {
     "kvstore/security/certificates.py": 4,
     "kvstore/security/signed_tokens.py": 1,
 }
-PACES = "kvstore/store/storage/pace.py"
+IO_THROTTLE = "kvstore/store/storage/pace.py"
 CLOCKLESS = ("raft", "kvstore/store/machine", "kvstore/store/watch", "kvstore/store/storage")
 """Packages that receive the time as an argument or need none. The I/O throttle is the exception."""
 
@@ -82,7 +82,7 @@ def test_wall_clock_is_read_only_where_allowed() -> None:
 def test_core_packages_read_no_clock() -> None:
     clocks = WALL | {("time", name) for name in ("monotonic", "monotonic_ns", "perf_counter")}
     for name, tree in trees(*CLOCKLESS):
-        assert bool(uses(tree, clocks)) == (name == PACES), f"{name} reads a clock"
+        assert bool(uses(tree, clocks)) == (name == IO_THROTTLE), f"{name} reads a clock"
 
 
 def test_clock_uses_are_detected() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PAUSES = (ast.Await, ast.Yield, ast.YieldFrom, ast.AsyncFor, ast.AsyncWith)
+SUSPENSIONS = (ast.Await, ast.Yield, ast.YieldFrom, ast.AsyncFor, ast.AsyncWith)
 
 
 def compiled() -> list[Path]:
@@ -38,7 +38,7 @@ def is_timeout(item: ast.withitem) -> bool:
     return ast.unparse(item).startswith("asyncio.timeout(")
 
 
-def pauses_while_an_error_is_handled(source: str) -> list[int]:
+def suspensions_in_handlers(source: str) -> list[int]:
     """Returns the lines that can suspend in `except` or `finally`, or when an `async with`
     exits."""
     found = []
@@ -50,7 +50,7 @@ def pauses_while_an_error_is_handled(source: str) -> list[int]:
             handling = [part for last in node.finalbody for part in (last, *within(last))]
         elif isinstance(node, ast.AsyncWith) and not all(map(is_timeout, node.items)):
             found.append(node.lineno)
-        found += [part.lineno for part in handling if isinstance(part, PAUSES)]
+        found += [part.lineno for part in handling if isinstance(part, SUSPENSIONS)]
     return found
 
 
@@ -61,10 +61,10 @@ def test_compiled_coroutines_do_not_suspend_while_handling_an_exception() -> Non
     `raise` then raises the wrong exception, or crashes the process if there is none.
     """
     handling = "try:\n  pass\nexcept OSError:\n  await g()\nfinally:\n  await h()"
-    assert pauses_while_an_error_is_handled(handling) == [6, 4]
-    assert pauses_while_an_error_is_handled("async with g():\n  pass") == [1]
+    assert suspensions_in_handlers(handling) == [6, 4]
+    assert suspensions_in_handlers("async with g():\n  pass") == [1]
     paths = compiled()
     assert len(paths) > 50
     for path in paths:
-        lines = pauses_while_an_error_is_handled(path.read_text())
+        lines = suspensions_in_handlers(path.read_text())
         assert not lines, f"{path.relative_to(ROOT)}, line {lines[0]}"

@@ -19,7 +19,7 @@ from kvstore.agent.containers.container import read_container
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.cli.main import cli
 from kvstore.server.flags import FLAGS
-from tests.support.fake_engine import described
+from tests.support.fake_engine import container_info
 
 ROOT = Path(__file__).resolve().parents[2]
 COMPOSE: dict[str, Any] = yaml.safe_load((ROOT / "docker-compose.yml").read_text())
@@ -67,8 +67,8 @@ def test_demo_files_exist(name: str) -> None:
 def test_published_ports_are_unique_and_on_loopback() -> None:
     published = [port for each in SERVICES.values() for port in each.get("ports", ())]
     assert all(port.startswith("127.0.0.1:") for port in published)
-    places = [tuple(port.split(":")[1:2]) + (port.partition("/")[2],) for port in published]
-    assert len(set(places)) == len(places)
+    bindings = [tuple(port.split(":")[1:2]) + (port.partition("/")[2],) for port in published]
+    assert len(set(bindings)) == len(bindings)
     assert set(COMPOSE["volumes"]) == set(MEMBERS)
 
 
@@ -85,7 +85,7 @@ def test_image_health_check_reflects_the_member_status(answer: bytes | None, hea
     found = re.search(r"HEALTHCHECK .*\\\n\s+CMD (\[.*\])", (ROOT / "Dockerfile").read_text())
     assert found is not None
     command = json.loads(found.group(1))
-    asked: list[bytes] = []
+    request_lines: list[bytes] = []
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         if answer is None:
@@ -94,7 +94,7 @@ def test_image_health_check_reflects_the_member_status(answer: bytes | None, hea
         def serve() -> None:
             connection, _ = server.accept()
             with connection, connection.makefile("rb") as lines:
-                asked.extend(iter(lines.readline, b"\r\n"))
+                request_lines.extend(iter(lines.readline, b"\r\n"))
                 connection.sendall(answer or b"")
 
         serving = threading.Thread(target=serve, daemon=True)
@@ -110,36 +110,40 @@ def test_image_health_check_reflects_the_member_status(answer: bytes | None, hea
         ).returncode
         if answer is not None:
             serving.join(10)
-            assert asked == [b"GET /health HTTP/1.0\r\n"]
+            assert request_lines == [b"GET /health HTTP/1.0\r\n"]
     assert (code == 0) is healthy
 
 
 def test_container_agent_command_and_labels_parse() -> None:
-    told = yaml.safe_load((ROOT / "examples" / "containers.yml").read_text())
-    words = told["services"]["agent"]["command"]
+    compose = yaml.safe_load((ROOT / "examples" / "containers.yml").read_text())
+    words = compose["services"]["agent"]["command"]
     context = click.Context(cli, **cli.context_settings)
     agent = cli.get_command(context, words[0])
     assert isinstance(agent, click.Group)
     command = agent.get_command(click.Context(agent), words[1])
     assert command is not None
-    given = command.make_context(words[1], list(words[2:]), parent=context).params
-    assert given["network"] == told["networks"]["default"]["name"]
-    container = described("web-1", told["services"]["web"]["labels"], networks={"shop": "h"})
+    params = command.make_context(words[1], list(words[2:]), parent=context).params
+    assert params["network"] == compose["networks"]["default"]["name"]
+    container = container_info(
+        "web-1", compose["services"]["web"]["labels"], networks={"shop": "h"}
+    )
     (web,), problems = services_of(read_container(container), Host(network="shop"))
     assert (web.service, web.port, problems) == ("web", 8000, [])
 
 
 def test_sidecar_commands_parse() -> None:
-    told = yaml.safe_load((ROOT / "examples" / "sidecars.yml").read_text())["services"]
+    compose = yaml.safe_load((ROOT / "examples" / "sidecars.yml").read_text())["services"]
     context = click.Context(cli, **cli.context_settings)
     agent = cli.get_command(context, "agent")
     assert isinstance(agent, click.Group)
     run = agent.get_command(click.Context(agent), "run")
     assert run is not None
     for name in ("payment", "shop"):
-        words = told[f"{name}-sidecar"]["command"]
-        given = run.make_context("run", list(words[2:]), parent=context).params
-        assert (given["service"], given["transparent"], given["command"]) == (name, True, ())
-        assert told[name]["network_mode"] == f"service:{name}-sidecar"
-    flags = {each.removeprefix("--").partition("=")[0] for each in told["registry"]["command"][1:]}
+        words = compose[f"{name}-sidecar"]["command"]
+        params = run.make_context("run", list(words[2:]), parent=context).params
+        assert (params["service"], params["transparent"], params["command"]) == (name, True, ())
+        assert compose[name]["network_mode"] == f"service:{name}-sidecar"
+    flags = {
+        each.removeprefix("--").partition("=")[0] for each in compose["registry"]["command"][1:]
+    }
     assert flags <= {flag.name for flag in FLAGS}

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.faults import CHOICES, POINTS
-from kvstore.mesh.grpc.bootstrap import Member, bootstrap
+from kvstore.mesh.grpc.bootstrap import XdsServer, bootstrap
 from tests.support.quiet import within_s
 from tests.support.servers import free_ports
 
@@ -113,7 +113,7 @@ def attributes_of(body: ast.ClassDef) -> Iterator[str]:
 
 
 @cache
-def endings() -> frozenset[str]:
+def name_suffixes() -> frozenset[str]:
     """Returns every qualified name in the code and all of its dotted suffixes."""
     full: set[str] = set()
     for module, tree in modules():
@@ -150,21 +150,21 @@ def problem(span: str) -> str | None:
         return None if here else "no such file"
     if span.endswith("/") and span.split("/")[0] in ("raft", "kvstore", "tests", "docs", "protos"):
         return None if (ROOT / span).is_dir() else "no such directory"
-    if METRIC.match(span) and span not in endings():
+    if METRIC.match(span) and span not in name_suffixes():
         known = f'"{span}"' in code() or span.removesuffix("_total") in code()
         return None if known or span in LIBRARY_METRICS else "no such metric"
     if DOTTED.match(span):
-        return None if span in endings() or span.split(".")[0] in FOREIGN else "no such name"
+        return None if span in name_suffixes() or span.split(".")[0] in FOREIGN else "no such name"
     if CLASS.match(span):
-        known = span in endings() or span in protocol_names() or span in FOREIGN_CLASSES
+        known = span in name_suffixes() or span in protocol_names() or span in FOREIGN_CLASSES
         return None if known else "no such class"
     return None
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_named_code_exists(path: Path) -> None:
-    wrong = [f"`{span}`: {why}" for span in spans(path) if (why := problem(span))]
-    assert not wrong, f"{path.relative_to(ROOT)}:\n" + "\n".join(wrong)
+    errors = [f"`{span}`: {why}" for span in spans(path) if (why := problem(span))]
+    assert not errors, f"{path.relative_to(ROOT)}:\n" + "\n".join(errors)
 
 
 @pytest.mark.parametrize(
@@ -211,24 +211,24 @@ def test_architecture_lists_every_package() -> None:
 
 def anchors(path: Path) -> set[str]:
     """Returns the GitHub-style anchors of a page's headings."""
-    made = set()
+    slugs = set()
     for heading in re.findall(r"^#+ (.+)$", FENCE.sub("", text_of(path)), re.MULTILINE):
         plain = re.sub(r"[`*]|\]\([^)]*\)|\[", "", heading).strip().lower()
-        made.add(re.sub(r"[^\w\- ]", "", plain).replace(" ", "-"))
-    return made
+        slugs.add(re.sub(r"[^\w\- ]", "", plain).replace(" ", "-"))
+    return slugs
 
 
 @pytest.mark.parametrize("path", ALL_DOCUMENTS, ids=lambda p: p.name)
 def test_links_resolve(path: Path) -> None:
-    wrong = []
+    errors = []
     for link in LINK.findall(FENCE.sub("", text_of(path))):
         if "://" in link or link.startswith("mailto:"):
             continue
         name, _, anchor = link.partition("#")
         target = (path.parent / name).resolve() if name else path
         if not target.exists() or (anchor and anchor not in anchors(target)):
-            wrong.append(link)
-    assert not wrong, f"{path.relative_to(ROOT)}: {wrong}"
+            errors.append(link)
+    assert not errors, f"{path.relative_to(ROOT)}: {errors}"
 
 
 def make_targets() -> set[str]:
@@ -288,10 +288,10 @@ def test_mutual_tls_example_runs() -> None:
     )
     (printed,) = re.findall(r"^```python\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
     here, member = (f"127.0.0.1:{port}" for port in free_ports(2))
-    told = json.dumps(bootstrap([Member(member)], "default/payment/payment-1"))
+    config = json.dumps(bootstrap([XdsServer(member)], "default/payment/payment-1"))
     done = subprocess.run(
         [sys.executable, "-c", printed.replace("0.0.0.0:8080", here)],
-        env={**os.environ, "GRPC_XDS_BOOTSTRAP_CONFIG": told},
+        env={**os.environ, "GRPC_XDS_BOOTSTRAP_CONFIG": config},
         capture_output=True,
         text=True,
         timeout=within_s(30),

@@ -16,12 +16,12 @@ import pytest
 
 from kvstore.base import entrances
 from kvstore.base.entrances import (
-    Entrance,
-    Visitors,
-    has_room,
-    kept_back,
+    ConnectionCounts,
+    ConnectionListener,
+    can_accept,
+    connection_counts,
     raise_file_limit,
-    visitors,
+    reserved_files,
 )
 from kvstore.base.sockets import bind_name, bind_tcp, bind_unix
 
@@ -36,12 +36,12 @@ def run(request: pytest.FixtureRequest) -> Iterator[Callable[[Coroutine[Any, Any
 
 
 @pytest.fixture(autouse=True)
-def _nobody_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entrances, "_visitors", {})
+def _reset_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(entrances, "_counts", {})
 
 
 @pytest.fixture
-def most(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
+def set_headroom(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
     """Returns a function that sets the file limit to a given number above current use, including
     the reserve."""
 
@@ -66,17 +66,19 @@ class Echo(asyncio.Protocol):
         self.transport.write(data + b" %d" % bool(no_delay))
 
 
-def of(port: str) -> Visitors:
-    return next(each for each in visitors() if each.port == port)
+def counts_for(port: str) -> ConnectionCounts:
+    return next(each for each in connection_counts() if each.port == port)
 
 
-async def answered(address: Any, guest: int = 1) -> tuple[bytes, asyncio.StreamWriter]:
-    """Connects from 127.0.0.`guest` and returns the response, which is empty if the connection is
-    rejected."""
+async def exchange(address: Any, host_number: int = 1) -> tuple[bytes, asyncio.StreamWriter]:
+    """Connects from 127.0.0.`host_number` and returns the response, which is empty if the
+    connection is rejected."""
     if isinstance(address, str):
         reader, writer = await asyncio.open_unix_connection(address)
     else:
-        reader, writer = await asyncio.open_connection(*address, local_addr=(f"127.0.0.{guest}", 0))
+        reader, writer = await asyncio.open_connection(
+            *address, local_addr=(f"127.0.0.{host_number}", 0)
+        )
     writer.write(b"hello")
     try:
         return await reader.read(100), writer
@@ -93,69 +95,69 @@ async def until(condition: Callable[[], bool]) -> None:
 def test_accepted_connections_are_served_and_counted(run: Any, tmp_path: Path) -> None:
     async def test() -> None:
         tcp, unix = bind_tcp("127.0.0.1", 0), bind_unix(tmp_path / "s")
-        where = tcp.getsockname()
-        entrance = Entrance("counted", Echo, [tcp, unix])
+        address = tcp.getsockname()
+        listener_under_test = ConnectionListener("counted", Echo, [tcp, unix])
         writers = []
         for number in range(1, 4):
-            said, writer = await answered(where)
-            assert said == b"hello 1", "TCP_NODELAY must be set"
+            response, writer = await exchange(address)
+            assert response == b"hello 1", "TCP_NODELAY must be set"
             writers.append(writer)
-            assert of("counted").connected == number
-        said, writer = await answered(str(tmp_path / "s"))
-        assert said == b"hello 0"
+            assert counts_for("counted").connected == number
+        response, writer = await exchange(str(tmp_path / "s"))
+        assert response == b"hello 0"
         writers[0].close()
-        await until(lambda: of("counted").connected == 3)
-        entrance.close()
-        entrance.close()
+        await until(lambda: counts_for("counted").connected == 3)
+        listener_under_test.close()
+        listener_under_test.close()
         with pytest.raises(OSError):
-            await answered(where)
+            await exchange(address)
         writers[1].write(b"and")
         for each in (*writers, writer):
             each.close()
-        await until(lambda: of("counted").connected == 0)
+        await until(lambda: counts_for("counted").connected == 0)
 
     run(test())
 
 
 def test_file_descriptors_are_reserved_for_the_member(
-    run: Any, most: Callable[[int], None], caplog: pytest.LogCaptureFixture
+    run: Any, set_headroom: Callable[[int], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
         tcp, other = bind_tcp("127.0.0.1", 0), bind_tcp("127.0.0.1", 0)
-        where, elsewhere = tcp.getsockname(), other.getsockname()
-        full = Entrance("full", Echo, [tcp], assured=1)
-        small = Entrance("small", Echo, [other], assured=2)
-        most(100)
-        kept = kept_back(entrances._limit())
+        address, other_address = tcp.getsockname(), other.getsockname()
+        full = ConnectionListener("full", Echo, [tcp], guaranteed=1)
+        small = ConnectionListener("small", Echo, [other], guaranteed=2)
+        set_headroom(100)
+        reserve = reserved_files(entrances._limit())
         served: list[asyncio.StreamWriter] = []
         refused: list[asyncio.StreamWriter] = []
         while len(refused) < 3:
-            said, writer = await answered(where, len(served) % 200 + 2)
-            (served if said else refused).append(writer)
+            response, writer = await exchange(address, len(served) % 200 + 2)
+            (served if response else refused).append(writer)
         lowest = os.open(os.devnull, os.O_RDONLY)
         os.close(lowest)
         # The client sockets also use file descriptors in this process.
-        assert abs(entrances._limit() - lowest - kept.for_members) <= 4
-        assert not has_room()
-        assert of("full").refused == 3
+        assert abs(entrances._limit() - lowest - reserve.for_members) <= 4
+        assert not can_accept()
+        assert counts_for("full").refused == 3
         lines = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
         assert len(lines) == 1, "rejections must be logged only once"
         assert "rejected a connection: too many open files" in lines[0]
         assert "LimitNOFILE" in lines[0]
 
         # Other ports still accept their guaranteed connections, but no more.
-        found = [(await answered(elsewhere)) for _ in range(3)]
-        assert [bool(said) for said, _ in found] == [True, True, False]
+        found = [(await exchange(other_address)) for _ in range(3)]
+        assert [bool(response) for response, _ in found] == [True, True, False]
 
         # Connections are accepted again once descriptors are free.
         for writer in served[:10]:
             writer.close()
-        await until(has_room)
-        said, writer = await answered(where)
-        assert said
+        await until(can_accept)
+        response, writer = await exchange(address)
+        assert response
         for each in (*served, *refused, writer, *(writer for _, writer in found)):
             each.close()
-        await until(lambda: of("full").connected == of("small").connected == 0)
+        await until(lambda: counts_for("full").connected == counts_for("small").connected == 0)
         full.close()
         small.close()
 
@@ -163,28 +165,28 @@ def test_file_descriptors_are_reserved_for_the_member(
 
 
 def test_busy_address_is_rejected_when_descriptors_run_low(
-    run: Any, most: Callable[[int], None], caplog: pytest.LogCaptureFixture
+    run: Any, set_headroom: Callable[[int], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
         tcp = bind_tcp("127.0.0.1", 0)
-        entrance = Entrance("popular", Echo, [tcp], assured=1)
-        most(200)
+        listener_under_test = ConnectionListener("popular", Echo, [tcp], guaranteed=1)
+        set_headroom(200)
         writers: list[asyncio.StreamWriter] = []
-        said = b"."
-        while said:
-            said, writer = await answered(tcp.getsockname())
+        response = b"."
+        while response:
+            response, writer = await exchange(tcp.getsockname())
             writers.append(writer)
         assert "address has too many connections" in caplog.text
-        assert has_room()
-        for guest in range(2, 7):
-            said, writer = await answered(tcp.getsockname(), guest)
-            assert said, "other addresses must be accepted"
+        assert can_accept()
+        for host_number in range(2, 7):
+            response, writer = await exchange(tcp.getsockname(), host_number)
+            assert response, "other addresses must be accepted"
             writers.append(writer)
         for each in writers:
             each.close()
-        await until(lambda: not entrances._guests)
-        assert of("popular").connected == 0
-        entrance.close()
+        await until(lambda: not entrances._connections_by_address)
+        assert counts_for("popular").connected == 0
+        listener_under_test.close()
 
     run(test())
 
@@ -194,21 +196,21 @@ def test_client_that_never_reads_is_disconnected(run: Any, monkeypatch: pytest.M
     async def test() -> None:
         ended = asyncio.Event()
 
-        class Talker(asyncio.Protocol):
+        class BulkSender(asyncio.Protocol):
             def connection_made(self, transport: Any) -> None:
                 transport.write(bytes(32 * 1024 * 1024))
 
             def connection_lost(self, _: Exception | None) -> None:
                 ended.set()
 
-        monkeypatch.setattr(entrances, "UNREAD_S", 0.5)
+        monkeypatch.setattr(entrances, "SEND_TIMEOUT_S", 0.5)
         tcp = bind_tcp("127.0.0.1", 0)
-        entrance = Entrance("talkative", Talker, [tcp])
+        listener_under_test = ConnectionListener("talkative", BulkSender, [tcp])
         with socket.create_connection(tcp.getsockname()):
             async with asyncio.timeout(60):
                 await ended.wait()
-        await until(lambda: of("talkative").connected == 0)
-        entrance.close()
+        await until(lambda: counts_for("talkative").connected == 0)
+        listener_under_test.close()
 
     run(test())
 
@@ -216,17 +218,17 @@ def test_client_that_never_reads_is_disconnected(run: Any, monkeypatch: pytest.M
 def test_one_listener_cannot_use_all_descriptors(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         first, second = bind_tcp("127.0.0.1", 0), bind_tcp("127.0.0.1", 0)
-        crowded = Entrance("crowded", Echo, [first], assured=1)
-        quiet = Entrance("quiet", Echo, [second], assured=1)
+        crowded = ConnectionListener("crowded", Echo, [first], guaranteed=1)
+        quiet = ConnectionListener("quiet", Echo, [second], guaranteed=1)
         monkeypatch.setattr(entrances, "_limit", lambda: 1000)
-        of("crowded").connected = room = 1000 - kept_back(1000).for_members
-        of("crowded").connected -= room // 8
-        said, writer = await answered(first.getsockname())
-        assert not said
+        counts_for("crowded").connected = room = 1000 - reserved_files(1000).for_members
+        counts_for("crowded").connected -= room // 8
+        response, writer = await exchange(first.getsockname())
+        assert not response
         writer.close()
         for _ in range(3):
-            said, writer = await answered(second.getsockname())
-            assert said
+            response, writer = await exchange(second.getsockname())
+            assert response
             writer.close()
         crowded.close()
         quiet.close()
@@ -262,16 +264,16 @@ def test_listener_backs_off_when_accept_runs_out_of_descriptors(
                 return super()._accept()
 
         bound = bind_tcp("127.0.0.1", 0)
-        where = bound.getsockname()
-        monkeypatch.setattr(entrances, "_REST_S", 0.05)
+        address = bound.getsockname()
+        monkeypatch.setattr(entrances, "_ACCEPT_RETRY_S", 0.05)
         listener = Listener(bound.family, bound.type, bound.proto, bound.detach())
-        entrance = Entrance("resting", Echo, [listener])
-        said, writer = await answered(where)
-        assert said, "the waiting client must be accepted"
-        assert of("resting").refused == 2
+        listener_under_test = ConnectionListener("resting", Echo, [listener])
+        response, writer = await exchange(address)
+        assert response, "the waiting client must be accepted"
+        assert counts_for("resting").refused == 2
         assert "Too many open files" in caplog.text
         writer.close()
-        entrance.close()
+        listener_under_test.close()
 
     run(test())
 
@@ -279,14 +281,14 @@ def test_listener_backs_off_when_accept_runs_out_of_descriptors(
 def test_unlimited_descriptors_always_have_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     none = resource.RLIM_INFINITY
     monkeypatch.setattr(resource, "getrlimit", lambda _: (none, none))
-    assert has_room()
+    assert can_accept()
     assert raise_file_limit() > 2**40
 
 
 @pytest.mark.parametrize("limit", [64, 100, 150, 1024, 65_536, 2**30])
 def test_size_of_the_descriptor_reserve(limit: int) -> None:
-    kept = kept_back(limit)
-    assert 10 <= kept.for_files < kept.for_members <= min(150, limit // 3)
+    reserve = reserved_files(limit)
+    assert 10 <= reserve.for_files < reserve.for_members <= min(150, limit // 3)
 
 
 def test_host_name_is_bound_only_on_available_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -301,24 +303,24 @@ def test_host_name_is_bound_only_on_available_addresses(monkeypatch: pytest.Monk
             each.close()
         return names
 
-    elsewhere = "192.0.2.1"  # Reserved for documentation, so never a local address.
-    assert asyncio.run(bound("127.0.0.1", elsewhere)) == ["127.0.0.1"]
+    other_address = "192.0.2.1"  # Reserved for documentation, so never a local address.
+    assert asyncio.run(bound("127.0.0.1", other_address)) == ["127.0.0.1"]
     with pytest.raises(OSError, match="assign"):
-        asyncio.run(bound(elsewhere))
+        asyncio.run(bound(other_address))
 
 
-class AnswersLate(asyncio.Protocol):
+class LateResponder(asyncio.Protocol):
     """A protocol that closes its listener on a new connection and responds in the next loop
     iteration."""
 
-    entrance: Entrance
+    listener_under_test: ConnectionListener
     failure: RuntimeError | None = None
 
     def connection_made(self, transport: Any) -> None:
-        self.entrance.close()
-        asyncio.get_running_loop().call_soon(self._answer, transport)
+        self.listener_under_test.close()
+        asyncio.get_running_loop().call_soon(self._respond, transport)
 
-    def _answer(self, transport: Any) -> None:
+    def _respond(self, transport: Any) -> None:
         try:
             transport.write(b"answer")
             transport.close()
@@ -329,8 +331,8 @@ class AnswersLate(asyncio.Protocol):
 def test_connection_accepted_while_the_listener_closes_is_served(run) -> None:
     async def visit() -> None:
         listener = socket.create_server(("127.0.0.1", 0))
-        protocol = AnswersLate()
-        protocol.entrance = Entrance("test", lambda: protocol, [listener])
+        protocol = LateResponder()
+        protocol.listener_under_test = ConnectionListener("test", lambda: protocol, [listener])
         reader, writer = await asyncio.open_connection(*listener.getsockname())
         assert await asyncio.wait_for(reader.read(), 5) == b"answer"
         writer.close()

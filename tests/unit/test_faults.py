@@ -21,10 +21,10 @@ from kvstore.base import faults
 from kvstore.base.faults import Fault, FaultsError
 from kvstore.cli.serve import serve
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, Machine
+from kvstore.store.machine import CommandKind, StateMachine
 from kvstore.store.machine.command import encode
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import DiskFailed, StoreFailed, StoreFull
+from kvstore.store.storage.errors import DiskError, StoreFailedError, StoreFullError
 from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import Entry
@@ -85,9 +85,9 @@ def test_fault_round_trips_through_str() -> None:
 
 
 def test_serve_rejects_an_invalid_specification() -> None:
-    answer = CliRunner().invoke(serve, [], env={faults.VARIABLE: "wal.after_sync=explode"})
-    assert answer.exit_code == 2
-    assert "KVSTORE_FAULTS: invalid action 'explode' for wal.after_sync" in answer.output
+    result = CliRunner().invoke(serve, [], env={faults.VARIABLE: "wal.after_sync=explode"})
+    assert result.exit_code == 2
+    assert "KVSTORE_FAULTS: invalid action 'explode' for wal.after_sync" in result.output
 
 
 def test_unarmed_points_do_nothing_and_are_not_counted() -> None:
@@ -116,13 +116,13 @@ def test_error_fires_on_one_hit_or_on_every_hit(caplog: pytest.LogCaptureFixture
 
 def test_storage_points_raise_disk_and_store_errors() -> None:
     faults.arm(faults.parse("wal.before_sync=eio,store.before_commit=eio:1"))
-    with pytest.raises(DiskFailed, match=r"Input/output error.*Check the disk") as failed:
+    with pytest.raises(DiskError, match=r"Input/output error.*Check the disk") as failed:
         disk_point("wal.before_sync", Path("x"))
     assert failed.value.errno == errno.EIO
-    with pytest.raises(StoreFailed, match="Input/output error"):
+    with pytest.raises(StoreFailedError, match="Input/output error"):
         store_point("store.before_commit", "x")
     faults.arm(faults.parse("store.before_commit=enospc"))
-    with pytest.raises(StoreFull, match="No space left"):
+    with pytest.raises(StoreFullError, match="No space left"):
         store_point("store.before_commit", "x")
 
 
@@ -172,7 +172,7 @@ def test_installed_hooks_observe_points_and_decide_choices() -> None:
     assert (faults.fired["apply.wait"], faults.fired["sweep.one_revision"]) == (1, 0)
 
 
-def placed() -> Counter[str]:
+def names_in_source() -> Counter[str]:
     """Counts the uses of each fault point and choice name in the source."""
     names: Counter[str] = Counter()
     for path in (ROOT / "kvstore").rglob("*.py"):
@@ -191,14 +191,14 @@ def placed() -> Counter[str]:
 
 
 def test_every_point_is_listed_and_every_listed_one_exists() -> None:
-    assert set(placed()) == {*faults.POINTS, *faults.CHOICES}
+    assert set(names_in_source()) == {*faults.POINTS, *faults.CHOICES}
     assert not set(faults.POINTS) & set(faults.CHOICES)
 
 
 def test_documentation_lists_every_point() -> None:
     lines = (ROOT / "docs/internals/reliability.md").read_text().splitlines()
     for names in (faults.POINTS, faults.CHOICES):
-        rows = [f"| `{name}` | {moment} |" for name, moment in names.items()]
+        rows = [f"| `{name}` | {description} |" for name, description in names.items()]
         at = lines.index(rows[0])
         assert lines[at : at + len(rows) + 1] == [*rows, ""][: len(lines) - at]
 
@@ -227,7 +227,7 @@ def test_unarmed_point_has_negligible_overhead() -> None:
 
 def test_points_are_hit_per_batch_not_per_entry(tmp_path: Path) -> None:
     wal = Wal.create(OsDisk(), tmp_path, WalIdentity(1, 1), segment_bytes=1 << 20)
-    machine = Machine(MemoryStore(Machine.TABLES))
+    machine = StateMachine(MemoryStore(StateMachine.TABLES))
     faults.install(lambda name: None)
     counts = []
     index = 0

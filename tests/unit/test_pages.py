@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import Command, Page, Pairs, plain
+from tests.support.pages import Command, OutputMatcher, Page, normalize
 
 PAGE = """\
 # Page
@@ -54,7 +54,7 @@ def page(tmp_path: Path) -> Page:
 
 
 def test_parses_every_command_form_with_line_and_output(page: Page) -> None:
-    assert [(each.line, each.typed.split("\n")[0], each.said) for each in page.rest()] == [
+    assert [(each.line, each.text.split("\n")[0], each.output) for each in page.rest()] == [
         (4, "kvstore watch --prefix a", ("PUT", "a")),
         (4, "kvstore put a b     # elsewhere", ("OK",)),
         (8, "kvstore get a", ("a", "b")),
@@ -70,8 +70,8 @@ def test_parses_every_command_form_with_line_and_output(page: Page) -> None:
 
 def test_commands_are_taken_once(page: Page) -> None:
     assert [each.line for each in page.before("kvstore get a")] == [4, 4]
-    assert page.take("kvstore txn").typed.endswith("\n\nget a\nEND")
-    assert page.take("").typed == ""
+    assert page.take("kvstore txn").text.endswith("\n\nget a\nEND")
+    assert page.take("").text == ""
     assert page.take("kvstore").line == 8
     with pytest.raises(AssertionError, match="page\\.md has no remaining command `kvstore txn`"):
         page.take("kvstore txn")
@@ -89,14 +89,18 @@ def test_commands_are_taken_once(page: Page) -> None:
     ],
 )
 def test_detects_long_running_commands(typed: str, goes_on: bool) -> None:
-    assert Command("page.md", 1, typed).goes_on is goes_on
+    assert Command("page.md", 1, typed).is_long_running is goes_on
 
 
 def test_variable_values_become_placeholders() -> None:
     line = "  revision 4, 0s ago  drained; 37 s until removal at 2026-11-24T04:53:46.547Z"
-    assert plain(line) == "  revision REVISION, AGE ago  drained; N s until removal at TIME"
-    assert plain("2026-11-24T04:53:46.547Z  12        registered") == "TIME  REVISION  registered"
-    assert plain("payment-1  127.0.0.1:8080  UP   10 s") == "payment-1  127.0.0.1:8080  UP  10 s"
+    assert normalize(line) == "  revision REVISION, AGE ago  drained; N s until removal at TIME"
+    assert (
+        normalize("2026-11-24T04:53:46.547Z  12        registered") == "TIME  REVISION  registered"
+    )
+    assert (
+        normalize("payment-1  127.0.0.1:8080  UP   10 s") == "payment-1  127.0.0.1:8080  UP  10 s"
+    )
 
 
 SHOWN = ("2026-11-24T04:53:46.547Z  2         registered  a  UP", "lease 13b9a20be712b402")
@@ -104,7 +108,7 @@ PRINTED = ("2027-01-01T00:00:00.001Z  17        registered  a  UP", "lease 7587a
 
 
 def test_output_matches_despite_variable_values() -> None:
-    pairs = Pairs()
+    pairs = OutputMatcher()
     assert pairs.differences(SHOWN, PRINTED) == ""
     assert pairs.differences(SHOWN, PRINTED) == ""
 
@@ -121,14 +125,14 @@ def test_output_matches_despite_variable_values() -> None:
     ],
 )
 def test_mismatch_is_reported_as_diff(printed: tuple[str, ...]) -> None:
-    told = Pairs().differences(SHOWN, printed)
-    assert told.startswith("--- shown\n+++ printed\n")
-    assert "\n-" in told[4:] or "\n+more" in told
+    diff = OutputMatcher().differences(SHOWN, printed)
+    assert diff.startswith("--- shown\n+++ printed\n")
+    assert "\n-" in diff[4:] or "\n+more" in diff
 
 
 def test_repeated_value_must_be_consistent() -> None:
-    pairs = Pairs()
+    pairs = OutputMatcher()
     assert not pairs.differences(["revision 4"], ["revision 9"])
     assert not pairs.differences(["revision 5"], ["revision 11"])
-    told = pairs.differences(["revision 4"], ["revision 11"])
-    assert told == "REVISION 4 is 9 elsewhere and 11 here"
+    diff = pairs.differences(["revision 4"], ["revision 11"])
+    assert diff == "REVISION 4 is 9 elsewhere and 11 here"

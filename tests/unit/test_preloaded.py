@@ -28,7 +28,7 @@ def running() -> Iterator[subprocess.Popen[bytes]]:
     process.wait()
 
 
-def program(process: subprocess.Popen[bytes]) -> bytes:
+def command_line(process: subprocess.Popen[bytes]) -> bytes:
     words = Path(f"/proc/{process.pid}/cmdline")
     until(words.read_bytes, "the command line of the new process")
     return words.read_bytes()
@@ -38,28 +38,28 @@ def program(process: subprocess.Popen[bytes]) -> bytes:
 def test_fresh_marker_applies_to_fixtures(
     running: subprocess.Popen[bytes],
 ) -> None:
-    assert b"kvstore.cli.main" in program(running)
+    assert b"kvstore.cli.main" in command_line(running)
 
 
 def test_preloader_survives_an_incomplete_request() -> None:
     subprocess.run([*COMMAND, "version"], check=True, capture_output=True)
     assert preloaded._preloader is not None
-    for said in (b"", b"{"):
+    for run_cli in (b"", b"{"):
         with socket.socket(socket.AF_UNIX) as one:
             one.connect(preloaded._preloader.path)
-            if said:
-                one.send(said)
+            if run_cli:
+                one.send(run_cli)
     subprocess.run([*COMMAND, "version"], check=True, capture_output=True)
 
 
 def test_preloaded_child_is_terminated_by_signals() -> None:
     process = subprocess.Popen([*COMMAND, "--endpoints=127.0.0.1:1", "watch", "key"])
-    assert b"tests.support.preloader" in program(process)
+    assert b"tests.support.preloader" in command_line(process)
     process.terminate()
     assert process.wait(20) == -signal.SIGTERM
 
 
-def said(*words: str, directory: Path, **variables: str) -> tuple[int, str]:
+def run_cli(*words: str, directory: Path, **variables: str) -> tuple[int, str]:
     done = subprocess.run(
         [*COMMAND, *words],
         cwd=directory,
@@ -77,13 +77,13 @@ def test_preloaded_command_uses_the_callers_directory_environment_and_streams(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "here").write_bytes(b"no backup")
-    _, about_here = said("snapshot", "status", "here", directory=tmp_path)
+    _, about_here = run_cli("snapshot", "status", "here", directory=tmp_path)
     assert "file not found" not in about_here
-    assert said("snapshot", "status", "gone", directory=tmp_path) == (
+    assert run_cli("snapshot", "status", "gone", directory=tmp_path) == (
         6,
         "Error: file not found: gone\n",
     )
-    nobody = {"KVSTORE_ENDPOINTS": "127.0.0.1:2", "KVSTORE_COMMAND_TIMEOUT": "1s"}
-    code, why = said("get", "key", directory=tmp_path, **nobody)
+    unreachable = {"KVSTORE_ENDPOINTS": "127.0.0.1:2", "KVSTORE_COMMAND_TIMEOUT": "1s"}
+    code, why = run_cli("get", "key", directory=tmp_path, **unreachable)
     assert code == 2
     assert "cannot connect to 127.0.0.1:2" in why

@@ -39,17 +39,17 @@ def test_systemd_unit_uses_the_config_and_does_not_restart_on_permanent_errors()
     unit = (DEBIAN / "kvstore.service").read_text()
     assert "ExecStart=/usr/bin/kvstore serve --config-file=/etc/kvstore/kvstore.yaml\n" in unit
     (codes,) = re.findall(r"^RestartPreventExitStatus=(.*)$", unit, re.M)
-    looked_at = {ExitCode.USAGE, ExitCode.DATA_DIR, ExitCode.OTHER_CLUSTER}
-    assert {int(code) for code in codes.split()} == looked_at
+    permanent = {ExitCode.USAGE, ExitCode.DATA_DIR, ExitCode.OTHER_CLUSTER}
+    assert {int(code) for code in codes.split()} == permanent
 
 
 def test_documented_install_commands_are_tested_by_the_release() -> None:
-    shown = section("how-to/install.md", "Debian and Ubuntu").splitlines()
+    documented = section("how-to/install.md", "Debian and Ubuntu").splitlines()
     # The test container has no systemd and no interactive editor.
-    typed = [line for line in shown if not line.startswith(("systemctl ", "editor "))]
-    tried = (ROOT / "scripts" / "try-deb").read_text()
+    typed = [line for line in documented if not line.startswith(("systemctl ", "editor "))]
+    script = (ROOT / "scripts" / "try-deb").read_text()
     assert len(typed) >= 2
-    assert [line for line in typed if line not in tried] == []
+    assert [line for line in typed if line not in script] == []
 
 
 def test_declared_python_versions_match_the_tested_ones() -> None:

@@ -11,11 +11,11 @@ from tests.process.fault_rounds import History
 Pairs = dict[str, tuple[str, int]]
 
 
-def told() -> History:
+def sample_history() -> History:
     """Returns a history with acknowledged writes, an acknowledged delete and two unacknowledged
     requests."""
     return History(
-        asked={
+        requested={
             "1": {"a": "1"},
             "2": {"a": "2-0", "b": "2-1"},
             "3": {"c": "3"},
@@ -38,63 +38,63 @@ def told() -> History:
     ],
 )
 def test_valid_state_is_accepted(pairs: Pairs, revision: int) -> None:
-    told().judge(pairs, revision)
+    sample_history().verify(pairs, revision)
 
 
-def a_write_is_gone(pairs: Pairs) -> int:
+def lost_write(pairs: Pairs) -> int:
     del pairs["a"]
     return 5
 
 
-def an_older_one_is_back(pairs: Pairs) -> int:
+def stale_value(pairs: Pairs) -> int:
     pairs["a"] = ("1", 2)
     return 5
 
 
-def a_deletion_is_undone(pairs: Pairs) -> int:
+def undone_delete(pairs: Pairs) -> int:
     pairs["c"] = ("3", 4)
     return 5
 
 
-def nobody_wrote_it(pairs: Pairs) -> int:
+def phantom_key(pairs: Pairs) -> int:
     pairs["d"] = ("7", 6)
     return 6
 
 
-def it_is_another_key_s(pairs: Pairs) -> int:
+def value_of_another_key(pairs: Pairs) -> int:
     pairs["b"] = ("2-0", 3)
     return 5
 
 
-def it_has_another_revision(pairs: Pairs) -> int:
+def wrong_revision(pairs: Pairs) -> int:
     pairs["b"] = ("2-1", 4)
     return 5
 
 
-def a_late_one_is_in_the_past(pairs: Pairs) -> int:
+def late_write_with_old_revision(pairs: Pairs) -> int:
     pairs["a"] = ("5", 2)
     return 5
 
 
-def the_revision_went_back(pairs: Pairs) -> int:
+def decreased_revision(pairs: Pairs) -> int:
     return 4
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        a_write_is_gone,
-        an_older_one_is_back,
-        a_deletion_is_undone,
-        nobody_wrote_it,
-        it_is_another_key_s,
-        it_has_another_revision,
-        a_late_one_is_in_the_past,
-        the_revision_went_back,
+        lost_write,
+        stale_value,
+        undone_delete,
+        phantom_key,
+        value_of_another_key,
+        wrong_revision,
+        late_write_with_old_revision,
+        decreased_revision,
     ],
 )
 def test_invalid_state_is_rejected(wrong: Callable[[Pairs], int]) -> None:
     pairs = {"a": ("2-0", 3), "b": ("2-1", 3)}
     revision = wrong(pairs)
     with pytest.raises(AssertionError):
-        told().judge(pairs, revision)
+        sample_history().verify(pairs, revision)

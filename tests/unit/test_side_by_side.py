@@ -37,12 +37,12 @@ def run(directory: Path, **files: str) -> tuple[int, str]:
 
 
 def test_passes_and_failures_are_counted(tmp_path: Path) -> None:
-    code, said = run(tmp_path, test_a=GOOD, test_b=GOOD)
-    assert (code, "2 passed" in said) == (0, True), said
-    code, said = run(tmp_path, test_b=BAD)
-    assert (code, "1 failed, 1 passed" in said) == (1, True), said
+    code, summary = run(tmp_path, test_a=GOOD, test_b=GOOD)
+    assert (code, "2 passed" in summary) == (0, True), summary
+    code, summary = run(tmp_path, test_b=BAD)
+    assert (code, "1 failed, 1 passed" in summary) == (1, True), summary
 
 
 def test_worker_exit_fails_its_remaining_tests(tmp_path: Path) -> None:
-    code, said = run(tmp_path, test_a=GOOD, test_b=LOST)
-    assert (code, "2 failed, 1 passed" in said) == (1, True), said
+    code, summary = run(tmp_path, test_a=GOOD, test_b=LOST)
+    assert (code, "2 failed, 1 passed" in summary) == (1, True), summary

@@ -15,13 +15,13 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# The project packages that each package may import, in addition to itself and `GROUND`.
-GROUND = ("kvstore.errors", "kvstore.pb", "kvstore.base")
+# The project packages that each package may import, in addition to itself and `BASE_PACKAGES`.
+BASE_PACKAGES = ("kvstore.errors", "kvstore.pb", "kvstore.base")
 STORE = {
     f"kvstore.store.{name}" for name in ("storage", "machine", "backup", "watch", "node", "peers")
 }
-BELOW_DOORS = {"kvstore.model", "kvstore.security", "kvstore.mesh", "kvstore.registry"}
-BELOW_DOORS |= {"kvstore.store.node"}
+BELOW_FRONTENDS = {"kvstore.model", "kvstore.security", "kvstore.mesh", "kvstore.registry"}
+BELOW_FRONTENDS |= {"kvstore.store.node"}
 PACKAGES: dict[str, set[str]] = {
     "raft": set(),
     "kvstore.errors": set(),
@@ -38,22 +38,22 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.registry": {"kvstore.model", "kvstore.store.machine", "kvstore.store.node"},
     "kvstore.mesh": {"kvstore.model"},
     "kvstore.doors.datacenters": {"kvstore.security"},
-    "kvstore.doors.grpc": BELOW_DOORS,
-    "kvstore.doors.http": {*BELOW_DOORS, "kvstore.doors.grpc", "kvstore.doors.datacenters"},
+    "kvstore.doors.grpc": BELOW_FRONTENDS,
+    "kvstore.doors.http": {*BELOW_FRONTENDS, "kvstore.doors.grpc", "kvstore.doors.datacenters"},
     "kvstore.client": {"kvstore.model"},
     "kvstore.agent": {"kvstore.model", "kvstore.security", "kvstore.mesh", "kvstore.client"},
-    "kvstore.server": {*BELOW_DOORS, *STORE, "kvstore.doors"},
-    "kvstore.cli": BELOW_DOORS - {"kvstore.store.node"}
+    "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.doors"},
+    "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.node"}
     | {"kvstore.doors", "kvstore.client", "kvstore.agent", "kvstore.server"}
     # The CLI inspects the data files of stopped members.
     | {"kvstore.store.storage"},
 }
-DOORS = {"kvstore.doors.grpc", "kvstore.doors.http", "kvstore.doors.datacenters"}
+SHARED_FRONTENDS = {"kvstore.doors.grpc", "kvstore.doors.http", "kvstore.doors.datacenters"}
 """The packages that all front ends may import. The other front ends are independent of each
 other."""
-for door in ("consul", "dns", "eureka", "json", "web", "xds"):
-    PACKAGES[f"kvstore.doors.{door}"] = BELOW_DOORS | DOORS
-PACKAGES["kvstore.doors.quotas"] = BELOW_DOORS | DOORS | {"kvstore.store.machine"}
+for frontend in ("consul", "dns", "eureka", "json", "web", "xds"):
+    PACKAGES[f"kvstore.doors.{frontend}"] = BELOW_FRONTENDS | SHARED_FRONTENDS
+PACKAGES["kvstore.doors.quotas"] = BELOW_FRONTENDS | SHARED_FRONTENDS | {"kvstore.store.machine"}
 LINES_MAX = 600
 FUNCTION_LINES_MAX = 100
 
@@ -87,7 +87,7 @@ def is_module(name: str) -> bool:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def trees_are_kept():
+def cached_trees():
     """Caches syntax trees for this module, with garbage collection off because scanning them is
     slow."""
     gc.disable()
@@ -122,8 +122,10 @@ def allowed(importer: str, imported: str) -> bool:
         return own != "raft"
     if own is None or other is None:
         return False
-    if other in GROUND:
-        return own != "raft" and (own not in GROUND or GROUND.index(other) < GROUND.index(own))
+    if other in BASE_PACKAGES:
+        return own != "raft" and (
+            own not in BASE_PACKAGES or BASE_PACKAGES.index(other) < BASE_PACKAGES.index(own)
+        )
     return any(other == name or other.startswith(name + ".") for name in PACKAGES[own])
 
 
@@ -301,7 +303,11 @@ CALENDAR_ONLY = ROOT / "kvstore/model/times.py"
 
 
 def test_pure_packages_import_no_clock_randomness_or_io() -> None:
-    named = [ROOT / place / f"{name}.py" for place, names in PURE_MODULES.items() for name in names]
+    named = [
+        ROOT / directory / f"{name}.py"
+        for directory, names in PURE_MODULES.items()
+        for name in names
+    ]
     wrong = [
         f"{path.relative_to(ROOT)}:{line}: imports {name}"
         for path in (*sources(*PURE), *named)

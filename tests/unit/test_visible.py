@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.base.visible import visible
+from kvstore.base.visible import escape_unprintable
 
 
 @pytest.mark.parametrize(
@@ -18,8 +18,8 @@ from kvstore.base.visible import visible
     ],
 )
 def test_terminal_control_characters_are_escaped(text, seen):
-    assert visible(text) == seen
+    assert escape_unprintable(text) == seen
 
 
 def test_newlines_and_tabs_can_be_preserved():
-    assert visible("a\tb\nc\rd", keep="\n\t") == "a\tb\nc\\rd"
+    assert escape_unprintable("a\tb\nc\rd", keep="\n\t") == "a\tb\nc\\rd"

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from kvstore.agent.containers import limits
 from kvstore.agent.containers.engine import Engine, EngineError, Event
-from kvstore.agent.containers.keeper import Keeper
+from kvstore.agent.containers.keeper import ContainerReconciler
 from kvstore.agent.containers.labels import Host
 from kvstore.agent.exits import AgentExit
 from kvstore.client.aio import AsyncClient
@@ -23,7 +23,7 @@ from kvstore.model.checks.scheduler import Scheduler
 __all__ = ("ContainersAgent",)
 
 _LOG = logging.getLogger(__name__)
-_NO_NEWS = ("exec_", "attach", "detach", "resize", "top")
+_IGNORED_EVENTS = ("exec_", "attach", "detach", "resize", "top")
 """Prefixes of events that cannot affect a registration. Some fire on every health check."""
 
 
@@ -33,10 +33,10 @@ class ContainersAgent:
     def __init__(self, engine: Engine, host: Host, client: AsyncClient) -> None:
         self._engine = engine
         self._host = host
-        self._calls = client.registry
+        self._registry = client.registry
         self._prober = Prober()
         self._scheduler = Scheduler(self._prober, eager=True)
-        self._keepers: dict[str, Keeper] = {}
+        self._reconcilers: dict[str, ContainerReconciler] = {}
         """Reconcilers by container ID."""
         self._tasks = asyncio.TaskGroup()
 
@@ -55,90 +55,92 @@ class ContainersAgent:
             stopping.cancel()
             working.cancel()
             await asyncio.gather(working, return_exceptions=True)
-            await self._leave()
+            await self._shut_down()
         return AgentExit.STOPPED
 
-    async def _leave(self) -> None:
-        kept = sum(map(len, self._keepers.values()))
-        await asyncio.gather(*(keeper.release() for keeper in self._keepers.values()))
+    async def _shut_down(self) -> None:
+        instance_count = sum(map(len, self._reconcilers.values()))
+        await asyncio.gather(*(reconciler.release() for reconciler in self._reconcilers.values()))
         await self._scheduler.close()
         await self._prober.close()
-        if kept:
+        if instance_count:
             _LOG.info(
                 "leaving %d instances registered; they will be marked DOWN after %d s unless "
                 "another agent takes over",
-                kept,
+                instance_count,
                 self._host.ttl_s,
             )
 
     async def _work(self) -> None:
         async with self._tasks:
-            self._tasks.create_task(self._compare_now_and_then())
-            await self._follow()
+            self._tasks.create_task(self._resync_periodically())
+            await self._watch_events()
 
     # ---- the engine ------------------------------------------------------------------------
 
-    async def _follow(self) -> None:
+    async def _watch_events(self) -> None:
         """Processes engine events, and resynchronizes after every reconnect."""
-        pause_s = limits.PAUSE_MIN_S
-        away = False
+        backoff_s = limits.BACKOFF_MIN_S
+        unreachable = False
         while True:
             try:
                 async with self._engine.events() as events:
-                    await self._compare()
+                    await self._resync()
                     _LOG.info("watching containers at %s", self._engine.path)
-                    away, pause_s = False, limits.PAUSE_MIN_S
+                    unreachable, backoff_s = False, limits.BACKOFF_MIN_S
                     async for event in events:
-                        self._heard(event)
+                        self._handle_event(event)
                 raise EngineError("connection closed by the engine")
             except EngineError as error:
-                if not away:
+                if not unreachable:
                     _LOG.warning(
                         "cannot reach the container engine at %s: %s; keeping current "
                         "registrations and retrying",
                         self._engine.path,
                         error,
                     )
-                away = True
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
+                unreachable = True
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
 
-    async def _compare_now_and_then(self) -> None:
+    async def _resync_periodically(self) -> None:
         while True:
-            await asyncio.sleep(limits.COMPARE_S)
-            with suppress(EngineError):  # `_follow` logs the failure and resynchronizes
-                await self._compare()
+            await asyncio.sleep(limits.RESYNC_INTERVAL_S)
+            with suppress(EngineError):  # `_watch_events` logs the failure and resynchronizes
+                await self._resync()
 
-    async def _compare(self) -> None:
+    async def _resync(self) -> None:
         """Reconciles all running containers and all previously known ones."""
-        for id_ in {*await self._engine.labelled(), *self._keepers}:
-            self._look(id_)
+        for id_ in {*await self._engine.labeled(), *self._reconcilers}:
+            self._schedule(id_)
 
-    def _heard(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         _LOG.debug("%s: %s", event.container, event.action)
-        if event.signal and event.container in self._keepers:
-            self._keepers[event.container].signalled(event.signal)
-        elif event.container and not event.action.startswith(_NO_NEWS):
-            self._look(event.container)
+        if event.signal and event.container in self._reconcilers:
+            self._reconcilers[event.container].on_signal(event.signal)
+        elif event.container and not event.action.startswith(_IGNORED_EVENTS):
+            self._schedule(event.container)
 
     # ---- containers ------------------------------------------------------------------------
 
-    def _look(self, id_: str) -> None:
-        keeper = self._keepers.get(id_)
-        if keeper is None:
-            keeper = Keeper(id_, self._engine, self._host, self._calls, self._scheduler)
-            self._keepers[id_] = keeper
-            self._tasks.create_task(self._keep(id_, keeper))
-        keeper.look()
+    def _schedule(self, id_: str) -> None:
+        reconciler = self._reconcilers.get(id_)
+        if reconciler is None:
+            reconciler = ContainerReconciler(
+                id_, self._engine, self._host, self._registry, self._scheduler
+            )
+            self._reconcilers[id_] = reconciler
+            self._tasks.create_task(self._run_reconciler(id_, reconciler))
+        reconciler.schedule()
 
-    async def _keep(self, id_: str, keeper: Keeper) -> None:
+    async def _run_reconciler(self, id_: str, reconciler: ContainerReconciler) -> None:
         try:
-            while await keeper.step():
+            while await reconciler.step():
                 pass
         except Exception:  # a bug with one container must not affect the others
             _LOG.exception(
                 "unexpected error; no longer tracking container %s; please report this as a bug",
                 id_,
             )
-            await keeper.release()
-        del self._keepers[id_]
+            await reconciler.release()
+        del self._reconcilers[id_]

@@ -11,7 +11,7 @@ from datetime import datetime
 from ipaddress import ip_address
 from typing import Any, Final
 
-from kvstore.model.checks.tally import Standing
+from kvstore.model.checks.tally import CheckStatus
 
 __all__ = ("PREFIX", "Container", "read_container", "signal_number")
 
@@ -20,11 +20,11 @@ PREFIX: Final = "kvstore."
 
 _STOP_TIMEOUT_S: Final = 10
 """Docker's default."""
-_EVERY_ADDRESS: Final = ("", "0.0.0.0", "::")
-_STANDINGS: Final = {
-    "starting": Standing.STARTING,
-    "healthy": Standing.UP,
-    "unhealthy": Standing.DOWN,
+_WILDCARD_ADDRESSES: Final = ("", "0.0.0.0", "::")
+_HEALTH_STATUSES: Final = {
+    "starting": CheckStatus.STARTING,
+    "healthy": CheckStatus.UP,
+    "unhealthy": CheckStatus.DOWN,
 }
 _REAL_TIME: Final = re.compile(r"RTM(IN\+|AX-)([0-9]{1,2})")
 
@@ -42,7 +42,7 @@ class Container:
     """Unix time of the last start, which distinguishes runs of the container."""
     exit_code: int
     """Exit code of the last run."""
-    health: Standing | None
+    health: CheckStatus | None
     """Result of the container's own health check, DOWN if it is paused, or None if unknown."""
     health_output: str
     stop_signal: int
@@ -59,29 +59,29 @@ class Container:
     """Network name → the container's address on that network."""
 
 
-def read_container(told: Mapping[str, Any]) -> Container:
+def read_container(data: Mapping[str, Any]) -> Container:
     """Parses the response to `GET /containers/ID/json`. Raises KeyError or similar if it is
     malformed."""
-    state, config = told["State"], told["Config"]
+    state, config = data["State"], data["Config"]
     labels = config.get("Labels") or {}
-    network = told.get("NetworkSettings") or {}
+    network = data.get("NetworkSettings") or {}
     ports = network.get("Ports") or {}
     health = state.get("Health") or {}
     log = health.get("Log") or [{}]
     paused = bool(state.get("Paused"))
     return Container(
-        id=told["Id"],
-        name=told["Name"].removeprefix("/"),
+        id=data["Id"],
+        name=data["Name"].removeprefix("/"),
         labels={name: text for name, text in labels.items() if name.startswith(PREFIX)},
         # Docker reports a container as running while it waits to be restarted after a crash.
         running=bool(state["Running"]) and not state.get("Restarting"),
         started_ms=round(datetime.fromisoformat(state["StartedAt"]).timestamp() * 1000),
         exit_code=state.get("ExitCode", 0),
-        health=Standing.DOWN if paused else _STANDINGS.get(health.get("Status", "")),
+        health=CheckStatus.DOWN if paused else _HEALTH_STATUSES.get(health.get("Status", "")),
         health_output="paused" if paused else str(log[-1].get("Output", "")),
         stop_signal=signal_number(config.get("StopSignal") or "") or signal.SIGTERM,
         stop_timeout_s=_stop_timeout_s(config.get("StopTimeout")),
-        uses_host_network=(told.get("HostConfig") or {}).get("NetworkMode") == "host",
+        uses_host_network=(data.get("HostConfig") or {}).get("NetworkMode") == "host",
         exposed=_exposed((*(config.get("ExposedPorts") or ()), *ports)),
         published=_published(ports),
         networks={
@@ -92,10 +92,10 @@ def read_container(told: Mapping[str, Any]) -> Container:
     )
 
 
-def _stop_timeout_s(told: int | None) -> float:
-    if told is None:
+def _stop_timeout_s(value: int | None) -> float:
+    if value is None:
         return _STOP_TIMEOUT_S
-    return told if told >= 0 else math.inf
+    return value if value >= 0 else math.inf
 
 
 def _exposed(ports: tuple[str, ...]) -> tuple[int, ...]:
@@ -105,25 +105,25 @@ def _exposed(ports: tuple[str, ...]) -> tuple[int, ...]:
 
 def _published(ports: Mapping[str, Any]) -> dict[int, tuple[str, int]]:
     """Returns the published ports, except those bound to loopback."""
-    found: dict[int, tuple[str, int]] = {}
+    published: dict[int, tuple[str, int]] = {}
     for port in sorted(ports):  # tcp sorts before udp
         for binding in ports[port] or ():
             address = binding.get("HostIp") or ""
-            if address in _EVERY_ADDRESS:
+            if address in _WILDCARD_ADDRESSES:
                 address = ""
             elif ip_address(address).is_loopback:
                 continue
-            found.setdefault(int(port.partition("/")[0]), (address, int(binding["HostPort"])))
-    return found
+            published.setdefault(int(port.partition("/")[0]), (address, int(binding["HostPort"])))
+    return published
 
 
-def signal_number(written: str) -> int:
+def signal_number(text: str) -> int:
     """Parses `15`, `TERM`, `SIGTERM` or `SIGRTMIN+3`. Returns 0 for an unknown signal."""
-    name = written.upper().removeprefix("SIG")
+    name = text.upper().removeprefix("SIG")
     if name.isdecimal():
         return int(name)
-    if found := _REAL_TIME.fullmatch(name):
-        distance = int(found[2])
-        return signal.SIGRTMIN + distance if found[1] == "IN+" else signal.SIGRTMAX - distance
-    known = signal.Signals.__members__
-    return int(known.get(f"SIG{name}", 0))
+    if match := _REAL_TIME.fullmatch(name):
+        distance = int(match[2])
+        return signal.SIGRTMIN + distance if match[1] == "IN+" else signal.SIGRTMAX - distance
+    signals = signal.Signals.__members__
+    return int(signals.get(f"SIG{name}", 0))

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import aiohttp
 
-from kvstore.agent.config import BadConfig
+from kvstore.agent.config import ConfigError
 from kvstore.agent.containers import limits
 from kvstore.agent.containers.container import (
     PREFIX,
@@ -41,12 +41,12 @@ class Event(NamedTuple):
     """The signal sent to the container, if any."""
 
 
-def socket_path(written: str) -> str:
-    """Returns the path of a URL such as `unix:///var/run/docker.sock`. Raises BadConfig."""
-    path = written.removeprefix("unix://")
+def socket_path(url: str) -> str:
+    """Returns the path of a URL such as `unix:///var/run/docker.sock`. Raises ConfigError."""
+    path = url.removeprefix("unix://")
     if not path.startswith("/"):
-        raise BadConfig(
-            f"{written!r:.200} is not a Unix socket such as unix:///var/run/docker.sock; remote "
+        raise ConfigError(
+            f"{url!r:.200} is not a Unix socket such as unix:///var/run/docker.sock; remote "
             "engines are not supported"
         )
     return path
@@ -61,16 +61,16 @@ class Engine:
         self._session = aiohttp.ClientSession(
             "http://docker",  # placeholder; HTTP requires a host name
             connector=aiohttp.UnixConnector(path, limit=limits.CONNECTIONS_MAX),
-            timeout=aiohttp.ClientTimeout(total=limits.ANSWER_S),
+            timeout=aiohttp.ClientTimeout(total=limits.REQUEST_TIMEOUT_S),
             read_bufsize=limits.EVENT_BYTES_MAX,
         )
 
     async def close(self) -> None:
         await self._session.close()
 
-    async def labelled(self) -> list[str]:
+    async def labeled(self) -> list[str]:
         """Returns the IDs of running containers with kvstore labels. Raises EngineError."""
-        with _telling():
+        with _engine_errors():
             async with await self._get("/containers/json") as response:
                 return [
                     each["Id"]
@@ -80,7 +80,7 @@ class Engine:
 
     async def container(self, id_: str) -> Container | None:
         """Returns a container, or None if it does not exist. Raises EngineError."""
-        with _telling():
+        with _engine_errors():
             async with await self._get(f"/containers/{id_}/json") as response:
                 if response.status == _NOT_FOUND:
                     return None
@@ -90,9 +90,9 @@ class Engine:
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:
         """Yields a stream of new events that lasts until the engine disconnects. Raises
         EngineError."""
-        endless = aiohttp.ClientTimeout(total=None, sock_connect=limits.ANSWER_S)
-        with _telling():
-            response = await self._get("/events", params={"filters": _FILTERS}, timeout=endless)
+        no_timeout = aiohttp.ClientTimeout(total=None, sock_connect=limits.REQUEST_TIMEOUT_S)
+        with _engine_errors():
+            response = await self._get("/events", params={"filters": _FILTERS}, timeout=no_timeout)
         try:
             yield _read_events(response.content)
         finally:
@@ -108,7 +108,7 @@ class Engine:
 
 async def _read_events(lines: aiohttp.StreamReader) -> AsyncIterator[Event]:
     while True:
-        with _telling():
+        with _engine_errors():
             line = await lines.readline()
             if not line:
                 return
@@ -117,30 +117,30 @@ async def _read_events(lines: aiohttp.StreamReader) -> AsyncIterator[Event]:
             yield event
 
 
-def _read_event(told: Any) -> Event:
-    actor, action = told["Actor"], told["Action"]
+def _read_event(data: Any) -> Event:
+    actor, action = data["Actor"], data["Action"]
     attributes = actor.get("Attributes") or {}
-    if told["Type"] == "network":
+    if data["Type"] == "network":
         return Event(attributes.get("container", ""), action)
     return Event(actor["ID"], action, signal_number(attributes.get("signal", "")))
 
 
 @contextmanager
-def _telling() -> Iterator[None]:
+def _engine_errors() -> Iterator[None]:
     """Converts connection and response errors to EngineError."""
     try:
         yield
     except TimeoutError:
-        raise EngineError(f"timed out after {limits.ANSWER_S:g} s") from None
+        raise EngineError(f"timed out after {limits.REQUEST_TIMEOUT_S:g} s") from None
     except aiohttp.ClientConnectorError as error:
-        raise EngineError(_in_words(error.os_error)) from None
+        raise EngineError(_describe(error.os_error)) from None
     except (aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError, ConnectionError):
         raise EngineError("connection closed by the engine") from None
     except (aiohttp.ClientError, OSError, ValueError, LookupError, TypeError) as error:
         raise EngineError(f"invalid response: {error!r:.300}") from None
 
 
-def _in_words(error: OSError) -> str:
+def _describe(error: OSError) -> str:
     if isinstance(error, PermissionError):
         return "permission denied; run the agent as root or in the group that owns the socket"
     return error.strerror or str(error)

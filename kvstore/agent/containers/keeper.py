@@ -19,40 +19,40 @@ from kvstore.agent.containers import limits
 from kvstore.agent.containers.container import Container
 from kvstore.agent.containers.engine import Engine, EngineError
 from kvstore.agent.containers.labels import Host, services_of
-from kvstore.agent.health import Health as Checks
+from kvstore.agent.health import HealthAggregator as Checks
 from kvstore.agent.health import result_of
-from kvstore.agent.registration import Refused, Registration, instance_of
+from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
 from kvstore.client.errors import KvError
 from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.values import CheckResult, Health, Selection, Status
 from kvstore.model.checks.scheduler import Scheduler
-from kvstore.model.checks.tally import Standing, worst
+from kvstore.model.checks.tally import CheckStatus, worst
 
-__all__ = ("Keeper",)
+__all__ = ("ContainerReconciler",)
 
 _LOG = logging.getLogger(__name__)
 _OWN_CHECK = "container"
 """Check name under which the container's own health is reported."""
 _ALL = Selection(health=Health.ALL)
-_STANDINGS = {Status(each.value): each for each in Standing}
+_STATUSES = {Status(each.value): each for each in CheckStatus}
 
 
-class Keeper:
+class ContainerReconciler:
     """The reconciler for one container. Call `step` until it returns False."""
 
     def __init__(
-        self, id_: str, engine: Engine, host: Host, calls: AsyncRegistry, scheduler: Scheduler
+        self, id_: str, engine: Engine, host: Host, registry: AsyncRegistry, scheduler: Scheduler
     ) -> None:
         self._id = id_
         self._engine = engine
         self._host = host
-        self._calls = calls
+        self._registry = registry
         self._scheduler = scheduler
         self._container: Container | None = None
         """The last state in which the container was seen running."""
         self._services: dict[str, _Service] = {}
         """Services by instance ID."""
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
         """Problems that have already been logged."""
         self._due = asyncio.Event()
         self._survival: asyncio.TimerHandle | None = None
@@ -61,18 +61,18 @@ class Keeper:
     def __len__(self) -> int:
         return len(self._services)
 
-    def look(self) -> None:
+    def schedule(self) -> None:
         """Schedules a reconciliation."""
         self._due.set()
 
-    def signalled(self, number: int) -> None:
+    def on_signal(self, number: int) -> None:
         """Starts draining if `number` is the container's stop signal."""
         if self._container is None or number != self._container.stop_signal:
             return
         name = signal.Signals(number).name if number in set(signal.Signals) else f"signal {number}"
         for service in self._services.values():
             service.registration.drain(f"container received its stop signal {name}")
-        self._forget_signal()
+        self._cancel_survival_timer()
         left_s = max(limits.SURVIVED_S, self._container.stop_timeout_s)
         if left_s < math.inf:
             loop = asyncio.get_running_loop()
@@ -84,13 +84,13 @@ class Keeper:
             for service in self._services.values():
                 service.registration.resume(f"container is still running after {name}")
 
-    def _forget_signal(self) -> None:
+    def _cancel_survival_timer(self) -> None:
         if self._survival is not None:
             self._survival.cancel()
             self._survival = None
 
     async def step(self) -> bool:
-        """Reconciles once, then waits for `look`. Returns False if the container is no longer
+        """Reconciles once, then waits for `schedule`. Returns False if the container is no longer
         running."""
         self._due.clear()
         try:
@@ -99,9 +99,9 @@ class Keeper:
             # The agent's event watcher also sees the failure, and reconciles after reconnecting.
             _LOG.debug("cannot inspect container %s: %s", self._id, error)
         else:
-            await self._become(container)
+            await self._reconcile(container)
             if not self._container and not self._due.is_set():
-                self._forget_signal()
+                self._cancel_survival_timer()
                 return False
         await self._due.wait()
         return True
@@ -109,60 +109,66 @@ class Keeper:
     async def release(self) -> None:
         """Stops heartbeats without deregistering. The instances expire unless another agent takes
         over."""
-        self._forget_signal()
+        self._cancel_survival_timer()
         await asyncio.gather(*(each.release() for each in self._services.values()))
 
-    async def _become(self, now: Container | None) -> None:
+    async def _reconcile(self, now: Container | None) -> None:
         """Updates the registrations to match the container."""
-        runs = now if now is not None and now.running and now.labels else None
-        before, self._container = self._container, runs
-        services, problems = services_of(runs, self._host) if runs else ([], [])
+        running = now if now is not None and now.running and now.labels else None
+        before, self._container = self._container, running
+        services, problems = services_of(running, self._host) if running else ([], [])
         for problem in problems:
-            self._say(problem)
-        wanted = {each.id: each for each in services}
-        another = bool(before and runs and before.started_ms != runs.started_ms)
-        gone = [
+            self._log_once(problem)
+        desired = {each.id: each for each in services}
+        restarted = bool(before and running and before.started_ms != running.started_ms)
+        obsolete = [
             self._services.pop(id_)
             for id_, each in list(self._services.items())
-            if another or each.refused or wanted.get(id_) != each.config
+            if restarted or each.rejected or desired.get(id_) != each.config
         ]
-        await asyncio.gather(*(each.end(_why(now)) for each in gone))
-        if runs is None:
+        await asyncio.gather(*(each.deregister(_deregistration_reason(now)) for each in obsolete))
+        if running is None:
             return
-        for id_, config in wanted.items():
+        for id_, config in desired.items():
             if id_ not in self._services:
-                known = await self._known(config, runs) if config.checks else Standing.UP
+                previous_status = (
+                    await self._previous_status(config, running)
+                    if config.checks
+                    else CheckStatus.UP
+                )
                 # The owner token identifies this run of the container, so it survives agent
                 # restarts.
-                token = f"{self._id[:12]}-{runs.started_ms}"
-                service = _Service(config, self._calls, self._scheduler, self._say, known, token)
+                token = f"{self._id[:12]}-{running.started_ms}"
+                service = _Service(
+                    config, self._registry, self._scheduler, self._log_once, previous_status, token
+                )
                 self._services[id_] = service
-            self._services[id_].found(runs.health, runs.health_output)
+            self._services[id_].update_health(running.health, running.health_output)
 
-    async def _known(self, config: ServiceConfig, runs: Container) -> Standing:
+    async def _previous_status(self, config: ServiceConfig, running: Container) -> CheckStatus:
         """Returns the status that a previous agent reported for this run, or STARTING if there is
         none.
 
         This keeps a healthy service routable across agent restarts.
         """
         try:
-            found = await self._calls.get_instances(
+            instances = await self._registry.get_instances(
                 config.service, namespace=config.namespace, selection=_ALL
             )
         except KvError:
-            return Standing.STARTING
-        for each in found:
-            if each.id == config.id and each.registered_at_ms >= runs.started_ms:
-                return _STANDINGS.get(each.reported, Standing.STARTING)
-        return Standing.STARTING
+            return CheckStatus.STARTING
+        for each in instances:
+            if each.id == config.id and each.registered_at_ms >= running.started_ms:
+                return _STATUSES.get(each.reported, CheckStatus.STARTING)
+        return CheckStatus.STARTING
 
-    def _say(self, problem: str) -> None:
-        if problem not in self._said:
-            self._said.add(problem)
+    def _log_once(self, problem: str) -> None:
+        if problem not in self._logged:
+            self._logged.add(problem)
             _LOG.error("%s", problem)
 
 
-def _why(now: Container | None) -> str:
+def _deregistration_reason(now: Container | None) -> str:
     """Returns the reason for deregistering the container's instances."""
     if now is None:
         return "container was removed"
@@ -172,70 +178,72 @@ def _why(now: Container | None) -> str:
 
 
 class _Service:
-    """One service of a container. It is registered on the first call to `found`."""
+    """One service of a container. It is registered on the first call to `update_health`."""
 
     def __init__(
         self,
         config: ServiceConfig,
-        calls: AsyncRegistry,
+        registry: AsyncRegistry,
         scheduler: Scheduler,
-        say: Callable[[str], None],
-        known: Standing,
+        log: Callable[[str], None],
+        previous_status: CheckStatus,
         token: str,
     ) -> None:
-        """`known` is the status that its checks reported previously."""
+        """`previous_status` is the status that its checks reported previously."""
         self.config = config
-        self.registration = Registration(calls, instance_of(config), token=token)
-        self.refused = False
-        self._say = say
+        self.registration = Registration(registry, instance_of(config), token=token)
+        self.rejected = False
+        self._log_once = log
         self._scheduler = scheduler
         self._checks = Checks(config, config.address, self._checked)
-        self._checked_as = known
+        self._checked_as = previous_status
         self._results: dict[str, CheckResult] = {}
         self._started = False
 
-    def found(self, health: Standing | None, output: str) -> None:
+    def update_health(self, health: CheckStatus | None, output: str) -> None:
         """Records the container's health as reported by the engine, or None if it has no health
         check."""
-        told = self._results.get(_OWN_CHECK)
-        standing = health or Standing.UP
-        if (told is None and health is not None) or (told and told.status != standing.value):
-            self._results[_OWN_CHECK] = result_of(_OWN_CHECK, standing, output)
+        previous = self._results.get(_OWN_CHECK)
+        status = health or CheckStatus.UP
+        if (previous is None and health is not None) or (
+            previous and previous.status != status.value
+        ):
+            self._results[_OWN_CHECK] = result_of(_OWN_CHECK, status, output)
         self._report()
         if not self._started:
             self._started = True
-            self.registration.start().add_done_callback(self._ended)
+            self.registration.start().add_done_callback(self._on_registration_done)
             self._checks.start(self._scheduler)
 
     def _checked(self, status: Status, results: Mapping[str, CheckResult]) -> None:
-        if status is Status.STARTING and self._checked_as is not Standing.STARTING:
+        if status is Status.STARTING and self._checked_as is not CheckStatus.STARTING:
             return  # keep the previous agent's result until all checks have passed here
-        self._checked_as = Standing(status.value)
+        self._checked_as = CheckStatus(status.value)
         self._results.update(results)
         self._report()
 
     def _report(self) -> None:
         own = self._results.get(_OWN_CHECK)
-        standing = worst((self._checked_as, Standing(own.status.value) if own else Standing.UP))
-        self.registration.report(Status(standing.value), self._results)
+        status = worst((self._checked_as, CheckStatus(own.status.value) if own else CheckStatus.UP))
+        self.registration.report(Status(status.value), self._results)
 
-    def _ended(self, keeping: asyncio.Task[None]) -> None:
+    def _on_registration_done(self, task: asyncio.Task[None]) -> None:
         """Handles the exit of the registration task, which happens only if it is rejected."""
-        error = None if keeping.cancelled() else keeping.exception()
+        error = None if task.cancelled() else task.exception()
         if error is None:
             return
-        self.refused = True
-        if isinstance(error, Refused):
-            self._say(f"{error} (retrying every minute)")
+        self.rejected = True
+        if isinstance(error, RegistrationRejectedError):
+            self._log_once(f"{error} (retrying every minute)")
         else:
             _LOG.error(
                 "registration failed unexpectedly; please report this as a bug", exc_info=error
             )
 
-    async def end(self, why: str) -> None:
+    async def deregister(self, reason: str) -> None:
         """Deregisters the service without draining, since the container is gone."""
         self._checks.stop(self._scheduler)
-        await self.registration.deregister(why, 0.0)
+        await self.registration.deregister(reason, 0.0)
 
     async def release(self) -> None:
         """Stops checks and heartbeats without deregistering."""

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from kvstore.agent import limits
 from kvstore.agent.config import (
-    BadConfig,
+    ConfigError,
     ServiceConfig,
     check_label,
     check_seconds,
@@ -31,13 +31,13 @@ from kvstore.model.checks.limits import (
 )
 from kvstore.model.checks.spec import Check, HttpProbe
 
-__all__ = ("KNOWN", "Host", "services_of")
+__all__ = ("SUPPORTED_LABELS", "Host", "services_of")
 
 T = TypeVar("T")
 _WEIGHT_MAX: Final = 65_535
 _ID_CHARS: Final = 12
 """Length of the short container ID, as shown by `docker ps`."""
-KNOWN: Final = (
+SUPPORTED_LABELS: Final = (
     "service",
     "port",
     "namespace",
@@ -75,13 +75,13 @@ def services_of(container: Container, host: Host) -> tuple[list[ServiceConfig], 
     A service with an invalid label is omitted entirely rather than registered with partial
     settings.
     """
-    found, problems = [], []
+    services, problems = [], []
     for group, labels in _grouped(container.labels).items():
         try:
-            found.append(_Labels(group, labels).service(container, host))
-        except BadConfig as error:
+            services.append(_Labels(group, labels).service(container, host))
+        except ConfigError as error:
             problems.append(f"cannot register container {container.name}: {error}")
-    return found, problems
+    return services, problems
 
 
 def _grouped(labels: Mapping[str, str]) -> dict[str, dict[str, str]]:
@@ -106,18 +106,18 @@ class _Labels:
         self._labels = labels
 
     def service(self, container: Container, host: Host) -> ServiceConfig:
-        """Builds the service. Raises BadConfig, naming the invalid label."""
-        self._refuse_unknown()
+        """Builds the service. Raises ConfigError, naming the invalid label."""
+        self._reject_unknown()
         service = check_label(self._read("service", check_label, self._group))
-        inside = self._read("port", _ports, _NO_PORTS) or {
+        container_ports = self._read("port", _ports, _NO_PORTS) or {
             "main": _only_port(container, self._prefix)
         }
-        address, ports = _place(container, inside, host)
+        address, ports = _reachable_address(container, container_ports, host)
         return ServiceConfig(
             service=service,
             namespace=self._read("namespace", check_label, host.namespace),
             # Use the container port, because the host port may change on every start.
-            id=default_id(service, container.id[:_ID_CHARS], next(iter(inside.values()))),
+            id=default_id(service, container.id[:_ID_CHARS], next(iter(container_ports.values()))),
             address=address,
             ports=ports,
             ttl_s=host.ttl_s,
@@ -126,29 +126,29 @@ class _Labels:
             region=self._read("region", str, host.region),
             version=self._read("version", str, ""),
             weight=self._read("weight", _weight, 1),
-            tags=self._read("tags", _listed, ()),
+            tags=self._read("tags", _split_list, ()),
             # Operators identify containers by name.
             metadata={"container": container.name, **self._metadata()},
             checks=self._checks(),
         )
 
-    def _refuse_unknown(self) -> None:
+    def _reject_unknown(self) -> None:
         for name in self._labels:
-            if name not in KNOWN and not (name.startswith(_META) and name != _META):
-                raise BadConfig(
-                    f"unknown label {self._prefix}{name}; supported labels: {', '.join(KNOWN)}, "
-                    f"{_META}NAME"
+            if name not in SUPPORTED_LABELS and not (name.startswith(_META) and name != _META):
+                raise ConfigError(
+                    f"unknown label {self._prefix}{name}; supported labels: "
+                    f"{', '.join(SUPPORTED_LABELS)}, {_META}NAME"
                 )
         if not self._group and "service" not in self._labels:
-            raise BadConfig(f"missing label {PREFIX}service=NAME")
+            raise ConfigError(f"missing label {PREFIX}service=NAME")
 
     def _read(self, name: str, read: Callable[[str], T], default: T) -> T:
         if name not in self._labels:
             return default
         try:
             return read(self._labels[name])
-        except BadConfig as error:
-            raise BadConfig(f"invalid label {self._prefix}{name}: {error}") from None
+        except ConfigError as error:
+            raise ConfigError(f"invalid label {self._prefix}{name}: {error}") from None
 
     def _metadata(self) -> dict[str, str]:
         return {
@@ -162,15 +162,15 @@ class _Labels:
 
         def check(path: str) -> tuple[Check, ...]:
             if not path.startswith("/"):
-                raise BadConfig(f"{path!r:.80} is not a path such as /health")
-            made = make_check(
+                raise ConfigError(f"{path!r:.80} is not a path such as /health")
+            http_check = make_check(
                 HttpProbe(path),
                 interval_s=interval_s,
                 timeout_s=None,
                 up=DEFAULT_HEALTHY_AFTER,
                 down=DEFAULT_UNHEALTHY_AFTER,
             )
-            return (made,)
+            return (http_check,)
 
         return self._read("check.http", check, ())
 
@@ -179,7 +179,7 @@ class _Labels:
 
 
 def _only_port(container: Container, prefix: str) -> int:
-    """Returns the container's only port. Raises BadConfig unless it has exactly one."""
+    """Returns the container's only port. Raises ConfigError unless it has exactly one."""
     ports = tuple(container.published) or container.exposed
     if len(ports) != 1:
         has = (
@@ -187,18 +187,18 @@ def _only_port(container: Container, prefix: str) -> int:
             if ports
             else "it exposes no port"
         )
-        raise BadConfig(f"{has}; set the label {prefix}port=NUMBER")
+        raise ConfigError(f"{has}; set the label {prefix}port=NUMBER")
     return ports[0]
 
 
-def _place(
+def _reachable_address(
     container: Container, ports: Mapping[str, int], host: Host
 ) -> tuple[str, dict[str, int]]:
-    """Returns the address and ports at which clients reach the container. Raises BadConfig."""
+    """Returns the address and ports at which clients reach the container. Raises ConfigError."""
     published = container.published
     if container.uses_host_network:
         if not host.address:
-            raise BadConfig("it uses the host network; start the agent with --address")
+            raise ConfigError("it uses the host network; start the agent with --address")
         return host.address, dict(ports)
     if host.address and all(port in published for port in ports.values()):
         address = published[next(iter(ports.values()))][0] or host.address
@@ -206,16 +206,19 @@ def _place(
     networks = container.networks
     if host.network:
         if host.network not in networks:
-            raise BadConfig(f"it is not on the network {host.network}; it is on {_named(networks)}")
+            raise ConfigError(
+                f"it is not on the network {host.network}; it is on {_describe_networks(networks)}"
+            )
         return networks[host.network], dict(ports)
     if len(networks) != 1:
-        raise BadConfig(
-            f"it is on {_named(networks)}; publish its port, or start the agent with --network"
+        raise ConfigError(
+            f"it is on {_describe_networks(networks)}; publish its port, or start the agent with "
+            "--network"
         )
     return next(iter(networks.values())), dict(ports)
 
 
-def _named(networks: Mapping[str, str]) -> str:
+def _describe_networks(networks: Mapping[str, str]) -> str:
     if not networks:
         return "no network"
     return f"the network{'s' if len(networks) > 1 else ''} {', '.join(sorted(networks))}"
@@ -225,14 +228,14 @@ def _named(networks: Mapping[str, str]) -> str:
 
 
 def _ports(text: str) -> dict[str, int]:
-    return parse_ports(_listed(text))
+    return parse_ports(_split_list(text))
 
 
-def _listed(text: str) -> tuple[str, ...]:
+def _split_list(text: str) -> tuple[str, ...]:
     return tuple(tag for each in text.split(",") if (tag := each.strip()))
 
 
 def _weight(text: str) -> int:
     if not text.isdecimal() or int(text) > _WEIGHT_MAX:
-        raise BadConfig(f"{text!r:.80} is not a number from 0 to {_WEIGHT_MAX}")
+        raise ConfigError(f"{text!r:.80} is not a number from 0 to {_WEIGHT_MAX}")
     return int(text)

@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "ANSWER_S",
-    "COMPARE_S",
+    "REQUEST_TIMEOUT_S",
+    "RESYNC_INTERVAL_S",
     "CONNECTIONS_MAX",
     "EVENT_BYTES_MAX",
-    "PAUSE_MAX_S",
-    "PAUSE_MIN_S",
+    "BACKOFF_MAX_S",
+    "BACKOFF_MIN_S",
     "SURVIVED_S",
 )
 
-ANSWER_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 10.0
 """Timeout for engine requests. It does not apply to the event stream."""
-COMPARE_S: Final = 60.0
+RESYNC_INTERVAL_S: Final = 60.0
 """Interval between full resynchronizations, which catch missed events."""
 SURVIVED_S: Final = 300.0
 """Time after the stop signal at which a container that still runs gets traffic again.
@@ -24,8 +24,8 @@ SURVIVED_S: Final = 300.0
 By then it has ignored the signal or interpreted it differently. This must be generous, because
 `docker stop --time` can extend the timeout without the agent's knowledge.
 """
-PAUSE_MIN_S: Final = 0.2
-PAUSE_MAX_S: Final = 5.0
+BACKOFF_MIN_S: Final = 0.2
+BACKOFF_MAX_S: Final = 5.0
 """Maximum delay of the exponential backoff for reconnecting to the engine."""
 
 CONNECTIONS_MAX: Final = 8

@@ -12,10 +12,10 @@ import os
 from typing import Final
 
 from kvstore.agent.envoy.admin import Admin, AdminError
-from kvstore.agent.envoy.limits import LOG_FILE_LOOK_S
+from kvstore.agent.envoy.limits import LOG_FILE_POLL_S
 from kvstore.agent.exits import AgentExit, StartError
 
-__all__ = ("STDOUT", "AccessLog", "place_of_log")
+__all__ = ("STDOUT", "AccessLog", "resolve_log_path")
 
 _LOG = logging.getLogger(__name__)
 STDOUT: Final = "-"
@@ -23,7 +23,7 @@ _OWNER_AND_GROUP: Final = 0o640
 """Access logs reveal traffic details, so they are not world-readable."""
 
 
-def place_of_log(text: str) -> str:
+def resolve_log_path(text: str) -> str:
     """Returns an absolute path or `STDOUT`, or an empty string if access logging is disabled."""
     if text in (STDOUT, "stdout"):
         return STDOUT
@@ -37,37 +37,37 @@ class AccessLog:
         """Raises StartError if the file cannot be written."""
         self._path = path
         try:
-            self._file = self._make()
+            self._file = self._ensure_file()
         except OSError as error:
             text = f"--access-log: {path}: {error.strerror}"
             raise StartError(AgentExit.FAILED, text) from None
         self._problem = ""
 
-    def _make(self) -> tuple[int, int]:
+    def _ensure_file(self) -> tuple[int, int]:
         """Creates the file if it is missing, and returns its device and inode numbers."""
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK
         file = os.open(self._path, flags, _OWNER_AND_GROUP)
         try:
-            found = os.fstat(file)
-            return found.st_dev, found.st_ino
+            info = os.fstat(file)
+            return info.st_dev, info.st_ino
         finally:
             os.close(file)
 
-    async def keep(self, admin: Admin) -> None:
+    async def run(self, admin: Admin) -> None:
         """Polls for log rotation until canceled."""
         while True:
-            await asyncio.sleep(LOG_FILE_LOOK_S)
+            await asyncio.sleep(LOG_FILE_POLL_S)
             try:
-                await self.look(admin)
+                await self.reopen_if_rotated(admin)
                 self._problem = ""
             except (OSError, AdminError) as error:
                 if str(error) != self._problem:
                     _LOG.warning("cannot reopen the access log: %s", error)
                 self._problem = str(error)
 
-    async def look(self, admin: Admin) -> None:
+    async def reopen_if_rotated(self, admin: Admin) -> None:
         """Makes Envoy reopen the log if it was rotated. Raises OSError or AdminError."""
-        file = await asyncio.to_thread(self._make)
+        file = await asyncio.to_thread(self._ensure_file)
         if file != self._file:
             await admin.reopen_logs()
             self._file = file

@@ -16,10 +16,10 @@ from typing import Final
 
 from kvstore.agent.envoy.claims import Claims
 
-__all__ = ("ReservedAddresses", "is_ip", "listening_ip", "spelled")
+__all__ = ("ReservedAddresses", "is_ip", "listening_ip", "format_address")
 
 _LOCK: Final = "\0kvstore-sidecar/"
-_NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_NOT_LOCAL: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _PORT_MAX: Final = 65_535
 
 
@@ -32,7 +32,7 @@ def is_ip(text: str) -> bool:
     return True
 
 
-def spelled(ip: str, port: int) -> str:
+def format_address(ip: str, port: int) -> str:
     """Formats an address as `10.0.0.5:8080` or `[::1]:8080`."""
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
 
@@ -53,7 +53,7 @@ class ReservedAddresses:
         while self._held:
             self._held.pop().close()
 
-    def take(self, ip: str, ports: Sequence[int]) -> bool:
+    def reserve(self, ip: str, ports: Sequence[int]) -> bool:
         """Reserves all `ports` on `ip` exclusively. Returns False, reserving none, if any is in
         use."""
         before = len(self._held)
@@ -65,15 +65,16 @@ class ReservedAddresses:
                 return False
         return True
 
-    def take_port(self, ip: str, wanted: int) -> int:
-        """Reserves the port `wanted` on `ip`, or any free port if that fails. Returns the port."""
-        if 0 < wanted <= _PORT_MAX and self.take(ip, (wanted,)):
-            return wanted
+    def reserve_port(self, ip: str, preferred: int) -> int:
+        """Reserves the port `preferred` on `ip`, or any free port if that fails. Returns the
+        port."""
+        if 0 < preferred <= _PORT_MAX and self.reserve(ip, (preferred,)):
+            return preferred
         while True:
-            with _socket(ip) as found:
-                found.bind((ip, 0))
-                port: int = found.getsockname()[1]
-            if self.take(ip, (port,)):
+            with _socket(ip) as sock:
+                sock.bind((ip, 0))
+                port: int = sock.getsockname()[1]
+            if self.reserve(ip, (port,)):
                 return port
 
     def share(self, ip: str, port: int) -> bool:
@@ -83,21 +84,21 @@ class ReservedAddresses:
             if (ip, port) in self._taken:
                 return False
             self._taken.add((ip, port))
-        found = _socket(ip)
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        return self._bind(found, (ip, port))
+        sock = _socket(ip)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        return self._bind(sock, (ip, port))
 
     def _lock(self, ip: str, port: int) -> bool:
-        return self._bind(socket.socket(socket.AF_UNIX), _LOCK + spelled(ip, port))
+        return self._bind(socket.socket(socket.AF_UNIX), _LOCK + format_address(ip, port))
 
-    def _bind(self, found: socket.socket, place: tuple[str, int] | str) -> bool:
+    def _bind(self, sock: socket.socket, address: tuple[str, int] | str) -> bool:
         try:
-            found.bind(place)
+            sock.bind(address)
         except OSError:
-            found.close()
+            sock.close()
             return False
-        self._held.append(found)
+        self._held.append(sock)
         return True
 
 
@@ -112,7 +113,7 @@ def listening_ip(address: str) -> str:
                 probe.bind((address, 0))
                 return address
             except OSError as error:
-                if error.errno not in _NOT_HERE:
+                if error.errno not in _NOT_LOCAL:
                     raise
         return "::" if ":" in address else "0.0.0.0"
     return "0.0.0.0"

@@ -43,8 +43,8 @@ _REGEX_SIZE: Final = 32_768
 """Maximum RE2 program size. Envoy's default rejects common regular expressions."""
 
 
-def node(config: ServiceConfig, authorities: str, **told: Any) -> dict[str, Any]:
-    """Returns the xDS node that `kvstore.mesh.envoy.askers` parses. `told` holds optional
+def node(config: ServiceConfig, authorities: str, **extra_metadata: Any) -> dict[str, Any]:
+    """Returns the xDS node that `kvstore.mesh.envoy.askers` parses. `extra_metadata` holds optional
     metadata."""
     labels = {
         "version": config.version,
@@ -58,31 +58,34 @@ def node(config: ServiceConfig, authorities: str, **told: Any) -> dict[str, Any]
         "id": f"{config.namespace}/{config.service}/{config.id}",
         "cluster": config.service,
         "locality": {"region": config.region, "zone": config.zone},
-        "metadata": {"kvstore": labels | told},
+        "metadata": {"kvstore": labels | extra_metadata},
     }
 
 
 def bootstrap(
-    who: Mapping[str, Any],
+    node_info: Mapping[str, Any],
     admin: str,
     clusters: Iterable[Mapping[str, Any]],
-    share: EnvoyConfig = EnvoyConfig(),  # noqa: B008 - it never changes
+    resources: EnvoyConfig = EnvoyConfig(),  # noqa: B008 - it never changes
 ) -> dict[str, Any]:
     """Returns the bootstrap configuration. `admin` is the admin socket, and `clusters` must include
     the control plane's."""
     static = [*clusters, _issuers_cluster(str(Path(admin).with_name(KEYS_SOCKET)))]
-    if "gateway" not in who.get("metadata", {}).get("kvstore", {}):
+    if "gateway" not in node_info.get("metadata", {}).get("kvstore", {}):
         # A gateway has no route that takes a cluster name from the request, and its API key checks
         # would pay for the filter on every request.
         static = [*map(_internal_only, static)]
-    everything = {"ads": {}, "resource_api_version": "V3"}
+    ads_source = {"ads": {}, "resource_api_version": "V3"}
     backoff = {"base_interval": "0.2s", "max_interval": f"{limits.RECONNECT_MAX_S}s"}
     service = {"cluster_name": DISCOVERY, "retry_policy": {"retry_back_off": backoff}}
     # By default, every thread wakes ten times per second just to touch the watchdog.
-    rarely = {"miss_timeout": f"{limits.HANGS_S}s", "megamiss_timeout": f"{limits.HANGS_S}s"}
+    watchdog = {
+        "miss_timeout": f"{limits.WATCHDOG_S}s",
+        "megamiss_timeout": f"{limits.WATCHDOG_S}s",
+    }
     regex = {"re2.max_program_size.error_level": _REGEX_SIZE}
     return {
-        "node": who,
+        "node": node_info,
         "admin": {"address": {"pipe": {"path": admin, "mode": 0o600}}},
         "layered_runtime": {"layers": [{"name": "mesh", "static_layer": regex}]},
         "dynamic_resources": {
@@ -91,12 +94,12 @@ def bootstrap(
                 "transport_api_version": "V3",
                 "grpc_services": [{"envoy_grpc": service}],
             },
-            "cds_config": everything,
-            "lds_config": everything,
+            "cds_config": ads_source,
+            "lds_config": ads_source,
         },
-        "stats_flush_interval": f"{limits.TELL_S / 2}s",
-        "watchdogs": {"main_thread_watchdog": rarely, "worker_watchdog": rarely},
-        "overload_manager": _overload(share),
+        "stats_flush_interval": f"{limits.STATS_INTERVAL_S / 2}s",
+        "watchdogs": {"main_thread_watchdog": watchdog, "worker_watchdog": watchdog},
+        "overload_manager": _overload(resources),
         "static_resources": {"clusters": static},
     }
 
@@ -129,7 +132,7 @@ def _issuers_cluster(socket: str) -> dict[str, Any]:
     }
 
 
-def _overload(share: EnvoyConfig) -> dict[str, Any]:
+def _overload(resources: EnvoyConfig) -> dict[str, Any]:
     """Returns the overload manager, which limits connections and responds with 503 when memory is
     nearly exhausted."""
     heap = "envoy.resource_monitors.fixed_heap"
@@ -139,14 +142,14 @@ def _overload(share: EnvoyConfig) -> dict[str, Any]:
                 "name": "envoy.resource_monitors.global_downstream_max_connections",
                 "typed_config": {
                     "@type": f"{_MONITORS}downstream_connections.v3.DownstreamConnectionsConfig",
-                    "max_active_downstream_connections": share.connections,
+                    "max_active_downstream_connections": resources.connections,
                 },
             },
             {
                 "name": heap,
                 "typed_config": {
                     "@type": f"{_MONITORS}fixed_heap.v3.FixedHeapConfig",
-                    "max_heap_size_bytes": share.memory_bytes,
+                    "max_heap_size_bytes": resources.memory_bytes,
                 },
             },
         ],

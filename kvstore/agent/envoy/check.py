@@ -9,96 +9,100 @@ from typing import Final, NamedTuple
 
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.admin import AdminError
-from kvstore.agent.envoy.fronted import Fronted
+from kvstore.agent.envoy.fronted import ProxiedInstance
 from kvstore.client.errors import KvError
-from kvstore.model.checks.tally import Standing
+from kvstore.model.checks.tally import CheckStatus
 
-__all__ = ("FINE", "EnvoyCheck", "ReportState", "State")
+__all__ = ("READY", "EnvoyCheck", "ReportState", "EnvoyState")
 
 _LOG = logging.getLogger(__name__)
 
-ReportState = Callable[[Standing, str], None]
+ReportState = Callable[[CheckStatus, str], None]
 """Receives Envoy's status and a description."""
 
 
-class State(NamedTuple):
+class EnvoyState(NamedTuple):
     """The result of one check."""
 
-    standing: Standing
+    standing: CheckStatus
     text: str
 
 
-_NOTHING: Final = State(Standing.STARTING, "not checked yet")
-FINE: Final = State(Standing.UP, "envoy is ready")
+_UNCHECKED: Final = EnvoyState(CheckStatus.STARTING, "not checked yet")
+READY: Final = EnvoyState(CheckStatus.UP, "envoy is ready")
 
 
 class EnvoyCheck:
     """The health monitor of one Envoy."""
 
-    def __init__(self, proxy: Fronted, name: str) -> None:
+    def __init__(self, proxy: ProxiedInstance, name: str) -> None:
         """`name` identifies the proxy in log messages."""
         self._proxy = proxy
         self._name = name
-        self._seen = _NOTHING
+        self._state = _UNCHECKED
         self._clock = asyncio.get_running_loop().time
         self._connected_at = self._clock()
-        self._answered = (proxy.envoy, proxy.envoy.ends, self._clock())
+        self._last_response = (proxy.envoy, proxy.envoy.exit_count, self._clock())
         """The Envoy that last responded, its exit count at that point, and the time."""
         self.was_up = False
-        self.is_over = False
+        self.is_stopping = False
         """Whether Envoy is shutting down, after which state changes are not reported."""
 
-    async def keep(self, tell: ReportState) -> None:
+    async def run(self, report: ReportState) -> None:
         """Polls Envoy until shutdown and reports state changes. Raises Refused."""
-        pause_s = limits.START_LOOK_S
-        while not self.is_over:
-            self._proxy.envoy.ended.clear()
+        delay_s = limits.CHECK_INTERVAL_MIN_S
+        while not self.is_stopping:
+            self._proxy.envoy.exited.clear()
             try:
-                seen = await self._look()
-                await self._keep_token()
+                state = await self._check()
+                await self._renew_token_if_needed()
                 envoy = self._proxy.envoy
-                self._answered = (envoy, envoy.ends, self._clock())
+                self._last_response = (envoy, envoy.exit_count, self._clock())
             except AdminError as error:
-                seen = self._seen if self._is_late else State(Standing.DOWN, str(error))
-            if seen != self._seen and not self.is_over:
-                self._seen = seen
-                self.was_up |= seen is FINE
-                level = logging.INFO if seen is FINE else logging.ERROR
-                _LOG.log(level, "%s: %s", self._name, seen.text)
-                tell(*seen)
-                pause_s = limits.START_LOOK_S
-            pause_s = await self._rest(pause_s)
+                state = (
+                    self._state
+                    if self._is_within_grace
+                    else EnvoyState(CheckStatus.DOWN, str(error))
+                )
+            if state != self._state and not self.is_stopping:
+                self._state = state
+                self.was_up |= state is READY
+                level = logging.INFO if state is READY else logging.ERROR
+                _LOG.log(level, "%s: %s", self._name, state.text)
+                report(*state)
+                delay_s = limits.CHECK_INTERVAL_MIN_S
+            delay_s = await self._wait(delay_s)
 
     @property
-    def _is_late(self) -> bool:
+    def _is_within_grace(self) -> bool:
         """Whether an unresponsive Envoy is still within its grace period.
 
         On a loaded host, the admin API can be slow while Envoy keeps serving traffic.
         """
-        envoy, ends, at = self._answered
-        has_ended = self._proxy.envoy is envoy and envoy.ends != ends
-        return not has_ended and self._clock() - at < limits.LATE_S
+        envoy, ends, at = self._last_response
+        has_ended = self._proxy.envoy is envoy and envoy.exit_count != ends
+        return not has_ended and self._clock() - at < limits.UNRESPONSIVE_S
 
-    async def _rest(self, pause_s: float) -> float:
+    async def _wait(self, delay_s: float) -> float:
         """Waits for the next check and returns the following delay."""
         try:
-            async with asyncio.timeout(pause_s):
-                await self._proxy.envoy.ended.wait()
+            async with asyncio.timeout(delay_s):
+                await self._proxy.envoy.exited.wait()
         except TimeoutError:
-            return min(2 * pause_s, limits.LOOK_S)
-        return limits.START_LOOK_S
+            return min(2 * delay_s, limits.CHECK_INTERVAL_MAX_S)
+        return limits.CHECK_INTERVAL_MIN_S
 
-    async def _look(self) -> State:
+    async def _check(self) -> EnvoyState:
         if missing := await self._proxy.missing():
-            where = ", ".join(sorted(missing))
-            return State(Standing.DOWN, f"envoy is not listening on {where}")
-        return await self.look_further()
+            addresses = ", ".join(sorted(missing))
+            return EnvoyState(CheckStatus.DOWN, f"envoy is not listening on {addresses}")
+        return await self.check_more()
 
-    async def look_further(self) -> State:
+    async def check_more(self) -> EnvoyState:
         """Hook for further checks once Envoy is listening. Raises AdminError or Refused."""
-        return FINE
+        return READY
 
-    async def _keep_token(self) -> None:
+    async def _renew_token_if_needed(self) -> None:
         """Renews the token if Envoy has been disconnected for a while, in case it has expired."""
         now = self._clock()
         members = self._proxy.members

@@ -103,9 +103,9 @@ def guard_socket() -> socket.socket:
 
 
 def _bound(prefix: str) -> socket.socket:
-    found = socket.socket(socket.AF_UNIX)
-    found.bind(f"\0{prefix}{secrets.token_hex(8)}")
-    return found
+    sock = socket.socket(socket.AF_UNIX)
+    sock.bind(f"\0{prefix}{secrets.token_hex(8)}")
+    return sock
 
 
 async def _notify(guard: str) -> None:
@@ -176,15 +176,15 @@ def parse_claims(names: Iterable[str]) -> HostPorts:
     private: set[int] = set()
     public: set[tuple[str, int]] = set()
     locked: set[tuple[str, int]] = set()
-    for found in filter(None, map(_CLAIM.fullmatch, names)):
-        kind, port = found[1], int(found[3])
+    for match in filter(None, map(_CLAIM.fullmatch, names)):
+        kind, port = match[1], int(match[3])
         if not 0 < port <= _PORT_MAX:
             continue
         if kind == "private":
             private.add(port)
             continue
         try:
-            ip = ipaddress.ip_address(found[2] or "")
+            ip = ipaddress.ip_address(match[2] or "")
         except ValueError:
             continue
         if kind == "public" and not ip.is_unspecified:

@@ -13,15 +13,15 @@ from typing import Final
 
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.admin import Admin, AdminError
-from kvstore.agent.envoy.sockets import Ends, end_connections
-from kvstore.mesh.lasting import Lasting
+from kvstore.agent.envoy.sockets import ConnectionAddresses, reset_connections
+from kvstore.mesh.lasting import OpenStream
 
-__all__ = ("Ending",)
+__all__ = ("ConnectionTerminator",)
 
 _LOG = logging.getLogger(__name__)
 
 
-class Ending:
+class ConnectionTerminator:
     """Processes the connection reports from one instance's Envoys."""
 
     def __init__(self, service: str, admin: Admin, renew: Callable[[], Awaitable[None]]) -> None:
@@ -30,36 +30,36 @@ class Ending:
         self._service = service
         self._admin = admin
         self._renew = renew
-        self._reported: dict[Lasting, int] = {}
+        self._reported: dict[OpenStream, int] = {}
         """Pending reports, with the PID of the Envoy that sent each."""
-        self._came: Final = asyncio.Event()
+        self._has_reports: Final = asyncio.Event()
 
-    def take(self, found: Lasting, pid: int) -> None:
+    def add(self, report: OpenStream, pid: int) -> None:
         """Queues a report."""
         if len(self._reported) < limits.REPORTS_MAX:  # dropped reports will be repeated
-            self._reported[found] = pid
-        self._came.set()
+            self._reported[report] = pid
+        self._has_reports.set()
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Processes reports until canceled."""
         while True:
-            await self._came.wait()
+            await self._has_reports.wait()
             await asyncio.sleep(limits.REPORTS_S)  # collect a batch
             reported, self._reported = self._reported, {}
-            self._came.clear()
+            self._has_reports.clear()
             try:
-                rules = await self._admin.access_rules()
+                rules = await self._admin.authorization_rules()
             except AdminError as error:
                 _LOG.debug("%s", error)
                 continue
-            refused = [each for each in reported if rules.refuse(each)]
-            for pid in {reported[each] for each in refused}:
-                await self._end(pid, [each for each in refused if reported[each] == pid])
+            denied = [each for each in reported if rules.denies(each)]
+            for pid in {reported[each] for each in denied}:
+                await self._terminate(pid, [each for each in denied if reported[each] == pid])
 
-    async def _end(self, pid: int, refused: list[Lasting]) -> None:
-        ends = {Ends(each.near, each.far) for each in refused}
+    async def _terminate(self, pid: int, denied: list[OpenStream]) -> None:
+        ends = {ConnectionAddresses(each.near, each.far) for each in denied}
         try:
-            await asyncio.to_thread(end_connections, pid, ends)
+            await asyncio.to_thread(reset_connections, pid, ends)
         except (ProcessLookupError, FileNotFoundError):
             return  # that Envoy has exited, which closed its connections
         except OSError as error:
@@ -71,7 +71,7 @@ class Ending:
             )
             await self._renew()
             return
-        callers = sorted({each.caller or each.far for each in refused})
+        callers = sorted({each.caller or each.far for each in denied})
         _LOG.info(
             "closed connections to %s that authorization policies now deny: %d, from %s%s",
             self._service,

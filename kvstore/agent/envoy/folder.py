@@ -20,7 +20,7 @@ from typing import Final
 
 from kvstore.agent.exits import AgentExit, StartError
 
-__all__ = ("Folder",)
+__all__ = ("RuntimeDirectory",)
 
 _LOG = logging.getLogger(__name__)
 _CLEANUP: Final = 'trap "" HUP INT QUIT TERM; read -r _; exec rm -rf -- "$FOLDER"'
@@ -30,16 +30,16 @@ _LOCK: Final = "agent.lock"
 _SOCKET_PATH_BYTES_MAX: Final = 107
 
 
-class Folder:
+class RuntimeDirectory:
     """A runtime directory, created on construction. Close it after Envoy has exited."""
 
     def __init__(self, service: str, *, stop_with_agent: bool) -> None:
         """Without `stop_with_agent`, the directory may outlive the agent, as Envoy does. Raises
         StartError."""
-        named = (os.environ.get(name, "") for name in ("RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR"))
+        candidates = (os.environ.get(name, "") for name in ("RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR"))
         # After `su`, these variables may name a directory that is missing or belongs to another
         # user.
-        runtime = next((each for each in named if os.access(each, os.W_OK | os.X_OK)), None)
+        runtime = next((each for each in candidates if os.access(each, os.W_OK | os.X_OK)), None)
         self.path: Final = Path(tempfile.mkdtemp(prefix=f"kvstore-{service[:20]}-", dir=runtime))
         self.socket: Final = self.path / "admin.sock"
         if len(os.fsencode(self.socket)) > _SOCKET_PATH_BYTES_MAX:
@@ -48,7 +48,7 @@ class Folder:
                 AgentExit.FAILED,
                 f"{self.path} is too long for a Unix socket path; set TMPDIR to a shorter one",
             )
-        _remove_left(self.path.parent)
+        _remove_abandoned(self.path.parent)
         self._lock = _lock(self.path) if stop_with_agent else None
         self._cleanup: subprocess.Popen[bytes] | None = None
 
@@ -86,27 +86,27 @@ class Folder:
             os.close(self._lock)
 
 
-def _lock(folder: Path) -> int | None:
+def _lock(directory: Path) -> int | None:
     """Locks the directory. Returns None if locking is unsupported, in which case it is never
     treated as abandoned."""
-    draft = folder / "agent.new"
-    lock = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+    temporary = directory / "agent.new"
+    lock = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         os.close(lock)
         return None
-    draft.rename(folder / _LOCK)  # the lock file becomes visible only once it is held
+    temporary.rename(directory / _LOCK)  # the lock file becomes visible only once it is held
     return lock
 
 
-def _remove_left(parent: Path) -> None:
+def _remove_abandoned(parent: Path) -> None:
     """Removes this user's directories whose agents have exited."""
-    for folder in parent.glob("kvstore-*"):
+    for directory in parent.glob("kvstore-*"):
         with contextlib.suppress(OSError):
-            found = folder.lstat()  # other users may use the same prefix in /tmp
-            if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
+            info = directory.lstat()  # other users may use the same prefix in /tmp
+            if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid():
                 continue
-            with (folder / _LOCK).open("r+b") as lock:
+            with (directory / _LOCK).open("r+b") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(folder)
+                shutil.rmtree(directory)

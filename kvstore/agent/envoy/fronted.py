@@ -15,31 +15,31 @@ from typing import Any, Final, TypeAlias
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.envoy import limits
-from kvstore.agent.envoy.access_log import STDOUT, AccessLog, place_of_log
+from kvstore.agent.envoy.access_log import STDOUT, AccessLog, resolve_log_path
 from kvstore.agent.envoy.addresses import ReservedAddresses
 from kvstore.agent.envoy.admin import Admin, AdminError, Requests
 from kvstore.agent.envoy.members import Members
 from kvstore.agent.envoy.process import Envoy
-from kvstore.agent.envoy.reporting import keep_reporting
+from kvstore.agent.envoy.reporting import run_reporter
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.identity import Identity, IdentityRefused
-from kvstore.agent.issuers.keeper import Issuers
+from kvstore.agent.identity import Identity, IdentityDeniedError
+from kvstore.agent.issuers.keeper import JwksCache
 from kvstore.client.aio import AsyncClient
 from kvstore.mesh.shapes import TLS_MODE
 
-__all__ = ("Change", "Fronted", "Make", "failed")
+__all__ = ("UpdateRegistration", "ProxiedInstance", "BootstrapBuilder", "failed")
 
 _LOG = logging.getLogger(__name__)
 
-Change: TypeAlias = Callable[[ServiceConfig], None]
+UpdateRegistration: TypeAlias = Callable[[ServiceConfig], None]
 """Receives the updated registration of the service."""
 
-Make: TypeAlias = Callable[[str, str], Mapping[str, Any]]
+BootstrapBuilder: TypeAlias = Callable[[str, str], Mapping[str, Any]]
 """Builds the bootstrap configuration from the certificate directory (empty if none) and the admin
 socket path."""
 
 
-class Fronted(ABC):
+class ProxiedInstance(ABC):
     """An instance behind Envoy. Must be closed, even if it was never started."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Fronted(ABC):
         self.admin: Final = admin
         self.members: Final = members
         self.reserved: Final = reserved
-        self.issuers: Final = Issuers(config.service, keys)
+        self.issuers: Final = JwksCache(config.service, keys)
         self._client = client
         self._identity = Identity(
             client, config.service, identity, namespace=config.namespace, key_file=False
@@ -77,30 +77,30 @@ class Fronted(ABC):
         """The Envoy process."""
 
     @abstractmethod
-    async def start(self, make: Make, listens: frozenset[str]) -> None:
+    async def start(self, build_bootstrap: BootstrapBuilder, listens: frozenset[str]) -> None:
         """Starts Envoy and waits until it listens on all addresses in `listens`. Raises
         StartError."""
 
     @abstractmethod
-    async def _show(self, identity: str) -> Awaitable[None]:
+    async def _use_certificate(self, identity: str) -> Awaitable[None]:
         """Makes Envoy use a certificate obtained after startup. Returns the remaining cleanup work.
         Raises StartError."""
 
-    def begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Starts a background task that runs until `close`."""
         task = asyncio.create_task(work, name=name)
-        task.add_done_callback(_look_at_end)
+        task.add_done_callback(_log_task_error)
         self._tasks.append(task)
 
-    def keep_log(self, wanted: str) -> None:
+    def watch_access_log(self, target: str) -> None:
         """Watches the access log for rotation, if it is a file. Raises StartError."""
-        path = place_of_log(wanted)
+        path = resolve_log_path(target)
         if path and path != STDOUT:
-            self.begin(AccessLog(path).keep(self.admin), "access log")
+            self.spawn(AccessLog(path).run(self.admin), "access log")
 
-    def report_calls(self) -> None:
+    def report_traffic(self) -> None:
         """Starts reporting traffic statistics for `mesh top`."""
-        self.begin(keep_reporting(self._client, self.admin, self.config), "traffic reporting")
+        self.spawn(run_reporter(self._client, self.admin, self.config), "traffic reporting")
 
     # ---- startup -------------------------------------------------------------------------------
 
@@ -108,38 +108,38 @@ class Fronted(ABC):
         """Waits until a certificate is issued or the request is rejected."""
         try:
             await self._identity.obtain()
-        except IdentityRefused as error:
+        except IdentityDeniedError as error:
             self.no_identity = str(error)
             _LOG.info(
                 "%s has no certificate and is running without mutual TLS; retrying every %.0f s: "
                 "%s",
                 self.config.service,
-                limits.IDENTITY_AGAIN_S,
+                limits.IDENTITY_RETRY_S,
                 error,
             )
             return
         self.no_identity = ""
-        self.begin(self._identity.keep(), "identity")
+        self.spawn(self._identity.renew_forever(), "identity")
 
     @property
     def _identity_directory(self) -> str:
         return str(self._identity.files.directory)
 
     @property
-    def _shown_identity(self) -> str:
+    def _active_identity(self) -> str:
         """Directory of the certificate in use, or an empty string if there is none."""
         return "" if self.no_identity else self._identity_directory
 
     async def missing(self, admin: Admin | None = None) -> frozenset[str]:
         """Returns the addresses that Envoy is not listening on yet. Raises AdminError."""
-        asked = admin or self.admin
-        if await asked.is_ready():
-            return self._listens - await asked.listening()
+        client = admin or self.admin
+        if await client.is_ready():
+            return self._listens - await client.listening()
         return self._listens
 
     async def _wait_ready(self, envoy: Envoy, admin: Admin) -> None:
         clock = asyncio.get_running_loop().time
-        patient_until = clock() + limits.PATIENCE_S
+        warn_at = clock() + limits.STARTUP_WARNING_S
         while True:
             try:
                 missing = await self.missing(admin)
@@ -147,55 +147,55 @@ class Fronted(ABC):
                 missing = frozenset((str(error),))
             if not missing:
                 return
-            if envoy.ends >= limits.ENDS_MAX:
+            if envoy.exit_count >= limits.STARTUP_EXITS_MAX:
                 raise failed("envoy keeps exiting at startup; see its output above")
-            if clock() > patient_until:
-                trouble = envoy.log.trouble
-                if trouble.is_final:
-                    raise failed(f"the cluster rejected envoy: {trouble.text}")
+            if clock() > warn_at:
+                stream_error = envoy.log.stream_failure
+                if stream_error.is_final:
+                    raise failed(f"the cluster rejected envoy: {stream_error.text}")
                 _LOG.warning(
                     "%s is waiting for envoy: %s",
                     self.config.service,
-                    trouble.text or f"not ready: {', '.join(sorted(missing))}",
+                    stream_error.text or f"not ready: {', '.join(sorted(missing))}",
                 )
-                patient_until = clock() + limits.REPEATED_S
-            await asyncio.sleep(limits.READY_LOOK_S)
+                warn_at = clock() + limits.REPEATED_S
+            await asyncio.sleep(limits.READY_POLL_S)
 
     # ---- certificates obtained after startup ---------------------------------------------------
 
     @property
-    def proof(self) -> dict[str, str]:
+    def tls_metadata(self) -> dict[str, str]:
         """Instance metadata that advertises mutual TLS, if there is a certificate."""
         return {} if self.no_identity else dict((TLS_MODE,))
 
-    def join(self, registered: ServiceConfig, change: Change) -> None:
+    def retry_identity(self, registered: ServiceConfig, change: UpdateRegistration) -> None:
         """Retries a rejected certificate request in the background, and advertises mutual TLS once
         Envoy uses it."""
         if self.no_identity:
-            self.begin(self._join(registered, change), "identity")
+            self.spawn(self._retry_identity(registered, change), "identity")
 
-    async def _join(self, registered: ServiceConfig, change: Change) -> None:
+    async def _retry_identity(self, registered: ServiceConfig, change: UpdateRegistration) -> None:
         while True:
-            await asyncio.sleep(limits.IDENTITY_AGAIN_S)
+            await asyncio.sleep(limits.IDENTITY_RETRY_S)
             try:
                 await self._identity.obtain()
-                afterwards = await self._show(self._identity_directory)
+                afterwards = await self._use_certificate(self._identity_directory)
                 break
-            except IdentityRefused as error:
+            except IdentityDeniedError as error:
                 _LOG.debug("%s", error)
             except (StartError, OSError) as error:
                 _LOG.warning(
                     "obtained a certificate, but cannot start envoy with it: %s; retrying", error
                 )
         self.no_identity = ""
-        change(replace(registered, metadata={**registered.metadata, **self.proof}))
+        change(replace(registered, metadata={**registered.metadata, **self.tls_metadata}))
         _LOG.info("%s now uses mutual TLS", self.config.service)
-        await asyncio.gather(self._identity.keep(), afterwards)
+        await asyncio.gather(self._identity.renew_forever(), afterwards)
 
     # ---- shutdown ------------------------------------------------------------------------------
 
-    async def quiet(
-        self, ask: Callable[[], Awaitable[Requests]], quiet_s: float, timeout_s: float
+    async def wait_idle(
+        self, get_requests: Callable[[], Awaitable[Requests]], quiet_s: float, timeout_s: float
     ) -> None:
         """Waits until there have been no active or new requests for `quiet_s`, or until `timeout_s`
         elapses."""
@@ -204,12 +204,12 @@ class Fronted(ABC):
         total, since = -1, clock()
         try:
             while clock() < end:
-                requests = await ask()
+                requests = await get_requests()
                 if requests.active or requests.total != total:
                     total, since = requests.total, clock()
                 elif clock() - since >= quiet_s:
                     return
-                await asyncio.sleep(limits.QUIET_LOOK_S)
+                await asyncio.sleep(limits.IDLE_POLL_S)
         except AdminError as error:
             _LOG.debug("%s", error)
 
@@ -217,13 +217,13 @@ class Fronted(ABC):
     async def close(self) -> None:
         """Stops all tasks and processes and releases all resources."""
 
-    async def _end_tasks(self) -> None:
+    async def _cancel_tasks(self) -> None:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-def _look_at_end(task: asyncio.Task[None]) -> None:
+def _log_task_error(task: asyncio.Task[None]) -> None:
     """Logs a background task's exception, since the task is never awaited."""
     if not task.cancelled() and (error := task.exception()) is not None:
         _LOG.error(
@@ -234,6 +234,6 @@ def _look_at_end(task: asyncio.Task[None]) -> None:
         )
 
 
-def failed(sentence: str) -> StartError:
+def failed(message: str) -> StartError:
     """Returns a StartError with the exit code `FAILED`."""
-    return StartError(AgentExit.FAILED, sentence)
+    return StartError(AgentExit.FAILED, message)

@@ -4,45 +4,45 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.mesh.limits import TELL_S
+from kvstore.mesh.limits import STATS_INTERVAL_S
 
 __all__ = (
     "ADMIN_S",
-    "ALIVE_S",
+    "KEEPALIVE_S",
     "CONNECTIONS_MAX",
     "CONNECT_S",
     "DENIED_S",
     "DRAIN_GATEWAY_S",
     "DRAIN_S",
-    "ENDS_MAX",
-    "END_S",
+    "STARTUP_EXITS_MAX",
+    "STOP_TIMEOUT_S",
     "GUARD_RETRY_S",
     "GUARD_TIMEOUT_S",
-    "HANGS_S",
+    "WATCHDOG_S",
     "HEAP_BYTES_MAX",
-    "IDENTITY_AGAIN_S",
-    "LAST_ANSWERS_S",
-    "LATE_S",
-    "LEAVING_S",
+    "IDENTITY_RETRY_S",
+    "LAST_RESPONSES_S",
+    "UNRESPONSIVE_S",
+    "REPLACED_DRAIN_S",
     "LINE_BYTES_MAX",
-    "LOG_FILE_LOOK_S",
+    "LOG_FILE_POLL_S",
     "LOG_FLUSH_S",
-    "LOOK_S",
+    "CHECK_INTERVAL_MAX_S",
     "NAMED_MAX",
-    "PATIENCE_S",
-    "QUIET_LOOK_S",
-    "QUIET_S",
-    "READY_LOOK_S",
+    "STARTUP_WARNING_S",
+    "IDLE_POLL_S",
+    "IDLE_S",
+    "READY_POLL_S",
     "RECONNECT_MAX_S",
     "REPEATED_S",
-    "REPEATS_KEPT",
+    "REPEATS_TRACKED",
     "REPORTS_MAX",
     "REPORTS_S",
     "RESTART_MAX_S",
     "RESTART_MIN_S",
     "STABLE_S",
-    "START_LOOK_S",
-    "TELL_S",
+    "CHECK_INTERVAL_MIN_S",
+    "STATS_INTERVAL_S",
     "TOKEN_S",
     "WORKERS",
 )
@@ -56,23 +56,23 @@ HEAP_BYTES_MAX: Final = 1024**3
 503."""
 CONNECT_S: Final = 2.0
 """Timeout for connecting to a member, after which Envoy tries another."""
-ALIVE_S: Final = 30.0
+KEEPALIVE_S: Final = 30.0
 """Interval between keepalive pings to a member."""
-HANGS_S: Final = 10
+WATCHDOG_S: Final = 10
 """Time after which Envoy's watchdog considers a thread stuck."""
 RECONNECT_MAX_S: Final = 5.0
 """Maximum backoff between Envoy's attempts to connect to a member."""
 
 ADMIN_S: Final = 2.0
 """Timeout for admin API requests."""
-LATE_S: Final = 15.0
+UNRESPONSIVE_S: Final = 15.0
 """Time after which an unresponsive Envoy is marked DOWN."""
-READY_LOOK_S: Final = 0.05
+READY_POLL_S: Final = 0.05
 """Polling interval while Envoy starts."""
-PATIENCE_S: Final = 10.0
+STARTUP_WARNING_S: Final = 10.0
 """Startup time after which the agent logs what is missing, or exits on a permanent error."""
-START_LOOK_S: Final = 0.2
-LOOK_S: Final = 5.0
+CHECK_INTERVAL_MIN_S: Final = 0.2
+CHECK_INTERVAL_MAX_S: Final = 5.0
 """Maximum interval between health checks of Envoy."""
 TOKEN_S: Final = 5.0
 """Time without a control plane connection after which Envoy gets a new token."""
@@ -80,33 +80,33 @@ TOKEN_S: Final = 5.0
 RESTART_MIN_S: Final = 0.1
 RESTART_MAX_S: Final = 5.0
 """Maximum delay of the exponential backoff for restarting Envoy."""
-ENDS_MAX: Final = 3
+STARTUP_EXITS_MAX: Final = 3
 """Number of exits before readiness after which startup fails."""
 STABLE_S: Final = 30.0
 """Uptime after which the restart backoff is reset."""
-END_S: Final = 5.0
+STOP_TIMEOUT_S: Final = 5.0
 """Time between SIGTERM and SIGKILL when stopping Envoy."""
 
-IDENTITY_AGAIN_S: Final = 30.0
+IDENTITY_RETRY_S: Final = 30.0
 """Retry interval for a certificate request that was rejected at startup."""
-LEAVING_S: Final = 600.0
+REPLACED_DRAIN_S: Final = 600.0
 """Maximum drain time for a replaced Envoy."""
 
-LAST_ANSWERS_S: Final = 1.0
+LAST_RESPONSES_S: Final = 1.0
 """Time allowed for Envoy to deliver the last responses after the application exits."""
-QUIET_LOOK_S: Final = 0.05
-QUIET_S: Final = 0.1
+IDLE_POLL_S: Final = 0.05
+IDLE_S: Final = 0.1
 """Time without requests after which draining is complete."""
 
 LOG_FLUSH_S: Final = 1.0
 """Access log flush interval."""
-LOG_FILE_LOOK_S: Final = 1.0
+LOG_FILE_POLL_S: Final = 1.0
 """Polling interval for access log rotation."""
 LINE_BYTES_MAX: Final = 64 * 1024
 """Maximum length of an Envoy log line."""
 REPEATED_S: Final = 60.0
 """Minimum interval between identical log lines."""
-REPEATS_KEPT: Final = 256
+REPEATS_TRACKED: Final = 256
 """Number of distinct lines tracked for deduplication."""
 
 REPORTS_MAX: Final = 20_000

@@ -25,14 +25,14 @@ from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError
 from kvstore.client.tls import Pem
 
-__all__ = ("DISCOVERY", "Members", "system_authorities")
+__all__ = ("DISCOVERY", "Members", "system_ca_bundle")
 
 _LOG = logging.getLogger(__name__)
 DISCOVERY: Final = "discovery"
 _TYPE: Final = "type.googleapis.com/"
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _SECRET: Final = f"{_TYPE}envoy.extensions.transport_sockets.tls.v3.Secret"
-_AUTHORITIES: Final = (
+_CA_BUNDLES: Final = (
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -40,10 +40,10 @@ _AUTHORITIES: Final = (
 )
 
 
-def system_authorities() -> str:
+def system_ca_bundle() -> str:
     """Returns the path of the system's CA bundle."""
-    given = os.environ.get("SSL_CERT_FILE")
-    return given or next((each for each in _AUTHORITIES if Path(each).exists()), _AUTHORITIES[0])
+    override = os.environ.get("SSL_CERT_FILE")
+    return override or next((each for each in _CA_BUNDLES if Path(each).exists()), _CA_BUNDLES[0])
 
 
 class Members:
@@ -77,11 +77,11 @@ class Members:
         KvError."""
         login = self._connection.login
         for _ in range(2):
-            token = dict(await self._connection.logged_in()).get("token", "")
+            token = dict(await self._connection.ensure_logged_in()).get("token", "")
             if token != self._token or not login.user:
                 break
             login.metadata = None
-        self._give(token)
+        self._write_token(token)
 
     async def use_token(self) -> bool:
         """Uses the token on every member to keep it valid, and returns whether there is one.
@@ -89,21 +89,21 @@ class Members:
         Members discard idle tokens, and lose all tokens on restart. In that case Envoy gets a new
         one.
         """
-        await asyncio.gather(*map(self._show_token, self._endpoints))
+        await asyncio.gather(*map(self._touch_token, self._endpoints))
         token = dict(self._connection.login.metadata or ()).get("token", self._token)
         if token != self._token:
             try:
-                self._give(token)
+                self._write_token(token)
             except OSError as error:
                 _LOG.error("cannot write envoy's new token: %s", error)
         return self._connection.login.metadata is not None
 
-    async def _show_token(self, endpoint: Endpoint) -> None:
-        asked = operations.status(endpoint=endpoint.text, timeout=limits.CONNECT_S)
+    async def _touch_token(self, endpoint: Endpoint) -> None:
+        operation = operations.status(endpoint=endpoint.text, timeout=limits.CONNECT_S)
         with contextlib.suppress(KvError):  # the member is unreachable, or login is unavailable
-            await self._connection.call(asked)
+            await self._connection.call(operation)
 
-    def _give(self, token: str) -> None:
+    def _write_token(self, token: str) -> None:
         self._write("token", generic_secret={"secret": {"inline_string": token}})
         self._token = token
 
@@ -117,11 +117,11 @@ class Members:
             self._write("certificate", tls_certificate=pair)
 
     def _write(self, name: str, **secret: Any) -> None:
-        told = {"resources": [{"@type": _SECRET, "name": name, **secret}]}
+        response = {"resources": [{"@type": _SECRET, "name": name, **secret}]}
         path = self._path(name)
-        draft = path.with_suffix(".new")
-        draft.write_text(json.dumps(told))
-        draft.replace(path)
+        temporary = path.with_suffix(".new")
+        temporary.write_text(json.dumps(response))
+        temporary.replace(path)
 
     def _path(self, name: str) -> Path:
         return self._directory / f"{name}.json"
@@ -135,10 +135,10 @@ class Members:
 
     # ---- Envoy configuration -------------------------------------------------------------------
 
-    def cluster(self, whose: str = "") -> dict[str, Any]:
+    def cluster(self, instance_id: str = "") -> dict[str, Any]:
         """Returns an Envoy cluster of all members. Raises StartError for incompatible endpoints.
 
-        If `whose` is an instance ID, Envoy sticks to one member and uses the others only for
+        If `instance_id` is an instance ID, Envoy sticks to one member and uses the others only for
         failover, because a busy member responds faster than an idle one.
         """
         endpoints = self._endpoints
@@ -157,14 +157,14 @@ class Members:
             **({"transport_socket": self._tls()} if is_secure else {}),
             "load_assignment": {
                 "cluster_name": DISCOVERY,
-                "endpoints": _by_preference(endpoints, whose)
-                if whose
+                "endpoints": _by_preference(endpoints, instance_id)
+                if instance_id
                 else [{"lb_endpoints": list(map(_endpoint, endpoints))}],
             },
         }
 
     def _http_options(self) -> dict[str, Any]:
-        alive = {"interval": f"{limits.ALIVE_S}s", "timeout": f"{limits.CONNECT_S}s"}
+        alive = {"interval": f"{limits.KEEPALIVE_S}s", "timeout": f"{limits.CONNECT_S}s"}
         http2 = {"http2_protocol_options": {"connection_keepalive": alive}}
         options = _typed(_HTTP_OPTIONS, explicit_http_config=http2)
         if self.has_login:
@@ -194,7 +194,7 @@ class Members:
         if tls.verify:
             names = [tls.server_name] if tls.server_name else self.hosts
             context["validation_context"] = {
-                "trusted_ca": _source(authorities or system_authorities()),
+                "trusted_ca": _source(authorities or system_ca_bundle()),
                 "match_typed_subject_alt_names": list(map(_name, names)),
             }
         name = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
@@ -210,18 +210,18 @@ def _split(endpoint: Endpoint) -> tuple[str, str]:
     return host.strip("[]"), port
 
 
-def _by_preference(endpoints: Iterable[Endpoint], whose: str) -> list[dict[str, Any]]:
+def _by_preference(endpoints: Iterable[Endpoint], instance_id: str) -> list[dict[str, Any]]:
     """Assigns priorities, with local members first. The order varies by ID to spread the load, also
     after a failover."""
 
-    def place(endpoint: Endpoint) -> tuple[bool, bytes]:
+    def preference(endpoint: Endpoint) -> tuple[bool, bytes]:
         host, _ = _split(endpoint)
-        is_here = not host or (is_ip(host) and listening_ip(host) == host)
-        return not is_here, sha256(f"{whose} {endpoint.target}".encode()).digest()
+        is_local = not host or (is_ip(host) and listening_ip(host) == host)
+        return not is_local, sha256(f"{instance_id} {endpoint.target}".encode()).digest()
 
     return [
         {"priority": number, "lb_endpoints": [_endpoint(each)]}
-        for number, each in enumerate(sorted(endpoints, key=place))
+        for number, each in enumerate(sorted(endpoints, key=preference))
     ]
 
 

@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.agent.envoy import limits
-from kvstore.agent.envoy.limits import REPEATED_S, REPEATS_KEPT
+from kvstore.agent.envoy.limits import REPEATED_S, REPEATS_TRACKED
 from kvstore.agent.exits import StartError
-from kvstore.agent.program import Program
-from kvstore.agent.registration import FINAL
+from kvstore.agent.program import ChildProcess
+from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.mesh.issuers import ISSUERS
-from kvstore.mesh.lasting import Lasting, read_lasting
+from kvstore.mesh.lasting import OpenStream, parse_stream_report
 
-__all__ = ("Envoy", "EnvoyLog", "FORMAT", "Trouble")
+__all__ = ("Envoy", "EnvoyLog", "FORMAT", "StreamFailure")
 
 _LOG = logging.getLogger(__name__)
 _FLAGS: Final = (
@@ -42,7 +42,7 @@ class Envoy:
         *,
         stop_with_agent: bool,
         drain_s: int,
-        report: Callable[[Lasting, int], None],
+        report: Callable[[OpenStream, int], None],
         threads: int = limits.WORKERS,
         inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
@@ -51,12 +51,12 @@ class Envoy:
         `report` receives each long-lived connection report and Envoy's PID. `inherited` returns
         file descriptors for Envoy to hold open.
         """
-        self.log = EnvoyLog(report=lambda found: report(found, self._program.pid))
-        self.ended = asyncio.Event()
+        self.log = EnvoyLog(report=lambda connection: report(connection, self._program.pid))
+        self.exited = asyncio.Event()
         """Set whenever Envoy exits unexpectedly."""
-        self.ends = 0
+        self.exit_count = 0
         """Number of unexpected exits."""
-        self.is_leaving = False
+        self.is_replaced = False
         """Whether this Envoy has been replaced and must not be restarted."""
         level = "info" if _LOG.isEnabledFor(logging.DEBUG) else "warning"
         flags = ("--concurrency", str(threads), "--drain-time-s", str(drain_s), "-l", level)
@@ -64,11 +64,11 @@ class Envoy:
         self._stop_with_agent = stop_with_agent
         self._inherited = inherited
         self._program = self._make()
-        self._keeping: asyncio.Task[None] | None = None
+        self._supervisor: asyncio.Task[None] | None = None
         self._kill = asyncio.Event()
 
-    def _make(self) -> Program:
-        return Program(
+    def _make(self) -> ChildProcess:
+        return ChildProcess(
             self._argv,
             {},
             stop_with_agent=self._stop_with_agent,
@@ -83,43 +83,43 @@ class Envoy:
     async def start(self) -> None:
         """Starts Envoy and restarts it whenever it exits. Raises StartError."""
         await self._program.start()
-        self._keeping = asyncio.create_task(self._keep(), name="envoy")
+        self._supervisor = asyncio.create_task(self._supervise(), name="envoy")
 
     async def stop(self) -> None:
         """Stops Envoy without restarting it."""
-        if self._keeping is None:
+        if self._supervisor is None:
             return
-        self._keeping.cancel()
-        await asyncio.gather(self._keeping, return_exceptions=True)
-        self.log.is_ending = True
+        self._supervisor.cancel()
+        await asyncio.gather(self._supervisor, return_exceptions=True)
+        self.log.is_stopping = True
         if self._program.running:
-            following = asyncio.create_task(self.log.follow(self._program.log))
-            await self._program.stop(signal.SIGTERM, limits.END_S, self._kill)
-            await following
+            forwarding = asyncio.create_task(self.log.forward(self._program.log))
+            await self._program.stop(signal.SIGTERM, limits.STOP_TIMEOUT_S, self._kill)
+            await forwarding
         _LOG.info("envoy stopped")
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         clock = asyncio.get_running_loop().time
-        pause_s = limits.RESTART_MIN_S
+        backoff_s = limits.RESTART_MIN_S
         while True:
-            began = clock()
+            started_at = clock()
             if self._program.running:
-                await self.log.follow(self._program.log)
+                await self.log.forward(self._program.log)
                 await self._program.wait()
-                if self.is_leaving:
+                if self.is_replaced:
                     return
-                _LOG.warning("envoy %s; restarting", self._program.end)
-                self.ends += 1
-                self.ended.set()
-            if clock() - began > limits.STABLE_S:
-                pause_s = limits.RESTART_MIN_S
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, limits.RESTART_MAX_S)
+                _LOG.warning("envoy %s; restarting", self._program.exit_description)
+                self.exit_count += 1
+                self.exited.set()
+            if clock() - started_at > limits.STABLE_S:
+                backoff_s = limits.RESTART_MIN_S
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, limits.RESTART_MAX_S)
             self._program = self._make()
             try:
                 await self._program.start()
             except StartError as error:
-                _LOG.error("%s; retrying", error.sentence)
+                _LOG.error("%s; retrying", error.message)
 
 
 FORMAT: Final = "%l|%v"
@@ -132,16 +132,16 @@ _LEVELS: Final = {
     "error": logging.ERROR,
     "critical": logging.ERROR,
 }
-_NO_NEWS: Final = re.compile(
+_STREAM_CLOSED: Final = re.compile(
     r"DeltaAggregatedResources gRPC config stream to discovery closed(?: since .+ ago)?: "
     r"([0-9]+), (.*)"
 )
 _DETAILS: Final = re.compile(r"\{[^{}]*(\{[^{}]*\})*\}$")
-_OF_ISSUERS: Final = f"url=http://{ISSUERS}/"
-_GONE: Final = ("upstream_", "upstream connect error")
+_JWKS_URL: Final = f"url=http://{ISSUERS}/"
+_CONNECTION_ERRORS: Final = ("upstream_", "upstream connect error")
 
 
-class Trouble(NamedTuple):
+class StreamFailure(NamedTuple):
     """The reason that Envoy's xDS stream was closed."""
 
     text: str = ""
@@ -156,19 +156,19 @@ class EnvoyLog:
     def __init__(
         self,
         clock: Callable[[], float] = time.monotonic,
-        report: Callable[[Lasting], None] = lambda _: None,
+        report: Callable[[OpenStream], None] = lambda _: None,
     ) -> None:
         """`report` receives the long-lived connection reports that are interleaved with the log."""
-        self.trouble = Trouble()
+        self.stream_failure = StreamFailure()
         """The most recent xDS stream error."""
-        self.is_ending = False
+        self.is_stopping = False
         """Whether Envoy is being stopped, so that its remaining lines are logged at debug level."""
         self._clock = clock
         self._report = report
-        self._said: dict[str, float] = {}
+        self._logged_at: dict[str, float] = {}
         """Time at which each line was last logged."""
 
-    async def follow(self, lines: asyncio.StreamReader) -> None:
+    async def forward(self, lines: asyncio.StreamReader) -> None:
         """Forwards an Envoy's log lines until EOF."""
         while True:
             try:
@@ -177,33 +177,33 @@ class EnvoyLog:
                 continue
             if not line:
                 return
-            self.take(line.decode(errors="replace").rstrip())
+            self.handle_line(line.decode(errors="replace").rstrip())
 
-    def take(self, line: str) -> None:
+    def handle_line(self, line: str) -> None:
         """Processes one line."""
-        if lasting := read_lasting(line):
-            self._report(lasting)
+        if connection := parse_stream_report(line):
+            self._report(connection)
             return
         level, bar, text = line.partition("|")
         if not bar or level not in _LEVELS:
             level, text = "info", line  # continuation of a multiline message
-        if _OF_ISSUERS in text:
+        if _JWKS_URL in text:
             level = "debug"  # the agent logs JWKS failures itself
-        if closed := _NO_NEWS.match(text):
+        if closed := _STREAM_CLOSED.match(text):
             text = _DETAILS.sub("", closed[2])
-            if text.startswith(_GONE):
+            if text.startswith(_CONNECTION_ERRORS):
                 text = "no connection to any member"
-            self.trouble = Trouble(text, int(closed[1]) in FINAL)
+            self.stream_failure = StreamFailure(text, int(closed[1]) in PERMANENT_ERRORS)
             text = f"xDS stream closed; keeping the current configuration: {text}"
-        self._say(_LEVELS[level], text)
+        self._log(_LEVELS[level], text)
 
-    def _say(self, level: int, text: str) -> None:
-        if self.is_ending:
+    def _log(self, level: int, text: str) -> None:
+        if self.is_stopping:
             level = logging.DEBUG
         now = self._clock()
-        about = re.sub(r"[0-9]+", "0", text)
-        if now - self._said.get(about, -REPEATED_S) >= REPEATED_S:
-            if len(self._said) >= REPEATS_KEPT:
-                self._said.clear()
-            self._said[about] = now
+        pattern = re.sub(r"[0-9]+", "0", text)
+        if now - self._logged_at.get(pattern, -REPEATED_S) >= REPEATED_S:
+            if len(self._logged_at) >= REPEATS_TRACKED:
+                self._logged_at.clear()
+            self._logged_at[pattern] = now
             _LOG.log(level, "envoy: %s", text)

@@ -22,9 +22,14 @@ from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.addresses import ReservedAddresses
 from kvstore.agent.envoy.admin import Admin, AdminError
 from kvstore.agent.envoy.bootstrap import KEYS_SOCKET
-from kvstore.agent.envoy.ending import Ending
-from kvstore.agent.envoy.folder import Folder
-from kvstore.agent.envoy.fronted import Change, Fronted, Make, failed
+from kvstore.agent.envoy.ending import ConnectionTerminator
+from kvstore.agent.envoy.folder import RuntimeDirectory
+from kvstore.agent.envoy.fronted import (
+    BootstrapBuilder,
+    ProxiedInstance,
+    UpdateRegistration,
+    failed,
+)
 from kvstore.agent.envoy.members import Members
 from kvstore.agent.envoy.process import Envoy
 from kvstore.agent.exits import StartError
@@ -32,7 +37,7 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.client.errors import KvError
 
-__all__ = ("Change", "Proxy")
+__all__ = ("UpdateRegistration", "Proxy")
 
 _LOG = logging.getLogger(__name__)
 
@@ -44,46 +49,46 @@ class _Replaced(NamedTuple):
     socket: Path
 
 
-class Proxy(Fronted):
+class Proxy(ProxiedInstance):
     """The dedicated Envoy of one instance. Must be closed, even if it was never started."""
 
     def __init__(
         self, config: ServiceConfig, client: AsyncClient, binary: str, *, stop_with_agent: bool
     ) -> None:
         """`config` must have an ID and an address. Raises StartError."""
-        self._folder = Folder(config.service, stop_with_agent=stop_with_agent)
-        directory = self._folder.path
+        self._runtime_directory = RuntimeDirectory(config.service, stop_with_agent=stop_with_agent)
+        directory = self._runtime_directory.path
         super().__init__(
             config,
             client,
             directory=directory,
-            admin=Admin(self._folder.socket),
+            admin=Admin(self._runtime_directory.socket),
             members=Members(connection_of(client), directory),
             reserved=ReservedAddresses(),
             identity=directory / "identity",
             keys=directory / KEYS_SOCKET,
         )
-        self._ending = Ending(config.service, self.admin, self._renew)
-        share = (config.edge or config.mesh or MeshConfig()).share
-        cleanup = self._folder.remove_after_exit()
+        self._terminator = ConnectionTerminator(config.service, self.admin, self._restart)
+        resources = (config.edge or config.mesh or MeshConfig()).share
+        cleanup = self._runtime_directory.remove_after_exit()
         self._make_envoy = partial(
             Envoy,
             binary,
             self.directory / "envoy.json",
-            threads=share.threads,
+            threads=resources.threads,
             stop_with_agent=stop_with_agent,
             drain_s=limits.DRAIN_GATEWAY_S if config.edge else limits.DRAIN_S,
-            report=self._ending.take,
+            report=self._terminator.add,
             inherited=lambda: (*cleanup, *self.reserved.claims.descriptors()),
         )
         self._envoy = self._make_envoy()
-        self._succession = asyncio.Lock()
+        self._replace_lock = asyncio.Lock()
         """Serializes Envoy replacements."""
         self._replaced = 0
         """Number of replacements so far."""
         self._others: list[Envoy] = []
         """Envoys that are starting up as a replacement, or draining."""
-        self._make: Make | None = None
+        self._build_bootstrap: BootstrapBuilder | None = None
         self._written = ("", "")
         """The certificate directory and admin socket in the current bootstrap file."""
 
@@ -93,53 +98,53 @@ class Proxy(Fronted):
 
     # ---- startup -------------------------------------------------------------------------------
 
-    async def start(self, make: Make, listens: frozenset[str]) -> None:
-        self._make, self._listens = make, listens
-        self._write(self._shown_identity)
+    async def start(self, build_bootstrap: BootstrapBuilder, listens: frozenset[str]) -> None:
+        self._build_bootstrap, self._listens = build_bootstrap, listens
+        self._write(self._active_identity)
         self.members.write_files()
         if self.members.has_login:
             try:
                 await self.members.renew_token()
             except KvError as error:
                 raise failed(f"the agent cannot log in: {error.message}") from None
-        self.begin(self.issuers.keep(), "JWKS server")
+        self.spawn(self.issuers.serve(), "JWKS server")
         await self.envoy.start()
         await self._wait_ready(self.envoy, self.admin)
-        self.begin(self._ending.keep(), "connection reauthorization")
+        self.spawn(self._terminator.run(), "connection reauthorization")
 
     def _write(self, identity: str, socket: str = "") -> None:
         """Writes the bootstrap file."""
-        assert self._make is not None
+        assert self._build_bootstrap is not None
         self._written = identity, socket
-        told = self._make(identity, socket or str(self._folder.socket))
-        (self.directory / "envoy.json").write_text(json.dumps(told, indent=1))
+        bootstrap = self._build_bootstrap(identity, socket or str(self._runtime_directory.socket))
+        (self.directory / "envoy.json").write_text(json.dumps(bootstrap, indent=1))
 
     def rewrite(self) -> None:
         """Regenerates the bootstrap file, if there is one, after its inputs have changed."""
-        if self._make is not None:
+        if self._build_bootstrap is not None:
             self._write(*self._written)
 
     # ---- replacing Envoy -----------------------------------------------------------------------
 
-    async def _show(self, identity: str) -> Awaitable[None]:
-        async with self._succession:
-            before = await self._succeed(identity)
-        return self._retire(before, limits.LEAVING_S)
+    async def _use_certificate(self, identity: str) -> Awaitable[None]:
+        async with self._replace_lock:
+            before = await self._replace(identity)
+        return self._retire(before, limits.REPLACED_DRAIN_S)
 
-    async def _renew(self) -> None:
+    async def _restart(self) -> None:
         """Replaces Envoy in order to close all of its connections."""
         try:
-            async with self._succession:
-                before = await self._succeed(self._shown_identity)
+            async with self._replace_lock:
+                before = await self._replace(self._active_identity)
         except (StartError, OSError) as error:
             _LOG.warning("cannot start a replacement envoy: %s; will retry", error)
             return
         await self._retire(before, limits.DENIED_S)
 
-    async def _succeed(self, identity: str) -> _Replaced:
+    async def _replace(self, identity: str) -> _Replaced:
         """Replaces the running Envoy with a new one and returns the old one. Raises StartError."""
         before, after = self.envoy, self._make_envoy()
-        socket = self._folder.socket.with_name("next.sock")
+        socket = self._runtime_directory.socket.with_name("next.sock")
         self._others.append(after)
         try:
             self._write(identity, str(socket))
@@ -148,18 +153,18 @@ class Proxy(Fronted):
         except BaseException:
             await after.stop()
             self._others.remove(after)
-            self._write(self._shown_identity)
+            self._write(self._active_identity)
             raise
         self._replaced += 1
-        left = self._folder.socket.with_name(f"left{self._replaced}.sock")
-        left.hardlink_to(self._folder.socket)
-        socket.replace(self._folder.socket)
+        old_socket = self._runtime_directory.socket.with_name(f"left{self._replaced}.sock")
+        old_socket.hardlink_to(self._runtime_directory.socket)
+        socket.replace(self._runtime_directory.socket)
         self._write(identity)  # for the next restart
-        before.is_leaving = True
+        before.is_replaced = True
         self._others.remove(after)
         self._others.append(before)
         self._envoy = after
-        return _Replaced(before, left)
+        return _Replaced(before, old_socket)
 
     async def _retire(self, replaced: _Replaced, within_s: float) -> None:
         """Drains a replaced Envoy for at most `within_s`, then stops it."""
@@ -167,9 +172,9 @@ class Proxy(Fronted):
         clock = asyncio.get_running_loop().time
         end = clock() + within_s
         try:
-            await admin.leave()
+            await admin.drain()
             while clock() < end and await admin.connections():  # noqa: ASYNC110 - nothing tells us
-                await asyncio.sleep(min(limits.LOOK_S, within_s))
+                await asyncio.sleep(min(limits.CHECK_INTERVAL_MAX_S, within_s))
         except AdminError as error:
             _LOG.debug("%s", error)
         await envoy.stop()
@@ -179,7 +184,7 @@ class Proxy(Fronted):
     # ---- shutdown ------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        await self._end_tasks()
+        await self._cancel_tasks()
         await asyncio.gather(*(each.stop() for each in (self.envoy, *self._others)))
         self.reserved.close()
-        await asyncio.to_thread(self._folder.close)
+        await asyncio.to_thread(self._runtime_directory.close)

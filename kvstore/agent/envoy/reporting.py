@@ -19,27 +19,27 @@ from kvstore.client.aio import AsyncClient, AsyncTreeCache
 from kvstore.client.errors import KvError
 from kvstore.errors import Code
 from kvstore.mesh.figures import (
-    ONLOOKERS_PREFIX,
+    WATCHERS_PREFIX,
     Callee,
-    Calls,
-    Report,
-    grown,
+    RequestStats,
+    TrafficReport,
+    increase,
     report_key,
     write_report,
 )
 
-__all__ = ("keep_reporting",)
+__all__ = ("run_reporter",)
 
 _LOG = logging.getLogger(__name__)
 
 
-async def keep_reporting(client: AsyncClient, admin: Admin, config: ServiceConfig) -> None:
+async def run_reporter(client: AsyncClient, admin: Admin, config: ServiceConfig) -> None:
     """Reports traffic until the cluster denies permission."""
-    pause_s = limits.TELL_S
+    backoff_s = limits.STATS_INTERVAL_S
     while True:
         try:
-            async with AsyncTreeCache(client, ONLOOKERS_PREFIX) as onlookers:
-                await _tell(client, admin, config, onlookers)
+            async with AsyncTreeCache(client, WATCHERS_PREFIX) as viewers:
+                await _report(client, admin, config, viewers)
         except KvError as error:
             if error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED):
                 _LOG.info(
@@ -50,35 +50,37 @@ async def keep_reporting(client: AsyncClient, admin: Admin, config: ServiceConfi
                 )
                 return
             _LOG.debug("cannot report traffic statistics: %s", error)
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, limits.REPEATED_S)
+        await asyncio.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, limits.REPEATED_S)
 
 
-async def _tell(
-    client: AsyncClient, admin: Admin, config: ServiceConfig, onlookers: AsyncTreeCache
+async def _report(
+    client: AsyncClient, admin: Admin, config: ServiceConfig, viewers: AsyncTreeCache
 ) -> None:
     clock = asyncio.get_running_loop().time
     key = report_key(config.namespace, config.service, config.id)
     while True:
-        await onlookers.wait_for(len)
-        before, began = await _figures(admin), clock()
+        await viewers.wait_for(len)
+        before, started_at = await _read_stats(admin), clock()
         while True:
-            await asyncio.sleep(limits.TELL_S)
+            await asyncio.sleep(limits.STATS_INTERVAL_S)
             # The newest viewer is likely to stay longest.
-            looking = max(onlookers.items(), key=lambda each: each.create_revision, default=None)
-            if looking is None:
+            viewer = max(viewers.items(), key=lambda each: each.create_revision, default=None)
+            if viewer is None:
                 break
-            now, ended = await _figures(admin), clock()
-            report = Report(ended - began, {} if now is None else grown(now, before or now))
-            before, began = now, ended
+            now, ended_at = await _read_stats(admin), clock()
+            report = TrafficReport(
+                ended_at - started_at, {} if now is None else increase(now, before or now)
+            )
+            before, started_at = now, ended_at
             try:
-                await client.put(key, write_report(report), lease=looking.lease)
+                await client.put(key, write_report(report), lease=viewer.lease)
             except KvError as error:
                 if error.code is not Code.NOT_FOUND:  # NOT_FOUND: the viewer's lease is gone
                     raise
 
 
-async def _figures(admin: Admin) -> Mapping[Callee, Calls] | None:
+async def _read_stats(admin: Admin) -> Mapping[Callee, RequestStats] | None:
     """Returns the statistics, or None if Envoy does not respond, as during a restart."""
     try:
         return await admin.calls()

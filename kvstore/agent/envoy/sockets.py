@@ -17,57 +17,57 @@ from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Final, NamedTuple
 
-__all__ = ("Ends", "end_connections")
+__all__ = ("ConnectionAddresses", "reset_connections")
 
 _GETFD: Final = 438
 """System call number of pidfd_getfd, the same on all architectures."""
 _ESTABLISHED: Final = "01"
-_NOBODY: Final = bytes(16)
+_UNSPECIFIED: Final = bytes(16)
 """An AF_UNSPEC address. Connecting a socket to it drops the socket's connection."""
 
 
-class Ends(NamedTuple):
+class ConnectionAddresses(NamedTuple):
     """The local and remote address of a connection, each in the form `10.0.0.5:8080`."""
 
     near: str
     far: str
 
 
-def end_connections(pid: int, wanted: Iterable[Ends]) -> set[Ends]:
+def reset_connections(pid: int, targets: Iterable[ConnectionAddresses]) -> set[ConnectionAddresses]:
     """Resets the given connections and returns those that existed.
 
     Raises ProcessLookupError or FileNotFoundError if the process has exited, and another OSError if
     the operation is not permitted.
     """
-    there, ended = _inodes(pid), set[Ends]()
-    inodes = {there[each]: each for each in wanted if each in there}
+    established, reset = _inodes(pid), set[ConnectionAddresses]()
+    inodes = {established[each]: each for each in targets if each in established}
     if not inodes:
-        return ended
+        return reset
     process = os.pidfd_open(pid)
     try:
         for number, inode in _sockets(pid):
             # The process may have closed the descriptor and reused its number since the scan.
-            if inode in inodes and (found := _borrowed(process, number)):
-                with found:
-                    if os.fstat(found.fileno()).st_ino == inode:
-                        _reset(found)
-                        ended.add(inodes[inode])
+            if inode in inodes and (sock := _duplicate(process, number)):
+                with sock:
+                    if os.fstat(sock.fileno()).st_ino == inode:
+                        _reset(sock)
+                        reset.add(inodes[inode])
     finally:
         os.close(process)
-    return ended
+    return reset
 
 
-def _inodes(pid: int) -> dict[Ends, int]:
+def _inodes(pid: int) -> dict[ConnectionAddresses, int]:
     """Returns the socket inodes of the established connections in the process's network
     namespace."""
-    found = {}
+    inodes = {}
     for name in ("tcp", "tcp6"):
         with suppress(FileNotFoundError):  # IPv6 is disabled
             for line in Path(f"/proc/{pid}/net/{name}").read_text().splitlines()[1:]:
                 _, near, far, state, *more = line.split()
                 if state == _ESTABLISHED:
-                    found[Ends(_address(near), _address(far))] = int(more[5])
-    return found
+                    inodes[ConnectionAddresses(_address(near), _address(far))] = int(more[5])
+    return inodes
 
 
 def _address(text: str) -> str:
@@ -89,17 +89,17 @@ def _sockets(pid: int) -> Iterator[tuple[int, int]]:
                 yield int(each.name), int(inode.rstrip("]"))
 
 
-def _borrowed(process: int, number: int) -> socket.socket | None:
+def _duplicate(process: int, number: int) -> socket.socket | None:
     """Duplicates another process's socket. Returns None if it has been closed."""
-    found = _libc().syscall(_GETFD, process, number, 0)
-    if found < 0 and ctypes.get_errno() == errno.EBADF:
+    descriptor = _libc().syscall(_GETFD, process, number, 0)
+    if descriptor < 0 and ctypes.get_errno() == errno.EBADF:
         return None
-    _check(found)
-    return socket.socket(fileno=found)
+    _check(descriptor)
+    return socket.socket(fileno=descriptor)
 
 
-def _reset(found: socket.socket) -> None:
-    _check(_libc().connect(found.fileno(), _NOBODY, len(_NOBODY)))
+def _reset(sock: socket.socket) -> None:
+    _check(_libc().connect(sock.fileno(), _UNSPECIFIED, len(_UNSPECIFIED)))
 
 
 @cache

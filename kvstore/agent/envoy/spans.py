@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from kvstore.agent.config import BadConfig
+from kvstore.agent.config import ConfigError
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.addresses import is_ip
 
@@ -31,7 +31,7 @@ class Collector(NamedTuple):
 
 def parse_collector(url: str) -> Collector:
     """Parses `http://host:4317` (OTLP) or `http://host:9411/api/v2/spans` (Zipkin). Raises
-    BadConfig."""
+    ConfigError."""
     try:
         parts = urlsplit(url)
         host, port = parts.hostname, parts.port
@@ -41,7 +41,7 @@ def parse_collector(url: str) -> Collector:
     if parts.scheme in ("http", "https") and host and rest in ((_ZIPKIN, *_NONE), ("", *_NONE)):
         format = "zipkin" if rest[0] else "otlp"
         return Collector(format, host, port or _PORTS[format], parts.scheme == "https")
-    raise BadConfig(
+    raise ConfigError(
         f"invalid collector URL {url!r:.100}: use http://HOST:4317 for OTLP over gRPC, or "
         f"http://HOST:9411{_ZIPKIN} for Zipkin"
     )
@@ -52,8 +52,8 @@ def tracing(collector: Collector, sample_percent: float) -> dict[str, Any]:
     return {"format": collector.format, "cluster": _CLUSTER, "sample": sample_percent}
 
 
-def collector_cluster(collector: Collector, authorities: str) -> dict[str, Any]:
-    """Returns the collector's static cluster. `authorities` is the path of the system's CA
+def collector_cluster(collector: Collector, ca_bundle: str) -> dict[str, Any]:
+    """Returns the collector's static cluster. `ca_bundle` is the path of the system's CA
     bundle."""
     format, host, port, secure = collector
     address = {"socket_address": {"address": host, "port_value": port}}
@@ -76,7 +76,7 @@ def collector_cluster(collector: Collector, authorities: str) -> dict[str, Any]:
     if secure:
         name = {"san_type": "IP_ADDRESS" if is_ip(host) else "DNS", "matcher": {"exact": host}}
         trusted = {
-            "trusted_ca": {"filename": authorities},
+            "trusted_ca": {"filename": ca_bundle},
             "match_typed_subject_alt_names": [name],
         }
         context: dict[str, Any] = {"validation_context": trusted}

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.agent.config import EdgeConfig, ServiceConfig
+from kvstore.agent.config import GatewayConfig, ServiceConfig
 from kvstore.agent.envoy import bootstrap as envoy
 from kvstore.agent.envoy import limits
-from kvstore.agent.envoy.access_log import place_of_log
-from kvstore.agent.envoy.addresses import spelled
+from kvstore.agent.envoy.access_log import resolve_log_path
+from kvstore.agent.envoy.addresses import format_address
 from kvstore.agent.envoy.spans import collector_cluster, parse_collector, tracing
-from kvstore.agent.gateway.limits import MEMBER_AWAY_S, QUESTIONS_MAX
+from kvstore.agent.gateway.limits import AUTHZ_REQUESTS_MAX, MEMBER_EJECTION_S
 from kvstore.mesh.shapes import CREDENTIALS_LABEL
 from kvstore.model.fixed_names import OPEN_LABEL, TCP_LABEL
 
@@ -20,22 +20,22 @@ __all__ = ("bootstrap", "labels_of")
 _CREDENTIALS: Final = "credentials"
 
 
-def labels_of(edge: EdgeConfig) -> dict[str, str]:
+def labels_of(edge: GatewayConfig) -> dict[str, str]:
     """Returns the labels that resources select gateways by, and that DNS uses to distinguish
     them."""
-    found = {"istio": "ingressgateway"}
+    labels = {"istio": "ingressgateway"}
     if edge.is_open:
-        found |= dict((OPEN_LABEL,))
+        labels |= dict((OPEN_LABEL,))
     if edge.tcp_ports:
-        found |= dict((TCP_LABEL,))
+        labels |= dict((TCP_LABEL,))
     if edge.credentials:
-        found |= dict((CREDENTIALS_LABEL,))
-    return found
+        labels |= dict((CREDENTIALS_LABEL,))
+    return labels
 
 
 def bootstrap(
     config: ServiceConfig,
-    edge: EdgeConfig,
+    edge: GatewayConfig,
     *,
     members: Mapping[str, Any],
     admin: str,
@@ -51,9 +51,9 @@ def bootstrap(
     empty.
     """
     pair = {"certificate": certificate, "key": certificate}
-    told = {
+    gateway_metadata = {
         "listen": [
-            {"at": spelled(each.ip, each.port), **(pair if each.is_secure else {})}
+            {"at": format_address(each.ip, each.port), **(pair if each.is_secure else {})}
             for each in edge.listen
         ],
         "zone": edge.dns_zone,
@@ -65,21 +65,25 @@ def bootstrap(
         "headers_kib": edge.headers_kib,
     }
     collector = parse_collector(edge.trace_to) if edge.trace_to else None
-    who = envoy.node(
+    node_info = envoy.node(
         config,
         authorities,
         identity=identity,
         tracing=tracing(collector, edge.trace_sample) if collector else {},
-        access_log=place_of_log(edge.access_log),
+        access_log=resolve_log_path(edge.access_log),
         credentials=_CREDENTIALS if edge.credentials else "",
         secrets=_CREDENTIALS if credentials else "",
-        gateway=told,
+        gateway=gateway_metadata,
     )
-    others = [collector_cluster(collector, authorities)] if collector else []
+    clusters = [collector_cluster(collector, authorities)] if collector else []
     if credentials:
-        others.append(_credentials_cluster(credentials))
-    asked = {**members, "outlier_detection": _AWAY, "circuit_breakers": _BUSY}
-    return envoy.bootstrap(who, admin, (asked, *others), edge.share)
+        clusters.append(_credentials_cluster(credentials))
+    member_cluster = {
+        **members,
+        "outlier_detection": _OUTLIER_DETECTION,
+        "circuit_breakers": _CIRCUIT_BREAKERS,
+    }
+    return envoy.bootstrap(node_info, admin, (member_cluster, *clusters), edge.share)
 
 
 def _credentials_cluster(socket: str) -> dict[str, Any]:
@@ -100,14 +104,14 @@ def _credentials_cluster(socket: str) -> dict[str, Any]:
     }
 
 
-_BUSY: Final = {
+_CIRCUIT_BREAKERS: Final = {
     # Envoy's defaults allow 1,024 concurrent requests and 3 retries. API key checks beyond that
     # would fail, which lets requests through in fail-open mode.
     "thresholds": [
-        dict.fromkeys(("max_pending_requests", "max_requests", "max_retries"), QUESTIONS_MAX)
+        dict.fromkeys(("max_pending_requests", "max_requests", "max_retries"), AUTHZ_REQUESTS_MAX)
     ]
 }
-_AWAY: Final = {
+_OUTLIER_DETECTION: Final = {
     # Every request triggers an API key check on a member, so eject unreachable members quickly.
     "split_external_local_origin_errors": True,
     "consecutive_local_origin_failure": 1,
@@ -117,7 +121,7 @@ _AWAY: Final = {
     "consecutive_gateway_failure": 3,
     "enforcing_consecutive_gateway_failure": 100,
     "interval": "0.5s",
-    "base_ejection_time": f"{MEMBER_AWAY_S}s",
-    "max_ejection_time": f"{2 * MEMBER_AWAY_S}s",
+    "base_ejection_time": f"{MEMBER_EJECTION_S}s",
+    "max_ejection_time": f"{2 * MEMBER_EJECTION_S}s",
     "max_ejection_percent": 50,
 }

@@ -13,11 +13,11 @@ import os
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.config import BadConfig
-from kvstore.agent.gateway.limits import CERTIFICATE_LOOK_S
+from kvstore.agent.config import ConfigError
+from kvstore.agent.gateway.limits import CERTIFICATE_POLL_S
 from kvstore.client.tls import Tls
 
-__all__ = ("Certificate", "Followed", "read_pair", "reason")
+__all__ = ("Certificate", "ReloadingTls", "read_pair", "reason")
 
 _LOG = logging.getLogger(__name__)
 
@@ -27,27 +27,27 @@ def reason(error: OSError | ValueError) -> str:
     return f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
 
 
-class Followed(Tls):
+class ReloadingTls(Tls):
     """TLS files that are reloaded periodically.
 
     Invalid files are ignored. They are reported only if still invalid at the next reload, because
     the two files are often replaced one at a time.
     """
 
-    _is_doubtful = False
+    _has_unreported_error = False
 
     def reread(self) -> bool:
         """Reloads the files and returns whether new ones took effect. Never raises."""
-        before = self._marks
+        before = self._stamps
         is_new = super().reread()
-        if is_new or self._marks != before:
-            self._is_doubtful = not is_new
-        elif self._is_doubtful:
-            self._is_doubtful = False
-            self._tell_why()
+        if is_new or self._stamps != before:
+            self._has_unreported_error = not is_new
+        elif self._has_unreported_error:
+            self._has_unreported_error = False
+            self._log_error()
         return is_new
 
-    def _tell_why(self) -> None:
+    def _log_error(self) -> None:
         try:
             Tls(*self.sources)
         except (OSError, ValueError) as error:
@@ -55,32 +55,32 @@ class Followed(Tls):
             _LOG.warning(text, reason(error))
 
 
-def read_pair(certificate: str, key: str) -> Followed:
-    """Reads a matching certificate and key. Raises BadConfig."""
+def read_pair(certificate: str, key: str) -> ReloadingTls:
+    """Reads a matching certificate and key. Raises ConfigError."""
     try:
-        return Followed(cert=certificate, key=key)
+        return ReloadingTls(cert=certificate, key=key)
     except (OSError, ValueError) as error:
-        raise BadConfig(reason(error)) from None
+        raise ConfigError(reason(error)) from None
 
 
 class Certificate:
     """A gateway's default server certificate."""
 
     def __init__(self, certificate: str, key: str, directory: Path) -> None:
-        """`directory` is Envoy's runtime directory and must be private. Raises BadConfig."""
+        """`directory` is Envoy's runtime directory and must be private. Raises ConfigError."""
         self.pair: Final = read_pair(certificate, key)
         self.file: Final = directory / "certificate-and-key.pem"
         """The file that Envoy reads."""
         self._write()
         self._is_written = True
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Polls the files until canceled."""
         while True:
-            await asyncio.sleep(CERTIFICATE_LOOK_S)
-            await asyncio.to_thread(self.look)
+            await asyncio.sleep(CERTIFICATE_POLL_S)
+            await asyncio.to_thread(self.reload)
 
-    def look(self) -> None:
+    def reload(self) -> None:
         """Installs the files if they have changed and are valid."""
         if self.pair.reread():
             self._is_written = False
@@ -97,7 +97,7 @@ class Certificate:
             _LOG.info("reloaded certificate %s", self.pair.name("cert"))
 
     def _write(self) -> None:
-        draft = self.file.with_suffix(".new")
-        draft.touch(0o600)
-        draft.write_bytes(b"\n".join((self.pair.cert or b"", self.pair.key or b"")))
-        os.replace(draft, self.file)
+        temporary = self.file.with_suffix(".new")
+        temporary.touch(0o600)
+        temporary.write_bytes(b"\n".join((self.pair.cert or b"", self.pair.key or b"")))
+        os.replace(temporary, self.file)

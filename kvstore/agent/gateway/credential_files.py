@@ -87,21 +87,21 @@ class CredentialFiles:
 
 def _version(path: Path) -> tuple[int, ...]:
     try:
-        found = path.stat()
+        info = path.stat()
     except (OSError, ValueError):
         return ()
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
 
 
 def _read(path: Path) -> bytes:
     """Reads a regular file. Paths come from resources, so a pipe or device must not block other
     credentials."""
-    found = os.stat(path)
-    if not stat.S_ISREG(found.st_mode) or found.st_size > CREDENTIAL_FILE_BYTES_MAX:
+    info = os.stat(path)
+    if not stat.S_ISREG(info.st_mode) or info.st_size > CREDENTIAL_FILE_BYTES_MAX:
         limit = CREDENTIAL_FILE_BYTES_MAX >> 20
         raise ValueError(f"{path} is not a regular file of at most {limit} MiB")
     with path.open("rb") as file:
-        return file.read(found.st_size)
+        return file.read(info.st_size)
 
 
 def _are_crls(content: bytes) -> bool:

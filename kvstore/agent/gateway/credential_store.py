@@ -98,12 +98,12 @@ class CredentialStore:
         """
         if self._root is None or "\0" in str(path):
             return
-        passed = _inodes((*path.absolute().parents, *Path(os.path.realpath(path)).parents))
+        ancestors = _inodes((*path.absolute().parents, *Path(os.path.realpath(path)).parents))
         for each in self._directories():
             namespace, is_namespaced, _ = each.partition("/")
             if (
                 is_namespaced
-                and passed & _inodes([self._root / each])
+                and ancestors & _inodes([self._root / each])
                 and any(self._holds(each, use) for use in CredentialUse)
             ):
                 yield namespace
@@ -118,11 +118,11 @@ def _subdirectories(path: Path) -> list[str]:
 
 
 def _inodes(paths: Iterable[Path]) -> set[tuple[int, int]]:
-    found = set()
+    inodes = set()
     for path in paths:
         try:
             status = path.stat()
         except OSError:
             continue
-        found.add((status.st_dev, status.st_ino))
-    return found
+        inodes.add((status.st_dev, status.st_ino))
+    return inodes

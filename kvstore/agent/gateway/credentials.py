@@ -51,13 +51,16 @@ class Credentials:
     """The SDS server of one gateway. Must be closed, even if it was never opened."""
 
     def __init__(
-        self, folder: Path | None, own: Tls | None, look_s: float = CREDENTIALS_SCAN_S
+        self,
+        directory: Path | None,
+        fallback: Tls | None,
+        scan_interval_s: float = CREDENTIALS_SCAN_S,
     ) -> None:
-        """`folder` is the `--credentials` directory, if any. `own` is the fallback for listeners
-        whose certificate is missing."""
-        self._store = CredentialStore(folder)
-        self._own = own
-        self._look_s = look_s
+        """`directory` is the `--credentials` directory, if any. `fallback` is the fallback for
+        listeners whose certificate is missing."""
+        self._store = CredentialStore(directory)
+        self._fallback = fallback
+        self._scan_interval_s = scan_interval_s
         self._subscriptions: dict[str, _Subscription] = {}
         self._streams: dict[object, dict[str, Secret | None]] = {}
         """The secrets that each open stream has sent, by name."""
@@ -89,7 +92,7 @@ class Credentials:
         reading = asyncio.ensure_future(context.read())
         try:
             while True:
-                await asyncio.wait((reading,), timeout=self._look_s)
+                await asyncio.wait((reading,), timeout=self._scan_interval_s)
                 new: tuple[str, ...] = ()
                 if reading.done():
                     request = reading.result()
@@ -104,10 +107,10 @@ class Credentials:
                     reading = asyncio.ensure_future(context.read())
                 for name in dict.fromkeys((*sent, *new)):
                     async with self._lock:
-                        found = await asyncio.to_thread(self.secret, name)
-                    if name in new or found != sent[name]:
-                        sent[name] = found
-                        await context.write(_response(name, found))
+                        secret = await asyncio.to_thread(self.secret, name)
+                    if name in new or secret != sent[name]:
+                        sent[name] = secret
+                        await context.write(_response(name, secret))
         finally:
             reading.cancel()
             del self._streams[context]
@@ -137,8 +140,8 @@ class Credentials:
         use = subscription.credential.use
         if subscription.content:
             return _secret(name, use, *subscription.content)
-        if self._own and use is CredentialUse.CERTIFICATE:
-            return _secret(name, use, self._own.cert or b"", self._own.key or b"")
+        if self._fallback and use is CredentialUse.CERTIFICATE:
+            return _secret(name, use, self._fallback.cert or b"", self._fallback.key or b"")
         return None
 
     def _refresh(self, subscription: _Subscription) -> None:
@@ -168,7 +171,7 @@ class Credentials:
         subscription.logged_error = subscription.error
         if subscription.content:
             effect = "the previous files stay in use"
-        elif self._own and credential.use is CredentialUse.CERTIFICATE:
+        elif self._fallback and credential.use is CredentialUse.CERTIFICATE:
             effect = "falling back to --tls-cert"
         else:
             effect = "connections that need it fail"
@@ -234,12 +237,12 @@ def _secret(name: str, use: CredentialUse, first: bytes, second: bytes = b"") ->
     return secret
 
 
-def _response(name: str, found: Secret | None) -> DeltaDiscoveryResponse:
+def _response(name: str, secret: Secret | None) -> DeltaDiscoveryResponse:
     """Reports a missing secret as removed, so that Envoy stops waiting for it. The nonce is the
     name, which identifies the secret in a NACK."""
     response = DeltaDiscoveryResponse(type_url=_TYPE, nonce=name)
-    if found is None:
+    if secret is None:
         response.removed_resources.append(name)
     else:
-        response.resources.add(name=name, version="0").resource.Pack(found)
+        response.resources.add(name=name, version="0").resource.Pack(secret)
     return response

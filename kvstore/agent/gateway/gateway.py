@@ -19,20 +19,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.agent import limits as agent_limits
-from kvstore.agent.config import BadConfig, ServiceConfig
-from kvstore.agent.envoy.addresses import spelled
+from kvstore.agent.config import ConfigError, ServiceConfig
+from kvstore.agent.envoy.addresses import format_address
 from kvstore.agent.envoy.admin import AdminError
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.envoy.check import EnvoyCheck, ReportState
-from kvstore.agent.envoy.fronted import Change
-from kvstore.agent.envoy.members import system_authorities
+from kvstore.agent.envoy.fronted import UpdateRegistration
+from kvstore.agent.envoy.members import system_ca_bundle
 from kvstore.agent.envoy.proxy import Proxy
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.gateway import limits
-from kvstore.agent.gateway.addresses import take
+from kvstore.agent.gateway.addresses import reserve
 from kvstore.agent.gateway.bootstrap import bootstrap, labels_of
 from kvstore.agent.gateway.certificate import Certificate
-from kvstore.agent.gateway.ports import keep_ports
+from kvstore.agent.gateway.ports import allocate_ports
 from kvstore.agent.gateway.reporting import PortErrors, with_report
 from kvstore.base.loading import load
 from kvstore.client.aio import AsyncClient
@@ -50,7 +50,7 @@ _LOG = logging.getLogger(__name__)
 class Gateway:
     """One gateway. Must be closed, even if it was never opened."""
 
-    word: Final = "envoy"
+    check_name: Final = "envoy"
     """Check name under which Envoy's health is reported."""
 
     def __init__(
@@ -76,32 +76,34 @@ class Gateway:
     async def open(self) -> None:
         """Starts Envoy and waits until it accepts connections. Raises StartError."""
         edge, proxy = self._edge, self._proxy
-        take(proxy.reserved, edge.listen)
-        certificate = self._follow_certificate()
+        reserve(proxy.reserved, edge.listen)
+        certificate = self._watch_certificate()
         credentials = await self._open_credentials(certificate)
-        proxy.keep_log(edge.access_log)
+        proxy.watch_access_log(edge.access_log)
         await proxy.get_identity()
 
-        def make(identity: str, socket: str) -> dict[str, Any]:
+        def build_bootstrap(identity: str, socket: str) -> dict[str, Any]:
             return bootstrap(
                 self.program,
                 edge,
                 members=proxy.members.cluster(self.program.id),
                 admin=socket,
                 identity=identity,
-                authorities=system_authorities(),
+                authorities=system_ca_bundle(),
                 certificate=str(certificate.file) if certificate else "",
                 credentials=credentials,
             )
 
-        await proxy.start(make, frozenset(spelled(each.ip, each.port) for each in edge.listen))
+        await proxy.start(
+            build_bootstrap, frozenset(format_address(each.ip, each.port) for each in edge.listen)
+        )
         self.registered = await self._with_report()
-        proxy.report_calls()
+        proxy.report_traffic()
         if proxy.members.has_login:
-            proxy.begin(self._keep_token(), "token")
+            proxy.spawn(self._keep_token_valid(), "token")
         if edge.tcp_ports:
             own = ServiceName(self.program.namespace, self.program.service)
-            proxy.begin(keep_ports(self._client, edge.tcp_ports, own), "ports")
+            proxy.spawn(allocate_ports(self._client, edge.tcp_ports, own), "ports")
 
     async def _with_report(self) -> ServiceConfig:
         """Returns the service with the current report in its metadata."""
@@ -110,23 +112,23 @@ class Gateway:
             await self._credentials.reports() if self._credentials else (GatewayReport(),) * 2
         )
         metadata = with_report(
-            {**self.program.metadata, **self._proxy.proof},
+            {**self.program.metadata, **self._proxy.tls_metadata},
             replace(complete, ports=ports),
             replace(in_use, ports=ports),
         )
         return replace(self.program, metadata=metadata)
 
-    async def _keep_report(self, change: Change) -> None:
+    async def _update_report(self, change: UpdateRegistration) -> None:
         while True:
             await asyncio.sleep(limits.CREDENTIALS_SCAN_S)
             self._publish(change, await self._with_report())
 
-    def _publish(self, change: Change, service: ServiceConfig) -> None:
+    def _publish(self, change: UpdateRegistration, service: ServiceConfig) -> None:
         if service != self.registered:
             self.registered = service
             change(service)
 
-    async def _keep_token(self) -> None:
+    async def _keep_token_valid(self) -> None:
         """Keeps the gateway's token valid on all members.
 
         Any member may receive an API key check, and would reject it if it did not know the token.
@@ -134,60 +136,64 @@ class Gateway:
         is_good = True
         while True:
             # Back off after a failed login.
-            await asyncio.sleep(limits.TOKEN_LOOK_S if is_good else agent_limits.REFUSED_PAUSE_S)
+            await asyncio.sleep(
+                limits.TOKEN_REFRESH_S if is_good else agent_limits.REJECTED_RETRY_S
+            )
             is_good = await self._proxy.members.use_token()
 
-    def _follow_certificate(self) -> Certificate | None:
+    def _watch_certificate(self) -> Certificate | None:
         if not self._edge.certificate:
             return None
         try:
-            found = Certificate(self._edge.certificate, self._edge.key, self._proxy.directory)
-        except BadConfig as error:
+            certificate = Certificate(self._edge.certificate, self._edge.key, self._proxy.directory)
+        except ConfigError as error:
             raise StartError(AgentExit.FAILED, f"--tls-cert: {error}") from None
-        self._proxy.begin(found.keep(), "certificate")
-        return found
+        self._proxy.spawn(certificate.run(), "certificate")
+        return certificate
 
     async def _open_credentials(self, own: Certificate | None) -> str:
         """Starts the SDS server and returns its socket path, or an empty string if Envoy must read
         the files itself."""
-        folder = self._edge.credentials
-        if folder and not os.path.isdir(folder):  # noqa: ASYNC240 - it does nothing else yet
-            raise StartError(AgentExit.FAILED, f"--credentials: {folder} is not a directory")
+        directory = self._edge.credentials
+        if directory and not os.path.isdir(directory):  # noqa: ASYNC240 - it does nothing else yet
+            raise StartError(AgentExit.FAILED, f"--credentials: {directory} is not a directory")
         try:
             await load("kvstore.agent.gateway.credentials")
         except ImportError:
-            if not folder:
+            if not directory:
                 return ""
             text = "--credentials requires the xds-protos package; run: pip install xds-protos"
             raise StartError(AgentExit.FAILED, text) from None
         from kvstore.agent.gateway.credentials import Credentials
 
-        self._credentials = Credentials(Path(folder) if folder else None, own.pair if own else None)
+        self._credentials = Credentials(
+            Path(directory) if directory else None, own.pair if own else None
+        )
         socket = self._proxy.directory / "names.sock"
         await self._credentials.open(socket)
         return str(socket)
 
-    async def keep(self, tell: ReportState, change: Change) -> None:
+    async def monitor(self, report: ReportState, change: UpdateRegistration) -> None:
         """Monitors the gateway until it drains, reporting health and registration changes."""
         # The report in what `join` publishes may be outdated; the next scan corrects it.
-        self._proxy.join(self.registered, partial(self._publish, change))
-        self._proxy.begin(self._keep_report(change), "report")
+        self._proxy.retry_identity(self.registered, partial(self._publish, change))
+        self._proxy.spawn(self._update_report(change), "report")
         self._check = EnvoyCheck(self._proxy, self.program.service)
-        await self._check.keep(tell)
+        await self._check.run(report)
 
-    async def drain(self, timeout_s: float, *, everyone_knows: bool) -> None:
+    async def drain(self, timeout_s: float, *, all_acknowledged: bool) -> None:
         """Waits until traffic to the deregistered gateway stops, or until `timeout_s` elapses."""
         if self._check:
-            self._check.is_over = True
+            self._check.is_stopping = True
         with contextlib.suppress(AdminError):
-            await self.admin.send_callers_away()
-        if not everyone_knows:
+            await self.admin.fail_health_check()
+        if not all_acknowledged:
             # Clients may still have the DNS record cached.
-            find_out_s = min(limits.DNS_S, timeout_s)
-            _LOG.info("waiting %.1f s for cached DNS records of the gateway to expire", find_out_s)
-            await asyncio.sleep(find_out_s)
-            timeout_s -= find_out_s
-        await self._proxy.quiet(self.admin.requests_from_outside, limits.QUIET_S, timeout_s)
+            dns_wait_s = min(limits.DNS_S, timeout_s)
+            _LOG.info("waiting %.1f s for cached DNS records of the gateway to expire", dns_wait_s)
+            await asyncio.sleep(dns_wait_s)
+            timeout_s -= dns_wait_s
+        await self._proxy.wait_idle(self.admin.gateway_requests, limits.IDLE_S, timeout_s)
 
     async def close(self) -> None:
         """Stops Envoy and releases all resources."""

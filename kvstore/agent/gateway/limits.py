@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.agent.limits import CLUSTER_ANSWER_S
+from kvstore.agent.limits import CLUSTER_RESPONSE_S
 
 __all__ = (
     "ADDRESSES_MAX",
-    "ANSWER_S",
-    "CERTIFICATE_LOOK_S",
+    "RESPONSE_S",
+    "CERTIFICATE_POLL_S",
     "CREDENTIALS_SCAN_S",
     "CREDENTIAL_FILE_BYTES_MAX",
     "DNS_S",
     "DRAIN_S",
-    "MEMBER_AWAY_S",
-    "QUESTIONS_MAX",
-    "QUIET_S",
+    "MEMBER_EJECTION_S",
+    "AUTHZ_REQUESTS_MAX",
+    "IDLE_S",
     "REPORT_BYTES_MAX",
     "REPORT_ERROR_CHARS_MAX",
-    "SERVICES_KEPT",
-    "TOKEN_LOOK_S",
+    "SERVICES_CACHED",
+    "TOKEN_REFRESH_S",
 )
 
 ADDRESSES_MAX: Final = 32
@@ -29,11 +29,11 @@ DRAIN_S: Final = 30.0
 """Default drain time on shutdown."""
 DNS_S: Final = 5.0
 """How long clients may cache a gateway's DNS record."""
-QUIET_S: Final = 1.0
+IDLE_S: Final = 1.0
 """Time without requests after which draining is complete, even if connections remain open."""
-ANSWER_S: Final = CLUSTER_ANSWER_S
+RESPONSE_S: Final = CLUSTER_RESPONSE_S
 """Time without a response from the cluster after which a warning is logged."""
-CERTIFICATE_LOOK_S: Final = 5.0
+CERTIFICATE_POLL_S: Final = 5.0
 """Polling interval for the certificate files."""
 CREDENTIALS_SCAN_S: Final = 1.0
 """Interval between scans of the credentials, and between updates of the gateway's report."""
@@ -42,11 +42,11 @@ CREDENTIAL_FILE_BYTES_MAX: Final = 16 << 20
 REPORT_BYTES_MAX: Final = 12 * 1024
 """Maximum size of the report in the gateway's metadata: several hundred credentials."""
 REPORT_ERROR_CHARS_MAX: Final = 300
-MEMBER_AWAY_S: Final = 2.0
+MEMBER_EJECTION_S: Final = 2.0
 """Base ejection time for an unreachable member."""
-QUESTIONS_MAX: Final = 100_000
+AUTHZ_REQUESTS_MAX: Final = 100_000
 """Maximum number of concurrent API key checks."""
-SERVICES_KEPT: Final = 100_000
+SERVICES_CACHED: Final = 100_000
 """Size of the cache of services that have a dedicated port."""
-TOKEN_LOOK_S: Final = 1.0
+TOKEN_REFRESH_S: Final = 1.0
 """Interval at which the gateway uses its token on all members to keep it valid."""

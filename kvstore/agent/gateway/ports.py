@@ -16,24 +16,30 @@ from collections.abc import Container, Iterable
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent import limits
-from kvstore.agent.gateway.limits import SERVICES_KEPT
-from kvstore.agent.registration import FINAL
+from kvstore.agent.gateway.limits import SERVICES_CACHED
+from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError, WatchCompacted
 from kvstore.client.txn import ModRevision, Put
 from kvstore.client.values import KeyValue
 from kvstore.mesh.names import DocumentName, document_key
-from kvstore.mesh.shapes import Protocol, protocol_of, usual_ports
+from kvstore.mesh.shapes import Protocol, application_ports, protocol_of
 from kvstore.model.fixed_names import (
     GATEWAYS_PREFIX,
     TCP_LABEL,
-    document_name,
     fixed_port_key,
     ports_in,
+    resource_name,
 )
-from kvstore.model.names import SERVICES_PREFIX, Invalid, ServiceName, service_prefix, split_key
+from kvstore.model.names import (
+    SERVICES_PREFIX,
+    ServiceName,
+    ValidationError,
+    service_prefix,
+    split_key,
+)
 
-__all__ = ("documents", "free_port", "keep_ports", "main_port")
+__all__ = ("resources", "free_port", "allocate_ports", "main_port")
 
 _LOG = logging.getLogger(__name__)
 _SERVICES_END: Final = SERVICES_PREFIX[:-1] + b"0"
@@ -48,17 +54,17 @@ class _Port(NamedTuple):
     number: int
 
 
-async def keep_ports(client: AsyncClient, ports: range, own: ServiceName) -> None:
+async def allocate_ports(client: AsyncClient, ports: range, own: ServiceName) -> None:
     """Allocates ports until the cluster returns a permanent error. `own` is the gateway service,
     which is skipped."""
-    pause_s = limits.PAUSE_MIN_S
+    backoff_s = limits.BACKOFF_MIN_S
     while True:
         try:
-            await _follow(client, ports, {own})
+            await _watch_services(client, ports, {own})
         except WatchCompacted:
             continue
         except KvError as error:
-            if error.code in FINAL:
+            if error.code in PERMANENT_ERRORS:
                 _LOG.warning(
                     "cannot allocate ports for non-HTTP services: %s; grant read access to "
                     "/kvstore/services/ and write access to /kvstore/mesh/",
@@ -66,78 +72,81 @@ async def keep_ports(client: AsyncClient, ports: range, own: ServiceName) -> Non
                 )
                 return
             _LOG.debug("cannot watch services: %s", error)
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
+        await asyncio.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
 
 
-async def _follow(client: AsyncClient, ports: range, known: set[ServiceName]) -> None:
+async def _watch_services(client: AsyncClient, ports: range, allocated: set[ServiceName]) -> None:
     """Examines one instance of each existing service, then watches for new instances."""
     start = SERVICES_PREFIX
     revision = 0
     while True:
-        found = await client.range(start, range_end=_SERVICES_END, limit=1, serializable=True)
-        revision = revision or found.header.revision
-        if not found.kvs:
+        result = await client.range(start, range_end=_SERVICES_END, limit=1, serializable=True)
+        revision = revision or result.header.revision
+        if not result.kvs:
             break
-        start = await _take(client, ports, known, found.kvs[0])
+        start = await _handle_instance(client, ports, allocated, result.kvs[0])
     changes = client.watch(SERVICES_PREFIX, prefix=True, start_revision=revision + 1)
     async with changes as watch:
         async for response in watch:
             for event in response.events:
                 if not event.is_delete:
-                    await _take(client, ports, known, event.kv)
+                    await _handle_instance(client, ports, allocated, event.kv)
 
 
-async def _take(
-    client: AsyncClient, ports: range, known: set[ServiceName], instance: KeyValue
+async def _handle_instance(
+    client: AsyncClient, ports: range, allocated: set[ServiceName], instance: KeyValue
 ) -> bytes:
     """Allocates a port for the instance's service if needed. Returns the start key of the next
     service."""
     try:
         service = split_key(instance.key).of
-    except Invalid:
+    except ValidationError:
         return instance.key + b"\0"
     # HTTP services are not cached, because they may register again with a different port name.
-    if service not in known and (port := main_port(instance.value)):
-        if len(known) >= SERVICES_KEPT:
-            known.clear()
-        known.add(service)
-        await _agree(client, ports, _Port(service, port))
+    if service not in allocated and (port := main_port(instance.value)):
+        if len(allocated) >= SERVICES_CACHED:
+            allocated.clear()
+        allocated.add(service)
+        await _create_resources(client, ports, _Port(service, port))
     return service_prefix(service)[:-1] + b"0"
 
 
 def main_port(value: bytes) -> int:
     """Returns an instance's primary port as clients see it, or 0 if it uses HTTP or has no port."""
     try:
-        told = json.loads(value)
-        found = usual_ports(dict(told["ports"]), dict(told.get("metadata") or {}))
-        name, number = next(iter(found.items()))
+        data = json.loads(value)
+        ports = application_ports(dict(data["ports"]), dict(data.get("metadata") or {}))
+        name, number = next(iter(ports.items()))
         return int(number) if protocol_of(name) in _NO_HTTP else 0
     except (ValueError, LookupError, TypeError, StopIteration, AttributeError):
         return 0
 
 
-async def _agree(client: AsyncClient, ports: range, wanted: _Port) -> None:
+async def _create_resources(client: AsyncClient, ports: range, service_port: _Port) -> None:
     """Creates the resources for a service's port unless they exist."""
-    own = fixed_port_key(wanted.service)
+    own = fixed_port_key(service_port.service)
     while True:
-        found = await client.get_prefix(GATEWAYS_PREFIX)
-        if any(each.key == own for each in found.kvs):
+        result = await client.get_prefix(GATEWAYS_PREFIX)
+        if any(each.key == own for each in result.kvs):
             return
-        taken = {port for each in found.kvs for port in ports_in(each.value)}
-        port = free_port(ports, str(wanted.service), taken)
+        taken = {port for each in result.kvs for port in ports_in(each.value)}
+        port = free_port(ports, str(service_port.service), taken)
         if not port:
             _LOG.warning(
                 "cannot allocate a gateway port for %s: all ports in %d-%d are in use",
-                wanted.service,
+                service_port.service,
                 ports[0],
                 ports[-1],
             )
             return
-        puts = [Put(key, text) for key, text in documents(wanted.service, wanted.number, port)]
-        nothing_new = ModRevision(GATEWAYS_PREFIX, prefix=True) < found.header.revision + 1
+        puts = [
+            Put(key, text)
+            for key, text in resources(service_port.service, service_port.number, port)
+        ]
+        nothing_new = ModRevision(GATEWAYS_PREFIX, prefix=True) < result.header.revision + 1
         if (await client.txn().when(nothing_new).then(*puts).commit()).succeeded:
-            _LOG.info("exposing %s on gateway port %d", wanted.service, port)
+            _LOG.info("exposing %s on gateway port %d", service_port.service, port)
             return
 
 
@@ -155,24 +164,24 @@ def free_port(ports: range, name: str, taken: Container[int] = ()) -> int:
 
 
 def _name(service: ServiceName) -> DocumentName:
-    return DocumentName(service.namespace, document_name(service.service))
+    return DocumentName(service.namespace, resource_name(service.service))
 
 
-def documents(service: ServiceName, target: int, port: int) -> Iterable[tuple[bytes, bytes]]:
+def resources(service: ServiceName, target: int, port: int) -> Iterable[tuple[bytes, bytes]]:
     """Yields the keys and values of the resources that route `port` to a service."""
     name = _name(service)
     server = {"port": {"number": port, "name": "tcp", "protocol": "TCP"}, "hosts": ["*"]}
-    goal = {"destination": {"host": service.service, "port": {"number": target}}}
-    yield _document("Gateway", name, {"selector": _SELECTED, "servers": [server]})
-    routes = {"match": [{"port": port}], "route": [goal]}
+    destination = {"destination": {"host": service.service, "port": {"number": target}}}
+    yield _resource("Gateway", name, {"selector": _SELECTED, "servers": [server]})
+    routes = {"match": [{"port": port}], "route": [destination]}
     spec = {"hosts": ["*"], "gateways": [name.name], "tcp": [routes]}
-    yield _document("VirtualService", name, spec)
+    yield _resource("VirtualService", name, spec)
 
 
 _SELECTED: Final = dict((TCP_LABEL,))
 
 
-def _document(kind: str, name: DocumentName, spec: dict[str, Any]) -> tuple[bytes, bytes]:
+def _resource(kind: str, name: DocumentName, spec: dict[str, Any]) -> tuple[bytes, bytes]:
     metadata = {"name": name.name, "namespace": name.namespace}
-    told = {"apiVersion": _API, "kind": kind, "metadata": metadata, "spec": spec}
-    return document_key(kind, name), json.dumps(told, separators=(",", ":")).encode()
+    data = {"apiVersion": _API, "kind": kind, "metadata": metadata, "spec": spec}
+    return document_key(kind, name), json.dumps(data, separators=(",", ":")).encode()

@@ -12,11 +12,11 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from kvstore.agent.importer import limits
-from kvstore.agent.importer.http_client import Answer, Asking
-from kvstore.agent.importer.source import Seen, SourceError
+from kvstore.agent.importer.http_client import SourceClient, SourceResponse
+from kvstore.agent.importer.source import SourceError, SourceSnapshot
 from kvstore.model.consul import instance_of, status_of
 from kvstore.model.instances import Instance, Status
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
 __all__ = ("ConsulSource",)
 
@@ -34,34 +34,34 @@ _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 class ConsulSource:
     """An import source for one Consul datacenter."""
 
-    def __init__(self, asking: Asking) -> None:
-        self._asking = asking
+    def __init__(self, http: SourceClient) -> None:
+        self._http = http
         self._indexes = {_CATALOG: "", _CHECKS: ""}
         """Last index seen for each blocking query."""
 
-    async def read(self) -> Seen:
+    async def read(self) -> SourceSnapshot:
         """Reads all services except Consul itself. Raises SourceError."""
         # Record both indexes first, so that `changed` misses no later update.
-        await self._news(_CHECKS)
-        catalog = await self._news(_CATALOG)
-        names = [name for name in _object(catalog.told) if name != _ITSELF]
-        slots = asyncio.Semaphore(limits.AT_ONCE)
+        await self._query(_CHECKS)
+        catalog = await self._query(_CATALOG)
+        names = [name for name in _object(catalog.data) if name != _ITSELF]
+        slots = asyncio.Semaphore(limits.MAX_CONCURRENCY)
 
-        async def service(name: str) -> Answer:
+        async def service(name: str) -> SourceResponse:
             async with slots:
-                return await self._asking.get(f"/v1/health/service/{quote(name, safe='')}")
+                return await self._http.get(f"/v1/health/service/{quote(name, safe='')}")
 
-        answers = await asyncio.gather(*map(service, names))
-        found, left_out = [], {}
-        for answer in answers:
-            for entry in _objects(answer.told):
-                told = _object(entry.get("Service"))
+        responses = await asyncio.gather(*map(service, names))
+        instances, skipped = [], {}
+        for response in responses:
+            for entry in _objects(response.data):
+                data = _object(entry.get("Service"))
                 try:
-                    found.append(_instance(entry))
-                except Invalid as error:
-                    left_out[f"{told.get('Service')}/{told.get('ID')}"] = str(error)
-        complete = not any(each.headers.get(_FILTERED) == "true" for each in (catalog, *answers))
-        return Seen(tuple(found), left_out, complete)
+                    instances.append(_instance(entry))
+                except ValidationError as error:
+                    skipped[f"{data.get('Service')}/{data.get('ID')}"] = str(error)
+        complete = not any(each.headers.get(_FILTERED) == "true" for each in (catalog, *responses))
+        return SourceSnapshot(tuple(instances), skipped, complete)
 
     async def changed(self) -> None:
         """Waits until either blocking query reports a change. Raises SourceError."""
@@ -79,31 +79,32 @@ class ConsulSource:
         """Repeats a blocking query until its index changes."""
         before = self._indexes[path]
         while self._indexes[path] == before:
-            await self._news(path, before)
+            await self._query(path, before)
 
-    async def _news(self, path: str, index: str = "") -> Answer:
+    async def _query(self, path: str, index: str = "") -> SourceResponse:
         query = f"?index={index}&wait={limits.WAIT_S}s" if index else ""
         # Consul adds a jitter of up to one sixteenth of the wait time.
-        answer = await self._asking.get(path + query, wait_s=limits.WAIT_S * 17 / 16)
-        self._indexes[path] = answer.headers.get(_INDEX, "")
+        response = await self._http.get(path + query, wait_s=limits.WAIT_S * 17 / 16)
+        self._indexes[path] = response.headers.get(_INDEX, "")
         if not self._indexes[path]:
             raise SourceError(
-                f"{self._asking.place} did not send an {_INDEX} header; check that it is a Consul "
+                f"{self._http.base_url} did not send an {_INDEX} header; check that it is a Consul "
                 "server"
             )
-        return answer
+        return response
 
 
-def _object(told: Any) -> Mapping[str, Any]:
-    return told if isinstance(told, dict) else {}
+def _object(data: Any) -> Mapping[str, Any]:
+    return data if isinstance(data, dict) else {}
 
 
-def _objects(told: Any) -> list[Mapping[str, Any]]:
-    return [each for each in told if isinstance(each, dict)] if isinstance(told, list) else []
+def _objects(data: Any) -> list[Mapping[str, Any]]:
+    return [each for each in data if isinstance(each, dict)] if isinstance(data, list) else []
 
 
 def _instance(entry: Mapping[str, Any]) -> Instance:
-    """Converts a `health/service` entry, deriving the status from its checks. Raises Invalid."""
+    """Converts a `health/service` entry, deriving the status from its checks. Raises
+    ValidationError."""
     node = _object(entry.get("Node"))
     checks = {
         str(each.get("CheckID")): str(each.get("Status")) for each in _objects(entry.get("Checks"))

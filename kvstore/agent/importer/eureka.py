@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from kvstore.agent.importer import limits
-from kvstore.agent.importer.http_client import Asking
-from kvstore.agent.importer.source import Seen, SourceError
+from kvstore.agent.importer.http_client import SourceClient
+from kvstore.agent.importer.source import SourceError, SourceSnapshot
 from kvstore.model.eureka import from_eureka, records_in
 from kvstore.model.instances import Instance
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
 __all__ = ("EurekaSource",)
 
@@ -32,72 +32,75 @@ class EurekaSource:
 
     def __init__(
         self,
-        asking: Asking,
+        http: SourceClient,
         clock: Callable[[], float],
         *,
-        pause_s: float = limits.DELTA_PAUSE_S,
+        interval_s: float = limits.DELTA_INTERVAL_S,
     ) -> None:
         """`clock` is monotonic, in seconds."""
-        self._asking = asking
+        self._http = http
         self._clock = clock
-        self._pause_s = pause_s
+        self._interval_s = interval_s
         self._records: dict[_Name, _Record] = {}
         self._missing: dict[_Name, float] = {}
         """Time at which each instance was first missing from the server's registry."""
         self._current = False
         """Whether the records are up to date. False after an error, which forces a full fetch."""
 
-    async def read(self) -> Seen:
+    async def read(self) -> SourceSnapshot:
         """Returns all instances. Raises SourceError."""
         if not self._current:
             await self._read_all()
             self._current = True
-        found, left_out = [], {}
+        instances, skipped = [], {}
         for name, record in self._records.items():
             try:
-                found.append(_instance(record))
-            except Invalid as error:
-                left_out["/".join(name)] = str(error)
-        return Seen(tuple(found), left_out)
+                instances.append(_instance(record))
+            except ValidationError as error:
+                skipped["/".join(name)] = str(error)
+        return SourceSnapshot(tuple(instances), skipped)
 
     async def changed(self) -> None:
         """Polls for deltas until something changes. Raises SourceError."""
         before = dict(self._records)
         self._current = False
         while self._records == before:
-            await asyncio.sleep(self._pause_s)
-            answer = await self._asking.get("/apps/delta", accept=(_FORBIDDEN,))
-            if answer.told is None:
+            await asyncio.sleep(self._interval_s)
+            response = await self._http.get("/apps/delta", accept=(_FORBIDDEN,))
+            if response.data is None:
                 await self._read_all()
                 continue
-            for record in self._listed(answer.told):
+            for record in self._listed(response.data):
                 if record.get("actionType") == "DELETED":
                     self._records.pop(_name(record), None)
                     self._missing.pop(_name(record), None)
                 else:
                     self._records[_name(record)] = record
-            there = [each for name, each in self._records.items() if name not in self._missing]
-            if _hash(there) != answer.told["applications"].get("apps__hashcode") or self._missing:
+            present = [each for name, each in self._records.items() if name not in self._missing]
+            if (
+                _hash(present) != response.data["applications"].get("apps__hashcode")
+                or self._missing
+            ):
                 await self._read_all()
         self._current = True
 
     async def _read_all(self) -> None:
         now = self._clock()
-        answer = await self._asking.get("/apps/")
-        found = {_name(record): record for record in self._listed(answer.told)}
+        response = await self._http.get("/apps/")
+        fetched = {_name(record): record for record in self._listed(response.data)}
         self._missing = {
             name: since
-            for name in self._records.keys() - found.keys()
+            for name in self._records.keys() - fetched.keys()
             if now - (since := self._missing.get(name, now)) < limits.MISSING_S
         }
-        kept = {name: self._records[name] for name in self._missing}
-        self._records = {**kept, **found}
+        retained = {name: self._records[name] for name in self._missing}
+        self._records = {**retained, **fetched}
 
-    def _listed(self, told: Any) -> list[_Record]:
+    def _listed(self, data: Any) -> list[_Record]:
         try:
-            return list(records_in(told))
-        except Invalid as error:
-            raise SourceError(f"invalid response from {self._asking.place}: {error}") from None
+            return list(records_in(data))
+        except ValidationError as error:
+            raise SourceError(f"invalid response from {self._http.base_url}: {error}") from None
 
 
 def _name(record: _Record) -> _Name:
@@ -113,7 +116,7 @@ def _hash(records: Iterable[_Record]) -> str:
 
 
 def _instance(record: _Record) -> Instance:
-    """Converts a Eureka record. Raises Invalid."""
+    """Converts a Eureka record. Raises ValidationError."""
     instance = from_eureka(record)
     # Import Eureka's override as the reported status, so that it is cleared when Eureka clears it.
     return instance._replace(reported=instance.override or instance.reported, override=None)

@@ -15,15 +15,15 @@ from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError
 from kvstore.base.tls_contexts import web_context
 
-__all__ = ("Access", "Answer", "Asking", "split_place")
+__all__ = ("SourceCredentials", "SourceResponse", "SourceClient", "split_url")
 
 _OK: Final = 200
-_REFUSED: Final = (401, 403)
+_DENIED: Final = (401, 403)
 _TEXT_CHARS: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class SourceCredentials:
     """Credentials for the source registry. They are never printed."""
 
     token: str = field(default="", repr=False)
@@ -33,16 +33,16 @@ class Access:
     """CA bundle for verifying the server. If empty, the system's CAs are used."""
 
 
-class Answer(NamedTuple):
+class SourceResponse(NamedTuple):
     """A response from the source registry."""
 
     status: int
     headers: Mapping[str, str]
-    told: Any
+    data: Any
     """The decoded JSON body for status 200, and None otherwise."""
 
 
-def split_place(url: str, default_path: str = "") -> tuple[str, str]:
+def split_url(url: str, default_path: str = "") -> tuple[str, str]:
     """Splits a URL into the base URL (without credentials, query or trailing slash) and
     NAME:PASSWORD.
 
@@ -51,17 +51,17 @@ def split_place(url: str, default_path: str = "") -> tuple[str, str]:
     parts = urlsplit(url if "://" in url else f"http://{url}")
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ValueError("expected an HTTP or HTTPS URL such as http://127.0.0.1:8500")
-    user, _, place = parts.netloc.rpartition("@")
+    user, _, authority = parts.netloc.rpartition("@")
     path = parts.path.rstrip("/") or default_path
-    return f"{parts.scheme}://{place}{path}", unquote(user)
+    return f"{parts.scheme}://{authority}{path}", unquote(user)
 
 
-class Asking:
+class SourceClient:
     """An HTTP client for one source registry. Must be closed."""
 
-    def __init__(self, place: str, access: Access) -> None:
+    def __init__(self, base_url: str, access: SourceCredentials) -> None:
         """Requires a running event loop. Raises OSError if the CA bundle is unreadable."""
-        self.place = place
+        self.base_url = base_url
         headers = {"Accept": "application/json"}
         if access.token:
             headers["X-Consul-Token"] = access.token
@@ -71,7 +71,7 @@ class Asking:
             headers=headers,
             connector=aiohttp.TCPConnector(
                 # Two extra connections for the blocking queries.
-                limit=limits.AT_ONCE + 2,
+                limit=limits.MAX_CONCURRENCY + 2,
                 ssl=web_context(access.cacert or None),
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -81,34 +81,36 @@ class Asking:
         """Closes all connections."""
         await self._session.close()
 
-    async def get(self, path: str, *, wait_s: float = 0.0, accept: tuple[int, ...] = ()) -> Answer:
+    async def get(
+        self, path: str, *, wait_s: float = 0.0, accept: tuple[int, ...] = ()
+    ) -> SourceResponse:
         """Sends a GET request. `wait_s` extends the timeout for blocking queries.
 
         Raises SourceError on failure, including any status other than 200 that is not in `accept`.
         """
         try:
             async with self._session.get(
-                self.place + path,
-                timeout=aiohttp.ClientTimeout(total=wait_s + limits.ANSWER_S),
+                self.base_url + path,
+                timeout=aiohttp.ClientTimeout(total=wait_s + limits.REQUEST_TIMEOUT_S),
                 # A redirect could leak the credentials to another server.
                 allow_redirects=False,
             ) as response:
                 body = await response.read()
                 if response.status == _OK:
-                    return Answer(_OK, response.headers, json.loads(body))
+                    return SourceResponse(_OK, response.headers, json.loads(body))
                 if response.status in accept:
-                    return Answer(response.status, response.headers, None)
+                    return SourceResponse(response.status, response.headers, None)
         except TimeoutError:
-            raise self._error(f"did not respond within {limits.ANSWER_S:g} s") from None
+            raise self._error(f"did not respond within {limits.REQUEST_TIMEOUT_S:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise self._error(f"cannot be reached: {error}") from None
         except (ValueError, RecursionError):
             raise self._error(f"returned invalid JSON for {path}") from None
         text = body[:_TEXT_CHARS].decode("utf-8", "replace").strip()
-        advice = (
-            "; provide a token or user with read permission" if response.status in _REFUSED else ""
+        hint = (
+            "; provide a token or user with read permission" if response.status in _DENIED else ""
         )
-        raise self._error(f"returned status {response.status} for {path}: {text}{advice}")
+        raise self._error(f"returned status {response.status} for {path}: {text}{hint}")
 
-    def _error(self, what: str) -> SourceError:
-        return SourceError(f"{self.place} {what}")
+    def _error(self, message: str) -> SourceError:
+        return SourceError(f"{self.base_url} {message}")

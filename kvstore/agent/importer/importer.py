@@ -11,8 +11,15 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore.agent.importer import limits
-from kvstore.agent.importer.plan import Change, Here, Plan, is_copy, plan, plan_removal
-from kvstore.agent.importer.source import Seen, Source, SourceError
+from kvstore.agent.importer.plan import (
+    ImportPlan,
+    InstanceChange,
+    LocalInstance,
+    is_copy,
+    plan,
+    plan_removal,
+)
+from kvstore.agent.importer.source import Source, SourceError, SourceSnapshot
 from kvstore.client.aio import AsyncClient
 from kvstore.client.txn import Delete, ModRevision, Put
 from kvstore.errors import EtcdError
@@ -21,33 +28,37 @@ from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     SERVICES_PREFIX,
     InstanceName,
-    Invalid,
+    ValidationError,
     instance_key,
     split_key,
 )
 
-__all__ = ("Importer", "carry_out", "read_here")
+__all__ = ("Importer", "apply_changes", "read_local")
 
 _PREFIX: Final = SERVICES_PREFIX + f"{DEFAULT_NAMESPACE}/".encode()
 
 
-async def read_here(client: AsyncClient, prefix: bytes = _PREFIX) -> dict[InstanceName, Here]:
+async def read_local(
+    client: AsyncClient, prefix: bytes = _PREFIX
+) -> dict[InstanceName, LocalInstance]:
     """Returns all local instances under `prefix`, by default those in the default namespace."""
-    found = {}
+    instances = {}
     async for pair in client.scan(prefix):
         try:
             name = split_key(pair.key)
-            found[name] = Here(decode(pair.value, name), pair.mod_revision)
-        except Invalid:
+            instances[name] = LocalInstance(decode(pair.value, name), pair.mod_revision)
+        except ValidationError:
             continue  # not an instance, so not an imported copy
-    return found
+    return instances
 
 
-async def carry_out(client: AsyncClient, changes: Iterable[Change]) -> list[Change]:
+async def apply_changes(
+    client: AsyncClient, changes: Iterable[InstanceChange]
+) -> list[InstanceChange]:
     """Applies the changes and returns those that failed because of a concurrent write."""
-    slots = asyncio.Semaphore(limits.AT_ONCE)
+    slots = asyncio.Semaphore(limits.MAX_CONCURRENCY)
 
-    async def make(change: Change) -> bool:
+    async def apply(change: InstanceChange) -> bool:
         key = instance_key(change.name)
         after = change.after
         operation = Delete(key) if after is None else Put(key, encode(after))
@@ -55,12 +66,12 @@ async def carry_out(client: AsyncClient, changes: Iterable[Change]) -> list[Chan
         async with slots:
             return (await client.txn().when(unchanged).then(operation).commit()).succeeded
 
-    wanted = list(changes)
-    made = await asyncio.gather(*map(make, wanted))
-    return [change for change, succeeded in zip(wanted, made, strict=True) if not succeeded]
+    pending = list(changes)
+    results = await asyncio.gather(*map(apply, pending))
+    return [change for change, succeeded in zip(pending, results, strict=True) if not succeeded]
 
 
-_Planning = Callable[[dict[InstanceName, Here]], Plan]
+_Planner = Callable[[dict[InstanceName, LocalInstance]], ImportPlan]
 
 
 class Importer:
@@ -83,68 +94,75 @@ class Importer:
         self._moved: set[InstanceName] = set()
         """Instances that have registered directly at some point."""
 
-    async def copy(self, seen: Seen, *, dry_run: bool = False) -> Plan:
-        """Creates, updates and removes copies to match `seen`. With `dry_run`, only returns the
+    async def copy(self, snapshot: SourceSnapshot, *, dry_run: bool = False) -> ImportPlan:
+        """Creates, updates and removes copies to match `snapshot`. With `dry_run`, only returns the
         plan."""
 
-        def planning(here: dict[InstanceName, Here]) -> Plan:
-            return plan(seen, here, self._origin, self._now_ms(), self._moved, first=self._first)
+        def make_plan(local: dict[InstanceName, LocalInstance]) -> ImportPlan:
+            return plan(
+                snapshot, local, self._origin, self._now_ms(), self._moved, first=self._first
+            )
 
-        made = await self._make(planning, dry_run=dry_run)
-        self._moved.update(made.moved)
-        self._first = self._first and not seen.instances
-        return made
+        result = await self._execute(make_plan, dry_run=dry_run)
+        self._moved.update(result.moved)
+        self._first = self._first and not snapshot.instances
+        return result
 
-    async def clean(self, *, dry_run: bool = False) -> Plan:
+    async def clean(self, *, dry_run: bool = False) -> ImportPlan:
         """Removes the copies from this source, or from all sources if the origin is empty."""
-        return await self._make(lambda here: plan_removal(here, self._origin), dry_run=dry_run)
+        return await self._execute(lambda local: plan_removal(local, self._origin), dry_run=dry_run)
 
     async def remaining(self) -> int:
         """Returns the number of remaining copies from this source."""
-        here = await read_here(self._client, self._prefix)
-        return sum(is_copy(each.instance, self._origin) for each in here.values())
+        local = await read_local(self._client, self._prefix)
+        return sum(is_copy(each.instance, self._origin) for each in local.values())
 
-    async def _make(self, planning: _Planning, *, dry_run: bool) -> Plan:
-        done: list[Change] = []
+    async def _execute(self, make_plan: _Planner, *, dry_run: bool) -> ImportPlan:
+        done: list[InstanceChange] = []
         for _ in range(limits.ATTEMPTS):
-            made = planning(await read_here(self._client, self._prefix))
+            result = make_plan(await read_local(self._client, self._prefix))
             if dry_run:
-                return made
-            lost = await carry_out(self._client, made.changes)
-            done += [change for change in made.changes if change not in lost]
-            if not lost:
+                return result
+            conflicts = await apply_changes(self._client, result.changes)
+            done += [change for change in result.changes if change not in conflicts]
+            if not conflicts:
                 break
-        made.changes = done
-        return made
+        result.changes = done
+        return result
 
-    async def follow(
-        self, source: Source, told: Callable[[Plan], None], trouble: Callable[[str], None]
+    async def sync(
+        self,
+        source: Source,
+        on_round: Callable[[ImportPlan], None],
+        on_problem: Callable[[str], None],
     ) -> None:
-        """Synchronizes until canceled, passing each round's plan to `told`.
+        """Synchronizes until canceled, passing each round's plan to `on_round`.
 
-        While either registry is unavailable, nothing is removed. `trouble` is called once when an
-        outage starts and once when it is over.
+        While either registry is unavailable, nothing is removed. `on_problem` is called once when
+        an outage starts and once when it is over.
         """
         clock = asyncio.get_running_loop().time
-        pause_s = limits.PAUSE_MIN_S
-        said = ""
+        backoff_s = limits.BACKOFF_MIN_S
+        last_error = ""
         while True:
-            began = clock()
+            started_at = clock()
             try:
-                told(await self.copy(await source.read()))
-                if said:
-                    trouble("both registries are reachable again")
-                said, pause_s = "", limits.PAUSE_MIN_S
-                took_s = clock() - began
-                await asyncio.sleep(max(limits.ROUND_PAUSE_S, took_s * limits.READING_SHARE))
+                on_round(await self.copy(await source.read()))
+                if last_error:
+                    on_problem("both registries are reachable again")
+                last_error, backoff_s = "", limits.BACKOFF_MIN_S
+                took_s = clock() - started_at
+                await asyncio.sleep(
+                    max(limits.ROUND_DELAY_MIN_S, took_s * limits.ROUND_DELAY_FACTOR)
+                )
                 await source.changed()
                 continue
             except SourceError as error:
-                sentence = f"{error}; keeping all imported instances"
+                message = f"{error}; keeping all imported instances"
             except EtcdError as error:
-                sentence = f"the destination registry is unavailable: {error}"
-            if not said:
-                trouble(sentence)
-            said = sentence
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
+                message = f"the destination registry is unavailable: {error}"
+            if not last_error:
+                on_problem(message)
+            last_error = message
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)

@@ -5,35 +5,35 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "ANSWER_S",
+    "REQUEST_TIMEOUT_S",
     "ATTEMPTS",
-    "AT_ONCE",
-    "DELTA_PAUSE_S",
+    "MAX_CONCURRENCY",
+    "DELTA_INTERVAL_S",
     "MISSING_S",
-    "PAUSE_MAX_S",
-    "PAUSE_MIN_S",
-    "READING_SHARE",
-    "ROUND_PAUSE_S",
+    "BACKOFF_MAX_S",
+    "BACKOFF_MIN_S",
+    "ROUND_DELAY_FACTOR",
+    "ROUND_DELAY_MIN_S",
     "WAIT_S",
 )
 
-ANSWER_S: Final = 30.0
+REQUEST_TIMEOUT_S: Final = 30.0
 """Timeout for requests to the source registry."""
 WAIT_S: Final = 60
 """Wait time of Consul blocking queries."""
-DELTA_PAUSE_S: Final = 10.0
+DELTA_INTERVAL_S: Final = 10.0
 """Polling interval for Eureka deltas. Eureka's responses can be up to 30 s old anyway."""
 MISSING_S: Final = 90.0
 """How long to retain an instance that is missing from Eureka but was not deleted, as after a server
 restart."""
-PAUSE_MIN_S: Final = 1.0
-PAUSE_MAX_S: Final = 30.0
+BACKOFF_MIN_S: Final = 1.0
+BACKOFF_MAX_S: Final = 30.0
 """Maximum delay of the exponential backoff while a registry is unavailable."""
-ROUND_PAUSE_S: Final = 0.2
+ROUND_DELAY_MIN_S: Final = 0.2
 """Minimum delay between full reads."""
-READING_SHARE: Final = 5
+ROUND_DELAY_FACTOR: Final = 5
 """Multiple of a round's duration to wait before the next, which limits the load on the source."""
-AT_ONCE: Final = 8
+MAX_CONCURRENCY: Final = 8
 """Maximum number of concurrent source requests, and of concurrent local writes."""
 ATTEMPTS: Final = 3
 """Number of attempts for a change that conflicts with concurrent writes."""

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore.agent.importer.source import Seen
+from kvstore.agent.importer.source import SourceSnapshot
 from kvstore.model.instances import (
     ROUTABLE,
     Instance,
@@ -20,22 +20,30 @@ from kvstore.model.instances import (
     check,
     ports_in_order,
 )
-from kvstore.model.names import InstanceName, Invalid, check_instance_id, check_label
+from kvstore.model.names import InstanceName, ValidationError, check_instance_id, check_label
 from kvstore.model.registration import after_register
 
-__all__ = ("Change", "Here", "Plan", "is_copy", "plan", "plan_removal", "shown")
+__all__ = (
+    "InstanceChange",
+    "LocalInstance",
+    "ImportPlan",
+    "is_copy",
+    "plan",
+    "plan_removal",
+    "display_name",
+)
 
 _MARK: Final = "imported_from"
 
 
-class Here(NamedTuple):
+class LocalInstance(NamedTuple):
     """A local instance and its revision."""
 
     instance: Instance
     revision: int
 
 
-class Change(NamedTuple):
+class InstanceChange(NamedTuple):
     """A write that is conditional on the instance's revision. Revision 0 means that it must not
     exist."""
 
@@ -46,17 +54,17 @@ class Change(NamedTuple):
 
 
 @dataclass(slots=True)
-class Plan:
+class ImportPlan:
     """The changes to apply, and the disposition of all other instances."""
 
-    changes: list[Change] = field(default_factory=list)
-    same: int = 0
+    changes: list[InstanceChange] = field(default_factory=list)
+    unchanged: int = 0
     """Number of copies that are up to date."""
     moved: list[InstanceName] = field(default_factory=list)
     """Instances that are now registered directly."""
-    left_out: dict[str, str] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
     """Instances that cannot be imported, with the reason for each."""
-    doubtful: list[InstanceName] = field(default_factory=list)
+    retained: list[InstanceName] = field(default_factory=list)
     """Copies that are missing from the source but retained, because permissions may be hiding
     them."""
 
@@ -67,85 +75,87 @@ def is_copy(instance: Instance, origin: str = "") -> bool:
     return mark == origin if origin else isinstance(mark, str)
 
 
-def shown(name: InstanceName) -> str:
+def display_name(name: InstanceName) -> str:
     """Returns an instance's display name."""
     return f"{name.service}/{name.id}"
 
 
 def plan(
-    seen: Seen,
-    here: Mapping[InstanceName, Here],
+    snapshot: SourceSnapshot,
+    local: Mapping[InstanceName, LocalInstance],
     origin: str,
     now_ms: int,
     moved: Collection[InstanceName] = (),
     *,
     first: bool,
-) -> Plan:
+) -> ImportPlan:
     """Returns the plan for one round.
 
     `moved` lists instances that have registered directly before. They are not imported again, even
     if they have since deregistered. `first` means that the source has never returned an instance,
     so an empty list may indicate a wrong token.
     """
-    made = Plan(left_out=dict(seen.left_out))
-    places = {
-        _place(each.instance)
-        for each in here.values()
+    result = ImportPlan(skipped=dict(snapshot.skipped))
+    direct_endpoints = {
+        _endpoint(each.instance)
+        for each in local.values()
         if not is_copy(each.instance) and each.instance.port
     }
-    wanted = set()
-    for instance in seen.instances:
+    desired = set()
+    for instance in snapshot.instances:
         name = instance.name
-        before = here.get(name)
+        before = local.get(name)
         registered = before is not None and not is_copy(before.instance)
-        if registered or name in moved or _place(instance) in places:
-            made.moved.append(name)
+        if registered or name in moved or _endpoint(instance) in direct_endpoints:
+            result.moved.append(name)
             continue
-        wanted.add(name)
+        desired.add(name)
         try:
             after = _copy(instance, before.instance if before else None, origin, now_ms)
-        except Invalid as error:
-            made.left_out[shown(name)] = str(error)
+        except ValidationError as error:
+            result.skipped[display_name(name)] = str(error)
             continue
         if before and after is before.instance:
-            made.same += 1
+            result.unchanged += 1
         else:
-            made.changes.append(Change(name, before.revision if before else 0, after))
-    gone = [
-        name for name, each in here.items() if name not in wanted and is_copy(each.instance, origin)
+            result.changes.append(InstanceChange(name, before.revision if before else 0, after))
+    missing = [
+        name
+        for name, each in local.items()
+        if name not in desired and is_copy(each.instance, origin)
     ]
-    believed = seen.complete and (seen.instances or not first)
-    for name in gone:
-        if believed or name in made.moved:
-            made.changes.append(Change(name, here[name].revision, None))
+    is_authoritative = snapshot.complete and (snapshot.instances or not first)
+    for name in missing:
+        if is_authoritative or name in result.moved:
+            result.changes.append(InstanceChange(name, local[name].revision, None))
         else:
-            made.doubtful.append(name)
-    return made
+            result.retained.append(name)
+    return result
 
 
-def plan_removal(here: Mapping[InstanceName, Here], origin: str = "") -> Plan:
+def plan_removal(local: Mapping[InstanceName, LocalInstance], origin: str = "") -> ImportPlan:
     """Returns a plan that removes all copies, or only those from `origin` if that is set."""
-    copies = [(name, each) for name, each in here.items() if is_copy(each.instance, origin)]
-    return Plan([Change(name, each.revision, None) for name, each in copies])
+    copies = [(name, each) for name, each in local.items() if is_copy(each.instance, origin)]
+    return ImportPlan([InstanceChange(name, each.revision, None) for name, each in copies])
 
 
-def _place(instance: Instance) -> tuple[str, str, str, int]:
+def _endpoint(instance: Instance) -> tuple[str, str, str, int]:
     return instance.namespace, instance.service, instance.address, instance.port
 
 
 def _copy(instance: Instance, before: Instance | None, origin: str, now_ms: int) -> Instance:
-    """Returns the copy to store, or `before` if nothing changes. Raises Invalid."""
+    """Returns the copy to store, or `before` if nothing changes. Raises ValidationError."""
     check_label(instance.service, "service")
     check_instance_id(instance.id)
-    wanted = instance._replace(
+    desired = instance._replace(
         ports=ports_in_order(instance.ports),
         ttl_s=0,
         grace_s=0,
         lease=0,
         extra={**instance.extra, _MARK: origin},
     )
-    check(wanted, before)
-    after = after_register(wanted, before, now_ms)
+    check(desired, before)
+    after = after_register(desired, before, now_ms)
     if after is before:
         return after
     code = "registered"

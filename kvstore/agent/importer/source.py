@@ -7,19 +7,19 @@ from typing import NamedTuple, Protocol
 
 from kvstore.model.instances import Instance
 
-__all__ = ("Seen", "Source", "SourceError")
+__all__ = ("SourceSnapshot", "Source", "SourceError")
 
 
 class SourceError(Exception):
     """A request to the source registry failed. The message contains no secrets."""
 
 
-class Seen(NamedTuple):
+class SourceSnapshot(NamedTuple):
     """A snapshot of the source registry's instances."""
 
     instances: tuple[Instance, ...]
     """The instances, converted to the local model."""
-    left_out: Mapping[str, str]
+    skipped: Mapping[str, str]
     """Instances that cannot be converted, with the reason for each."""
     complete: bool = True
     """False if the source may have filtered the results. Missing instances are then not removed."""
@@ -28,7 +28,7 @@ class Seen(NamedTuple):
 class Source(Protocol):
     """A registry that instances are imported from."""
 
-    async def read(self) -> Seen:
+    async def read(self) -> SourceSnapshot:
         """Returns the current instances. Raises SourceError."""
         ...
 

@@ -20,14 +20,14 @@ from pathlib import Path
 import h11
 
 from kvstore.agent.issuers import limits
-from kvstore.base.entrances import Entrance
+from kvstore.base.entrances import ConnectionListener
 from kvstore.base.loading import load
-from kvstore.mesh.issuers import Question, write_told
+from kvstore.mesh.issuers import KeyRequest, format_key_status
 from kvstore.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.probes import one_line
-from kvstore.model.checks.reach import Reach
+from kvstore.model.checks.reach import TargetPolicy
 
-__all__ = ("Issuers",)
+__all__ = ("JwksCache",)
 
 _LOG = logging.getLogger(__name__)
 _READ_BYTES = 4096
@@ -59,17 +59,17 @@ class _Issuer:
         self.is_revoked = False
         """Whether Envoy may have cached keys that are no longer valid. An error response would
         leave them in use, so Envoy is sent a replacement set."""
-        self.found_at = 0.0
+        self.fetched_at = 0.0
         self.problem = ""
         """Error from the last fetch, or an empty string if it succeeded."""
         self.timeout_s = 0.0
-        self.asked_at = 0.0
+        self.requested_at = 0.0
         """Time of Envoy's last request."""
         self.tried = asyncio.Event()
         """Set after the first fetch attempt."""
 
 
-class Issuers:
+class JwksCache:
     """The JWKS cache and server for one instance."""
 
     def __init__(self, service: str, path: Path) -> None:
@@ -77,46 +77,48 @@ class Issuers:
         self._service = service
         self._path = path
         self._issuers: dict[tuple[str, bool], _Issuer] = {}
-        self._tell: Callable[[str], None] | None = None
+        self._on_change: Callable[[str], None] | None = None
 
-    def report(self, tell: Callable[[str], None]) -> None:
+    def report(self, on_change: Callable[[str], None]) -> None:
         """Sets the callback for status changes, which are in the format that
-        `kvstore.mesh.issuers.read_told` parses."""
-        self._tell = tell
+        `kvstore.mesh.issuers.parse_key_status` parses."""
+        self._on_change = on_change
         if any(each.tried.is_set() for each in self._issuers.values()):
             self._changed()
 
     def _changed(self) -> None:
-        if self._tell:
+        if self._on_change:
             tried = (each for each in self._issuers.values() if each.tried.is_set())
-            self._tell(write_told({it.name: "" if it.keys else it.problem for it in tried}))
+            self._on_change(
+                format_key_status({it.name: "" if it.keys else it.problem for it in tried})
+            )
 
-    async def keep(self) -> None:
+    async def serve(self) -> None:
         """Serves Envoy until canceled."""
         async with asyncio.TaskGroup() as tasks:
 
-            def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                tasks.create_task(self._answer(tasks, reader, writer))
+            def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                tasks.create_task(self._handle(tasks, reader, writer))
 
-            def make() -> asyncio.Protocol:
-                return asyncio.StreamReaderProtocol(asyncio.StreamReader(), answer)
+            def make_protocol() -> asyncio.Protocol:
+                return asyncio.StreamReaderProtocol(asyncio.StreamReader(), on_connection)
 
             listener = socket.socket(socket.AF_UNIX)
             listener.bind(str(self._path))
-            entrance = Entrance("JWKS", make, [listener])
-            with contextlib.closing(entrance):
+            server = ConnectionListener("JWKS", make_protocol, [listener])
+            with contextlib.closing(server):
                 await asyncio.Event().wait()
 
     # ---- serving Envoy -------------------------------------------------------------------------
 
-    async def _answer(
+    async def _handle(
         self, tasks: asyncio.TaskGroup, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         try:
             connection = h11.Connection(h11.SERVER, limits.REQUEST_HEAD_BYTES_MAX)
-            async with asyncio.timeout(limits.QUESTION_S):
+            async with asyncio.timeout(limits.REQUEST_READ_S):
                 path = await _read_request_target(connection, reader)
-            keys, problem = await self._keys(tasks, Question.of_path(path))
+            keys, problem = await self._keys(tasks, KeyRequest.of_path(path))
             status, body = (200, keys) if keys else (503, problem.encode())
             headers = [("content-length", str(len(body))), ("connection", "close")]
             head = connection.send(h11.Response(status_code=status, headers=headers))
@@ -127,39 +129,39 @@ class Issuers:
         finally:
             writer.close()
 
-    async def _keys(self, tasks: asyncio.TaskGroup, asked: Question) -> tuple[bytes, str]:
+    async def _keys(self, tasks: asyncio.TaskGroup, request: KeyRequest) -> tuple[bytes, str]:
         """Returns an issuer's keys and the last fetch error."""
-        key = asked.issuer, asked.is_key_set
-        found = self._issuers.get(key)
-        if found is None:
+        key = request.issuer, request.is_key_set
+        issuer = self._issuers.get(key)
+        if issuer is None:
             if len(self._issuers) >= limits.ISSUERS_MAX:
                 return b"", f"too many issuers (maximum {limits.ISSUERS_MAX})"
-            found = self._issuers[key] = _Issuer(*key)
-            tasks.create_task(self._follow(found))
-        found.asked_at, found.timeout_s = time.monotonic(), asked.timeout_ms / 1000
-        await found.tried.wait()
-        return found.keys or (NO_KEYS.encode() if found.is_revoked else b""), found.problem
+            issuer = self._issuers[key] = _Issuer(*key)
+            tasks.create_task(self._refresh_loop(issuer))
+        issuer.requested_at, issuer.timeout_s = time.monotonic(), request.timeout_ms / 1000
+        await issuer.tried.wait()
+        return issuer.keys or (NO_KEYS.encode() if issuer.is_revoked else b""), issuer.problem
 
     # ---- fetching ------------------------------------------------------------------------------
 
-    async def _follow(self, issuer: _Issuer) -> None:
+    async def _refresh_loop(self, issuer: _Issuer) -> None:
         """Refreshes an issuer's keys for as long as Envoy requests them."""
         retry_s = limits.RETRY_MIN_S
         # Each issuer has its own resolver threads, so that a hanging lookup blocks no other.
-        with contextlib.closing(Reach()) as names:
-            while time.monotonic() - issuer.asked_at < limits.FORGOTTEN_S:
+        with contextlib.closing(TargetPolicy()) as resolver:
+            while time.monotonic() - issuer.requested_at < limits.IDLE_EVICTION_S:
                 before = bool(issuer.keys), issuer.problem
-                await _refresh(issuer, names)
+                await _refresh(issuer, resolver)
                 if issuer.problem:
-                    pause_s, retry_s = retry_s, min(2 * retry_s, limits.RETRY_MAX_S)
+                    delay_s, retry_s = retry_s, min(2 * retry_s, limits.RETRY_MAX_S)
                 else:
-                    pause_s, retry_s = limits.REFRESH_S, limits.RETRY_MIN_S
+                    delay_s, retry_s = limits.REFRESH_S, limits.RETRY_MIN_S
                 is_first = not issuer.tried.is_set()
                 issuer.tried.set()
                 if is_first or before != (bool(issuer.keys), issuer.problem):
                     self._log(issuer.name, issuer)
                     self._changed()
-                await asyncio.sleep(pause_s * random.uniform(0.9, 1.0))
+                await asyncio.sleep(delay_s * random.uniform(0.9, 1.0))
         del self._issuers[issuer.url, issuer.is_key_set]
         self._changed()
 
@@ -174,22 +176,22 @@ class Issuers:
             _LOG.warning(text, self._service, name, issuer.problem)
 
 
-async def _refresh(issuer: _Issuer, names: Reach) -> None:
+async def _refresh(issuer: _Issuer, resolver: TargetPolicy) -> None:
     """Fetches an issuer's keys once. Never raises, because that would cancel all other issuers."""
     await load("kvstore.agent.issuers.discovery")
-    from kvstore.agent.issuers.discovery import NoKeysError, Unknown, fetch_key_set, find_keys
+    from kvstore.agent.issuers.discovery import KeyFetchError, NoKeysError, fetch_key_set, find_keys
 
     fetch = fetch_key_set if issuer.is_key_set else find_keys
     try:
-        issuer.keys = await fetch(issuer.url, issuer.timeout_s, names)
+        issuer.keys = await fetch(issuer.url, issuer.timeout_s, resolver)
     except Exception as error:
         _LOG.debug("cannot fetch the keys of %s", issuer.name, exc_info=True)
-        problem = str(error) if isinstance(error, Unknown) else f"unexpected error: {error!r}"
+        problem = str(error) if isinstance(error, KeyFetchError) else f"unexpected error: {error!r}"
         # The problem is always displayed after the issuer's name, so do not repeat it.
         problem = problem.replace(f"{issuer.url.removesuffix('/')}/", "/")
         issuer.problem = one_line(_without_query(problem))
-        has_expired = issuer.keys and time.monotonic() - issuer.found_at > limits.KEPT_S
+        has_expired = issuer.keys and time.monotonic() - issuer.fetched_at > limits.STALE_KEYS_S
         if has_expired or isinstance(error, NoKeysError):
             issuer.keys, issuer.is_revoked = b"", True
     else:
-        issuer.problem, issuer.found_at, issuer.is_revoked = "", time.monotonic(), False
+        issuer.problem, issuer.fetched_at, issuer.is_revoked = "", time.monotonic(), False

@@ -12,29 +12,29 @@ from enum import IntEnum
 from ipaddress import ip_address, ip_network
 from typing import Final
 
-from kvstore.model.checks.reach import meanings
+from kvstore.model.checks.reach import destinations
 
-__all__ = ("Forbidden", "Place", "place_of")
+__all__ = ("ForbiddenAddressError", "AddressScope", "scope_of")
 
 
-class Place(IntEnum):
+class AddressScope(IntEnum):
     """The scope of an address, from most public to most internal."""
 
     INTERNET = 0
     PRIVATE_NETWORK = 1
-    THIS_MACHINE = 2
+    THIS_HOST = 2
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """The scope as a phrase for error messages."""
         return ("on the internet", "in a private network", "on this host")[self]
 
 
-class Forbidden(Exception):  # noqa: N818 - an outcome
+class ForbiddenAddressError(Exception):
     """The address must never be contacted. The message gives the reason."""
 
 
-_OF_CLOUDS: Final = tuple(
+_CLOUD_METADATA: Final = tuple(
     map(
         ip_network,
         # Other providers use link-local addresses, which are rejected separately.
@@ -44,16 +44,18 @@ _OF_CLOUDS: Final = tuple(
 """Metadata service addresses of Alibaba Cloud, Azure and AWS."""
 
 
-def place_of(address: str) -> Place:
-    """Returns the scope of an IP address. Raises Forbidden."""
-    found = Place.INTERNET
-    for each in meanings(ip_address(address.partition("%")[0])):
+def scope_of(address: str) -> AddressScope:
+    """Returns the scope of an IP address. Raises ForbiddenAddressError."""
+    scope = AddressScope.INTERNET
+    for each in destinations(ip_address(address.partition("%")[0])):
         if each.is_link_local or each.is_multicast or each.is_unspecified:
-            raise Forbidden(f"{address} is a link-local, multicast or unspecified address")
-        if any(each in network for network in _OF_CLOUDS):
-            raise Forbidden(f"{address} is a cloud metadata address")
+            raise ForbiddenAddressError(
+                f"{address} is a link-local, multicast or unspecified address"
+            )
+        if any(each in network for network in _CLOUD_METADATA):
+            raise ForbiddenAddressError(f"{address} is a cloud metadata address")
         if each.is_loopback:
-            return Place.THIS_MACHINE
+            return AddressScope.THIS_HOST
         if not each.is_global:
-            found = Place.PRIVATE_NETWORK
-    return found
+            scope = AddressScope.PRIVATE_NETWORK
+    return scope

@@ -10,20 +10,20 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.base.documents import BadDocument, Place, read_yaml
+from kvstore.base.documents import DocumentError, SourceNode, read_yaml
 from kvstore.client.handshakes import context_of
 from kvstore.client.tls import Tls
 
-__all__ = ("Access", "from_file", "from_pod", "pick")
+__all__ = ("ApiAccess", "from_file", "from_pod", "load_access")
 
 _POD_FILES: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _FILE_BYTES_MAX: Final = 4 * 1024**2
 _UNVERIFIED: Final = "insecure-skip-tls-verify"
-_HELPERS: Final = ("exec", "auth-provider")
+_PLUGINS: Final = ("exec", "auth-provider")
 """Kubeconfig fields for credential plugins, which are not supported."""
 
 
-class Access(NamedTuple):
+class ApiAccess(NamedTuple):
     """Connection settings for one API server."""
 
     server: str
@@ -36,14 +36,14 @@ class Access(NamedTuple):
     """Name to verify in the server's certificate, if it differs from the URL's host."""
 
 
-def pick(file: str, context: str, variables: Mapping[str, str] = os.environ) -> Access:
+def load_access(file: str, context: str, variables: Mapping[str, str] = os.environ) -> ApiAccess:
     """Uses the first available of `file`, KUBECONFIG, the pod's service account and ~/.kube/config.
     Raises ValueError or OSError."""
-    named = file or variables.get("KUBECONFIG", "").partition(os.pathsep)[0]
-    if not named and variables.get("KUBERNETES_SERVICE_HOST") and not context:
+    configured = file or variables.get("KUBECONFIG", "").partition(os.pathsep)[0]
+    if not configured and variables.get("KUBERNETES_SERVICE_HOST") and not context:
         return from_pod(variables)
-    path = Path(named) if named else Path.home() / ".kube" / "config"
-    if not named and not path.exists():
+    path = Path(configured) if configured else Path.home() / ".kube" / "config"
+    if not configured and not path.exists():
         raise ValueError(
             "cannot find a Kubernetes cluster: not running in a pod, and ~/.kube/config does not "
             "exist; set --kubeconfig"
@@ -51,30 +51,31 @@ def pick(file: str, context: str, variables: Mapping[str, str] = os.environ) -> 
     return from_file(path, context)
 
 
-def from_pod(variables: Mapping[str, str], files: Path = _POD_FILES) -> Access:
+def from_pod(variables: Mapping[str, str], files: Path = _POD_FILES) -> ApiAccess:
     """Uses the pod's service account. Raises ValueError or OSError."""
     host = variables["KUBERNETES_SERVICE_HOST"]
     port = variables.get("KUBERNETES_SERVICE_PORT", "443")
-    shown = f"[{host}]" if ":" in host else host
+    authority = f"[{host}]" if ":" in host else host
     context = _context(Tls(ca=files / "ca.crt"))
-    return Access(f"https://{shown}:{port}", context, lambda: _bearer(files / "token"))
+    return ApiAccess(f"https://{authority}:{port}", context, lambda: _bearer(files / "token"))
 
 
-def from_file(path: Path, wanted: str = "") -> Access:
-    """Uses the kubeconfig context `wanted`, or the current one. Raises ValueError or OSError."""
+def from_file(path: Path, context_name: str = "") -> ApiAccess:
+    """Uses the kubeconfig context `context_name`, or the current one. Raises ValueError or
+    OSError."""
     root = read_yaml(path, _FILE_BYTES_MAX)
     if root is None:
-        raise BadDocument(f"{path} is empty")
+        raise DocumentError(f"{path} is empty")
     fields = root.pairs()
-    current = wanted or _text(fields, "current-context")
+    current = context_name or _text(fields, "current-context")
     if not current:
-        raise root.wrong("current-context is not set; select one with --context")
+        raise root.error("current-context is not set; select one with --context")
     context = _named(root, "contexts", current, "context")
     cluster = _named(root, "clusters", _text(context, "cluster"), "cluster")
     user = _named(root, "users", _text(context, "user"), "user")
-    for name in _HELPERS:
+    for name in _PLUGINS:
         if name in user:
-            raise user[name].wrong(
+            raise user[name].error(
                 "credential plugins are not supported; create a token with `kubectl create token` "
                 "and set it as `token` in the file"
             )
@@ -86,35 +87,35 @@ def from_file(path: Path, wanted: str = "") -> Access:
     )
     server = _text(cluster, "server").rstrip("/")
     if not server.startswith(("https://", "http://")):
-        raise root.wrong(f"the cluster of context {current} has no server URL such as https://HOST")
-    return Access(server, _context(tls), _login(user, path), _text(cluster, "tls-server-name"))
+        raise root.error(f"the cluster of context {current} has no server URL such as https://HOST")
+    return ApiAccess(server, _context(tls), _login(user, path), _text(cluster, "tls-server-name"))
 
 
-def _named(root: Place, kind: str, name: str, field: str) -> dict[str, Place]:
+def _named(root: SourceNode, kind: str, name: str, field: str) -> dict[str, SourceNode]:
     """Returns a named entry from the kubeconfig's contexts, clusters or users."""
-    listed = root.pairs().get(kind)
-    for each in listed.items() if listed and listed.is_list else ():
+    entries = root.pairs().get(kind)
+    for each in entries.items() if entries and entries.is_list else ():
         entry = each.pairs()
         if _text(entry, "name") == name and field in entry:
             return {} if entry[field].is_empty else entry[field].pairs()
-    raise root.wrong(f"{kind} has no entry {name!r}")
+    raise root.error(f"{kind} has no entry {name!r}")
 
 
-def _text(fields: Mapping[str, Place], name: str) -> str:
+def _text(fields: Mapping[str, SourceNode], name: str) -> str:
     return fields[name].text() if name in fields and not fields[name].is_empty else ""
 
 
-def _content(fields: Mapping[str, Place], name: str, path: Path) -> bytes | Path | None:
+def _content(fields: Mapping[str, SourceNode], name: str, path: Path) -> bytes | Path | None:
     """Returns a field's inline content (`NAME-data`), or the path that it refers to."""
     if data := _text(fields, f"{name}-data"):
         try:
             return b64decode(data, validate=True)
         except ValueError:
-            raise fields[f"{name}-data"].wrong("invalid base64") from None
+            raise fields[f"{name}-data"].error("invalid base64") from None
     return path.parent / file if (file := _text(fields, name)) else None
 
 
-def _login(user: Mapping[str, Place], path: Path) -> Callable[[], str]:
+def _login(user: Mapping[str, SourceNode], path: Path) -> Callable[[], str]:
     if token_file := _text(user, "tokenFile"):
         return lambda: _bearer(path.parent / token_file)
     if token := _text(user, "token"):

@@ -16,13 +16,13 @@ from typing import Final
 
 from kvstore.agent.exits import AgentExit
 from kvstore.agent.importer.importer import Importer
-from kvstore.agent.importer.plan import Plan, is_copy, shown
-from kvstore.agent.importer.source import Seen
+from kvstore.agent.importer.plan import ImportPlan, display_name, is_copy
+from kvstore.agent.importer.source import SourceSnapshot
 from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.api import Api
-from kvstore.agent.kubernetes.objects import Copy
+from kvstore.agent.kubernetes.objects import ObjectCache
 from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
-from kvstore.agent.kubernetes.registering import KubernetesSource, Wanted
+from kvstore.agent.kubernetes.registering import KubernetesSource, ServiceSelector
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.model.names import SERVICES_PREFIX
@@ -43,7 +43,7 @@ class Settings:
     """The name of the Kubernetes cluster."""
     register: frozenset[str]
     """Kubernetes namespaces to register. An empty string means all."""
-    only_labelled: bool
+    only_labeled: bool
     publish: frozenset[str]
     """Registry namespaces, or services as NAMESPACE/SERVICE, to publish."""
 
@@ -61,26 +61,26 @@ class KubernetesAgent:
         self._origin = f"kubernetes {settings.cluster}"
         self._namespaces: set[str] = set()
         """Namespaces known to exist in the registry."""
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
 
     async def run(self) -> int:
         """Runs until SIGTERM or SIGINT. Synchronized objects are not removed on exit."""
-        living = asyncio.create_task(self._live())
+        task = asyncio.create_task(self._run_forever())
         for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, living.cancel)
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
         with suppress(asyncio.CancelledError):
-            await living
+            await task
         return AgentExit.STOPPED
 
-    async def _live(self) -> None:
+    async def _run_forever(self) -> None:
         while True:
             try:
-                await self._work_alone()
+                await self._sync_with_lock()
             except* KvError as failed:
                 self._warn(f"registry request failed: {_first(failed)}")
             await asyncio.sleep(limits.RETRY_S)
 
-    async def _work_alone(self) -> None:
+    async def _sync_with_lock(self) -> None:
         """Acquires the lock and synchronizes until it is lost. Raises KvError or an exception group
         of them."""
         name = f"kvstore/agents/kubernetes/{self._settings.cluster}"
@@ -88,7 +88,7 @@ class KubernetesAgent:
         if not await lock.try_acquire():
             _LOG.info("another agent is active for %s; waiting on standby", self._origin)
             await lock.acquire()
-        working = asyncio.create_task(self._work())
+        working = asyncio.create_task(self._sync())
         lost = asyncio.create_task(lock.lease.wait_lost())
         try:
             await asyncio.wait((working, lost), return_when=asyncio.FIRST_COMPLETED)
@@ -101,32 +101,34 @@ class KubernetesAgent:
             await asyncio.gather(working, lost, return_exceptions=True)
             await lock.release()
 
-    async def _work(self) -> None:
+    async def _sync(self) -> None:
         """Watches Kubernetes and the registry until canceled."""
         settings = self._settings
         published = {each.partition("/")[0] for each in settings.publish}
-        everywhere = "" in settings.register
-        followed = {""} if everywhere else settings.register | published
-        called: list[asyncio.Event] = []
+        all_namespaces = "" in settings.register
+        watched = {""} if all_namespaces else settings.register | published
+        wakeups: list[asyncio.Event] = []
 
         def changed() -> None:
-            for news in called:
-                news.set()
+            for wakeup in wakeups:
+                wakeup.set()
 
-        services = Copy(self._api, SERVICES, followed, changed)
-        slices = Copy(self._api, SLICES, followed, changed)
+        services = ObjectCache(self._api, SERVICES, watched, changed)
+        slices = ObjectCache(self._api, SLICES, watched, changed)
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
-            tasks.create_task(services.follow())
-            tasks.create_task(slices.follow())
+            tasks.create_task(services.run())
+            tasks.create_task(slices.run())
             if settings.register:
-                pods = Copy(self._api, _PODS, settings.register, changed, only_metadata=True)
-                tasks.create_task(pods.follow())
-                wanted = Wanted(settings.register, settings.only_labelled)
-                source = KubernetesSource(services, slices, pods, settings.cluster, wanted)
-                called.append(source.news)
+                pods = ObjectCache(self._api, _PODS, settings.register, changed, only_metadata=True)
+                tasks.create_task(pods.run())
+                selector = ServiceSelector(settings.register, settings.only_labeled)
+                source = KubernetesSource(services, slices, pods, settings.cluster, selector)
+                wakeups.append(source.dirty)
                 importer = Importer(self._client, self._origin, self._now_ms, SERVICES_PREFIX)
                 tasks.create_task(
-                    importer.follow(_Prepared(source, self._prepare), self._tell, _LOG.warning)
+                    importer.sync(
+                        _PreparedSource(source, self._prepare), self._log_plan, _LOG.warning
+                    )
                 )
             if settings.publish:
                 publisher = Publisher(
@@ -136,49 +138,49 @@ class KubernetesAgent:
                     settings.publish,
                     lambda instance: is_copy(instance, self._origin),
                 )
-                called.append(publisher.news)
+                wakeups.append(publisher.dirty)
                 cache = self._client.tree_cache(SERVICES_PREFIX)
-                cache.listen(publisher.heard)
+                cache.listen(publisher.on_event)
                 await stack.enter_async_context(cache)
-                tasks.create_task(publisher.work())
+                tasks.create_task(publisher.run())
 
-    async def _prepare(self, seen: Seen) -> None:
+    async def _prepare(self, snapshot: SourceSnapshot) -> None:
         """Creates any namespaces that are missing from the registry."""
-        for namespace in {each.namespace for each in seen.instances} - self._namespaces:
+        for namespace in {each.namespace for each in snapshot.instances} - self._namespaces:
             await self._client.registry.create_namespace(namespace)
             self._namespaces.add(namespace)
 
-    def _tell(self, made: Plan) -> None:
-        for name, revision, after in made.changes:
-            what = "removed" if after is None else "changed" if revision else "registered"
-            _LOG.info("%s/%s is %s", name.namespace, shown(name), what)
-        for written, why in made.left_out.items():
-            self._warn(f"cannot register {written}: {why}")
+    def _log_plan(self, result: ImportPlan) -> None:
+        for name, revision, after in result.changes:
+            action = "removed" if after is None else "changed" if revision else "registered"
+            _LOG.info("%s/%s is %s", name.namespace, display_name(name), action)
+        for source_name, reason in result.skipped.items():
+            self._warn(f"cannot register {source_name}: {reason}")
 
     def _warn(self, problem: str) -> None:
         """Logs each distinct problem once."""
-        if problem not in self._told:
-            self._told.add(problem)
+        if problem not in self._logged:
+            self._logged.add(problem)
             _LOG.warning("%s", problem)
 
 
 def _first(failed: BaseExceptionGroup[BaseException]) -> BaseException:
     """Returns the first exception in a possibly nested group."""
-    found = failed.exceptions[0]
-    return _first(found) if isinstance(found, BaseExceptionGroup) else found
+    error = failed.exceptions[0]
+    return _first(error) if isinstance(error, BaseExceptionGroup) else error
 
 
-class _Prepared:
+class _PreparedSource:
     """A source that calls a hook on each snapshot before it is imported."""
 
     def __init__(
-        self, source: KubernetesSource, prepare: Callable[[Seen], Awaitable[None]]
+        self, source: KubernetesSource, prepare: Callable[[SourceSnapshot], Awaitable[None]]
     ) -> None:
         self._source = source
         self._prepare = prepare
         self.changed = source.changed
 
-    async def read(self) -> Seen:
-        seen = await self._source.read()
-        await self._prepare(seen)
-        return seen
+    async def read(self) -> SourceSnapshot:
+        snapshot = await self._source.read()
+        await self._prepare(snapshot)
+        return snapshot

@@ -11,21 +11,21 @@ import aiohttp
 
 from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes import limits
-from kvstore.agent.kubernetes.access import Access
+from kvstore.agent.kubernetes.access import ApiAccess
 
-__all__ = ("Api", "GoneError", "Listed", "RefusalError")
+__all__ = ("Api", "GoneError", "ObjectList", "ApiStatusError")
 
 Object = dict[str, Any]
 _GONE: Final = 410
-_WHOLE: Final = "application/json"
+_FULL_OBJECT: Final = "application/json"
 _ONLY_METADATA: Final = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1"
-_ADVICE: Final = {
+_HINTS: Final = {
     401: "; the token is not valid",
     403: "; see examples/kubernetes/agent.yaml for the required permissions",
 }
 
 
-class RefusalError(SourceError):
+class ApiStatusError(SourceError):
     """The API server rejected a request."""
 
     def __init__(self, text: str, status: int) -> None:
@@ -37,7 +37,7 @@ class GoneError(SourceError):
     """The requested resource version has expired, so the client must list again."""
 
 
-class Listed(NamedTuple):
+class ObjectList(NamedTuple):
     """A consistent list of objects of one kind."""
 
     items: list[Object]
@@ -48,7 +48,7 @@ class Listed(NamedTuple):
 class Api:
     """A client for one API server. Must be closed."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: ApiAccess) -> None:
         """Requires a running event loop."""
         self._access = access
         self._session = aiohttp.ClientSession(
@@ -65,20 +65,22 @@ class Api:
         """Closes all connections."""
         await self._session.close()
 
-    async def list(self, path: str, *, only_metadata: bool = False) -> Listed:
+    async def list(self, path: str, *, only_metadata: bool = False) -> ObjectList:
         """Lists all objects across pages. Raises SourceError rather than returning a partial
         list."""
         items: list[Object] = []
-        more = ""
+        continue_token = ""
         while True:
-            query = urlencode({"limit": limits.PAGE, **({"continue": more} if more else {})})
-            accept = _ONLY_METADATA.format("List") if only_metadata else _WHOLE
-            page = await self.ask("GET", f"{path}?{query}", accept=accept)
+            query = urlencode(
+                {"limit": limits.PAGE, **({"continue": continue_token} if continue_token else {})}
+            )
+            accept = _ONLY_METADATA.format("List") if only_metadata else _FULL_OBJECT
+            page = await self.request("GET", f"{path}?{query}", accept=accept)
             metadata = page.get("metadata") or {}
             items += page.get("items") or ()
-            more = metadata.get("continue") or ""
-            if not more:
-                return Listed(items, str(metadata.get("resourceVersion", "")))
+            continue_token = metadata.get("continue") or ""
+            if not continue_token:
+                return ObjectList(items, str(metadata.get("resourceVersion", "")))
 
     async def watch(
         self, path: str, version: str, *, only_metadata: bool = False
@@ -94,23 +96,23 @@ class Api:
             "allowWatchBookmarks": "true",
             "timeoutSeconds": limits.WATCH_S,
         }
-        accept = _ONLY_METADATA.format("") if only_metadata else _WHOLE
+        accept = _ONLY_METADATA.format("") if only_metadata else _FULL_OBJECT
         timeout = aiohttp.ClientTimeout(
             total=None,
-            sock_connect=limits.ANSWER_S,
-            sock_read=limits.WATCH_S + limits.ANSWER_S,
+            sock_connect=limits.REQUEST_TIMEOUT_S,
+            sock_read=limits.WATCH_S + limits.REQUEST_TIMEOUT_S,
         )
         try:
             async with self._open("GET", f"{path}?{urlencode(query)}", accept, timeout) as response:
                 if response.status != 200:
-                    raise self._refusal(response.status, await response.read())
-                waiting = b""
-                async for piece in response.content.iter_any():
-                    *lines, waiting = (waiting + piece).split(b"\n")
+                    raise self._status_error(response.status, await response.read())
+                partial = b""
+                async for chunk in response.content.iter_any():
+                    *lines, partial = (partial + chunk).split(b"\n")
                     for line in lines:
                         yield self._event(line)
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            raise self._silent(error) from None
+            raise self._connection_error(error) from None
 
     def _event(self, line: bytes) -> tuple[str, Object]:
         try:
@@ -124,25 +126,25 @@ class Api:
             raise SourceError(f"{self.server} closed the watch: {changed.get('message')}")
         return kind, changed
 
-    async def ask(
-        self, method: str, path: str, document: Object | None = None, *, accept: str = _WHOLE
+    async def request(
+        self, method: str, path: str, payload: Object | None = None, *, accept: str = _FULL_OBJECT
     ) -> Object:
-        """Sends a request and returns the response. Raises `RefusalError` or `SourceError`."""
-        timeout = aiohttp.ClientTimeout(total=limits.ANSWER_S)
+        """Sends a request and returns the response. Raises `ApiStatusError` or `SourceError`."""
+        timeout = aiohttp.ClientTimeout(total=limits.REQUEST_TIMEOUT_S)
         try:
-            async with self._open(method, path, accept, timeout, document) as response:
+            async with self._open(method, path, accept, timeout, payload) as response:
                 body = await response.read()
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            raise self._silent(error) from None
+            raise self._connection_error(error) from None
         if response.status >= 300:
-            raise self._refusal(response.status, body)
+            raise self._status_error(response.status, body)
         try:
-            answer = json.loads(body)
+            result = json.loads(body)
         except (ValueError, RecursionError):
-            answer = None
-        if not isinstance(answer, dict):
+            result = None
+        if not isinstance(result, dict):
             raise SourceError(f"{self.server} did not return a JSON object")
-        return answer
+        return result
 
     def _open(
         self,
@@ -150,7 +152,7 @@ class Api:
         path: str,
         accept: str,
         timeout: aiohttp.ClientTimeout,
-        document: Object | None = None,
+        payload: Object | None = None,
     ) -> Any:
         headers: Mapping[str, str] = {"Accept": accept}
         if credentials := self._access.credentials():
@@ -158,7 +160,7 @@ class Api:
         return self._session.request(
             method,
             self.server + path,
-            json=document,
+            json=payload,
             headers=headers,
             timeout=timeout,
             # A redirect could leak the credentials to another server.
@@ -166,19 +168,19 @@ class Api:
             server_hostname=self._access.server_name or None,
         )
 
-    def _silent(self, error: Exception) -> SourceError:
-        what = str(error) or f"timed out after {limits.ANSWER_S:g} s"
-        return SourceError(f"the API server {self.server} cannot be reached: {what}")
+    def _connection_error(self, error: Exception) -> SourceError:
+        reason = str(error) or f"timed out after {limits.REQUEST_TIMEOUT_S:g} s"
+        return SourceError(f"the API server {self.server} cannot be reached: {reason}")
 
-    def _refusal(self, status: int, body: bytes) -> SourceError:
+    def _status_error(self, status: int, body: bytes) -> SourceError:
         try:
-            said = json.loads(body)["message"]
+            message = json.loads(body)["message"]
         except (ValueError, TypeError, KeyError, RecursionError):
-            said = body[: limits.TEXT_CHARS].decode(errors="replace")
+            message = body[: limits.TEXT_CHARS].decode(errors="replace")
         if status == _GONE:
             return GoneError(f"{self.server}: resource version expired")
-        return RefusalError(
+        return ApiStatusError(
             f"the API server {self.server} rejected the request ({status}): "
-            f"{said}{_ADVICE.get(status, '')}",
+            f"{message}{_HINTS.get(status, '')}",
             status,
         )

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "ANSWER_S",
-    "AT_ONCE",
+    "REQUEST_TIMEOUT_S",
+    "MAX_CONCURRENCY",
     "ENDPOINTS",
     "PAGE",
-    "PAUSE_MAX_S",
-    "PAUSE_MIN_S",
+    "BACKOFF_MAX_S",
+    "BACKOFF_MIN_S",
     "RETRY_S",
     "TEXT_CHARS",
     "WATCH_S",
@@ -18,12 +18,12 @@ __all__ = (
 
 PAGE: Final = 500
 """Page size for lists."""
-ANSWER_S: Final = 30.0
+REQUEST_TIMEOUT_S: Final = 30.0
 """Timeout for API requests."""
 WATCH_S: Final = 300
 """Lifetime of a watch. Restarting it is the only way to detect a dead connection."""
-PAUSE_MIN_S: Final = 0.5
-PAUSE_MAX_S: Final = 30.0
+BACKOFF_MIN_S: Final = 0.5
+BACKOFF_MAX_S: Final = 30.0
 """Maximum delay of the exponential backoff."""
 RETRY_S: Final = 1.0
 """Retry delay after a registry error."""
@@ -31,5 +31,5 @@ TEXT_CHARS: Final = 200
 """Maximum length of a response body quoted in an error."""
 ENDPOINTS: Final = 1_000
 """The API server's limit on endpoints per EndpointSlice."""
-AT_ONCE: Final = 8
+MAX_CONCURRENCY: Final = 8
 """Maximum number of services reconciled concurrently."""

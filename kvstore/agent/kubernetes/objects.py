@@ -13,7 +13,7 @@ from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.api import Api, GoneError
 
-__all__ = ("Copy", "Name", "Object", "name_of")
+__all__ = ("ObjectCache", "Name", "Object", "name_of")
 
 Object = dict[str, Any]
 
@@ -25,12 +25,12 @@ class Name(NamedTuple):
     name: str
 
 
-def name_of(found: Object) -> Name:
+def name_of(obj: Object) -> Name:
     """Returns the name from an object's metadata."""
-    return Name(found["metadata"].get("namespace", ""), found["metadata"]["name"])
+    return Name(obj["metadata"].get("namespace", ""), obj["metadata"]["name"])
 
 
-class Copy:
+class ObjectCache:
     """A cache of all objects of one kind in the selected namespaces."""
 
     def __init__(
@@ -52,51 +52,51 @@ class Copy:
         self._changed = changed
         self._only_metadata = only_metadata
         self._parts: dict[str, dict[Name, Object]] = {}
-        self._troubles: dict[str, SourceError] = {}
+        self._errors: dict[str, SourceError] = {}
 
     def objects(self) -> dict[Name, Object]:
         """Returns all objects. Raises SourceError if the cache is incomplete or may be stale."""
-        for trouble in self._troubles.values():
-            raise trouble
+        for error in self._errors.values():
+            raise error
         if len(self._parts) < len(self._paths):
             raise SourceError(f"{self._api.server} has not responded yet")
         return {name: each for part in self._parts.values() for name, each in part.items()}
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Keeps the cache up to date until canceled."""
         async with asyncio.TaskGroup() as tasks:
             for path in self._paths:
-                tasks.create_task(self._follow(path))
+                tasks.create_task(self._list_and_watch(path))
 
-    async def _follow(self, path: str) -> None:
-        pause_s = limits.PAUSE_MIN_S
+    async def _list_and_watch(self, path: str) -> None:
+        backoff_s = limits.BACKOFF_MIN_S
         while True:
             try:
                 listed = await self._api.list(path, only_metadata=self._only_metadata)
                 part = self._parts[path] = {name_of(each): each for each in listed.items}
-                self._troubles.pop(path, None)
+                self._errors.pop(path, None)
                 self._changed()
-                pause_s = limits.PAUSE_MIN_S
+                backoff_s = limits.BACKOFF_MIN_S
                 version = listed.version
                 while True:
-                    version = await self._hear(path, part, version)
+                    version = await self._watch(path, part, version)
             except GoneError:
                 continue
             except SourceError as error:
-                self._troubles[path] = error
+                self._errors[path] = error
                 self._changed()
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
 
-    async def _hear(self, path: str, part: dict[Name, Object], version: str) -> str:
+    async def _watch(self, path: str, part: dict[Name, Object], version: str) -> str:
         """Applies events until the watch closes, and returns the last resource version."""
         events = self._api.watch(path, version, only_metadata=self._only_metadata)
-        async for kind, found in events:
-            version = found["metadata"]["resourceVersion"]
+        async for kind, obj in events:
+            version = obj["metadata"]["resourceVersion"]
             if kind == "DELETED":
-                part.pop(name_of(found), None)
+                part.pop(name_of(obj), None)
             elif kind != "BOOKMARK":
-                part[name_of(found)] = found
+                part[name_of(obj)] = obj
             if kind != "BOOKMARK":
                 self._changed()
         return version

@@ -14,34 +14,34 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.agent.kubernetes import limits
 from kvstore.agent.kubernetes.objects import Name, Object
-from kvstore.agent.kubernetes.registering import MANAGED_BY, OURS, SERVICE_NAME
+from kvstore.agent.kubernetes.registering import MANAGED_BY, MANAGER, SERVICE_NAME
 from kvstore.model.instances import ROUTABLE, Instance, Status
 from kvstore.model.routability import standby_rule
 
-__all__ = ("Published", "is_ours", "published", "with_fields")
+__all__ = ("DesiredObjects", "is_managed", "desired_objects", "with_fields")
 
-_MADE_BY: Final = "app.kubernetes.io/managed-by"
-_LABELS: Final = {_MADE_BY: OURS}
+_MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
+_LABELS: Final = {_MANAGED_BY_LABEL: MANAGER}
 
 
-class Published(NamedTuple):
+class DesiredObjects(NamedTuple):
     """The desired Kubernetes objects for one registry service."""
 
     service: Object
     slices: tuple[Object, ...]
-    left_out: Mapping[str, str]
+    skipped: Mapping[str, str]
     """Instances that cannot be published, with the reason for each."""
 
 
-def is_ours(found: Object) -> bool:
+def is_managed(obj: Object) -> bool:
     """Returns whether this agent created the object and may therefore change or delete it."""
-    labels = found["metadata"].get("labels") or {}
-    return labels.get(_MADE_BY) == OURS
+    labels = obj["metadata"].get("labels") or {}
+    return labels.get(_MANAGED_BY_LABEL) == MANAGER
 
 
-def published(name: Name, instances: Sequence[Instance]) -> Published | None:
+def desired_objects(name: Name, instances: Sequence[Instance]) -> DesiredObjects | None:
     """Returns the desired objects for a service, or None if it has no publishable instance."""
-    left_out: dict[str, str] = {}
+    skipped: dict[str, str] = {}
     endpoints: dict[tuple[str, tuple[tuple[str, int], ...]], list[Object]] = defaultdict(list)
     standby = standby_rule(
         [each for each in instances if each.routable and each.port and _family(each.address)]
@@ -54,7 +54,7 @@ def published(name: Name, instances: Sequence[Instance]) -> Published | None:
             conditions = {"ready": False, "serving": False, "terminating": False}
         family = _family(instance.address)
         if not family:
-            left_out[instance.id] = (
+            skipped[instance.id] = (
                 "EndpointSlices require an IP address reachable from other hosts, not "
                 f"{instance.address}"
             )
@@ -66,11 +66,11 @@ def published(name: Name, instances: Sequence[Instance]) -> Published | None:
     if not endpoints:
         return None
     slices = []
-    for number, (family, ports, some) in enumerate(_divided(endpoints)):
+    for number, (family, ports, group) in enumerate(_divided(endpoints)):
         metadata = {
             "namespace": name.namespace,
             "name": f"{name.name}-kvstore-{family.lower()}-{number}",
-            "labels": {**_LABELS, MANAGED_BY: OURS, SERVICE_NAME: name.name},
+            "labels": {**_LABELS, MANAGED_BY: MANAGER, SERVICE_NAME: name.name},
         }
         slices.append(
             {
@@ -79,26 +79,26 @@ def published(name: Name, instances: Sequence[Instance]) -> Published | None:
                 "metadata": metadata,
                 "addressType": family,
                 "ports": [_port(each, number) for each, number in ports],
-                "endpoints": some,
+                "endpoints": group,
             }
         )
-    return Published(_service(name, endpoints), tuple(slices), left_out)
+    return DesiredObjects(_service(name, endpoints), tuple(slices), skipped)
 
 
 def _divided(
     endpoints: Mapping[tuple[str, tuple[tuple[str, int], ...]], list[Object]],
 ) -> Iterable[tuple[str, tuple[tuple[str, int], ...], list[Object]]]:
-    for (family, ports), all_of_them in sorted(endpoints.items(), key=lambda each: each[0]):
-        for start in range(0, len(all_of_them), limits.ENDPOINTS):
-            yield family, ports, all_of_them[start : start + limits.ENDPOINTS]
+    for (family, ports), group in sorted(endpoints.items(), key=lambda each: each[0]):
+        for start in range(0, len(group), limits.ENDPOINTS):
+            yield family, ports, group[start : start + limits.ENDPOINTS]
 
 
 def _service(name: Name, endpoints: Mapping[tuple[str, Any], list[Object]]) -> Object:
     """Returns the Service. Each named port gets the number that most instances use."""
     numbers: dict[str, Counter[int]] = defaultdict(Counter)
-    for (_, ports), some in endpoints.items():
+    for (_, ports), group in endpoints.items():
         for each, number in ports:
-            numbers[each][number] += len(some)
+            numbers[each][number] += len(group)
     ports = []
     taken = set[int]()
     for each, counts in sorted(numbers.items()):
@@ -138,18 +138,18 @@ def _family(address: str) -> str:
     return f"IPv{ip.version}"
 
 
-def with_fields(before: Object, wanted: Object) -> Object | None:
+def with_fields(before: Object, desired: Object) -> Object | None:
     """Merges the desired fields into an object. Returns None if nothing changes.
 
     Fields set only by Kubernetes, such as the Service's cluster IP, are preserved.
     """
-    after = _merged(before, wanted)
+    after = _merged(before, desired)
     return None if after == before else after
 
 
-def _merged(before: Any, wanted: Any) -> Any:
-    if isinstance(before, dict) and isinstance(wanted, dict):
-        return before | {name: _merged(before.get(name), each) for name, each in wanted.items()}
-    if isinstance(before, list) and isinstance(wanted, list) and len(before) == len(wanted):
-        return [_merged(old, new) for old, new in zip(before, wanted, strict=True)]
-    return wanted
+def _merged(before: Any, desired: Any) -> Any:
+    if isinstance(before, dict) and isinstance(desired, dict):
+        return before | {name: _merged(before.get(name), each) for name, each in desired.items()}
+    if isinstance(before, list) and isinstance(desired, list) and len(before) == len(desired):
+        return [_merged(old, new) for old, new in zip(before, desired, strict=True)]
+    return desired

@@ -10,38 +10,38 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from kvstore.agent.importer.source import Seen
-from kvstore.agent.kubernetes.objects import Copy, Name, Object
-from kvstore.model.instances import Instance, Invalid, Status
+from kvstore.agent.importer.source import SourceSnapshot
+from kvstore.agent.kubernetes.objects import Name, Object, ObjectCache
+from kvstore.model.instances import Instance, Status, ValidationError
 from kvstore.model.names import InstanceName, check_instance_id
 
-__all__ = ("MANAGED_BY", "SERVICE_NAME", "KubernetesSource", "Wanted", "instances_of")
+__all__ = ("MANAGED_BY", "SERVICE_NAME", "KubernetesSource", "ServiceSelector", "instances_of")
 
 SERVICE_NAME: Final = "kubernetes.io/service-name"
 MANAGED_BY: Final = "endpointslice.kubernetes.io/managed-by"
 """The label that identifies an EndpointSlice's controller."""
-OURS: Final = "kvstore"
-CHOICE: Final = "kvstore.register"
+MANAGER: Final = "kvstore"
+REGISTER_LABEL: Final = "kvstore.register"
 """Service label that opts in to registration (true) or out of it (false)."""
 _VERSIONS: Final = ("version", "app.kubernetes.io/version")
 """Pod labels that hold the version. Istio uses the first."""
 _UNNAMED: Final = "main"
 
 
-class Wanted(NamedTuple):
+class ServiceSelector(NamedTuple):
     """Selects the Services to register."""
 
     namespaces: frozenset[str]
     """An empty string means all namespaces."""
-    only_labelled: bool = False
+    only_labeled: bool = False
     """Whether Services must opt in with the label."""
 
-    def has(self, name: Name, labels: Mapping[str, str]) -> bool:
+    def matches(self, name: Name, labels: Mapping[str, str]) -> bool:
         """Returns whether a Service is selected."""
         if not {"", name.namespace} & self.namespaces:
             return False
-        choice = labels.get(CHOICE, "")
-        return choice == "true" if self.only_labelled else choice != "false"
+        choice = labels.get(REGISTER_LABEL, "")
+        return choice == "true" if self.only_labeled else choice != "false"
 
 
 def instances_of(
@@ -49,27 +49,27 @@ def instances_of(
     slices: Iterable[Object],
     pods: Mapping[Name, Object],
     cluster: str,
-    wanted: Wanted,
-) -> Seen:
+    selector: ServiceSelector,
+) -> SourceSnapshot:
     """Returns the instances of all selected Services."""
-    found: dict[InstanceName, Instance] = {}
-    left_out: dict[str, str] = {}
+    instances: dict[InstanceName, Instance] = {}
+    skipped: dict[str, str] = {}
     # Dual-stack Services list each pod in two slices. Sorting makes IPv4 take precedence.
     for each in sorted(slices, key=lambda each: str(each.get("addressType"))):
         labels = each["metadata"].get("labels") or {}
         name = Name(each["metadata"]["namespace"], labels.get(SERVICE_NAME, ""))
         service = services.get(name)
-        if service is None or labels.get(MANAGED_BY) == OURS:
+        if service is None or labels.get(MANAGED_BY) == MANAGER:
             continue
-        if not wanted.has(name, service["metadata"].get("labels") or {}):
+        if not selector.matches(name, service["metadata"].get("labels") or {}):
             continue
         for endpoint in each.get("endpoints") or ():
             try:
                 for instance in _instance(name, each, endpoint, pods, cluster):
-                    found.setdefault(instance.name, instance)
-            except Invalid as error:
-                left_out[f"{name.name}/{_id(endpoint, cluster)}"] = str(error)
-    return Seen(tuple(found.values()), left_out)
+                    instances.setdefault(instance.name, instance)
+            except ValidationError as error:
+                skipped[f"{name.name}/{_id(endpoint, cluster)}"] = str(error)
+    return SourceSnapshot(tuple(instances.values()), skipped)
 
 
 def _instance(
@@ -121,27 +121,32 @@ class KubernetesSource:
     """An import source for one Kubernetes cluster."""
 
     def __init__(
-        self, services: Copy, slices: Copy, pods: Copy, cluster: str, wanted: Wanted
+        self,
+        services: ObjectCache,
+        slices: ObjectCache,
+        pods: ObjectCache,
+        cluster: str,
+        selector: ServiceSelector,
     ) -> None:
         self._services = services
         self._slices = slices
         self._pods = pods
         self._cluster = cluster
-        self._wanted = wanted
-        self.news = asyncio.Event()
+        self._selector = selector
+        self.dirty = asyncio.Event()
         """Set whenever one of the caches changes."""
 
-    async def read(self) -> Seen:
+    async def read(self) -> SourceSnapshot:
         """Returns the instances from the caches. Raises SourceError if any cache is stale."""
-        self.news.clear()
+        self.dirty.clear()
         return instances_of(
             self._services.objects(),
             self._slices.objects().values(),
             self._pods.objects(),
             self._cluster,
-            self._wanted,
+            self._selector,
         )
 
     async def changed(self) -> None:
         """Waits for a change."""
-        await self.news.wait()
+        await self.dirty.wait()

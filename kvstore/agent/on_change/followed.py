@@ -5,22 +5,22 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from kvstore.agent.on_change.facts import Facts, facts_of
-from kvstore.agent.on_change.settings import Named
+from kvstore.agent.on_change.facts import InstanceData, instance_data
+from kvstore.agent.on_change.settings import ServiceArgument
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.errors import KvError
 from kvstore.client.registry.aio.reader import AsyncReader
 from kvstore.client.registry.answers import Update
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.values import Health, Selection
-from kvstore.client.registry.view import EMPTY, updated
+from kvstore.client.registry.view import EMPTY, apply_update
 
-__all__ = ("Followed",)
+__all__ = ("ServiceWatch",)
 
 _LOG = logging.getLogger(__name__)
 
 
-class Followed:
+class ServiceWatch:
     """A watch on one service. It retains the last known instances while the cluster is unreachable.
 
     An update is acknowledged only after the command has succeeded, so a draining instance can wait
@@ -30,27 +30,27 @@ class Followed:
     def __init__(
         self,
         connection: AsyncConnection,
-        named: Named,
+        service: ServiceArgument,
         selection: Selection,
         subscriber: str,
-        news: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
-        """`news` is called when `answer` or `refused` changes."""
-        self.named = named
-        self.answer: tuple[Facts, ...] | None = None
+        """`on_change` is called when `instances` or `rejected` changes."""
+        self.service = service
+        self.instances: tuple[InstanceData, ...] | None = None
         """The current instances, or None before the first update."""
-        self.trouble: KvError | None = None
+        self.error: KvError | None = None
         """The current connection error, if any."""
-        self.refused = False
+        self.rejected = False
         """Whether the cluster rejected the initial watch request."""
-        self._done: tuple[Facts, ...] | None = None
+        self._processed: tuple[InstanceData, ...] | None = None
         self._selection = selection
         self._view = EMPTY
-        self._heard: Update | None = None
-        self._news = news
+        self._last_update: Update | None = None
+        self._on_change = on_change
         cursor = Cursor(
-            namespace=named.service.namespace,
-            service=named.service.service,
+            namespace=service.service.namespace,
+            service=service.service.service,
             selection=selection,
             subscriber=subscriber,
         )
@@ -66,15 +66,15 @@ class Followed:
     @property
     def changed(self) -> bool:
         """Whether the instances differ from the last processed state."""
-        return self.answer != self._done
+        return self.instances != self._processed
 
-    def take(self) -> Callable[[], None]:
+    def checkpoint(self) -> Callable[[], None]:
         """Captures the current state, and returns a callback that marks it as processed."""
-        answer, heard = self.answer, self._heard
+        instances, last_update = self.instances, self._last_update
 
         def done() -> None:
-            self._done = answer
-            applied = heard if self.changed else self._heard
+            self._processed = instances
+            applied = last_update if self.changed else self._last_update
             if applied is not None:
                 self._reader.applied(applied)
 
@@ -84,34 +84,36 @@ class Followed:
 
     async def apply(self, update: Update) -> None:
         """See `AsyncSink`."""
-        if self.trouble is not None:
-            _LOG.info("%s: reconnected to the cluster", self.named.text)
-        self.trouble = None
-        self._heard = update
-        change = updated(self._view, update, self._selection)
+        if self.error is not None:
+            _LOG.info("%s: reconnected to the cluster", self.service.text)
+        self.error = None
+        self._last_update = update
+        change = apply_update(self._view, update, self._selection)
         self._view = change.view
-        if change or self.answer is None:
-            everybody = self._selection.health is Health.ALL
+        if change or self.instances is None:
+            any_status = self._selection.health is Health.ALL
             view = change.view
-            answer = facts_of(view.instances if everybody else view.candidates)
-            if answer != self.answer:
-                self.answer = answer
-                self._news()
+            instances = instance_data(view.instances if any_status else view.candidates)
+            if instances != self.instances:
+                self.instances = instances
+                self._on_change()
         if not self.changed:
             self._reader.applied(update)
 
     def lost(self, error: KvError, refused: bool) -> bool:
         """See `AsyncSink`."""
-        refused = refused and self.answer is None
-        if self.trouble is None and not refused:
+        refused = refused and self.instances is None
+        if self.error is None and not refused:
             state = (
                 "no instances received yet"
-                if self.answer is None
+                if self.instances is None
                 else "keeping the last known instances"
             )
-            _LOG.warning("%s: cluster unavailable, %s; retrying: %s", self.named.text, state, error)
-        self.trouble = error
+            _LOG.warning(
+                "%s: cluster unavailable, %s; retrying: %s", self.service.text, state, error
+            )
+        self.error = error
         if refused:
-            self.refused = True
-            self._news()
+            self.rejected = True
+            self._on_change()
         return not refused

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "QUIET_S",
+    "DEBOUNCE_S",
     "RETRY_MAX_S",
     "RETRY_MIN_S",
     "SERVICES_MAX",
@@ -16,7 +16,7 @@ __all__ = (
     "WAIT_MAX_S",
 )
 
-QUIET_S: Final = 1.0
+DEBOUNCE_S: Final = 1.0
 WAIT_MAX_S: Final = 5.0
 """Maximum debounce delay for a service that keeps changing."""
 RETRY_MIN_S: Final = 1.0

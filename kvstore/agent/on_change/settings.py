@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.agent.config import BadConfig, check_label
+from kvstore.agent.config import ConfigError, check_label
 from kvstore.agent.on_change import limits
 from kvstore.client.registry.values import HEALTHY, Selection, ServiceName
 
-__all__ = ("Named", "Settings", "parse_services")
+__all__ = ("ServiceArgument", "Settings", "parse_services")
 
 
-class Named(NamedTuple):
+class ServiceArgument(NamedTuple):
     """A service and its spelling on the command line."""
 
     text: str
@@ -22,7 +22,7 @@ class Named(NamedTuple):
     service: ServiceName
 
     @property
-    def word(self) -> str:
+    def variable_prefix(self) -> str:
         """The prefix of its environment variables, the same as with a sidecar."""
         return re.sub(r"[^A-Z0-9]", "_", self.text.upper())
 
@@ -30,23 +30,24 @@ class Named(NamedTuple):
 class Settings(NamedTuple):
     """All settings of one run."""
 
-    services: tuple[Named, ...]
+    services: tuple[ServiceArgument, ...]
     command: tuple[str, ...] = ()
     templates: tuple[tuple[Path, Path | None], ...] = ()
     """Pairs of template and output file. None means standard output."""
     selection: Selection = HEALTHY
-    quiet_s: float = limits.QUIET_S
+    debounce_s: float = limits.DEBOUNCE_S
     max_wait_s: float = limits.WAIT_MAX_S
     once: bool = False
 
 
-def parse_services(texts: Iterable[str], namespace: str) -> tuple[Named, ...]:
-    """Parses `SERVICE[.NAMESPACE]` arguments, with `namespace` as the default. Raises BadConfig."""
-    found: dict[ServiceName, Named] = {}
-    for text in texts:
+def parse_services(arguments: Iterable[str], namespace: str) -> tuple[ServiceArgument, ...]:
+    """Parses `SERVICE[.NAMESPACE]` arguments, with `namespace` as the default. Raises
+    ConfigError."""
+    services: dict[ServiceName, ServiceArgument] = {}
+    for text in arguments:
         name, _, of = text.partition(".")
         service = ServiceName(check_label(of or namespace), check_label(name))
-        found.setdefault(service, Named(text, service))
-    if len(found) > limits.SERVICES_MAX:
-        raise BadConfig(f"too many services: {len(found)} (maximum {limits.SERVICES_MAX})")
-    return tuple(found.values())
+        services.setdefault(service, ServiceArgument(text, service))
+    if len(services) > limits.SERVICES_MAX:
+        raise ConfigError(f"too many services: {len(services)} (maximum {limits.SERVICES_MAX})")
+    return tuple(services.values())

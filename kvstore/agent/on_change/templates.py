@@ -21,13 +21,13 @@ from jinja2 import FileSystemLoader, StrictUndefined, TemplateError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from kvstore.agent.on_change import limits
-from kvstore.agent.on_change.facts import Facts
-from kvstore.agent.on_change.settings import Named
+from kvstore.agent.on_change.facts import InstanceData
+from kvstore.agent.on_change.settings import ServiceArgument
 
-__all__ = ("BadTemplate", "Filled", "replace_file")
+__all__ = ("BadTemplateError", "TemplateFile", "replace_file")
 
 _NEW_FILE: Final = 0o644
-_ONLY_WRITTEN: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
+_CANNOT_REPLACE: Final = (errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM)
 """Errors that prevent an atomic replacement.
 
 The file may be a Docker bind mount (EBUSY), its directory may be read-only (EROFS) or owned by
@@ -35,21 +35,21 @@ another user (EACCES), or preserving its owner may require root (EPERM).
 """
 
 
-class BadTemplate(Exception):  # noqa: N818 - as BadConfig
+class BadTemplateError(Exception):
     """A template cannot be loaded or rendered. The message includes the file and line."""
 
 
-class Filled:
+class TemplateFile:
     """A template and its output file."""
 
     def __init__(self, source: Path, out: Path | None) -> None:
-        """If `out` is None, the output goes to stdout. Raises BadTemplate or OSError."""
+        """If `out` is None, the output goes to stdout. Raises BadTemplateError or OSError."""
         if (size := source.stat().st_size) > limits.TEMPLATE_BYTES_MAX:
-            raise BadTemplate(
+            raise BadTemplateError(
                 f"{source} is too large: {size} bytes (maximum {limits.TEMPLATE_BYTES_MAX})"
             )
         if out is not None and out.exists() and not out.is_file():
-            raise BadTemplate(f"{out} is not a regular file")
+            raise BadTemplateError(f"{out} is not a regular file")
         self.source = source
         self.out = out
         environment = ImmutableSandboxedEnvironment(
@@ -65,13 +65,13 @@ class Filled:
         except (TemplateError, UnicodeDecodeError) as error:
             raise self._bad(error) from None
 
-    def fill(self, answers: Mapping[Named, Sequence[Facts]]) -> bool:
-        """Renders the template. Returns False if the file is unchanged. Raises BadTemplate or
+    def render(self, services: Mapping[ServiceArgument, Sequence[InstanceData]]) -> bool:
+        """Renders the template. Returns False if the file is unchanged. Raises BadTemplateError or
         OSError."""
         try:
             text = self._template.render(
-                services={named.text: answer for named, answer in answers.items()},
-                instances=[each for answer in answers.values() for each in answer],
+                services={service.text: instances for service, instances in services.items()},
+                instances=[each for instances in services.values() for each in instances],
             )
         except Exception as error:  # an expression in the template may raise anything
             raise self._bad(error) from None
@@ -82,22 +82,22 @@ class Filled:
             return True
         return replace_file(self.out, content)
 
-    def _bad(self, error: Exception) -> BadTemplate:
+    def _bad(self, error: Exception) -> BadTemplateError:
         line = getattr(error, "lineno", None) or _line_in(error, str(self.source))
-        where = f"{self.source}:{line}" if line else str(self.source)
-        return BadTemplate(f"{where}: {error}")
+        location = f"{self.source}:{line}" if line else str(self.source)
+        return BadTemplateError(f"{location}: {error}")
 
 
 def _line_in(error: Exception, file: str) -> int:
     """Returns the template line at which an expression failed, which Jinja2 adds to the
     traceback."""
-    found = 0
+    line = 0
     step: Any = error.__traceback__
     while step is not None:
         if step.tb_frame.f_code.co_filename == file:
-            found = step.tb_lineno
+            line = step.tb_lineno
         step = step.tb_next
-    return found
+    return line
 
 
 def replace_file(path: Path, content: bytes) -> bool:
@@ -117,7 +117,7 @@ def replace_file(path: Path, content: bytes) -> bool:
     try:
         _replace(path, content, before)
     except OSError as error:
-        if error.errno not in _ONLY_WRITTEN:
+        if error.errno not in _CANNOT_REPLACE:
             raise
         _overwrite(path, content, old)
     return True
@@ -129,26 +129,26 @@ def _replace(path: Path, content: bytes, before: os.stat_result | None) -> None:
     The temporary name starts with a dot, so that servers that load a whole directory ignore it.
     """
     # Use a random name, because another process may be writing the same file.
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}.new")
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.new")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     try:
-        with open(os.open(draft, flags, _NEW_FILE if before is None else 0o600), "wb") as file:
+        with open(os.open(temporary, flags, _NEW_FILE if before is None else 0o600), "wb") as file:
             if before is not None:
-                _own_like(file.fileno(), before)
+                _copy_ownership(file.fileno(), before)
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        draft.replace(path)
+        temporary.replace(path)
     except BaseException:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
 
 
-def _own_like(draft: int, before: os.stat_result) -> None:
-    own = os.fstat(draft)
+def _copy_ownership(temporary: int, before: os.stat_result) -> None:
+    own = os.fstat(temporary)
     if (own.st_uid, own.st_gid) != (before.st_uid, before.st_gid):
-        os.fchown(draft, before.st_uid, before.st_gid)
-    os.fchmod(draft, stat.S_IMODE(before.st_mode))
+        os.fchown(temporary, before.st_uid, before.st_gid)
+    os.fchmod(temporary, stat.S_IMODE(before.st_mode))
 
 
 def _overwrite(path: Path, content: bytes, old: bytes) -> None:
@@ -159,13 +159,13 @@ def _overwrite(path: Path, content: bytes, old: bytes) -> None:
     """
     with path.open("r+b", buffering=0) as file:
         try:
-            _fill(file, content)
+            _write_all(file, content)
         except OSError:  # on a full disk, the old content's blocks are still allocated
-            _fill(file, old)
+            _write_all(file, old)
             raise
 
 
-def _fill(file: FileIO, content: bytes) -> None:
+def _write_all(file: FileIO, content: bytes) -> None:
     file.seek(0)
     rest = memoryview(content)
     while rest:

@@ -8,49 +8,49 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.agent.envoy.admin import Ask
+from kvstore.agent.envoy.admin import SendRequest
 
-__all__ = ("KEPT_S", "Answers")
+__all__ = ("CACHE_TTL_S", "AdminCache")
 
-KEPT_S: Final = 1.0
-_LASTING: Final = ("/ready", "/listeners", "/config_dump")
+CACHE_TTL_S: Final = 1.0
+_CACHEABLE: Final = ("/ready", "/listeners", "/config_dump")
 """Paths whose responses change slowly. All others bypass the cache."""
 
 
-class _Kept(NamedTuple):
+class _CacheEntry(NamedTuple):
     """A cached or in-flight response."""
 
-    answer: asyncio.Future[str]
+    response: asyncio.Future[str]
     run: object
     """Identifies the Envoy process that produced it."""
-    ends_s: float
+    expires_at: float
 
 
-class Answers:
+class AdminCache:
     """The admin response cache of one Envoy."""
 
-    def __init__(self, ask: Ask, run: Callable[[], object]) -> None:
+    def __init__(self, send: SendRequest, run: Callable[[], object]) -> None:
         """`run` returns a value that changes whenever Envoy is restarted or replaced."""
-        self._ask = ask
+        self._send = send
         self._run = run
-        self._kept: dict[str, _Kept] = {}
-        self.kept_s = 0.0
+        self._entries: dict[str, _CacheEntry] = {}
+        self.ttl_s = 0.0
         """Cache TTL. It is 0 during startup, when workloads need fresh responses."""
 
-    async def ask(self, path: str, method: str) -> str:
+    async def request(self, path: str, method: str) -> str:
         """Returns a cached or fresh response. Raises OSError or HTTPException."""
-        if method != "GET" or not path.startswith(_LASTING):
-            return await self._ask(path, method)
+        if method != "GET" or not path.startswith(_CACHEABLE):
+            return await self._send(path, method)
         now, run = asyncio.get_running_loop().time(), self._run()
-        kept = self._kept.get(path)
-        if kept is None or kept.run != run or (kept.answer.done() and now >= kept.ends_s):
-            answer = asyncio.ensure_future(self._ask(path, method))
-            answer.add_done_callback(partial(self._forget_failure, path))
-            kept = self._kept[path] = _Kept(answer, run, now + self.kept_s)
+        entry = self._entries.get(path)
+        if entry is None or entry.run != run or (entry.response.done() and now >= entry.expires_at):
+            response = asyncio.ensure_future(self._send(path, method))
+            response.add_done_callback(partial(self._evict_failure, path))
+            entry = self._entries[path] = _CacheEntry(response, run, now + self.ttl_s)
         # Shielded so that one canceled caller does not cancel the request for the others.
-        return await asyncio.shield(kept.answer)
+        return await asyncio.shield(entry.response)
 
-    def _forget_failure(self, path: str, answer: asyncio.Future[str]) -> None:
-        kept = self._kept.get(path)
-        if (answer.cancelled() or answer.exception()) and kept and kept.answer is answer:
-            del self._kept[path]
+    def _evict_failure(self, path: str, response: asyncio.Future[str]) -> None:
+        entry = self._entries.get(path)
+        if (response.cancelled() or response.exception()) and entry and entry.response is response:
+            del self._entries[path]

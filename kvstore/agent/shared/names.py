@@ -26,15 +26,15 @@ from google.protobuf.any_pb2 import Any as Packed
 from kvstore.mesh.envoy import translation
 from kvstore.mesh.envoy.names import INBOUND, PROXY
 
-__all__ = ("MARK", "marked", "rename", "unmarked")
+__all__ = ("SEPARATOR", "prefixed", "rename", "split_prefix")
 
-_MAKER: Final = translation
+_TYPE_SOURCE: Final = translation
 """Importing this module registers every protobuf type that members send, which decoding
 requires."""
-MARK: Final = "@"
+SEPARATOR: Final = "@"
 """Separator between a workload's prefix and the resource name."""
 _HOST: Final = ":authority"
-_CALLED: Final = "x-kvstore-called"
+_CLUSTER_HEADER: Final = "x-kvstore-called"
 """Internal header with the cluster name for a request through `http_proxy`."""
 _CONFIG: Final = "envoy.config."
 _FILTERS: Final = "envoy.extensions.filters.network."
@@ -66,26 +66,26 @@ _OPAQUE: Final = frozenset(
 thousands."""
 
 
-def marked(name: str, mark: str) -> str:
+def prefixed(name: str, prefix: str) -> str:
     """Returns Envoy's name for a workload's resource."""
-    is_own = name.startswith((f"{INBOUND}|", f"{mark}{MARK}"))
-    return name if is_own or not name else f"{mark}{MARK}{name}"
+    is_own = name.startswith((f"{INBOUND}|", f"{prefix}{SEPARATOR}"))
+    return name if is_own or not name else f"{prefix}{SEPARATOR}{name}"
 
 
-def unmarked(name: str) -> tuple[str, str]:
+def split_prefix(name: str) -> tuple[str, str]:
     """Splits Envoy's name into the workload prefix (empty for inbound resources) and the members'
     name."""
-    mark, found, rest = name.partition(MARK)
-    return (mark, rest) if found else ("", name)
+    prefix, separator, rest = name.partition(SEPARATOR)
+    return (prefix, rest) if separator else ("", name)
 
 
-def rename(packed: Packed, mark: str) -> bool:
+def rename(packed: Packed, prefix: str) -> bool:
     """Prefixes all resource names in a message. Returns whether there were any."""
     kind = _class_of(packed.type_url)
     if kind is None:
         return False
     message = kind.FromString(packed.value)
-    if not _rename(message, mark):
+    if not _rename(message, prefix):
         return False
     packed.value = message.SerializeToString(deterministic=True)
     return True
@@ -100,24 +100,26 @@ def _class_of(type_url: str) -> Any:
         return None
 
 
-def _rename(message: Any, mark: str) -> bool:
+def _rename(message: Any, prefix: str) -> bool:
     kind = message.DESCRIPTOR.full_name
     if kind in _OPAQUE:
         return False
     if isinstance(message, Packed):
-        return rename(message, mark)
-    found = False
+        return rename(message, prefix)
+    changed = False
     for name in _NAMES.get(kind, ()):
         if before := getattr(message, name):
-            setattr(message, name, marked(before, mark))
-            found = True
+            setattr(message, name, prefixed(before, prefix))
+            changed = True
     if isinstance(message, http.HttpConnectionManager) and message.rds.route_config_name == PROXY:
-        _note_called(message, mark)
+        _add_cluster_header(message, prefix)
     elif kind == f"{_CONFIG}route.v3.RouteAction" and message.cluster_header == _HOST:
-        message.cluster_header = _CALLED
-        found = True
-    elif kind == f"{_CONFIG}route.v3.RouteConfiguration" and message.name == marked(PROXY, mark):
-        message.request_headers_to_remove.append(_CALLED)
+        message.cluster_header = _CLUSTER_HEADER
+        changed = True
+    elif kind == f"{_CONFIG}route.v3.RouteConfiguration" and message.name == prefixed(
+        PROXY, prefix
+    ):
+        message.request_headers_to_remove.append(_CLUSTER_HEADER)
     for field, value in message.ListFields():
         if field.message_type is None:
             continue
@@ -128,15 +130,15 @@ def _rename(message: Any, mark: str) -> bool:
         else:
             parts = value if field.is_repeated else (value,)
         for part in parts:
-            found |= _rename(part, mark)
-    return found
+            changed |= _rename(part, prefix)
+    return changed
 
 
-def _note_called(manager: http.HttpConnectionManager, mark: str) -> None:
+def _add_cluster_header(manager: http.HttpConnectionManager, prefix: str) -> None:
     """Adds a header with the request's cluster name, overwriting any value from the client."""
-    noted = HeaderMutation()
-    change = noted.mutations.add().append
-    change.header.key, change.header.value = _CALLED, f"{mark}{MARK}%REQ({_HOST})%"
+    mutation = HeaderMutation()
+    change = mutation.mutations.add().append
+    change.header.key, change.header.value = _CLUSTER_HEADER, f"{prefix}{SEPARATOR}%REQ({_HOST})%"
     change.append_action = change.OVERWRITE_IF_EXISTS_OR_ADD
     extension = manager.early_header_mutation_extensions.add(name="called")
-    extension.typed_config.Pack(noted)
+    extension.typed_config.Pack(mutation)

@@ -16,20 +16,20 @@ from typing import Any, Final
 from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.addresses import ReservedAddresses
-from kvstore.agent.envoy.admin import Admin, AdminError, ask_envoy
+from kvstore.agent.envoy.admin import Admin, AdminError, admin_request
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.envoy.bootstrap import KEYS_SOCKET, bootstrap
-from kvstore.agent.envoy.fronted import Fronted, Make
+from kvstore.agent.envoy.fronted import BootstrapBuilder, ProxiedInstance
 from kvstore.agent.envoy.members import DISCOVERY, Members
 from kvstore.agent.envoy.process import Envoy
 from kvstore.agent.envoy.proxy import Proxy
-from kvstore.agent.shared.answers import KEPT_S, Answers
-from kvstore.agent.shared.names import MARK, marked
+from kvstore.agent.shared.answers import CACHE_TTL_S, AdminCache
+from kvstore.agent.shared.names import SEPARATOR, prefixed
 from kvstore.agent.shared.relay import Relay
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 
-__all__ = ("Seat", "SharedEnvoy")
+__all__ = ("SharedEnvoySlot", "SharedEnvoy")
 
 _NAME: Final = "this-machine"
 """Name of the shared Envoy in logs, its runtime directory and its xDS node."""
@@ -44,7 +44,7 @@ class SharedEnvoy:
     ) -> None:
         """`services` must have IDs and addresses, and each must take a slot. Raises StartError."""
         mesh = services[0].mesh or MeshConfig()
-        self._share = mesh.share
+        self._resources = mesh.share
         self._client = client
         config = ServiceConfig(service=_NAME, ports=services[0].ports, mesh=mesh)
         binary = find_envoy(mesh.envoy)
@@ -52,24 +52,26 @@ class SharedEnvoy:
         self.relay: Final = Relay(connection_of(client))
         self.taken: Final[set[tuple[str, int]]] = set()
         """The addresses that Envoy listens on."""
-        admin = partial(ask_envoy, self.proxy.directory / "admin.sock")
-        self.answers: Final = Answers(admin, lambda: (self.proxy.envoy, self.proxy.envoy.ends))
+        admin = partial(admin_request, self.proxy.directory / "admin.sock")
+        self.admin_cache: Final = AdminCache(
+            admin, lambda: (self.proxy.envoy, self.proxy.envoy.exit_count)
+        )
         self._expected = self._waiting = len(services)
         self._clusters: list[Mapping[str, Any]] = []
         """Static clusters other than the relay."""
         self._started = asyncio.Event()
 
-    def seat(self, config: ServiceConfig) -> Seat:
+    def slot(self, config: ServiceConfig) -> SharedEnvoySlot:
         """Returns the slot for one workload."""
-        return Seat(self, config, self._client)
+        return SharedEnvoySlot(self, config, self._client)
 
-    async def take(self, mark: str, told: Mapping[str, Any]) -> None:
+    async def add_workload(self, prefix: str, config_dict: Mapping[str, Any]) -> None:
         """Adds a workload's bootstrap configuration and waits until the shared Envoy has started.
         Raises StartError."""
-        self.describe(mark, told)
+        self.describe(prefix, config_dict)
         self._clusters += (
-            _named(each, marked(each["name"], mark))
-            for each in told["static_resources"]["clusters"]
+            _named(each, prefixed(each["name"], prefix))
+            for each in config_dict["static_resources"]["clusters"]
             if each["name"] != DISCOVERY
         )
         self._expected -= 1
@@ -77,25 +79,25 @@ class SharedEnvoy:
             await self._started.wait()
             return
         await self.relay.open(self.proxy.directory / "members.sock")
-        await self.proxy.start(self._make, frozenset())
+        await self.proxy.start(self._bootstrap, frozenset())
         self._started.set()
 
-    def seated(self) -> None:
+    def slot_ready(self) -> None:
         """Records that one more workload is ready."""
         self._waiting -= 1
         if not self._waiting:
-            self.answers.kept_s = KEPT_S
+            self.admin_cache.ttl_s = CACHE_TTL_S
 
-    def describe(self, mark: str, told: Mapping[str, Any]) -> None:
+    def describe(self, prefix: str, config_dict: Mapping[str, Any]) -> None:
         """Passes a workload's xDS node to the relay."""
-        node = dict(told["node"])
-        about = dict(node["metadata"]["kvstore"])
-        if tracing := about["tracing"]:
-            about["tracing"] = {**tracing, "cluster": marked(tracing["cluster"], mark)}
-        self.relay.describe(mark, {**node, "metadata": {"kvstore": about}})
+        node = dict(config_dict["node"])
+        metadata = dict(node["metadata"]["kvstore"])
+        if tracing := metadata["tracing"]:
+            metadata["tracing"] = {**tracing, "cluster": prefixed(tracing["cluster"], prefix)}
+        self.relay.describe(prefix, {**node, "metadata": {"kvstore": metadata}})
 
-    def _make(self, _identity: str, socket: str) -> dict[str, Any]:
-        who = {"id": _NAME, "cluster": _NAME}
+    def _bootstrap(self, _identity: str, socket: str) -> dict[str, Any]:
+        node_info = {"id": _NAME, "cluster": _NAME}
         relay = {
             "name": DISCOVERY,
             "type": "STATIC",
@@ -106,7 +108,7 @@ class SharedEnvoy:
                 "endpoints": [{"lb_endpoints": [{"endpoint": {"address": self._members}}]}],
             },
         }
-        return bootstrap(who, socket, (relay, *self._clusters), self._share)
+        return bootstrap(node_info, socket, (relay, *self._clusters), self._resources)
 
     @property
     def _members(self) -> dict[str, Any]:
@@ -142,64 +144,64 @@ class _Members(Members):
         return False
 
 
-class Seat(Fronted):
+class SharedEnvoySlot(ProxiedInstance):
     """One workload's slot in the shared Envoy."""
 
     def __init__(self, shared: SharedEnvoy, config: ServiceConfig, client: AsyncClient) -> None:
         """`config` must have an ID and an address."""
         self._shared = shared
         # The port makes the prefix unique on this host.
-        self._mark = f"{config.service}-{config.port}"
+        self._prefix = f"{config.service}-{config.port}"
         directory = shared.proxy.directory
-        self._own = directory / str(config.port)
-        self._own.mkdir(0o700)
+        self._directory = directory / str(config.port)
+        self._directory.mkdir(0o700)
         super().__init__(
             config,
             client,
             directory=directory,
             admin=Admin(
                 directory / "admin.sock",
-                f"{self._mark}{MARK}",
+                f"{self._prefix}{SEPARATOR}",
                 config.ports.values(),
-                shared.answers.ask,
+                shared.admin_cache.request,
             ),
             members=_Members(connection_of(client), directory),
             reserved=ReservedAddresses(shared.taken),
-            identity=self._own / "identity",
-            keys=self._own / KEYS_SOCKET,
+            identity=self._directory / "identity",
+            keys=self._directory / KEYS_SOCKET,
         )
-        self._make: Make | None = None
+        self._build_bootstrap: BootstrapBuilder | None = None
 
     @property
     def envoy(self) -> Envoy:
         return self._shared.proxy.envoy
 
-    async def start(self, make: Make, listens: frozenset[str]) -> None:
-        self._make, self._listens = make, listens
-        self.begin(self.issuers.keep(), "JWKS server")
-        await self._shared.take(self._mark, self._told(self._shown_identity))
+    async def start(self, build_bootstrap: BootstrapBuilder, listens: frozenset[str]) -> None:
+        self._build_bootstrap, self._listens = build_bootstrap, listens
+        self.spawn(self.issuers.serve(), "JWKS server")
+        await self._shared.add_workload(self._prefix, self._bootstrap(self._active_identity))
         await self._wait_ready(self.envoy, self.admin)
-        self._shared.seated()
+        self._shared.slot_ready()
 
-    def _told(self, identity: str) -> Mapping[str, Any]:
+    def _bootstrap(self, identity: str) -> Mapping[str, Any]:
         """Returns the bootstrap configuration that a dedicated Envoy would use."""
-        assert self._make is not None
-        return self._make(identity, str(self._own / "admin.sock"))
+        assert self._build_bootstrap is not None
+        return self._build_bootstrap(identity, str(self._directory / "admin.sock"))
 
-    async def _show(self, identity: str) -> Awaitable[None]:
-        self._shared.describe(self._mark, self._told(identity))
-        self._shared.relay.ask_again()
+    async def _use_certificate(self, identity: str) -> Awaitable[None]:
+        self._shared.describe(self._prefix, self._bootstrap(identity))
+        self._shared.relay.force_reconnect()
         # Advertise mutual TLS only once Envoy accepts it. Under some policies it never will, so
         # limit the wait.
         clock = asyncio.get_running_loop().time
-        end = clock() + limits.PATIENCE_S
+        end = clock() + limits.STARTUP_WARNING_S
         while clock() < end:
             with suppress(AdminError):
-                if await self.admin.knows_certificates():
+                if await self.admin.accepts_mutual_tls():
                     break
-            await asyncio.sleep(limits.READY_LOOK_S)
+            await asyncio.sleep(limits.READY_POLL_S)
         return asyncio.sleep(0)
 
     async def close(self) -> None:
-        await self._end_tasks()
+        await self._cancel_tasks()
         self.reserved.close()

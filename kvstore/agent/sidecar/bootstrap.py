@@ -8,12 +8,12 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.agent.envoy import bootstrap as envoy
-from kvstore.agent.envoy.access_log import place_of_log
-from kvstore.agent.envoy.addresses import spelled
+from kvstore.agent.envoy.access_log import resolve_log_path
+from kvstore.agent.envoy.addresses import format_address
 from kvstore.agent.envoy.spans import collector_cluster, parse_collector, tracing
 from kvstore.mesh.envoy.names import CALL
 
-__all__ = ("Inbound", "Outbound", "Surroundings", "bootstrap")
+__all__ = ("Inbound", "Outbound", "SidecarContext", "bootstrap")
 
 _NETWORK: Final = "type.googleapis.com/envoy.extensions.filters.network."
 _HTTP: Final = "type.googleapis.com/envoy.extensions.filters.http."
@@ -37,7 +37,7 @@ class Outbound(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class SidecarContext:
     """The host-specific inputs of a sidecar's configuration."""
 
     inbound: tuple[Inbound, ...]
@@ -57,45 +57,45 @@ class Surroundings:
     def listens(self) -> frozenset[str]:
         """The addresses that Envoy must listen on."""
         outbound = (at for each in self.outbound for at in each.listen)
-        inbound = (spelled(each.ip, each.listen) for each in self.inbound)
+        inbound = (format_address(each.ip, each.listen) for each in self.inbound)
         redirected = self.redirected.get("listen", ())
         proxy = (self.proxy,) if self.proxy else ()
         return frozenset((*proxy, *redirected, *inbound, *outbound))
 
 
 def bootstrap(
-    config: ServiceConfig, around: Surroundings, members: Mapping[str, Any], admin: str
+    config: ServiceConfig, context: SidecarContext, members: Mapping[str, Any], admin: str
 ) -> dict[str, Any]:
     """Returns the bootstrap configuration. `members` is the control plane cluster, and `admin` the
     admin socket."""
     mesh = config.mesh or MeshConfig()
     collector = parse_collector(mesh.trace_to) if mesh.trace_to else None
-    who = envoy.node(
+    node_info = envoy.node(
         config,
-        around.authorities,
-        identity=around.identity,
-        calls=dict(_calls(around.outbound)),
-        proxy=around.proxy,
+        context.authorities,
+        identity=context.identity,
+        calls=dict(_calls(context.outbound)),
+        proxy=context.proxy,
         tracing=tracing(collector, mesh.trace_sample) if collector else {},
-        access_log=place_of_log(mesh.access_log),
+        access_log=resolve_log_path(mesh.access_log),
         inbound={
             str(each.port): {
-                "listen": spelled(each.ip, each.listen),
+                "listen": format_address(each.ip, each.listen),
                 "to": f"127.0.0.1:{each.port}",
                 "name": each.name,
             }
-            for each in around.inbound
+            for each in context.inbound
         },
-        **({"redirected": around.redirected} if around.redirected else {}),
+        **({"redirected": context.redirected} if context.redirected else {}),
     )
-    spans = [collector_cluster(collector, around.authorities)] if collector else []
-    made = envoy.bootstrap(who, admin, (members, *spans), mesh.share)
-    if around.calls:
-        made["static_resources"]["listeners"] = [_asking(around.calls)]
-    return made
+    spans = [collector_cluster(collector, context.authorities)] if collector else []
+    result = envoy.bootstrap(node_info, admin, (members, *spans), mesh.share)
+    if context.calls:
+        result["static_resources"]["listeners"] = [_on_demand_listener(context.calls)]
+    return result
 
 
-def _asking(path: str) -> dict[str, Any]:
+def _on_demand_listener(path: str) -> dict[str, Any]:
     """Returns a listener that requests the cluster named in the `x-call` header on demand.
 
     The name tells the control plane which upstream the application uses

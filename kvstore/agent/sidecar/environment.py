@@ -14,20 +14,20 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvstore.agent.envoy.addresses import spelled
+from kvstore.agent.envoy.addresses import format_address
 from kvstore.mesh.shapes import protocol_of
 
-__all__ = ("LOOPBACK", "Reached", "variables")
+__all__ = ("LOOPBACK", "UpstreamAddress", "variables")
 
 LOOPBACK: Final = "127.0.0.1"
 """The address on which applications with a sidecar listen."""
 _NEVER_BY_PROXY: Final = ("localhost", LOOPBACK, "127.0.0.0/8", "::1")
 
 
-class Reached(NamedTuple):
+class UpstreamAddress(NamedTuple):
     """An upstream and its local address."""
 
-    word: str
+    variable_prefix: str
     """The prefix of its variables, such as `PAYMENT`."""
     ip: str
     ports: Mapping[str, int]
@@ -36,7 +36,7 @@ class Reached(NamedTuple):
 
 def variables(
     port: int,
-    reached: Iterable[Reached],
+    upstreams: Iterable[UpstreamAddress],
     proxy: str,
     members: Iterable[str],
     before: Mapping[str, str],
@@ -46,35 +46,37 @@ def variables(
     `members` are the cluster's hosts and `before` is the existing environment. An empty `proxy`
     disables `http_proxy`.
     """
-    reached = list(reached)
-    found = {"HOST": LOOPBACK, "PORT": str(port)}
-    for each in reached:
-        found |= _of_host(each)
-    told = (before.get("no_proxy") or before.get("NO_PROXY") or "").split(",")
+    upstreams = list(upstreams)
+    environment = {"HOST": LOOPBACK, "PORT": str(port)}
+    for each in upstreams:
+        environment |= _of_host(each)
+    existing = (before.get("no_proxy") or before.get("NO_PROXY") or "").split(",")
     # Some clients do not support CIDR ranges in no_proxy, so list each address too.
-    direct = [*told, *_NEVER_BY_PROXY, *(each.ip for each in reached), *members]
+    direct = [*existing, *_NEVER_BY_PROXY, *(each.ip for each in upstreams), *members]
     for name, value in (
         ("http_proxy", f"http://{proxy}" if proxy else ""),
         ("no_proxy", ",".join(dict.fromkeys(each.strip() for each in direct if each.strip()))),
         ("grpc_proxy", ""),
     ):
-        found[name] = value
+        environment[name] = value
         if name != "grpc_proxy":
-            found[name.upper()] = value
-    return found
+            environment[name.upper()] = value
+    return environment
 
 
-def _of_host(reached: Reached) -> dict[str, str]:
-    word, ip, ports = reached
+def _of_host(upstream: UpstreamAddress) -> dict[str, str]:
+    variable_prefix, ip, ports = upstream
     main, port = next(iter(ports.items()))
-    found = {
-        f"{word}_ADDRESS": spelled(ip, port),
-        f"{word}_SERVICE_HOST": ip,
-        f"{word}_SERVICE_PORT": str(port),
+    environment = {
+        f"{variable_prefix}_ADDRESS": format_address(ip, port),
+        f"{variable_prefix}_SERVICE_HOST": ip,
+        f"{variable_prefix}_SERVICE_PORT": str(port),
     }
     if protocol_of(main).is_http:
-        found[f"{word}_URL"] = f"http://{spelled(ip, port)}"
+        environment[f"{variable_prefix}_URL"] = f"http://{format_address(ip, port)}"
     for name, number in ports.items():
         if re.fullmatch(r"[a-z][a-z0-9-]*", name):
-            found[f"{word}_SERVICE_PORT_{name.upper().replace('-', '_')}"] = str(number)
-    return found
+            environment[f"{variable_prefix}_SERVICE_PORT_{name.upper().replace('-', '_')}"] = str(
+                number
+            )
+    return environment

@@ -18,22 +18,29 @@ from typing import Final, NamedTuple
 
 from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
-from kvstore.agent.envoy.addresses import ReservedAddresses, spelled
+from kvstore.agent.envoy.addresses import ReservedAddresses, format_address
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.registration import FINAL
+from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.agent.sidecar.bootstrap import Outbound
-from kvstore.agent.sidecar.calls import Call, parse_calls
-from kvstore.agent.sidecar.environment import Reached
+from kvstore.agent.sidecar.calls import Upstream, parse_upstreams
+from kvstore.agent.sidecar.environment import UpstreamAddress
 from kvstore.agent.sidecar.limits import PORT_STEP
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.client.registry.values import Health, Instance, Selection
 from kvstore.client.txn import Get, ModRevision, Put
 from kvstore.client.values import KeyValue, RangeResult
-from kvstore.mesh.shapes import usual_ports
+from kvstore.mesh.shapes import application_ports
 from kvstore.model.names import ADDRESSES_PREFIX, ServiceName, address_key
 
-__all__ = ("Way", "agreed", "beside", "find_ways", "free_address", "own_addresses")
+__all__ = (
+    "UpstreamRoute",
+    "cluster_addresses",
+    "offset_port",
+    "allocate_upstreams",
+    "free_address",
+    "own_addresses",
+)
 
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
@@ -42,11 +49,11 @@ _UNKNOWN: Final = 80
 _PORT_MAX: Final = 65_535
 
 
-class Way(NamedTuple):
+class UpstreamRoute(NamedTuple):
     """An upstream's local addresses, as seen by Envoy and by the application."""
 
     outbound: tuple[Outbound, ...]
-    reached: Reached
+    upstream: UpstreamAddress
 
 
 class _Ports(NamedTuple):
@@ -58,81 +65,85 @@ class _Ports(NamedTuple):
     """Ports used by applications on this host."""
 
 
-def beside(port: int) -> int:
+def offset_port(port: int) -> int:
     """Returns the sidecar's alternative to a port that an application may use."""
     return port + PORT_STEP if port + PORT_STEP <= _PORT_MAX else port - PORT_STEP
 
 
-async def find_ways(
+async def allocate_upstreams(
     config: ServiceConfig,
     client: AsyncClient,
     reserved: ReservedAddresses,
-    neighbours: Iterable[ServiceConfig] = (),
-) -> list[Way]:
+    local_services: Iterable[ServiceConfig] = (),
+) -> list[UpstreamRoute]:
     """Allocates local addresses for all upstreams. Raises StartError.
 
-    `neighbours` are the services started by the same agent, which may not be registered yet.
+    `local_services` are the services started by the same agent, which may not be registered yet.
     """
     assert config.mesh is not None
-    hosts: dict[str | ServiceName, list[Call]] = {}
-    for call in parse_calls(config.mesh.calls):
+    hosts: dict[str | ServiceName, list[Upstream]] = {}
+    for call in parse_upstreams(config.mesh.calls):
         hosts.setdefault(call.service(config.namespace) or call.host, []).append(call)
-    known = await agreed(client, (each for each in hosts if isinstance(each, ServiceName)))
-    ways = []
+    known = await cluster_addresses(
+        client, (each for each in hosts if isinstance(each, ServiceName))
+    )
+    routes = []
     for host, calls in hosts.items():
         service = host if isinstance(host, ServiceName) else None
-        near = [each for each in neighbours if (each.namespace, each.service) == service]
+        near = [each for each in local_services if (each.namespace, each.service) == service]
         ports = await _ports(client, service, calls, config, near)
         address = (known.get(service) if service else None) or free_address(str(host))
-        ways.append(_way(calls[0], ports, address, reserved))
-    return ways
+        routes.append(_allocate(calls[0], ports, address, reserved))
+    return routes
 
 
 async def _ports(
     client: AsyncClient,
     service: ServiceName | None,
-    calls: Iterable[Call],
+    calls: Iterable[Upstream],
     config: ServiceConfig,
-    neighbours: Iterable[ServiceConfig],
+    local_services: Iterable[ServiceConfig],
 ) -> _Ports:
     """Returns the requested ports, or all of the service's ports if none is specified."""
     instances: tuple[Instance, ...] = ()
     if service:
         try:
-            found = await client.registry.get_instances(
+            result = await client.registry.get_instances(
                 service.service, namespace=service.namespace, selection=_ALL
             )
-            instances = found.instances
+            instances = result.instances
         except KvError as error:
             _LOG.warning("cannot look up the ports of %s: %s", service, error.message)
     known: dict[str, int] = {}
     used_here = set(config.ports.values())
     for each in instances:
-        ports = usual_ports(each.ports, each.metadata)
+        ports = application_ports(each.ports, each.metadata)
         for name, port in ports.items():
             known.setdefault(name, port)
         if each.address == config.address:
             used_here.update(ports.values())
-    for near in neighbours:
+    for near in local_services:
         for name, port in near.ports.items():
             known.setdefault(name, port)
         used_here.update(near.ports.values())
     named = {port: name for name, port in known.items()}
-    wanted = {named.get(each.port, str(each.port)): each.port for each in calls if each.port}
+    requested = {named.get(each.port, str(each.port)): each.port for each in calls if each.port}
     if any(not each.port for each in calls):
-        wanted = known | wanted
-    if wanted:
-        return _Ports(wanted, used_here)
+        requested = known | requested
+    if requested:
+        return _Ports(requested, used_here)
     return _Ports({"main": _UNKNOWN}, {*used_here, _UNKNOWN})
 
 
-def _way(call: Call, ports: _Ports, address: str, reserved: ReservedAddresses) -> Way:
+def _allocate(
+    call: Upstream, ports: _Ports, address: str, reserved: ReservedAddresses
+) -> UpstreamRoute:
     """Reserves a dedicated address in the service's network, and also binds the shared first
     address."""
     numbers = list(ports.by_name.values())
-    usual = [beside(each) if each in ports.used_here else each for each in numbers]
-    for listened in (usual, list(map(beside, numbers))):
-        ip = next((each for each in own_addresses(address) if reserved.take(each, listened)), "")
+    preferred = [offset_port(each) if each in ports.used_here else each for each in numbers]
+    for listened in (preferred, list(map(offset_port, numbers))):
+        ip = next((each for each in own_addresses(address) if reserved.reserve(each, listened)), "")
         if ip:
             break
     else:
@@ -143,10 +154,10 @@ def _way(call: Call, ports: _Ports, address: str, reserved: ReservedAddresses) -
     outbound = []
     for number, at in zip(numbers, listened, strict=True):
         # DNS returns this address. Another user's sidecars may already hold it.
-        also = (spelled(address, at),) if reserved.share(address, at) else ()
-        outbound.append(Outbound(call.host, number, (spelled(ip, at), *also)))
+        also = (format_address(address, at),) if reserved.share(address, at) else ()
+        outbound.append(Outbound(call.host, number, (format_address(ip, at), *also)))
     named = dict(zip(ports.by_name, listened, strict=True))
-    return Way(tuple(outbound), Reached(call.word, ip, named))
+    return UpstreamRoute(tuple(outbound), UpstreamAddress(call.variable_prefix, ip, named))
 
 
 _NETWORKS: Final = 254 * 256
@@ -155,8 +166,8 @@ _NETWORKS: Final = 254 * 256
 
 def free_address(name: str, taken: Container[str] = ()) -> str:
     """Returns the first address of a free network, preferring one derived from a hash of `name`."""
-    wanted = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest(), "big")
-    for number in range(wanted, wanted + _NETWORKS):
+    start = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest(), "big")
+    for number in range(start, start + _NETWORKS):
         high, low = divmod(number % _NETWORKS, 256)
         address = f"127.{high + 1}.{low}.1"
         if address not in taken:
@@ -170,20 +181,22 @@ def own_addresses(address: str) -> Iterable[str]:
     return (f"{network}.{number}" for number in range(2, 255))
 
 
-async def agreed(client: AsyncClient, services: Iterable[ServiceName]) -> dict[ServiceName, str]:
+async def cluster_addresses(
+    client: AsyncClient, services: Iterable[ServiceName]
+) -> dict[ServiceName, str]:
     """Returns each service's cluster-wide address, allocating missing ones. Retries while the
     cluster is unavailable."""
-    wanted = list(dict.fromkeys(services))
-    pause_s = limits.PAUSE_MIN_S
-    while wanted:
+    pending = list(dict.fromkeys(services))
+    backoff_s = limits.BACKOFF_MIN_S
+    while pending:
         try:
-            found = await _known(client, wanted)
-            missing = [each for each in wanted if each not in found]
+            addresses = await _read_addresses(client, pending)
+            missing = [each for each in pending if each not in addresses]
             if not missing:
-                return found
+                return addresses
             await _add(client, missing)
         except KvError as error:
-            if error.code in FINAL:
+            if error.code in PERMANENT_ERRORS:
                 _LOG.warning(
                     "cannot allocate DNS addresses for upstreams: %s; grant read and write access "
                     "to %s",
@@ -191,38 +204,40 @@ async def agreed(client: AsyncClient, services: Iterable[ServiceName]) -> dict[S
                     ADDRESSES_PREFIX.decode(),
                 )
                 break
-            if pause_s == limits.PAUSE_MIN_S:
+            if backoff_s == limits.BACKOFF_MIN_S:
                 _LOG.warning("the cluster is unavailable: %s; retrying", error.message)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, limits.PAUSE_MAX_S)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
     return {}
 
 
-async def _known(client: AsyncClient, services: list[ServiceName]) -> dict[ServiceName, str]:
-    answer = await client.txn().then(*(Get(address_key(each)) for each in services)).commit()
-    found = {}
-    for service, each in zip(services, answer.responses, strict=True):
+async def _read_addresses(
+    client: AsyncClient, services: list[ServiceName]
+) -> dict[ServiceName, str]:
+    response = await client.txn().then(*(Get(address_key(each)) for each in services)).commit()
+    addresses = {}
+    for service, each in zip(services, response.responses, strict=True):
         kvs = each.kvs if isinstance(each, RangeResult) else ()
         if kvs and (address := _text(kvs[0])).startswith("127."):
-            found[service] = address
-    return found
+            addresses[service] = address
+    return addresses
 
 
 async def _add(client: AsyncClient, services: list[ServiceName]) -> None:
     """Allocates addresses. Does nothing if another agent allocates concurrently."""
-    answer = await client.get_prefix(ADDRESSES_PREFIX)
-    taken = set(map(_text, answer.kvs))
-    there = {kv.key for kv in answer.kvs if _text(kv).startswith("127.")}
+    response = await client.get_prefix(ADDRESSES_PREFIX)
+    taken = set(map(_text, response.kvs))
+    allocated = {kv.key for kv in response.kvs if _text(kv).startswith("127.")}
     puts = []
     for service in services:
-        if address_key(service) in there:  # allocated by another agent
+        if address_key(service) in allocated:  # allocated by another agent
             continue
         address = free_address(str(service), taken)
         taken.add(address)
         puts.append(Put(address_key(service), address))
     if not puts:
         return
-    nothing_new = ModRevision(ADDRESSES_PREFIX, prefix=True) < answer.header.revision + 1
+    nothing_new = ModRevision(ADDRESSES_PREFIX, prefix=True) < response.header.revision + 1
     await client.txn().when(nothing_new).then(*puts).commit()
 
 

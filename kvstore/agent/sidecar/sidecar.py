@@ -18,24 +18,24 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
 from kvstore.agent.envoy import limits
-from kvstore.agent.envoy.addresses import listening_ip, spelled
+from kvstore.agent.envoy.addresses import format_address, listening_ip
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.envoy.check import ReportState
-from kvstore.agent.envoy.fronted import Change, Fronted
-from kvstore.agent.envoy.members import system_authorities
+from kvstore.agent.envoy.fronted import ProxiedInstance, UpdateRegistration
+from kvstore.agent.envoy.members import system_ca_bundle
 from kvstore.agent.envoy.proxy import Proxy
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.sidecar.bootstrap import Inbound, Surroundings, bootstrap
+from kvstore.agent.sidecar.bootstrap import Inbound, SidecarContext, bootstrap
 from kvstore.agent.sidecar.check import SidecarCheck
-from kvstore.agent.sidecar.environment import LOOPBACK, Reached, variables
-from kvstore.agent.sidecar.outbound import beside, find_ways
+from kvstore.agent.sidecar.environment import LOOPBACK, UpstreamAddress, variables
+from kvstore.agent.sidecar.outbound import allocate_upstreams, offset_port
 from kvstore.client.aio import AsyncClient
-from kvstore.mesh.shapes import USUAL_PORTS
+from kvstore.mesh.shapes import APP_PORTS_KEY
 from kvstore.model.checks.spec import Check, TcpProbe
 
 if TYPE_CHECKING:
     from kvstore.agent.shared.seat import SharedEnvoy
-    from kvstore.agent.transparent.enclosure import Enclosure
+    from kvstore.agent.transparent.enclosure import Interception
 
 __all__ = ("Sidecar",)
 
@@ -45,7 +45,7 @@ _LOG = logging.getLogger(__name__)
 class Sidecar:
     """One application's sidecar. Must be closed, even if it was never opened."""
 
-    word: Final = "sidecar"
+    check_name: Final = "sidecar"
     """Check name under which the sidecar's health is reported."""
 
     def __init__(
@@ -55,15 +55,15 @@ class Sidecar:
         *,
         stop_with_agent: bool,
         has_program: bool = True,
-        neighbours: Iterable[ServiceConfig] = (),
+        local_services: Iterable[ServiceConfig] = (),
         shared: SharedEnvoy | None = None,
         agent_ports: Iterable[OpenPort] = (),
     ) -> None:
         """`config` is the user's configuration, with an ID and an address. Raises StartError.
 
-        `has_program` is whether the agent starts the application, and `neighbours` are all of the
-        agent's services. Without `shared`, the sidecar runs a dedicated Envoy. `agent_ports` are
-        the agent's own listeners.
+        `has_program` is whether the agent starts the application, and `local_services` are all of
+        the agent's services. Without `shared`, the sidecar runs a dedicated Envoy. `agent_ports`
+        are the agent's own listeners.
         """
         self.program = replace(config, checks=config.checks or (Check(TcpProbe()),))
         """The service with the application's own ports. The default health check is a TCP check."""
@@ -73,25 +73,25 @@ class Sidecar:
         self.environment: Mapping[str, str] = {}
         """Environment variables for the application."""
         self._mesh = config.mesh or MeshConfig()
-        self._leaves_port = self._mesh.transparent and has_program
+        self._uses_same_port = self._mesh.transparent and has_program
         """Whether the application has its own network namespace, so that the sidecar can use the
         same port."""
         self._client = client
-        self._neighbours = neighbours
+        self._local_services = local_services
         self._agent_ports = agent_ports
-        self.enclosure: Enclosure | None = None
+        self.interception: Interception | None = None
         """Set if the application's traffic is intercepted transparently."""
-        self._proxy: Fronted
+        self._proxy: ProxiedInstance
         if shared:
-            self._proxy = shared.seat(self.program)
+            self._proxy = shared.slot(self.program)
         else:
             binary = find_envoy(self._mesh.envoy)
             own = Proxy(self.program, client, binary, stop_with_agent=stop_with_agent)
             self._proxy = own
             if self._mesh.transparent:
-                from kvstore.agent.transparent.enclosure import Enclosure
+                from kvstore.agent.transparent.enclosure import Interception
 
-                self.enclosure = Enclosure(self.program, client, own, has_program=has_program)
+                self.interception = Interception(self.program, client, own, has_program=has_program)
         self.admin: Final = self._proxy.admin
         self.issuers: Final = self._proxy.issuers
         self.claims: Final = self._proxy.reserved.claims
@@ -102,37 +102,41 @@ class Sidecar:
     async def open(self) -> None:
         """Starts Envoy and waits until it accepts connections. Raises StartError."""
         proxy = self._proxy
-        proxy.keep_log(self._mesh.access_log)
+        proxy.watch_access_log(self._mesh.access_log)
         await proxy.get_identity()
-        around = Surroundings(
-            inbound=self._find_inbound(), identity="", authorities=system_authorities()
+        context = SidecarContext(
+            inbound=self._find_inbound(), identity="", authorities=system_ca_bundle()
         )
-        if self.enclosure:
-            reached = await self.enclosure.open(around.inbound, self._agent_ports)
-            around = self.enclosure.surround(around)
+        if self.interception:
+            upstreams = await self.interception.open(context.inbound, self._agent_ports)
+            context = self.interception.extend_context(context)
         else:
-            ways = await find_ways(self.program, self._client, proxy.reserved, self._neighbours)
-            reached = [way.reached for way in ways]
-            proxy_port = proxy.reserved.take_port(LOOPBACK, 0)
-            await self.claims.add_private((*self.program.ports.values(), proxy_port))
-            around = replace(
-                around,
-                outbound=tuple(each for way in ways for each in way.outbound),
-                proxy=spelled(LOOPBACK, proxy_port),
+            routes = await allocate_upstreams(
+                self.program, self._client, proxy.reserved, self._local_services
             )
-        self.registered = self._as_registered(around.inbound)
+            upstreams = [route.upstream for route in routes]
+            proxy_port = proxy.reserved.reserve_port(LOOPBACK, 0)
+            await self.claims.add_private((*self.program.ports.values(), proxy_port))
+            context = replace(
+                context,
+                outbound=tuple(each for route in routes for each in route.outbound),
+                proxy=format_address(LOOPBACK, proxy_port),
+            )
+        self.registered = self._as_registered(context.inbound)
         hosts = proxy.members.hosts
-        self.environment = variables(self.program.port, reached, around.proxy, hosts, os.environ)
-        self._check = SidecarCheck(self.program, proxy, is_enclosed=self.enclosure is not None)
+        self.environment = variables(self.program.port, upstreams, context.proxy, hosts, os.environ)
+        self._check = SidecarCheck(
+            self.program, proxy, is_transparent=self.interception is not None
+        )
 
-        def make(identity: str, socket: str) -> dict[str, Any]:
-            now = self.enclosure.surround(around) if self.enclosure else around
+        def build_bootstrap(identity: str, socket: str) -> dict[str, Any]:
+            now = self.interception.extend_context(context) if self.interception else context
             now = replace(now, identity=identity)
             return bootstrap(self.program, now, proxy.members.cluster(), socket)
 
-        await proxy.start(make, around.listens)
-        proxy.report_calls()
-        self._say_where(reached)
+        await proxy.start(build_bootstrap, context.listens)
+        proxy.report_traffic()
+        self._log_addresses(upstreams)
 
     def _find_inbound(self) -> tuple[Inbound, ...]:
         """Allocates the inbound ports, preferring the application's port plus 10000.
@@ -140,35 +144,39 @@ class Sidecar:
         If the application has its own network namespace, the sidecar uses the same port number.
         """
         ip = listening_ip(self.program.address)
-        found = []
+        inbound = []
         for name, port in self.program.ports.items():
-            given = self._mesh.ports.get(name)
-            usual = port if self._leaves_port else beside(port)
-            taken = self._proxy.reserved.take_port(ip, given or usual)
-            if given and taken != given:
-                raise _failed(f"--sidecar-port: {spelled(ip, given)} is already in use")
+            configured = self._mesh.ports.get(name)
+            preferred = port if self._uses_same_port else offset_port(port)
+            taken = self._proxy.reserved.reserve_port(ip, configured or preferred)
+            if configured and taken != configured:
+                raise _failed(f"--sidecar-port: {format_address(ip, configured)} is already in use")
             self.claims.add_public(ip, taken)
-            found.append(Inbound(name, port, ip, taken))
-        return tuple(found)
+            inbound.append(Inbound(name, port, ip, taken))
+        return tuple(inbound)
 
     def _as_registered(self, inbound: tuple[Inbound, ...]) -> ServiceConfig:
-        usual = " ".join(f"{each.name}={each.port}" for each in inbound)
+        application_ports = " ".join(f"{each.name}={each.port}" for each in inbound)
         return replace(
             self.program,
             ports={each.name: each.listen for each in inbound},
-            metadata={**self.program.metadata, USUAL_PORTS: usual, **self._proxy.proof},
+            metadata={
+                **self.program.metadata,
+                APP_PORTS_KEY: application_ports,
+                **self._proxy.tls_metadata,
+            },
         )
 
-    def _say_where(self, reached: Iterable[Reached]) -> None:
+    def _log_addresses(self, upstreams: Iterable[UpstreamAddress]) -> None:
         program, registered = self.program, self.registered
         _LOG.info(
             "the sidecar of %s accepts inbound traffic at %s",
             program.service,
-            spelled(registered.address, registered.port),
+            format_address(registered.address, registered.port),
         )
-        for word, ip, ports in reached:
+        for variable_prefix, ip, ports in upstreams:
             port = next(iter(ports.values()))
-            _LOG.info("%s_ADDRESS is %s", word, spelled(ip, port))
+            _LOG.info("%s_ADDRESS is %s", variable_prefix, format_address(ip, port))
         for name in ("http_proxy", "HTTP_PROXY"):
             if os.environ.get(name):  # do not log the value, which may contain a password
                 _LOG.warning("the sidecar overrides the proxy set in %s", name)
@@ -176,19 +184,19 @@ class Sidecar:
 
     # ---- monitoring ----------------------------------------------------------------------------
 
-    async def keep(self, tell: ReportState, change: Change) -> None:
+    async def monitor(self, report: ReportState, change: UpdateRegistration) -> None:
         """Monitors the sidecar, reporting health and registration changes. Runs until canceled or
         Refused."""
         assert self._check is not None
-        self._proxy.join(self.registered, change)
-        await self._check.keep(tell)
+        self._proxy.retry_identity(self.registered, change)
+        await self._check.run(report)
 
     # ---- shutdown ------------------------------------------------------------------------------
 
-    async def drain(self, timeout_s: float, *, everyone_knows: bool) -> None:
+    async def drain(self, timeout_s: float, *, all_acknowledged: bool) -> None:
         """Waits until the deregistered application can be stopped safely."""
-        if everyone_knows:
-            await self.quiet(timeout_s)
+        if all_acknowledged:
+            await self.wait_idle(timeout_s)
             return
         _LOG.info(
             "draining %s for %.1f s because not all clients acknowledged",
@@ -197,18 +205,18 @@ class Sidecar:
         )
         await asyncio.sleep(timeout_s)
 
-    async def quiet(self, timeout_s: float) -> None:
+    async def wait_idle(self, timeout_s: float) -> None:
         """Waits until there are no new or in-flight requests, or until `timeout_s` elapses."""
-        await self._proxy.quiet(self.admin.requests, limits.QUIET_S, timeout_s)
+        await self._proxy.wait_idle(self.admin.requests, limits.IDLE_S, timeout_s)
 
     async def close(self) -> None:
         """Stops Envoy after it has delivered the last responses, and releases all resources."""
         if self._proxy.envoy.is_running:
-            await self.quiet(limits.LAST_ANSWERS_S)
+            await self.wait_idle(limits.LAST_RESPONSES_S)
         await self._proxy.close()
-        if self.enclosure:
-            await self.enclosure.close()
+        if self.interception:
+            await self.interception.close()
 
 
-def _failed(sentence: str) -> StartError:
-    return StartError(AgentExit.FAILED, sentence)
+def _failed(message: str) -> StartError:
+    return StartError(AgentExit.FAILED, message)

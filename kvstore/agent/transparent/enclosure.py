@@ -17,35 +17,35 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
-from kvstore.agent.envoy.addresses import listening_ip, spelled
+from kvstore.agent.envoy.addresses import format_address, listening_ip
 from kvstore.agent.envoy.admin import AdminError
 from kvstore.agent.envoy.proxy import Proxy
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.sidecar.bootstrap import Inbound, Outbound, Surroundings
-from kvstore.agent.sidecar.calls import parse_calls
-from kvstore.agent.sidecar.environment import Reached
+from kvstore.agent.sidecar.bootstrap import Inbound, Outbound, SidecarContext
+from kvstore.agent.sidecar.calls import parse_upstreams
+from kvstore.agent.sidecar.environment import UpstreamAddress
 from kvstore.agent.transparent import limits
 from kvstore.agent.transparent.files import name_servers
 from kvstore.agent.transparent.hosts import Hosts
-from kvstore.agent.transparent.own import OwnNetwork
+from kvstore.agent.transparent.own import DedicatedNetwork
 from kvstore.agent.transparent.resolver import Resolver
-from kvstore.agent.transparent.rules import Own
+from kvstore.agent.transparent.rules import NamespaceConfig
 from kvstore.agent.transparent.shared import SharedNetwork
 from kvstore.client.aio import AsyncClient
 from kvstore.mesh.envoy.names import CALL
 from kvstore.mesh.shapes import Protocol, protocol_of
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
-from kvstore.model.checks.tally import Finding
+from kvstore.model.checks.tally import ProbeResult
 
-__all__ = ("Enclosure",)
+__all__ = ("Interception",)
 
 _LOG = logging.getLogger(__name__)
-_ELSEWHERE: Final = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
+_PROBE_ADDRESSES: Final = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Documentation addresses, used only for route lookups. No packets are sent."""
 
 
-class Enclosure:
+class Interception:
     """Traffic interception for one application. Must be closed, even if `open` fails."""
 
     def __init__(
@@ -55,9 +55,9 @@ class Enclosure:
         network namespace."""
         self._config = config
         self._proxy = proxy
-        self._own = Own(_addresses(config.address), tuple(config.ports.values()))
-        self._network: OwnNetwork | SharedNetwork = (
-            OwnNetwork(config, self._own, proxy.directory)
+        self._own = NamespaceConfig(_addresses(config.address), tuple(config.ports.values()))
+        self._network: DedicatedNetwork | SharedNetwork = (
+            DedicatedNetwork(config, self._own, proxy.directory)
             if has_program
             else SharedNetwork(proxy.directory, _name_servers())
         )
@@ -65,28 +65,28 @@ class Enclosure:
         self._resolver: Resolver | None = None
 
     @property
-    def entrance(self) -> tuple[str, ...]:
+    def command_prefix(self) -> tuple[str, ...]:
         """Command prefix that runs a command in the application's namespace."""
-        return self._network.entrance
+        return self._network.command_prefix
 
     @property
     def _calls(self) -> Path:
         return self._proxy.directory / "calls.sock"
 
-    def surround(self, around: Surroundings) -> Surroundings:
-        """Returns `around` with the current interception settings added."""
+    def extend_context(self, context: SidecarContext) -> SidecarContext:
+        """Returns `context` with the current interception settings added."""
         redirected = {
-            "listen": [spelled(ip, limits.LISTEN_PORT) for ip in _everywhere()],
+            "listen": [format_address(ip, limits.LISTEN_PORT) for ip in _wildcard_addresses()],
             "virtual": [str(limits.VIRTUAL)],
             "own": ["127.0.0.0/8", "::1", *self._own.addresses],
-            **self._network.told,
+            **self._network.node_metadata,
         }
         outbound = self._hosts.outbound
-        return replace(around, outbound=outbound, redirected=redirected, calls=str(self._calls))
+        return replace(context, outbound=outbound, redirected=redirected, calls=str(self._calls))
 
     async def open(
         self, inbound: Iterable[Inbound], agent_ports: Iterable[OpenPort] = ()
-    ) -> list[Reached]:
+    ) -> list[UpstreamAddress]:
         """Sets up the network and its DNS resolver, and returns the upstreams that get environment
         variables.
 
@@ -117,7 +117,7 @@ class Enclosure:
             await self._network.name_server(socket.SOCK_STREAM),
         )
         mesh = self._config.mesh or MeshConfig()
-        return [await self._hosts.reach(each) for each in parse_calls(mesh.calls)]
+        return [await self._hosts.add_upstream(each) for each in parse_upstreams(mesh.calls)]
 
     def _bypassing(self, inbound: Sequence[Inbound]) -> list[OpenPort]:
         """Returns the excluded ports, and those named as UDP, which no sidecar proxies."""
@@ -125,7 +125,7 @@ class Enclosure:
         excluded = (self._config.mesh or MeshConfig()).exclude_inbound_ports
         return list(dict.fromkeys((*excluded, *(OpenPort(port, "udp") for port in udp))))
 
-    async def probe(self, check: Check, target: Target) -> Finding:
+    async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs a health check. Never raises."""
         return await self._network.probe(check, target)
 
@@ -136,25 +136,29 @@ class Enclosure:
         self._proxy.rewrite()
         outbound = tuple(outbound)
         clock = asyncio.get_running_loop().time
-        pause_s, end = limits.CALL_LOOK_S, clock() + limits.CALL_S
-        wanted = {each.listen[0]: each.host for each in outbound}
+        backoff_s, end = limits.LISTENER_POLL_S, clock() + limits.LISTENER_TIMEOUT_S
+        hosts_by_address = {each.listen[0]: each.host for each in outbound}
         try:
             while clock() < end:
-                missing = wanted.keys() - await self._proxy.admin.listening()
+                missing = hosts_by_address.keys() - await self._proxy.admin.listening()
                 if not missing:
                     return
-                if pause_s == limits.CALL_LOOK_S:
-                    await asyncio.gather(*(self._say(at, wanted[at]) for at in missing))
-                await asyncio.sleep(pause_s)
-                pause_s *= 2
+                if backoff_s == limits.LISTENER_POLL_S:
+                    await asyncio.gather(
+                        *(self._request_cluster(at, hosts_by_address[at]) for at in missing)
+                    )
+                await asyncio.sleep(backoff_s)
+                backoff_s *= 2
             problem = f"not listening on {', '.join(sorted(missing))}"
         except (AdminError, OSError) as error:
             problem = str(error)
         _LOG.warning(
-            "envoy is not ready for requests to %s: %s", next(iter(wanted.values())), problem
+            "envoy is not ready for requests to %s: %s",
+            next(iter(hosts_by_address.values())),
+            problem,
         )
 
-    async def _say(self, at: str, host: str) -> None:
+    async def _request_cluster(self, at: str, host: str) -> None:
         """Makes Envoy request an on-demand cluster whose name identifies the upstream."""
         reader, writer = await asyncio.open_unix_connection(self._calls)
         try:
@@ -173,7 +177,7 @@ class Enclosure:
         await self._network.close()
 
 
-def _everywhere() -> tuple[str, ...]:
+def _wildcard_addresses() -> tuple[str, ...]:
     """Returns the wildcard addresses of the supported IP versions."""
     try:
         socket.socket(socket.AF_INET6).close()
@@ -191,13 +195,13 @@ def _name_servers() -> list[str]:
 
 def _addresses(registered: str) -> tuple[str, ...]:
     """Returns the host's non-loopback addresses to assign inside the namespace."""
-    found = dict.fromkeys((listening_ip(registered),))
-    for family, there in _ELSEWHERE.items():
+    candidates = dict.fromkeys((listening_ip(registered),))
+    for family, remote in _PROBE_ADDRESSES.items():
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             try:
-                probe.connect((there, 9))
-                found[probe.getsockname()[0]] = None
+                probe.connect((remote, 9))
+                candidates[probe.getsockname()[0]] = None
             except OSError:
                 continue  # no route for this IP version
-    addresses = map(ip_address, found)
+    addresses = map(ip_address, candidates)
     return tuple(str(each) for each in addresses if not (each.is_loopback or each.is_unspecified))

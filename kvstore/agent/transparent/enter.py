@@ -28,9 +28,9 @@ def main() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     try:
         file = os.open(network, os.O_RDONLY)
-        _do(libc.setns(file, CLONE_NEWNET))
+        _check(libc.setns(file, CLONE_NEWNET))
         os.close(file)
-        _do(libc.unshare(CLONE_NEWNS))
+        _check(libc.unshare(CLONE_NEWNS))
         _mount(libc, b"none", b"/", MS_REC | MS_SLAVE)
         for name in os.listdir(folder):
             _mount(libc, os.path.join(folder, name).encode(), f"/etc/{name}".encode(), MS_BIND)
@@ -51,15 +51,15 @@ def main() -> None:
         sys.exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)
 
 
-def _mount(libc: ctypes.CDLL, what: bytes, where: bytes, flags: int) -> None:
-    _do(libc.mount(what, where, None, flags, None), os.fsdecode(where))
+def _mount(libc: ctypes.CDLL, source: bytes, target: bytes, flags: int) -> None:
+    _check(libc.mount(source, target, None, flags, None), os.fsdecode(target))
 
 
-def _do(result: int, where: str = "") -> None:
+def _check(result: int, target: str = "") -> None:
     """Raises OSError if a system call failed."""
     if result:
         number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), where or None)
+        raise OSError(number, os.strerror(number), target or None)
 
 
 if __name__ == "__main__":

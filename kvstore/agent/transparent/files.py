@@ -11,7 +11,7 @@ from kvstore.mesh.names import DOMAIN
 
 __all__ = ("name_servers", "resolv_conf", "switch_conf")
 
-_KEPT: Final = ("files", "myhostname")
+_LOCAL_SOURCES: Final = ("files", "myhostname")
 """NSS sources that resolve names locally."""
 _SEARCHED_MAX: Final = 6
 """Older resolvers read at most this many search domains."""
@@ -20,8 +20,8 @@ _SEARCHED_MAX: Final = 6
 def _values(text: str, word: str) -> list[str]:
     """Returns the arguments of the last line that starts with `word`, such as `search a b`."""
     lines = [each.split() for each in text.splitlines()]
-    found = [line[1:] for line in lines if line and line[0] == word]
-    return found[-1] if found else []
+    matches = [line[1:] for line in lines if line and line[0] == word]
+    return matches[-1] if matches else []
 
 
 def name_servers(text: str) -> list[str]:
@@ -49,8 +49,8 @@ def switch_conf(text: str) -> str:
     """Returns the application's nsswitch.conf, without the sources that would bypass its
     resolv.conf."""
 
-    def hosts(found: re.Match[str]) -> str:
-        kept = [each for each in found[2].split() if each in _KEPT]
-        return f"{found[1]}{' '.join(dict.fromkeys(('files', *kept)))} dns"
+    def hosts(match: re.Match[str]) -> str:
+        sources = [each for each in match[2].split() if each in _LOCAL_SOURCES]
+        return f"{match[1]}{' '.join(dict.fromkeys(('files', *sources)))} dns"
 
     return re.sub(r"(?m)^(\s*hosts:\s*)(.*)$", hosts, text)

@@ -19,7 +19,7 @@ from kvstore.agent.transparent.limits import GUARD_POLL_S
 from kvstore.agent.transparent.local_routes import local_networks
 from kvstore.agent.transparent.rules import host_rules
 from kvstore.agent.transparent.tools import failed
-from kvstore.base.entrances import Entrance
+from kvstore.base.entrances import ConnectionListener
 
 __all__ = ("HostGuard",)
 
@@ -41,13 +41,13 @@ class HostGuard:
         self._waiting: list[asyncio.WriteTransport] = []
         """Connections of agents that wait for the next update."""
         self._notified = asyncio.Event()
-        self._listener: Entrance | None = None
+        self._listener: ConnectionListener | None = None
         self._task: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Installs the rules and keeps them up to date. Raises StartError."""
         # Listen first: an agent either finds this socket, or has published its claims already.
-        self._listener = Entrance(
+        self._listener = ConnectionListener(
             "agent notifications", lambda: _Notification(self._enqueue), [guard_socket()]
         )
         try:

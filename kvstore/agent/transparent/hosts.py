@@ -11,22 +11,28 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Final
 
-from kvstore.agent.envoy.addresses import spelled
-from kvstore.agent.registration import FINAL
+from kvstore.agent.envoy.addresses import format_address
+from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.agent.sidecar.bootstrap import Outbound
-from kvstore.agent.sidecar.calls import Call
-from kvstore.agent.sidecar.environment import Reached
-from kvstore.agent.transparent.documented import Documented
-from kvstore.agent.transparent.limits import KNOWN_S, LOOK_S, NAMES_MAX, PORTS_MAX, VIRTUAL
+from kvstore.agent.sidecar.calls import Upstream
+from kvstore.agent.sidecar.environment import UpstreamAddress
+from kvstore.agent.transparent.documented import ServiceEntryHosts
+from kvstore.agent.transparent.limits import (
+    LOOKUP_TIMEOUT_S,
+    NAMES_MAX,
+    PORTS_MAX,
+    REFRESH_S,
+    VIRTUAL,
+)
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.client.registry.values import Health, Selection
 from kvstore.mesh.envoy.names import DEFAULT_PORT
-from kvstore.mesh.names import DOMAIN, Host, Scope, spell_host
-from kvstore.mesh.shapes import protocol_of, usual_ports
-from kvstore.model.names import Invalid
+from kvstore.mesh.names import DOMAIN, Host, Scope, parse_host
+from kvstore.mesh.shapes import application_ports, protocol_of
+from kvstore.model.names import ValidationError
 
-__all__ = ("Hosts", "Unknown")
+__all__ = ("Hosts", "UnknownServiceError")
 
 _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
@@ -37,11 +43,11 @@ Announce = Callable[[Iterable[Outbound]], Awaitable[None]]
 """Waits until Envoy accepts connections for these upstreams."""
 
 
-class Unknown(Exception):  # noqa: N818 - it is an answer
+class UnknownServiceError(Exception):
     """The name is in the cluster's domain, but no such service exists."""
 
 
-class _Known:
+class _HostState:
     """The cached state of a host name."""
 
     def __init__(self) -> None:
@@ -51,11 +57,11 @@ class _Known:
         """Ports by name. The first is the primary port."""
         self.is_open = False
         """Whether Envoy accepts connections at the address."""
-        self.is_sure = False
+        self.is_resolved = False
         """Whether the cluster has given a definite response."""
-        self.look_at = float("-inf")
+        self.refresh_at = float("-inf")
         """Time of the next refresh."""
-        self.looking: asyncio.Task[None] | None = None
+        self.refresh_task: asyncio.Task[None] | None = None
 
 
 class Hosts:
@@ -65,102 +71,106 @@ class Hosts:
         """Short names are resolved in `namespace`."""
         self._scope = Scope(namespace)
         self._client = client
-        self._documented = Documented(namespace, client)
+        self._service_entries = ServiceEntryHosts(namespace, client)
         self._announce = announce
-        self._known: dict[Host, _Known] = {}
+        self._states: dict[Host, _HostState] = {}
         self._free = VIRTUAL.hosts()
         self._clock = asyncio.get_running_loop().time
 
     @property
     def outbound(self) -> tuple[Outbound, ...]:
         """The hosts that have an address, for Envoy's configuration."""
-        return tuple(each for host, known in self._known.items() for each in _outbound(host, known))
+        return tuple(
+            each for host, state in self._states.items() for each in _outbound(host, state)
+        )
 
     async def find(self, name: str) -> str:
         """Returns a host's virtual address, or an empty string if the name is not in the mesh.
 
-        Raises Unknown, or OSError if the cluster is unavailable.
+        Raises UnknownServiceError, or OSError if the cluster is unavailable.
         """
         try:
-            host = spell_host(name, self._scope)
-        except Invalid:
+            host = parse_host(name, self._scope)
+        except ValidationError:
             return ""
-        known = self._known.get(host)
-        if known is None:
-            if host.service is None and not await self._documented.ports(host):
+        state = self._states.get(host)
+        if state is None:
+            if host.service is None and not await self._service_entries.ports(host):
                 return ""
-            known = self._known.get(host) or self._remember(host)
-        if self._clock() > known.look_at:
-            known.looking = known.looking or asyncio.create_task(self._look(host, known))
-            if not known.is_open:  # otherwise the address is final, so refresh in the background
-                await asyncio.shield(known.looking)
-        if not known.address and name.lower().endswith(_FULL):
-            if not known.is_sure:
+            state = self._states.get(host) or self._add_state(host)
+        if self._clock() > state.refresh_at:
+            state.refresh_task = state.refresh_task or asyncio.create_task(
+                self._refresh(host, state)
+            )
+            if not state.is_open:  # otherwise the address is final, so refresh in the background
+                await asyncio.shield(state.refresh_task)
+        if not state.address and name.lower().endswith(_FULL):
+            if not state.is_resolved:
                 raise ConnectionError("the cluster is unavailable")
-            raise Unknown(name)
-        return known.address
+            raise UnknownServiceError(name)
+        return state.address
 
-    async def reach(self, call: Call) -> Reached:
+    async def add_upstream(self, call: Upstream) -> UpstreamAddress:
         """Assigns an address to a configured upstream before the application resolves it."""
-        host = spell_host(call.host, self._scope)
-        known = self._known.get(host) or self._remember(host)
-        await self._look(host, known)
+        host = parse_host(call.host, self._scope)
+        state = self._states.get(host) or self._add_state(host)
+        await self._refresh(host, state)
         if call.port:
-            named = {port: name for name, port in known.ports.items()}
-            wanted = {named.get(call.port, str(call.port)): call.port}
-            await self._learn(host, known, wanted | dict(known.ports))
-        elif not known.ports:
-            await self._learn(host, known, {"main": DEFAULT_PORT})
-        return Reached(call.word, known.address, known.ports)
+            named = {port: name for name, port in state.ports.items()}
+            requested = {named.get(call.port, str(call.port)): call.port}
+            await self._assign(host, state, requested | dict(state.ports))
+        elif not state.ports:
+            await self._assign(host, state, {"main": DEFAULT_PORT})
+        return UpstreamAddress(call.variable_prefix, state.address, state.ports)
 
-    def _remember(self, host: Host) -> _Known:
+    def _add_state(self, host: Host) -> _HostState:
         """Adds a cache entry. If the cache is full, first evicts the names without an address."""
-        if len(self._known) >= NAMES_MAX:
-            self._known = {name: each for name, each in self._known.items() if each.address}
-        found = self._known[host] = _Known()
-        return found
+        if len(self._states) >= NAMES_MAX:
+            self._states = {name: each for name, each in self._states.items() if each.address}
+        state = self._states[host] = _HostState()
+        return state
 
-    async def _look(self, host: Host, known: _Known) -> None:
+    async def _refresh(self, host: Host, state: _HostState) -> None:
         """Looks up whether the host exists and which ports it has."""
         try:
-            ports = dict(known.ports)
+            ports = dict(state.ports)
             if host.service:
                 namespace, service = host.service
-                found = await self._client.registry.get_instances(
-                    service, namespace=namespace, selection=_ALL, timeout=LOOK_S
+                instances = await self._client.registry.get_instances(
+                    service, namespace=namespace, selection=_ALL, timeout=LOOKUP_TIMEOUT_S
                 )
-                for each in found:
-                    for name, port in usual_ports(each.ports, each.metadata).items():
+                for each in instances:
+                    for name, port in application_ports(each.ports, each.metadata).items():
                         ports.setdefault(name, port)
-            ports = {**await self._documented.ports(host), **ports}
+            ports = {**await self._service_entries.ports(host), **ports}
             if ports:
-                await self._learn(host, known, ports)
-            known.is_sure = True
-            known.look_at = self._clock() + KNOWN_S
+                await self._assign(host, state, ports)
+            state.is_resolved = True
+            state.refresh_at = self._clock() + REFRESH_S
         except KvError as error:
-            if error.code in FINAL and not known.is_sure:
+            if error.code in PERMANENT_ERRORS and not state.is_resolved:
                 # A name with one dot may be external, such as `example.com`, so warn only within
                 # the namespace.
-                is_near = host.service and host.service.namespace == self._scope.namespace
-                level = logging.WARNING if is_near else logging.DEBUG
+                is_same_namespace = host.service and host.service.namespace == self._scope.namespace
+                level = logging.WARNING if is_same_namespace else logging.DEBUG
                 _LOG.log(level, "cannot look up upstream %s: %s", host, error.message)
-                known.is_sure = True
-            known.look_at = self._clock() + LOOK_S
+                state.is_resolved = True
+            state.refresh_at = self._clock() + LOOKUP_TIMEOUT_S
         finally:
-            known.looking = None
+            state.refresh_task = None
 
-    async def _learn(self, host: Host, known: _Known, ports: Mapping[str, int]) -> None:
+    async def _assign(self, host: Host, state: _HostState, ports: Mapping[str, int]) -> None:
         """Assigns an address and waits until Envoy listens on all of the host's ports."""
-        address = known.address or str(next(self._free, ""))
-        more = len(_numbers(ports)) - len(_numbers(known.ports))
+        address = state.address or str(next(self._free, ""))
+        more = len(_numbers(ports)) - len(_numbers(state.ports))
         if not address or len(self.outbound) + more > PORTS_MAX:
             _LOG.warning(
                 "cannot assign an address to %s: the application has too many upstreams", host
             )
             return
-        known.ports, known.address = ports, address
-        await self._announce(_outbound(host, known))
-        known.is_open = True
+        state.ports, state.address = ports, address
+        await self._announce(_outbound(host, state))
+        state.is_open = True
 
 
 def _numbers(ports: Mapping[str, int]) -> Collection[int]:
@@ -169,7 +179,7 @@ def _numbers(ports: Mapping[str, int]) -> Collection[int]:
     return {*ports.values(), *((DEFAULT_PORT,) if is_http else ())}
 
 
-def _outbound(host: Host, known: _Known) -> Iterable[Outbound]:
-    if known.address:
-        for port in sorted(_numbers(known.ports)):
-            yield Outbound(str(host), port, (spelled(known.address, port),))
+def _outbound(host: Host, state: _HostState) -> Iterable[Outbound]:
+    if state.address:
+        for port in sorted(_numbers(state.ports)):
+            yield Outbound(str(host), port, (format_address(state.address, port),))

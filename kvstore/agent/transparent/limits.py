@@ -7,18 +7,18 @@ from typing import Final
 
 __all__ = (
     "ANSWER_TTL_S",
-    "CALL_LOOK_S",
-    "CALL_S",
+    "LISTENER_POLL_S",
+    "LISTENER_TIMEOUT_S",
     "GROUP",
     "GUARD_POLL_S",
-    "KNOWN_S",
+    "REFRESH_S",
     "LISTEN_PORT",
-    "LOOK_S",
+    "LOOKUP_TIMEOUT_S",
     "NAMES_MAX",
-    "NAME_PORT",
+    "DNS_PORT",
     "NAME_SERVER",
     "PORTS_MAX",
-    "QUESTION_S",
+    "DNS_TIMEOUT_S",
     "SETUP_S",
     "VIRTUAL",
 )
@@ -27,7 +27,7 @@ VIRTUAL: Final = ip_network("240.240.0.0/16")
 """Reserved range for the virtual addresses of upstreams, as in Istio."""
 LISTEN_PORT: Final = 15_001
 """Port to which the application's connections are redirected. The application cannot use it."""
-NAME_PORT: Final = 15_053
+DNS_PORT: Final = 15_053
 """Port of the agent's DNS resolver in a shared network namespace."""
 GROUP: Final = 15_001
 """Group ID of the agent and Envoy in a shared network namespace. Their traffic is not
@@ -39,17 +39,17 @@ SETUP_S: Final = 10.0
 """Timeout for setting up the network."""
 GUARD_POLL_S: Final = 1.0
 """Polling interval for the host's addresses and claimed ports."""
-QUESTION_S: Final = 4.0
+DNS_TIMEOUT_S: Final = 4.0
 """Total timeout for the host's name servers. Resolvers retry after 5 s."""
 ANSWER_TTL_S: Final = 30
 """TTL of the DNS records for virtual addresses, which never change while the application runs."""
-KNOWN_S: Final = 5.0
+REFRESH_S: Final = 5.0
 """Refresh interval for cached names."""
-LOOK_S: Final = 1.0
+LOOKUP_TIMEOUT_S: Final = 1.0
 """Timeout for looking up a name in the cluster, and the retry delay after a failure."""
-CALL_S: Final = 3.0
+LISTENER_TIMEOUT_S: Final = 3.0
 """Time allowed for Envoy to start listening for a new upstream."""
-CALL_LOOK_S: Final = 0.005
+LISTENER_POLL_S: Final = 0.005
 """Initial delay of the exponential backoff for polling that."""
 NAMES_MAX: Final = 4_096
 """Size of the name cache."""

@@ -24,15 +24,15 @@ _READ_BYTES: Final = 65_536
 
 def local_networks() -> frozenset[str]:
     """Returns networks such as `127.0.0.0/8` and `10.0.0.5/32`. Raises OSError."""
-    found = set()
+    networks = set()
     for route in _dump():
         family, length, _, _, table, _, _, kind, _ = _ROUTE.unpack_from(route)
         is_ip = family in (socket.AF_INET, socket.AF_INET6)
         if is_ip and (table, kind) == (_RT_TABLE_LOCAL, _RTN_LOCAL):
             default = bytes(4 if family == socket.AF_INET else 16)
             address = dict(_records(route[_ROUTE.size :], _ATTRIBUTE)).get(_RTA_DST, default)
-            found.add(f"{ipaddress.ip_address(address)}/{length}")
-    return frozenset(found)
+            networks.add(f"{ipaddress.ip_address(address)}/{length}")
+    return frozenset(networks)
 
 
 def _dump() -> Iterator[bytes]:

@@ -19,19 +19,21 @@ from typing import Any, Final, TypeVar
 from kvstore.agent.transparent.enter import CLONE_NEWNET
 from kvstore.agent.transparent.tools import failed, run_tools
 
-__all__ = ("Network",)
+__all__ = ("NetworkNamespace",)
 
 T = TypeVar("T")
 _MIGRATE: Final = Path("/proc/sys/net/ipv4/tcp_migrate_req")
 _UNPRIVILEGED_PORTS: Final = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 
 
-class Network:
+class NetworkNamespace:
     """A network namespace. Must be closed, even if `open` fails."""
 
     def __init__(self) -> None:
         self._loop = asyncio.SelectorEventLoop()
-        self._thread = threading.Thread(target=self._live, name="network namespace", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_loop, name="network namespace", daemon=True
+        )
         self._file = -1
 
     @property
@@ -61,13 +63,13 @@ class Network:
         """Returns a socket bound inside the namespace. Raises OSError."""
 
         async def bind() -> socket.socket:
-            found = socket.socket(socket.AF_INET, kind)
+            sock = socket.socket(socket.AF_INET, kind)
             try:
-                found.bind((ip, port))
+                sock.bind((ip, port))
             except OSError:
-                found.close()
+                sock.close()
                 raise
-            return found
+            return sock
 
         return await self.run(bind())
 
@@ -81,7 +83,7 @@ class Network:
             os.close(self._file)
             self._file = -1
 
-    def _live(self) -> None:
+    def _run_loop(self) -> None:
         self._loop.run_forever()
 
     async def _enter(self) -> None:

@@ -12,39 +12,39 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.transparent import enter, files
 from kvstore.agent.transparent.host_guard import HostGuard
 from kvstore.agent.transparent.limits import NAME_SERVER
-from kvstore.agent.transparent.network import Network
-from kvstore.agent.transparent.prober import InsideProber
-from kvstore.agent.transparent.rules import Own, commands, rules
+from kvstore.agent.transparent.network import NetworkNamespace
+from kvstore.agent.transparent.prober import NamespaceProber
+from kvstore.agent.transparent.rules import NamespaceConfig, commands, rules
 from kvstore.agent.transparent.tools import run_tools
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
-from kvstore.model.checks.tally import Finding
+from kvstore.model.checks.tally import ProbeResult
 
-__all__ = ("OwnNetwork",)
+__all__ = ("DedicatedNetwork",)
 
 _ETC: Final = Path("/etc")
 
 
-class OwnNetwork:
+class DedicatedNetwork:
     """A dedicated network namespace. Must be closed, even if `open` fails."""
 
-    def __init__(self, config: ServiceConfig, own: Own, folder: Path) -> None:
-        """`folder` receives the rules and the /etc overrides."""
+    def __init__(self, config: ServiceConfig, own: NamespaceConfig, directory: Path) -> None:
+        """`directory` receives the rules and the /etc overrides."""
         self._config = config
         self._own = own
-        self._etc = folder / "etc"
-        self._rules = folder / "rules.nft"
-        self._network = Network()
+        self._etc = directory / "etc"
+        self._rules = directory / "rules.nft"
+        self._network = NetworkNamespace()
         self._guard = HostGuard((config.mesh or MeshConfig()).host_ports, self._install)
-        self._prober: InsideProber | None = None
+        self._prober: NamespaceProber | None = None
 
     @property
-    def entrance(self) -> tuple[str, ...]:
+    def command_prefix(self) -> tuple[str, ...]:
         """Command prefix that runs a command in the namespace."""
         return (*enter.COMMAND, self._network.path, str(self._etc))
 
     @property
-    def told(self) -> Mapping[str, Any]:
+    def node_metadata(self) -> Mapping[str, Any]:
         """Node metadata that tells the control plane the namespace's path."""
         return {"network": self._network.path}
 
@@ -54,7 +54,7 @@ class OwnNetwork:
         self._write_files()
         await self._network.open([*commands(self._own), ("nft", "-f", str(self._rules))])
         await self._guard.open()
-        self._prober = InsideProber(self._network, self.entrance)
+        self._prober = NamespaceProber(self._network, self.command_prefix)
 
     async def _install(self, text: str) -> None:
         path = self._rules.with_name("host.nft")
@@ -65,7 +65,7 @@ class OwnNetwork:
         """Returns a socket that receives the application's DNS queries. Raises OSError."""
         return await self._network.bound(NAME_SERVER, 53, kind)
 
-    async def probe(self, check: Check, target: Target) -> Finding:
+    async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs a health check. Never raises."""
         assert self._prober is not None
         return await self._prober.probe(check, target)
@@ -82,15 +82,15 @@ class OwnNetwork:
         self._rules.write_text(rules(self._own))
         self._etc.mkdir()
         try:
-            known = (_ETC / "resolv.conf").read_text()
-            made = {"resolv.conf": files.resolv_conf(known, self._config.namespace)}
+            host_config = (_ETC / "resolv.conf").read_text()
+            overrides = {"resolv.conf": files.resolv_conf(host_config, self._config.namespace)}
             if (switch := _ETC / "nsswitch.conf").exists():
-                made["nsswitch.conf"] = files.switch_conf(switch.read_text())
+                overrides["nsswitch.conf"] = files.switch_conf(switch.read_text())
         except OSError as error:
             raise StartError(
                 AgentExit.FAILED, f"--transparent: {error.filename}: {error.strerror}"
             ) from None
-        for name, text in made.items():
+        for name, text in overrides.items():
             path = self._etc / name
             path.write_text(text)
             path.chmod(0o644)  # the application may run as another user

@@ -16,8 +16,8 @@ from typing import Final
 
 from kvstore.agent.envoy.claims import SIDECAR_ADDRESSES
 from kvstore.agent.sidecar.check import listening_at
-from kvstore.agent.transparent.network import Network
-from kvstore.base.entrances import Entrance
+from kvstore.agent.transparent.network import NetworkNamespace
+from kvstore.base.entrances import ConnectionListener
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import (
     Check,
@@ -28,9 +28,9 @@ from kvstore.model.checks.spec import (
     host_and_port,
     split_url,
 )
-from kvstore.model.checks.tally import Finding
+from kvstore.model.checks.tally import ProbeResult
 
-__all__ = ("InsideProber",)
+__all__ = ("NamespaceProber",)
 
 _LOOPBACK: Final = "127.0.0.1"
 _RELAY_IP: Final = str(SIDECAR_ADDRESSES[-1])
@@ -39,13 +39,13 @@ reach."""
 _CHUNK_BYTES: Final = 65_536
 
 
-class InsideProber:
+class NamespaceProber:
     """The prober for one application. Must be closed."""
 
-    def __init__(self, network: Network, entrance: Sequence[str]) -> None:
-        """`entrance` is the command prefix that enters the namespace."""
+    def __init__(self, network: NetworkNamespace, command_prefix: Sequence[str]) -> None:
+        """`command_prefix` is the command prefix that enters the namespace."""
         self._network = network
-        self._entrance = tuple(entrance)
+        self._command_prefix = tuple(command_prefix)
         self._inside, self._outside = Prober(), Prober()
 
     async def close(self) -> None:
@@ -53,21 +53,21 @@ class InsideProber:
         await self._network.run(self._inside.close())
         await self._outside.close()
 
-    async def probe(self, check: Check, target: Target) -> Finding:
+    async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs a check within its timeout. Never raises."""
         probe = check.probe
         if isinstance(probe, CommandProbe):
-            inside = replace(check, probe=CommandProbe((*self._entrance, *probe.argv)))
+            inside = replace(check, probe=CommandProbe((*self._command_prefix, *probe.argv)))
             return await self._outside.probe(inside, target)
-        host, port = _place(probe) or target
-        if not (_is_here(host) and await self._network.run(_is_ours(port, target))):
+        host, port = _probe_address(probe) or target
+        if not (_is_loopback(host) and await self._network.run(_is_application_port(port, target))):
             return await self._outside.probe(check, target)
         if not isinstance(probe, GrpcProbe):
             return await self._network.run(self._inside.probe(check, target))
         # gRPC connects from its own threads, which are outside the namespace.
         async with self._relay(port) as relay:
-            named = replace(probe, target=f"{_RELAY_IP}:{relay}")
-            return await self._outside.probe(replace(check, probe=named), target)
+            relayed = replace(probe, target=f"{_RELAY_IP}:{relay}")
+            return await self._outside.probe(replace(check, probe=relayed), target)
 
     @contextlib.asynccontextmanager
     async def _relay(self, port: int) -> AsyncIterator[int]:
@@ -75,21 +75,23 @@ class InsideProber:
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with contextlib.suppress(OSError), contextlib.closing(writer):
-                found = await self._network.run(_connected(port))
-                there, answering = await asyncio.open_connection(sock=found)
-                with contextlib.closing(answering):
-                    await asyncio.gather(_pass_on(reader, answering), _pass_on(there, writer))
+                sock = await self._network.run(_connected(port))
+                upstream_reader, upstream_writer = await asyncio.open_connection(sock=sock)
+                with contextlib.closing(upstream_writer):
+                    await asyncio.gather(
+                        _copy(reader, upstream_writer), _copy(upstream_reader, writer)
+                    )
 
         def make() -> asyncio.Protocol:
             return asyncio.StreamReaderProtocol(asyncio.StreamReader(), serve)
 
         listener = socket.socket()
         listener.bind((_RELAY_IP, 0))
-        with contextlib.closing(Entrance("health check relay", make, [listener])):
+        with contextlib.closing(ConnectionListener("health check relay", make, [listener])):
             yield listener.getsockname()[1]
 
 
-def _place(probe: object) -> tuple[str, int] | None:
+def _probe_address(probe: object) -> tuple[str, int] | None:
     """Returns a probe's explicit host and port, if any."""
     if isinstance(probe, HttpProbe) and (parts := split_url(probe.url)).scheme:
         return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
@@ -97,31 +99,31 @@ def _place(probe: object) -> tuple[str, int] | None:
     return host_and_port(text) if text else None
 
 
-def _is_here(host: str) -> bool:
+def _is_loopback(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
 
 
-async def _is_ours(port: int, target: Target) -> bool:
+async def _is_application_port(port: int, target: Target) -> bool:
     """Returns whether a port belongs to the application. Must run inside the namespace."""
     return port == target.port or bool(listening_at(port, "thread-self"))
 
 
 async def _connected(port: int) -> socket.socket:
     """Connects to the application. Must run inside the namespace."""
-    found = socket.socket()
-    found.setblocking(False)
+    sock = socket.socket()
+    sock.setblocking(False)
     try:
-        await asyncio.get_running_loop().sock_connect(found, (_LOOPBACK, port))
+        await asyncio.get_running_loop().sock_connect(sock, (_LOOPBACK, port))
     except BaseException:
-        found.close()
+        sock.close()
         raise
-    return found
+    return sock
 
 
-async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     while data := await reader.read(_CHUNK_BYTES):
         writer.write(data)
         await writer.drain()

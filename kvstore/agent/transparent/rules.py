@@ -33,23 +33,23 @@ from typing import Final, NamedTuple
 from kvstore.agent.config import OpenPort
 from kvstore.agent.envoy.claims import SIDECAR_ADDRESSES, HostPorts
 from kvstore.agent.transparent.limits import (
+    DNS_PORT,
     GROUP,
     LISTEN_PORT,
-    NAME_PORT,
     NAME_SERVER,
     VIRTUAL,
 )
 
-__all__ = ("Own", "commands", "host_rules", "rules", "shared_commands", "shared_rules")
+__all__ = ("NamespaceConfig", "commands", "host_rules", "rules", "shared_commands", "shared_rules")
 
 
-_ASKED: Final = f"dnat ip to {NAME_SERVER}:53"
+_DNS_REDIRECT: Final = f"dnat ip to {NAME_SERVER}:53"
 _RESET: Final = "meta l4proto tcp reject with tcp reset"
 _ALWAYS_LOCAL: Final = ("0.0.0.0/32", "127.0.0.0/8", "::/128", "::1/128", "::ffff:0:0/96")
 """Networks that can reach the host without an entry in its routing table."""
 
 
-class Own(NamedTuple):
+class NamespaceConfig(NamedTuple):
     """The addresses and ports of an application's namespace."""
 
     addresses: tuple[str, ...]
@@ -62,31 +62,31 @@ class Own(NamedTuple):
         return [each for each in self.addresses if (":" in each) is (version == 6)]
 
 
-def commands(own: Own) -> list[Sequence[str]]:
+def commands(own: NamespaceConfig) -> list[Sequence[str]]:
     """Returns the commands that configure the namespace.
 
     An IPv6 route is added only if the host has one, because applications prefer IPv6 and would not
     fall back.
     """
-    found = ["ip link set lo up"]
-    found += [f"ip address add {each}/32 dev lo" for each in own.of(4)]
-    found += [f"ip -6 address add {each}/128 dev lo nodad" for each in own.of(6)]
-    found.append(f"ip route add local 0.0.0.0/0 dev lo{_source(own.of(4))}")
+    lines = ["ip link set lo up"]
+    lines += [f"ip address add {each}/32 dev lo" for each in own.of(4)]
+    lines += [f"ip -6 address add {each}/128 dev lo nodad" for each in own.of(6)]
+    lines.append(f"ip route add local 0.0.0.0/0 dev lo{_source(own.of(4))}")
     if own.of(6):
-        found.append(f"ip -6 route add local ::/0 dev lo{_source(own.of(6))}")
-    return [each.split() for each in found]
+        lines.append(f"ip -6 route add local ::/0 dev lo{_source(own.of(6))}")
+    return [each.split() for each in lines]
 
 
 def _source(addresses: Sequence[str]) -> str:
     return f" src {addresses[0]}" if addresses else ""
 
 
-def rules(own: Own) -> str:
+def rules(own: NamespaceConfig) -> str:
     """Returns the ruleset for `nft -f`."""
     ipv4 = f"ip daddr {_set(('127.0.0.0/8', *own.of(4)))}"
     ipv6 = f"ip6 daddr {_set(('::1', *own.of(6)))}"
     ports = f"tcp dport {_set(own.ports)}"
-    names = "" if 53 in own.ports else f"meta l4proto {{ tcp, udp }} th dport 53 {_ASKED}"
+    names = "" if 53 in own.ports else f"meta l4proto {{ tcp, udp }} th dport 53 {_DNS_REDIRECT}"
     return f"""\
 table inet kvstore {{
   chain prerouting {{
@@ -164,8 +164,8 @@ def shared_rules(
     the name servers in resolv.conf. `open_ports` accept traffic from other hosts, after any
     redirection.
     """
-    asked = _set([each for each in servers if ":" not in each] or ["127.0.0.1"])
-    arriving = "\n    ".join(
+    server_set = _set([each for each in servers if ":" not in each] or ["127.0.0.1"])
+    redirects = "\n    ".join(
         f'iifname != "lo" tcp dport {port} redirect to :{sidecar}'
         for port, sidecar in inbound.items()
     )
@@ -176,12 +176,12 @@ delete table inet kvstore
 table inet kvstore {{
   chain prerouting {{
     type nat hook prerouting priority -110
-    {arriving}
+    {redirects}
   }}
   chain output {{
     type nat hook output priority -110
     meta skgid {GROUP} accept
-    ip daddr {asked} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{NAME_PORT}
+    ip daddr {server_set} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{DNS_PORT}
     ip daddr {VIRTUAL} meta l4proto tcp redirect to :{LISTEN_PORT}
     fib daddr type local accept
     meta l4proto tcp redirect to :{LISTEN_PORT}

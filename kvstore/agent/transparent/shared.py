@@ -17,29 +17,29 @@ from typing import Any, Final
 
 from kvstore.agent.config import OpenPort
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.transparent.limits import GROUP, NAME_PORT
+from kvstore.agent.transparent.limits import DNS_PORT, GROUP
 from kvstore.agent.transparent.rules import shared_commands, shared_rules
 from kvstore.agent.transparent.tools import run_tools
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check
-from kvstore.model.checks.tally import Finding
+from kvstore.model.checks.tally import ProbeResult
 
 __all__ = ("SharedNetwork",)
 
-_OF_MACHINES: Final = Path("/proc/sys/net/core/bpf_jit_enable")
+_HOST_ONLY_SYSCTL: Final = Path("/proc/sys/net/core/bpf_jit_enable")
 """This sysctl exists only in the host's initial network namespace."""
 
 
 class SharedNetwork:
     """A shared network namespace. Must be closed, even if `open` fails."""
 
-    entrance: Final[tuple[str, ...]] = ()
-    told: Final[Mapping[str, Any]] = {}
+    command_prefix: Final[tuple[str, ...]] = ()
+    node_metadata: Final[Mapping[str, Any]] = {}
 
-    def __init__(self, folder: Path, servers: Sequence[str]) -> None:
+    def __init__(self, directory: Path, servers: Sequence[str]) -> None:
         """`servers` are the name servers that the application uses."""
         self._servers = servers
-        self._rules = folder / "rules.nft"
+        self._rules = directory / "rules.nft"
         self._prober = Prober()
 
     async def open(self, inbound: Mapping[int, int], open_ports: Sequence[OpenPort] = ()) -> None:
@@ -47,7 +47,7 @@ class SharedNetwork:
 
         All other inbound ports are closed, except for `open_ports`. Raises StartError.
         """
-        if _OF_MACHINES.exists():
+        if _HOST_ONLY_SYSCTL.exists():
             raise StartError(
                 AgentExit.USAGE,
                 "--transparent requires a COMMAND in the host's network namespace; omit COMMAND "
@@ -65,12 +65,12 @@ class SharedNetwork:
 
     async def name_server(self, kind: int) -> socket.socket:
         """Returns a socket that receives the application's DNS queries. Raises OSError."""
-        found = socket.socket(socket.AF_INET, kind)
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        found.bind(("127.0.0.1", NAME_PORT))
-        return found
+        sock = socket.socket(socket.AF_INET, kind)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind(("127.0.0.1", DNS_PORT))
+        return sock
 
-    async def probe(self, check: Check, target: Target) -> Finding:
+    async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs a health check. Never raises."""
         return await self._prober.probe(check, target)
 

@@ -24,7 +24,7 @@ async def run_tools(commands: Sequence[Sequence[str]]) -> None:
     """Runs commands such as `ip link set lo up`. Raises StartError."""
     path = os.pathsep.join((os.environ.get("PATH", os.defpath), *_SYSTEM))
     tools = {name: shutil.which(name, path=path) for name in _TOOLS}
-    if missing := [name for name, found in tools.items() if found is None]:
+    if missing := [name for name, location in tools.items() if location is None]:
         packages = " and ".join(_TOOLS[each] for each in missing)
         raise failed(f"cannot find {' and '.join(missing)}; install {packages}")
     try:
@@ -32,14 +32,14 @@ async def run_tools(commands: Sequence[Sequence[str]]) -> None:
             for command in commands:
                 code, output = await run_command((str(tools[command[0]]), *command[1:]))
                 if code:
-                    said = " ".join(output.decode(errors="replace").split())
-                    raise failed(f"`{' '.join(command)}` failed: {said or f'exit code {code}'}")
+                    message = " ".join(output.decode(errors="replace").split())
+                    raise failed(f"`{' '.join(command)}` failed: {message or f'exit code {code}'}")
     except TimeoutError:
         raise failed(f"timed out after {SETUP_S:.0f} s") from None
 
 
-def failed(why: str) -> StartError:
+def failed(reason: str) -> StartError:
     """Returns the error for a failed network setup."""
     return StartError(
-        AgentExit.FAILED, f"--transparent: cannot set up the application's network: {why}"
+        AgentExit.FAILED, f"--transparent: cannot set up the application's network: {reason}"
     )

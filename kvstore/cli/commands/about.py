@@ -32,18 +32,18 @@ def completion(shell: str | None) -> None:
     """
     from click.shell_completion import get_completion_class
 
-    from kvstore.cli.exits import guarded
+    from kvstore.cli.exits import exit_on_error
     from kvstore.cli.main import cli
 
-    with guarded():
+    with exit_on_error():
         if shell is None:
             raise bad_args(f"missing shell name; use one of: {', '.join(_SHELLS)}")
-        maker = get_completion_class(shell)
-        if maker is None:
+        completion_class = get_completion_class(shell)
+        if completion_class is None:
             raise CliError(
                 f"unsupported shell {shell!r}; use one of: {', '.join(_SHELLS)}", BAD_FEATURE
             )
         try:
-            click.echo(maker(cli, {}, "kvstore", "_KVSTORE_COMPLETE").source())
+            click.echo(completion_class(cli, {}, "kvstore", "_KVSTORE_COMPLETE").source())
         except RuntimeError as error:
             raise CliError(str(error)) from None

@@ -14,8 +14,8 @@ import click
 from kvstore.agent.accounts import check_privileges, find_account
 from kvstore.agent.config import (
     AgentConfig,
-    BadConfig,
     ClusterConfig,
+    ConfigError,
     MeshConfig,
     ServiceConfig,
     check_label,
@@ -27,17 +27,17 @@ from kvstore.agent.config import (
     parse_pairs,
     parse_ports,
     parse_probe,
-    placed,
+    split_address,
 )
 from kvstore.agent.exits import AgentExit
 from kvstore.agent.transparent.ports import parse_excluded_ports, parse_host_ports
 from kvstore.cli.agents import (
     LOG_LEVEL,
+    config_errors_as_usage,
+    detect_local_address,
     envoy_config,
     envoy_options,
-    named,
-    own_address,
-    refusing,
+    parse_flag,
     run_agent,
 )
 from kvstore.cli.commands.kubernetes import kubernetes
@@ -49,7 +49,7 @@ from kvstore.cli.options import (
     ClientGroup,
     GlobalOption,
     RenamedOption,
-    chosen_globals,
+    explicit_globals,
 )
 from kvstore.model.addresses import is_wildcard
 
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 __all__ = ("agent", "containers")
 
-_IN_A_CONTAINER = ("/.dockerenv", "/run/.containerenv")
+_CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
 """Marker files that Docker and Podman create in every container."""
 
 
@@ -115,10 +115,10 @@ def containers(session: Session, /, **options: Any) -> None:
     the agent leaves the containers and their registrations in place for the next agent to take
     over.
     """
-    with refusing():
+    with config_errors_as_usage():
         socket, host = _settings(session, **options)
 
-    async def live(client: AsyncClient) -> int:
+    async def main(client: AsyncClient) -> int:
         with importing_grpc():
             from kvstore.agent.containers.agent import ContainersAgent
             from kvstore.agent.containers.engine import Engine
@@ -129,30 +129,30 @@ def containers(session: Session, /, **options: Any) -> None:
         finally:
             await engine.close()
 
-    sys.exit(run_agent(session, {}, options["log_level"], live))
+    sys.exit(run_agent(session, {}, options["log_level"], main))
 
 
 def _settings(session: Session, **options: Any) -> tuple[str, Host]:
     """Returns the engine's socket path and the settings shared by all containers. Raises
-    BadConfig."""
+    ConfigError."""
     from kvstore.agent.containers.engine import socket_path
     from kvstore.agent.containers.labels import Host
 
     address = "" if is_wildcard(options["address"] or "") else options["address"]
     if not address and not options["network"]:
-        if any(Path(each).exists() for each in _IN_A_CONTAINER):
-            raise BadConfig(
+        if any(Path(each).exists() for each in _CONTAINER_MARKERS):
+            raise ConfigError(
                 "cannot detect the host's address from inside a container; set --address, or set "
                 "--network to a network that the containers share"
             )
-        address = own_address(session.endpoints)
+        address = detect_local_address(session.endpoints)
     return socket_path(options["docker"]), Host(
         address=address,
         network=options["network"],
         namespace=check_label(options["namespace"]),
         zone=options["zone"],
         region=options["region"],
-        ttl_s=int(check_seconds(options["ttl"], least=1.0, whole=True)),
+        ttl_s=int(check_seconds(options["ttl"], minimum=1.0, whole=True)),
         grace_s=int(check_seconds(options["grace"], whole=True)),
     )
 
@@ -369,15 +369,15 @@ def run(session: Session, /, **options: Any) -> None:
     COMMAND (128 + n if killed by signal n). Omit COMMAND to register a service that is started
     separately.
     """
-    with refusing():
+    with config_errors_as_usage():
         config = _config(options)
-        _reach(config.cluster, session)
-        config = _complete(config, session.endpoints)
+        _apply_cluster_config(config.cluster, session)
+        config = _with_defaults(config, session.endpoints)
         login = _login(config, session)
     sys.exit(_run(config, session, login, options["log_level"]))
 
 
-def _reach(cluster: ClusterConfig, session: Session) -> None:
+def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
     """Applies the file's connection settings, except those set by a flag or environment
     variable."""
     settings = {
@@ -386,10 +386,10 @@ def _reach(cluster: ClusterConfig, session: Session) -> None:
         "cert": cluster.cert,
         "key": cluster.key,
     }
-    session.fall_back_on(settings, chosen_globals(click.get_current_context()))
+    session.apply_defaults(settings, explicit_globals(click.get_current_context()))
 
 
-_OF_SIDECARS = (
+_MESH_OPTIONS = (
     *(
         "transparent",
         "upstreams",
@@ -402,14 +402,14 @@ _OF_SIDECARS = (
     *("envoy_threads", "envoy_connections", "envoy_memory"),
     *("host_ports", "exclude_inbound_ports"),
 )
-_BESIDE_A_FILE = frozenset(
+_ALLOWED_WITH_CONFIG = frozenset(
     ("config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level", "command")
 )
 """Options that can be combined with --config. All others describe a single service."""
-_OF_CHECKS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
+_CHECK_OPTIONS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
 
 
-def _typed() -> dict[str, str]:
+def _explicit_options() -> dict[str, str]:
     """Returns the non-global options set on the command line, as a map of parameter name to
     flag."""
     context = click.get_current_context()
@@ -425,53 +425,55 @@ def _typed() -> dict[str, str]:
 def _config(options: dict[str, Any]) -> AgentConfig:
     """Builds the configuration from the command line and the --config file, if any."""
     command = options["command"]
-    typed = _typed()
+    explicit = _explicit_options()
     if options["config"] is not None:
         from kvstore.agent.file import read_config
 
-        if alone := [flag for name, flag in typed.items() if name not in _BESIDE_A_FILE]:
-            raise BadConfig(
-                f"{', '.join(alone)} cannot be combined with --config; move per-service settings "
-                "into the file"
+        if conflicting := [
+            flag for name, flag in explicit.items() if name not in _ALLOWED_WITH_CONFIG
+        ]:
+            raise ConfigError(
+                f"{', '.join(conflicting)} cannot be combined with --config; move per-service "
+                "settings into the file"
             )
         config = read_config(options["config"])
         if command:
             config = replace(config, command=command)
     elif not options["service"]:
-        raise BadConfig("no service specified; set --service and --port, or --config")
+        raise ConfigError("no service specified; set --service and --port, or --config")
     else:
         if not options["checks"] and (
-            alone := [typed[name] for name in _OF_CHECKS if name in typed]
+            conflicting := [explicit[name] for name in _CHECK_OPTIONS if name in explicit]
         ):
-            raise BadConfig(f"{alone[0]} requires --check")
+            raise ConfigError(f"{conflicting[0]} requires --check")
         config = AgentConfig(services=(_service(options),), command=command)
     if options["metrics_listen"]:
         config = replace(config, metrics_listen=options["metrics_listen"])
     if options["run_as"] is not None:
-        config = replace(config, run_as=named("--run-as", find_account, options["run_as"]))
+        config = replace(config, run_as=parse_flag("--run-as", find_account, options["run_as"]))
     if options["drop_credentials"]:
         config = replace(config, drop_credentials=True)
     if options["stop_timeout"] is not None:
-        seconds = named("--stop-timeout", check_seconds, options["stop_timeout"])
+        seconds = parse_flag("--stop-timeout", check_seconds, options["stop_timeout"])
         config = replace(config, stop_timeout_s=seconds)
     if options["stop_with_agent"] is not None:
         config = replace(config, stop_with_agent=options["stop_with_agent"])
     if not (config.command or any(each.command for each in config.services)):
         for name in ("stop_timeout", "stop_with_agent"):
-            if name in typed:
-                raise BadConfig(f"{typed[name]} requires a COMMAND")
+            if name in explicit:
+                raise ConfigError(f"{explicit[name]} requires a COMMAND")
     return config
 
 
 def _service(options: dict[str, Any]) -> ServiceConfig:
-    ports = named("--port", parse_ports, options["ports"])
+    ports = parse_flag("--port", parse_ports, options["ports"])
     if not ports:
-        raise BadConfig("--port is required")
+        raise ConfigError("--port is required")
     checks = [
-        named(
+        parse_flag(
             "--check",
             make_check,
-            named("--check", parse_probe, text),
+            parse_flag("--check", parse_probe, text),
             interval_s=options["check_interval"],
             timeout_s=options["check_timeout"],
             up=options["healthy_after"],
@@ -480,58 +482,58 @@ def _service(options: dict[str, Any]) -> ServiceConfig:
         for text in options["checks"]
     ]
     config = ServiceConfig(
-        service=named("--service", check_label, options["service"]),
+        service=parse_flag("--service", check_label, options["service"]),
         ports=ports,
-        namespace=named("--namespace", check_label, options["namespace"]),
+        namespace=parse_flag("--namespace", check_label, options["namespace"]),
         id=options["id"],
         address=options["address"],
-        ttl_s=int(named("--ttl", check_seconds, options["ttl"], least=1.0, whole=True)),
-        grace_s=int(named("--grace", check_seconds, options["grace"], whole=True)),
-        drain_s=named("--drain", check_seconds, options["drain"]),
+        ttl_s=int(parse_flag("--ttl", check_seconds, options["ttl"], minimum=1.0, whole=True)),
+        grace_s=int(parse_flag("--grace", check_seconds, options["grace"], whole=True)),
+        drain_s=parse_flag("--drain", check_seconds, options["drain"]),
         zone=options["zone"],
         region=options["region"],
         version=options["version"],
         weight=options["weight"],
         tags=options["tags"],
-        metadata=named("--meta", parse_pairs, options["meta"]),
-        checks=named("--check", distinct_checks, checks),
+        metadata=parse_flag("--meta", parse_pairs, options["meta"]),
+        checks=parse_flag("--check", distinct_checks, checks),
         mesh=_mesh(options, ports),
     )
-    complete: ServiceConfig = named("--address", placed, config)
+    complete: ServiceConfig = parse_flag("--address", split_address, config)
     return complete
 
 
 def _mesh(options: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | None:
     sample = options["trace_sample"]
     if sample is not None and not options["trace_to"]:
-        raise BadConfig("--trace-sample requires --trace-to")
+        raise ConfigError("--trace-sample requires --trace-to")
     if not options["mesh"]:
-        for name in _OF_SIDECARS:
+        for name in _MESH_OPTIONS:
             if options[name]:
                 flag = name.removesuffix("s") if name.startswith("sidecar") else name
-                raise BadConfig(f"--{flag.replace('_', '-')} requires --mesh")
+                raise ConfigError(f"--{flag.replace('_', '-')} requires --mesh")
         return None
     from kvstore.agent.sidecar.calls import check_mesh
 
     host_ports = options["host_ports"]
-    found = MeshConfig(
+    mesh = MeshConfig(
         calls=options["upstreams"],
-        ports=named("--sidecar-port", parse_ports, options["sidecar_ports"]),
+        ports=parse_flag("--sidecar-port", parse_ports, options["sidecar_ports"]),
         envoy=options["envoy"],
         trace_to=options["trace_to"],
         trace_sample=100.0 if sample is None else sample,
         access_log=options["access_log"],
         share=envoy_config(options),
         transparent=options["transparent"],
-        exclude_inbound_ports=named(
+        exclude_inbound_ports=parse_flag(
             "--exclude-inbound-ports", parse_excluded_ports, options["exclude_inbound_ports"]
         ),
-        host_ports=named("--host-ports", parse_host_ports, host_ports) if host_ports else None,
+        host_ports=parse_flag("--host-ports", parse_host_ports, host_ports) if host_ports else None,
     )
-    return check_mesh(found, ports)
+    return check_mesh(mesh, ports)
 
 
-def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
+def _with_defaults(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
     """Fills in default addresses and instance IDs."""
     check_programs(config)
     for account in filter(None, (config.run_as, *(each.run_as for each in config.services))):
@@ -540,7 +542,7 @@ def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
     services = []
     for each in config.services:
         if not each.address or is_wildcard(each.address):
-            address = address or own_address(endpoints)
+            address = address or detect_local_address(endpoints)
             each = replace(each, address=address)
         if not each.id:
             derived = default_id(each.service, socket.gethostname(), each.port)
@@ -549,14 +551,16 @@ def _complete(config: AgentConfig, endpoints: Iterable[str]) -> AgentConfig:
     names = [(each.namespace, each.service, each.id) for each in services]
     for name in names:
         if names.count(name) > 1:
-            raise BadConfig(f"duplicate instance {'/'.join(name)}; give each instance a unique id")
+            raise ConfigError(
+                f"duplicate instance {'/'.join(name)}; give each instance a unique id"
+            )
     return replace(config, services=tuple(services))
 
 
 def _login(config: AgentConfig, session: Session) -> dict[str, Any]:
     """Returns the file's credentials, unless a flag or environment variable provides some."""
     credentials = config.login
-    if credentials is None or session.names_login:
+    if credentials is None or session.has_credentials:
         return {}
     from kvstore.client.logins import Login
 
@@ -568,7 +572,7 @@ def _login(config: AgentConfig, session: Session) -> dict[str, Any]:
     try:
         Login(**login)
     except ValueError as error:
-        raise BadConfig(str(error)) from None
+        raise ConfigError(str(error)) from None
     return login
 
 

@@ -42,8 +42,8 @@ def enable(session: Session, /, args: tuple[str, ...]) -> None:
             raise
         try:
             session.call(client.users.role_add("root"))
-        except EtcdError as known:
-            if known != ROLE_EXISTS:
+        except EtcdError as add_error:
+            if add_error != ROLE_EXISTS:
                 raise
         session.call(client.users.user_grant_role("root", "root"))
         session.call(client.users.auth_enable())

@@ -16,7 +16,7 @@ from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.options import ClientCommand, ClientGroup
 
 if TYPE_CHECKING:
-    from kvstore.security.folder import Folder, Step
+    from kvstore.security.folder import CertificateAction, PkiDirectory
 
 __all__ = ("cert",)
 
@@ -33,7 +33,7 @@ _renew = click.option(
 
 
 class _CertCommand(ClientCommand):
-    missing_forms = ("table", "fields", "protobuf")
+    unsupported_formats = ("table", "fields", "protobuf")
 
 
 class _CertGroup(ClientGroup):
@@ -70,18 +70,20 @@ def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bo
     Running it again adds new hosts and renews certificates that expire within 30 days. The CAs and
     all other certificates are left unchanged.
     """
-    from kvstore.security.folder import Folder
+    from kvstore.security.folder import PkiDirectory
 
-    folder = Folder(directory)
-    with _sentences():
-        wanted = _hosts(folder, hosts, asks=sys.stdin.isatty() and session.form == "simple")
-        steps = folder.prepare(wanted, anew=renew)
-    _tell(session, steps)
-    if session.form == "simple":
+    folder = PkiDirectory(directory)
+    with _file_errors():
+        all_hosts = _hosts(
+            folder, hosts, interactive=sys.stdin.isatty() and session.output_format == "simple"
+        )
+        steps = folder.prepare(all_hosts, renew=renew)
+    _print_steps(session, steps)
+    if session.output_format == "simple":
         if any(each.done == "renewed" for each in steps):
             click.echo("\nRunning servers load the new files automatically for new connections.")
-        _advise_servers(folder)
-        _advise_client(folder, "client")
+        _print_server_example(folder)
+        _print_client_example(folder, "client")
 
 
 @cert.command(examples=("kvstore cert user alice", "kvstore cert user root certs"))
@@ -95,14 +97,14 @@ def user(session: Session, /, name: str, directory: Path, renew: bool) -> None:
     Members started with --client-cert-auth authenticate the certificate's holder as that user,
     without a password. DIR is the directory created by `cert init`.
     """
-    from kvstore.security.folder import Folder
+    from kvstore.security.folder import PkiDirectory
 
-    folder = Folder(directory)
-    with _sentences():
-        step = folder.user(name, anew=renew)
-    _tell(session, [step])
-    if session.form == "simple":
-        _advise_client(folder, step.path.stem)
+    folder = PkiDirectory(directory)
+    with _file_errors():
+        step = folder.user(name, renew=renew)
+    _print_steps(session, [step])
+    if session.output_format == "simple":
+        _print_client_example(folder, step.path.stem)
 
 
 @cert.command(examples=("kvstore cert revoke certs/user-alice.pem",))
@@ -114,17 +116,17 @@ def revoke(session: Session, /, file: Path) -> None:
     Adds the certificate to the revocation list (CRL) of its CA, which must be in the same
     directory.
     """
-    from kvstore.security.folder import CLIENTS_AUTHORITY, Folder
+    from kvstore.security.folder import CLIENTS_AUTHORITY, PkiDirectory
 
-    with _sentences():
-        path, authority = Folder(file.parent).revoke(file)
-    if session.form == "json":
+    with _file_errors():
+        path, authority = PkiDirectory(file.parent).revoke(file)
+    if session.output_format == "json":
         _print_json({"file": str(path)})
         return
     flag = "client" if authority == CLIENTS_AUTHORITY else "peer"
     click.echo(
         f"{file} is revoked in {path}\n\nCopy the CRL to every member. Members reload it on "
-        f"change if they were started with\n  --{flag}-crl-file={_typed(path)}"
+        f"change if they were started with\n  --{flag}-crl-file={_shell_quote(path)}"
     )
 
 
@@ -141,16 +143,16 @@ def show(session: Session, /, files: tuple[Path, ...]) -> None:
     """
     from kvstore.security.certificate_facts import explain
 
-    with _sentences():
-        found = explain(files)
-    if session.form == "json":
-        _print_json(found)
+    with _file_errors():
+        infos = explain(files)
+    if session.output_format == "json":
+        _print_json(infos)
         return
-    click.echo("\n\n".join("\n".join(_described(each)) for each in found))
+    click.echo("\n\n".join("\n".join(_describe(each)) for each in infos))
 
 
 @contextmanager
-def _sentences() -> Iterator[None]:
+def _file_errors() -> Iterator[None]:
     from kvstore.security.files import BadFileError
 
     try:
@@ -159,24 +161,24 @@ def _sentences() -> Iterator[None]:
         raise CliError(str(error)) from None
 
 
-def _hosts(folder: Folder, given: Sequence[str], *, asks: bool) -> tuple[str, ...]:
+def _hosts(folder: PkiDirectory, requested: Sequence[str], *, interactive: bool) -> tuple[str, ...]:
     """Returns the hosts to put in server certificates, always including the loopback names."""
-    from kvstore.security.certificates import as_host
-    from kvstore.security.hosts import LOOPBACK, own_hosts
+    from kvstore.security.certificates import normalize_host
+    from kvstore.security.hosts import LOOPBACK, local_hosts
 
-    known = folder.hosts()
-    if not given and known:
-        return known
-    if not given:
-        derived = own_hosts()
-        if not asks:
+    existing = folder.hosts()
+    if not requested and existing:
+        return existing
+    if not requested:
+        derived = local_hosts()
+        if not interactive:
             return derived
-        typed = click.prompt(
+        entered = click.prompt(
             "Host names and IP addresses of the members", default=",".join(derived), err=True
         )
-        given = typed.replace(",", " ").split()
+        requested = entered.replace(",", " ").split()
     try:
-        return tuple(dict.fromkeys((*LOOPBACK, *map(as_host, given))))
+        return tuple(dict.fromkeys((*LOOPBACK, *map(normalize_host, requested))))
     except ValueError as error:
         raise bad_args(str(error)) from None
 
@@ -187,10 +189,10 @@ def _print_json(value: Any) -> None:
     click.echo(json.dumps(value))
 
 
-def _tell(session: Session, steps: Sequence[Step]) -> None:
+def _print_steps(session: Session, steps: Sequence[CertificateAction]) -> None:
     from kvstore.security.folder import hosts_of
 
-    if session.form == "json":
+    if session.output_format == "json":
         _print_json([{"file": str(each.path), "done": each.done} for each in steps])
         return
     width = max(len(str(each.path)) for each in steps)
@@ -202,52 +204,56 @@ def _tell(session: Session, steps: Sequence[Step]) -> None:
         )
 
 
-def _advise_servers(folder: Folder) -> None:
+def _print_server_example(folder: PkiDirectory) -> None:
     from kvstore.security.folder import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
     from kvstore.server.local import own_command
 
-    def sides(prefix: str, port: int, own: str, authority: str) -> str:
+    def listener_flags(prefix: str, port: int, name: str, authority: str) -> str:
         advertise = "initial-advertise-peer-urls" if prefix else "advertise-client-urls"
         return (
             f"    --listen-{prefix.rstrip('-') or 'client'}-urls=https://localhost:{port}"
             f" --{advertise}=https://localhost:{port} \\\n"
-            f"    --{prefix}cert-file={_typed(folder.certificate(own))}"
-            f" --{prefix}key-file={_typed(folder.key(own))}"
-            f" --{prefix}trusted-ca-file={_typed(folder.certificate(authority))}"
+            f"    --{prefix}cert-file={_shell_quote(folder.certificate(name))}"
+            f" --{prefix}key-file={_shell_quote(folder.key(name))}"
+            f" --{prefix}trusted-ca-file={_shell_quote(folder.certificate(authority))}"
         )
 
     click.echo(
         "\nTo start a member with TLS (copy the directory to the other hosts, but omit *ca.key: "
         f"these keys can issue trusted certificates):\n  {own_command()} serve "
         "--initial-cluster=default=https://localhost:2380 \\\n"
-        f"{sides('', 2379, SERVER, CLIENTS_AUTHORITY)} \\\n"
-        f"{sides('peer-', 2380, MEMBER, MEMBERS_AUTHORITY)}"
+        f"{listener_flags('', 2379, SERVER, CLIENTS_AUTHORITY)} \\\n"
+        f"{listener_flags('peer-', 2380, MEMBER, MEMBERS_AUTHORITY)}"
     )
 
 
-def _advise_client(folder: Folder, stem: str) -> None:
+def _print_client_example(folder: PkiDirectory, stem: str) -> None:
     from kvstore.security.folder import CLIENTS_AUTHORITY
     from kvstore.server.local import own_command
 
     click.echo(
         f"\nTo connect a client:\n  {own_command()} --endpoints=https://localhost:2379 "
-        f"--cacert={_typed(folder.certificate(CLIENTS_AUTHORITY))} "
-        f"--cert={_typed(folder.certificate(stem))} --key={_typed(folder.key(stem))} endpoint "
-        "health"
+        f"--cacert={_shell_quote(folder.certificate(CLIENTS_AUTHORITY))} "
+        f"--cert={_shell_quote(folder.certificate(stem))} --key={_shell_quote(folder.key(stem))} "
+        "endpoint health"
     )
 
 
-def _typed(path: Path) -> str:
+def _shell_quote(path: Path) -> str:
     return shlex.quote(str(path))
 
 
 # Output of `show`.
 
 
-def _described(facts: dict[str, Any]) -> Iterator[str]:
-    kinds = {"certificate": _of_certificate, "authority": _of_certificate, "key": _of_key}
-    title, rows = kinds.get(facts["kind"], _of_revoked)(facts)
-    yield f"{facts['file']}: {title}"
+def _describe(info: dict[str, Any]) -> Iterator[str]:
+    kinds = {
+        "certificate": _describe_certificate,
+        "authority": _describe_certificate,
+        "key": _describe_key,
+    }
+    title, rows = kinds.get(info["kind"], _describe_crl)(info)
+    yield f"{info['file']}: {title}"
     for name, value in rows:
         yield f"  {name:<10} {value}"
 
@@ -255,56 +261,67 @@ def _described(facts: dict[str, Any]) -> Iterator[str]:
 _Rows = list[tuple[str, str]]
 
 
-def _of_certificate(facts: dict[str, Any]) -> tuple[str, _Rows]:
+def _describe_certificate(info: dict[str, Any]) -> tuple[str, _Rows]:
     title = "certificate"
-    if facts["kind"] == "authority":
+    if info["kind"] == "authority":
         title = "certificate authority (CA)"
-    elif facts["uses"]:
-        title = f"certificate for {' and '.join(facts['uses'])}"
-    signer = "itself" if facts["selfSigned"] else facts["signedBy"]
-    if not facts["selfSigned"]:
-        signer += f" ({facts['signerFile'] or 'issuer certificate not found; not verified'})"
-    rows = [("name", facts["name"])]
-    if facts["hosts"]:
-        rows.append(("hosts", ", ".join(facts["hosts"])))
+    elif info["uses"]:
+        title = f"certificate for {' and '.join(info['uses'])}"
+    signer = "itself" if info["selfSigned"] else info["signedBy"]
+    if not info["selfSigned"]:
+        signer += f" ({info['signerFile'] or 'issuer certificate not found; not verified'})"
+    rows = [("name", info["name"])]
+    if info["hosts"]:
+        rows.append(("hosts", ", ".join(info["hosts"])))
     rows += [
-        ("from", _moment(facts["notBefore"])),
-        ("until", f"{_moment(facts['notAfter'])} ({_left(facts['daysLeft'])})"),
+        ("from", _format_time(info["notBefore"])),
+        ("until", f"{_format_time(info['notAfter'])} ({_format_days_left(info['daysLeft'])})"),
         ("signed by", signer),
-        ("key", f"{facts['keyFile']} matches" if facts["keyFile"] else "no matching key found"),
-        ("key type", facts["keyType"]),
-        ("serial", facts["serial"]),
-        ("SHA-256", facts["sha256"]),
+        ("key", f"{info['keyFile']} matches" if info["keyFile"] else "no matching key found"),
+        ("key type", info["keyType"]),
+        ("serial", info["serial"]),
+        ("SHA-256", info["sha256"]),
     ]
     return title, rows
 
 
-def _of_key(facts: dict[str, Any]) -> tuple[str, _Rows]:
-    if facts["locked"]:
+def _describe_key(info: dict[str, Any]) -> tuple[str, _Rows]:
+    if info["locked"]:
         return "password-protected private key (servers cannot use it)", []
-    fits = facts["certificateFile"]
-    rows = [("key type", facts["keyType"]), ("matches", fits or "no matching certificate found")]
-    if facts["readableByOthers"]:
+    certificate_file = info["certificateFile"]
+    rows = [
+        ("key type", info["keyType"]),
+        ("matches", certificate_file or "no matching certificate found"),
+    ]
+    if info["readableByOthers"]:
         rows.append(
-            ("warning", f"readable by other users; run: chmod 600 {_typed(Path(facts['file']))}")
+            (
+                "warning",
+                f"readable by other users; run: chmod 600 {_shell_quote(Path(info['file']))}",
+            )
         )
     return "private key", rows
 
 
-def _of_revoked(facts: dict[str, Any]) -> tuple[str, _Rows]:
+def _describe_crl(info: dict[str, Any]) -> tuple[str, _Rows]:
     rows = [
-        ("signed by", f"{facts['signedBy']} ({facts['signerFile'] or 'not verified'})"),
-        ("from", _moment(facts["notBefore"])),
+        ("signed by", f"{info['signedBy']} ({info['signerFile'] or 'not verified'})"),
+        ("from", _format_time(info["notBefore"])),
     ]
-    if facts["notAfter"]:
-        rows.append(("next CRL", f"{_moment(facts['notAfter'])} ({_left(facts['daysLeft'])})"))
-    rows += [("revoked", each) for each in facts["serials"]]
+    if info["notAfter"]:
+        rows.append(
+            (
+                "next CRL",
+                f"{_format_time(info['notAfter'])} ({_format_days_left(info['daysLeft'])})",
+            )
+        )
+    rows += [("revoked", each) for each in info["serials"]]
     return "certificate revocation list (CRL)", rows
 
 
-def _moment(text: str) -> str:
+def _format_time(text: str) -> str:
     return f"{text[:10]} {text[11:16]} UTC"
 
 
-def _left(days: int) -> str:
+def _format_days_left(days: int) -> str:
     return f"{days} days left" if days >= 0 else f"expired {-days} days ago"

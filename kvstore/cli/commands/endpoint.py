@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, only, parse_member
-from kvstore.cli.exits import ERROR, CliError, bad_args, explained
+from kvstore.cli.context import Session, parse_member, single_argument
+from kvstore.cli.exits import ERROR, CliError, bad_args, describe_error
 from kvstore.cli.options import ClientCommand, ClientGroup, TextGroup
 from kvstore.errors import EtcdError
 
@@ -51,22 +51,22 @@ def endpoint() -> None:
 def health(session: Session, /, cluster: bool) -> None:
     """Check that members serve linearizable reads and have no active alarms."""
 
-    def ask(where: str) -> Any:
-        found = session.client.health(where, timeout=session.timeout_s)
-        if found.error:
-            reason = explained(client.KvError(found.error), short=True)
-            found = replace(found, endpoint=where, healthy=False, error=reason)
-        return found
+    def query(address: str) -> Any:
+        result = session.client.health(address, timeout=session.timeout_s)
+        if result.error:
+            reason = describe_error(client.KvError(result.error), short=True)
+            result = replace(result, endpoint=address, healthy=False, error=reason)
+        return result
 
-    found = _each(session, cluster, ask)
-    session.printer.show("health", found)
-    sick = [each for each in found if not each.healthy]
-    if session.form == "simple":
-        for each in sick:
+    results = _for_each_endpoint(session, cluster, query)
+    session.printer.show("health", results)
+    unhealthy = [each for each in results if not each.healthy]
+    if session.output_format == "simple":
+        for each in unhealthy:
             click.echo(
                 f"{each.endpoint} is unhealthy: failed to commit proposal: {each.error}", err=True
             )
-    if sick:
+    if unhealthy:
         raise CliError("unhealthy cluster")
 
 
@@ -75,7 +75,7 @@ def health(session: Session, /, cluster: bool) -> None:
 @click.pass_obj
 def status(session: Session, /, cluster: bool) -> None:
     """Show each member's version, database size and Raft status."""
-    _ask_and_show(
+    _query_and_print(
         session,
         cluster,
         "status",
@@ -90,7 +90,7 @@ def status(session: Session, /, cluster: bool) -> None:
 @click.pass_obj
 def hashkv(session: Session, /, cluster: bool, rev: int) -> None:
     """Show the hash of each member's key-value history, to check consistency."""
-    _ask_and_show(
+    _query_and_print(
         session,
         cluster,
         "hash",
@@ -99,37 +99,39 @@ def hashkv(session: Session, /, cluster: bool, rev: int) -> None:
     )
 
 
-def _ask_and_show(
-    session: Session, cluster: bool, kind: str, trouble: str, ask: Callable[[str], Any]
+def _query_and_print(
+    session: Session, cluster: bool, kind: str, error_prefix: str, query: Callable[[str], Any]
 ) -> None:
     """Queries the endpoints and prints the responses. Failed endpoints are reported on stderr and
     make the command fail."""
 
-    def attempt(where: str) -> Any:
+    def attempt(address: str) -> Any:
         try:
-            return where, ask(where), None
+            return address, query(address), None
         except EtcdError as error:
-            return where, None, error
+            return address, None, error
 
-    answers = _each(session, cluster, attempt)
-    for where, _, error in answers:
+    results = _for_each_endpoint(session, cluster, attempt)
+    for address, _, error in results:
         if error is not None:
-            click.echo(f"{trouble} {where} ({explained(error, short=True)})", err=True)
-    session.printer.show(kind, [(where, found) for where, found, error in answers if not error])
-    errors = [error for _, _, error in answers if error is not None]
+            click.echo(f"{error_prefix} {address} ({describe_error(error, short=True)})", err=True)
+    session.printer.show(
+        kind, [(address, response) for address, response, error in results if not error]
+    )
+    errors = [error for _, _, error in results if error is not None]
     if errors:
-        raise CliError(explained(errors[-1], short=True))
+        raise CliError(describe_error(errors[-1], short=True))
 
 
-def _each(session: Session, cluster: bool, ask: Callable[[str], T]) -> list[T]:
+def _for_each_endpoint(session: Session, cluster: bool, query: Callable[[str], T]) -> list[T]:
     endpoints = session.member_endpoints() if cluster else session.endpoints
     if not endpoints:
         raise CliError("no member has a client URL")
     if len(endpoints) == 1:
-        return [ask(endpoints[0])]
+        return [query(endpoints[0])]
     session.client  # noqa: B018 - made here, before threads would each make one
     with ThreadPoolExecutor(min(len(endpoints), _PARALLEL)) as pool:
-        return list(pool.map(ask, endpoints))
+        return list(pool.map(query, endpoints))
 
 
 @click.command(cls=ClientCommand, examples=("kvstore defrag", "kvstore defrag --cluster"))
@@ -141,15 +143,15 @@ def defrag(session: Session, /, cluster: bool) -> None:
     A member cannot serve requests during defragmentation, so members are processed one at a time.
     """
     failed = False
-    for where in session.member_endpoints() if cluster else session.endpoints:
+    for address in session.member_endpoints() if cluster else session.endpoints:
         try:
-            session.call(client.operations.defragment(endpoint=where))
+            session.call(client.operations.defragment(endpoint=address))
         except EtcdError as error:
             failed = True
-            reason = explained(error, short=True)
-            click.echo(f"Failed to defragment etcd member[{where}] ({reason})", err=True)
+            reason = describe_error(error, short=True)
+            click.echo(f"Failed to defragment etcd member[{address}] ({reason})", err=True)
         else:
-            click.echo(f"Finished defragmenting etcd member[{where}]")
+            click.echo(f"Finished defragmenting etcd member[{address}]")
     if failed:
         raise SystemExit(ERROR)
 
@@ -174,10 +176,10 @@ def disarm(session: Session, /) -> None:
 
     cleared = pb.AlarmResponse()
     for each in session.call(client.operations.alarms()).alarms:
-        answer = session.call(
+        response = session.call(
             client.operations.alarm(each.memberID, client.AlarmType(each.alarm), active=False)
         )
-        cleared.alarms.extend(answer.alarms)
+        cleared.alarms.extend(response.alarms)
     session.printer.show("alarms", cleared)
 
 
@@ -186,18 +188,18 @@ def disarm(session: Session, /) -> None:
 @click.pass_obj
 def move_leader(session: Session, /, args: tuple[str, ...]) -> None:
     """Transfer leadership to another member. --endpoints must include the leader."""
-    target = parse_member(only(args, "move-leader command needs 1 argument"))
-    trouble: EtcdError | None = None
-    for where in session.endpoints:
+    target = parse_member(single_argument(args, "move-leader command needs 1 argument"))
+    last_error: EtcdError | None = None
+    for address in session.endpoints:
         try:
-            found = session.call(client.operations.status(endpoint=where))
+            response = session.call(client.operations.status(endpoint=address))
         except EtcdError as error:
-            trouble = error
+            last_error = error
             continue
-        if found.leader == found.header.member_id:
-            session.call(client.operations.move_leader_at(where, target))
-            session.show_moved(found.leader, target)
+        if response.leader == response.header.member_id:
+            session.call(client.operations.move_leader_at(address, target))
+            session.show_leader_transfer(response.leader, target)
             return
-    if trouble is not None:
-        raise trouble
+    if last_error is not None:
+        raise last_error
     raise bad_args(f"no leader endpoint given at [{' '.join(session.endpoints)}]")

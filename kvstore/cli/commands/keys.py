@@ -7,12 +7,27 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, as_bytes, only, parse_int, parse_lease, read_input
+from kvstore.cli.context import (
+    Session,
+    as_bytes,
+    parse_int,
+    parse_lease,
+    read_input,
+    single_argument,
+)
 from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
 from kvstore.cli.options import ClientCommand, TextCommand
 from kvstore.cli.printers import emit
 
-__all__ = ("compaction", "delete", "delete_span", "get", "get_arguments", "put", "put_arguments")
+__all__ = (
+    "compaction",
+    "delete",
+    "delete_arguments",
+    "get",
+    "get_arguments",
+    "put",
+    "put_arguments",
+)
 
 _ONE_OF = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
 _ORDERS = {"": "NONE", "ASCEND": "ASCEND", "DESCEND": "DESCEND"}
@@ -61,12 +76,12 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
     lease = parse_lease(options["lease"], "lease ID") if options["lease"] else 0
     if not 1 <= len(args) <= 2:
         raise bad_args("put command needs 1 argument and input from stdin or 2 arguments")
-    found: dict[str, Any] = {**options, "lease": lease}
+    arguments: dict[str, Any] = {**options, "lease": lease}
     if len(args) == 2:
         if options["ignore_value"]:
             raise bad_args("put command needs only 1 argument when 'ignore-value' is set")
-        found["value"] = as_bytes(args[1])
-    return as_bytes(args[0]), found
+        arguments["value"] = as_bytes(args[1])
+    return as_bytes(args[0]), arguments
 
 
 @click.command(
@@ -117,28 +132,28 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
 @click.pass_obj
 def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     """Read a key or a range of keys."""
-    if options["print_value_only"] and session.form != "simple":
+    if options["print_value_only"] and session.output_format != "simple":
         raise bad_args("print-value-only is only for `--write-out=simple`")
-    session.refuse_forms("table")
+    session.reject_formats("table")
     key, arguments = get_arguments(args, options)
-    answer = session.call(client.operations.range(key, **arguments))
+    response = session.call(client.operations.range(key, **arguments))
     printer = session.printer_with(values_only=options["print_value_only"])
-    if options["count_only"] and session.form == "simple":
-        printer.show("get", answer, count_only=True)
+    if options["count_only"] and session.output_format == "simple":
+        printer.show("get", response, count_only=True)
     else:
-        printer.show("get", answer)
+        printer.show("get", response)
 
 
 def get_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
     """Returns the key and the keyword arguments for a range request."""
-    key, found = _span(args, "get", options)
+    key, arguments = _key_range(args, "get", options)
     if options["consistency"] not in ("l", "s"):
         raise CliError(f'unknown consistency flag "{options["consistency"]}"', BAD_FEATURE)
     if options["print_value_only"] and options["keys_only"]:
         raise bad_args(
             "`--keys-only` and `--print-value-only` cannot be set at the same time, choose one"
         )
-    found.update(
+    arguments.update(
         revision=options["rev"],
         limit=options["limit"],
         serializable=options["consistency"] == "s",
@@ -150,7 +165,7 @@ def get_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
         max_mod_revision=options["max_mod_rev"],
         **_sorting(options["order"], options["sort_by"]),
     )
-    return key, found
+    return key, arguments
 
 
 def _sorting(order: str, sort_by: str) -> dict[str, Any]:
@@ -190,19 +205,21 @@ def _sorting(order: str, sort_by: str) -> dict[str, Any]:
 @click.pass_obj
 def delete(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     """Delete a key or a range of keys, and print the number deleted."""
-    key, arguments = delete_span(args, options)
+    key, arguments = delete_arguments(args, options)
     session.printer.show("del", session.call(client.operations.delete(key, **arguments)))
 
 
-def delete_span(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
+def delete_arguments(
+    args: tuple[str, ...], options: dict[str, Any]
+) -> tuple[bytes, dict[str, Any]]:
     """Returns the key and the keyword arguments for a delete request."""
-    key, found = _span(args, "del", options)
+    key, arguments = _key_range(args, "del", options)
     if options["is_range"] and len(args) != 2:
         raise bad_args("`--range` needs two arguments, the first key and the end of the range")
-    return key, {**found, "prev_kv": options["prev_kv"]}
+    return key, {**arguments, "prev_kv": options["prev_kv"]}
 
 
-def _span(
+def _key_range(
     args: tuple[str, ...], command: str, options: dict[str, Any]
 ) -> tuple[bytes, dict[str, Any]]:
     prefix, from_key = options["prefix"], options["from_key"]
@@ -232,6 +249,6 @@ def _span(
 @click.pass_obj
 def compaction(session: Session, /, args: tuple[str, ...], physical: bool) -> None:
     """Discard the key-value history before a revision."""
-    revision = parse_int(only(args, "compaction command needs 1 argument"), "revision")
+    revision = parse_int(single_argument(args, "compaction command needs 1 argument"), "revision")
     session.call(client.operations.compact(revision, physical=physical))
     emit((f"compacted revision {revision}",))

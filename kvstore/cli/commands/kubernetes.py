@@ -14,7 +14,7 @@ from kvstore.cli.exits import CliError
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import ClientCommand, RenamedOption
 from kvstore.cli.services.present import now_ms
-from kvstore.model.names import Invalid, check_label
+from kvstore.model.names import ValidationError, check_label
 
 if TYPE_CHECKING:
     from kvstore.agent.kubernetes.agent import Settings
@@ -76,50 +76,50 @@ def kubernetes(session: Session, /, **options: Any) -> None:
     two agents: one is active and the other is on standby.
     """
     with importing_grpc():
-        from kvstore.agent.kubernetes.access import pick
+        from kvstore.agent.kubernetes.access import load_access
         from kvstore.agent.kubernetes.agent import KubernetesAgent
         from kvstore.agent.kubernetes.api import Api
 
     try:
         settings = _settings(**options)
-        access = pick(options["kubeconfig"], options["context"])
+        access = load_access(options["kubeconfig"], options["context"])
     except (ValueError, OSError) as error:
         raise CliError(str(error), AgentExit.USAGE) from None
 
-    async def live(client: AsyncClient) -> int:
+    async def main(client: AsyncClient) -> int:
         api = Api(access)
         try:
             return await KubernetesAgent(client, api, settings, now_ms).run()
         finally:
             await api.close()
 
-    sys.exit(run_agent(session, {}, options["log_level"], live))
+    sys.exit(run_agent(session, {}, options["log_level"], main))
 
 
 def _settings(**options: Any) -> Settings:
-    """Validates the flags and returns the agent's settings. Raises Invalid."""
+    """Validates the flags and returns the agent's settings. Raises ValidationError."""
     from kvstore.agent.kubernetes.agent import Settings
 
-    register = _listed(options["register"])
-    publish = _listed(options["publish"])
+    register = _split_lists(options["register"])
+    publish = _split_lists(options["publish"])
     if not register and not publish:
-        raise Invalid(
+        raise ValidationError(
             "nothing to synchronize; set --register=NAMESPACE, --publish=NAMESPACE, or both"
         )
     if options["only_labeled"] and not register:
-        raise Invalid("--only-labeled requires --register")
+        raise ValidationError("--only-labeled requires --register")
     for each in register - {"*"}:
         check_label(each, "namespace")
     for each in publish:
-        for part, what in zip(each.split("/", 1), ("namespace", "service"), strict=False):
-            check_label(part, what)
+        for part, kind in zip(each.split("/", 1), ("namespace", "service"), strict=False):
+            check_label(part, kind)
     return Settings(
         cluster=check_label(options["cluster"], "cluster"),
         register=frozenset("" if each == "*" else each for each in register),
-        only_labelled=options["only_labeled"],
+        only_labeled=options["only_labeled"],
         publish=publish,
     )
 
 
-def _listed(values: tuple[str, ...]) -> frozenset[str]:
+def _split_lists(values: tuple[str, ...]) -> frozenset[str]:
     return frozenset(part.strip() for each in values for part in each.split(",") if part.strip())

@@ -8,7 +8,7 @@ import time
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, naming, only, parse_int, parse_lease
+from kvstore.cli.context import Session, parse_int, parse_lease, single_argument, wrap_etcd_errors
 from kvstore.cli.exits import BAD_CONNECTION, CliError
 from kvstore.cli.options import TextGroup
 from kvstore.errors import LEASE_NOT_FOUND
@@ -35,10 +35,10 @@ def lease() -> None:
 @click.pass_obj
 def grant(session: Session, /, args: tuple[str, ...]) -> None:
     """Create a lease with a time to live of TTL seconds."""
-    ttl = parse_int(only(args, "lease grant command needs TTL argument"), "TTL")
-    with naming("failed to grant lease"):
-        answer = session.call(client.operations.lease_grant(ttl))
-    session.printer.show("grant", answer)
+    ttl = parse_int(single_argument(args, "lease grant command needs TTL argument"), "TTL")
+    with wrap_etcd_errors("failed to grant lease"):
+        response = session.call(client.operations.lease_grant(ttl))
+    session.printer.show("grant", response)
 
 
 @lease.command(examples=("kvstore lease revoke 694d5765fc71500b",))
@@ -46,10 +46,10 @@ def grant(session: Session, /, args: tuple[str, ...]) -> None:
 @click.pass_obj
 def revoke(session: Session, /, args: tuple[str, ...]) -> None:
     """Revoke a lease and delete its keys."""
-    lease_id = parse_lease(only(args, "lease revoke command needs 1 argument"))
-    with naming("failed to revoke lease"):
-        answer = session.call(client.operations.lease_revoke(lease_id))
-    session.printer.show("revoke", answer, **session.in_words(lease_id=lease_id))
+    lease_id = parse_lease(single_argument(args, "lease revoke command needs 1 argument"))
+    with wrap_etcd_errors("failed to revoke lease"):
+        response = session.call(client.operations.lease_revoke(lease_id))
+    session.printer.show("revoke", response, **session.simple_details(lease_id=lease_id))
 
 
 @lease.command(
@@ -63,9 +63,11 @@ def revoke(session: Session, /, args: tuple[str, ...]) -> None:
 @click.pass_obj
 def timetolive(session: Session, /, args: tuple[str, ...], keys: bool) -> None:
     """Show a lease's remaining time to live."""
-    lease_id = parse_lease(only(args, "lease timetolive command needs lease ID as argument"))
-    answer = session.call(client.operations.lease_time_to_live(lease_id, keys=keys))
-    session.printer.show("time_to_live", answer, **session.in_words(keys=keys))
+    lease_id = parse_lease(
+        single_argument(args, "lease timetolive command needs lease ID as argument")
+    )
+    response = session.call(client.operations.lease_time_to_live(lease_id, keys=keys))
+    session.printer.show("time_to_live", response, **session.simple_details(keys=keys))
 
 
 @lease.command("list", examples=("kvstore lease list",))
@@ -87,13 +89,15 @@ def list_(session: Session, /) -> None:
 @click.pass_obj
 def keep_alive(session: Session, /, args: tuple[str, ...], once: bool) -> None:
     """Renew a lease until interrupted, or until it expires or is revoked."""
-    lease_id = parse_lease(only(args, "lease keep-alive command needs lease ID as argument"))
+    lease_id = parse_lease(
+        single_argument(args, "lease keep-alive command needs lease ID as argument")
+    )
     # This command runs indefinitely, so a command timeout of 0 means no limit.
     timeout_s = session.timeout_s or math.inf
     while True:
-        answer = session.call(client.operations.keep_alive_once(lease_id), timeout_s=timeout_s)
-        if answer.TTL > 0:
-            session.printer.show("keep_alive", answer)
+        response = session.call(client.operations.keep_alive_once(lease_id), timeout_s=timeout_s)
+        if response.TTL > 0:
+            session.printer.show("keep_alive", response)
         elif once:
             raise CliError(LEASE_NOT_FOUND.message, BAD_CONNECTION)
         else:
@@ -101,4 +105,4 @@ def keep_alive(session: Session, /, args: tuple[str, ...], once: bool) -> None:
             return
         if once:
             return
-        time.sleep(max(answer.TTL / _RENEWALS_PER_TTL, 0.5))
+        time.sleep(max(response.TTL / _RENEWALS_PER_TTL, 0.5))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, only, parse_member
+from kvstore.cli.context import Session, parse_member, single_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.gotext import quoted
 from kvstore.cli.options import ClientGroup
@@ -47,8 +47,8 @@ def list_(session: Session, /, consistency: str) -> None:
     """List the members of the cluster."""
     if consistency not in ("l", "s"):
         raise bad_args(f'unknown consistency flag "{consistency}"')
-    answer = session.call(client.operations.member_list(linearizable=consistency == "l"))
-    session.printer.show("members", answer)
+    response = session.call(client.operations.member_list(linearizable=consistency == "l"))
+    session.printer.show("members", response)
 
 
 @member.command(
@@ -70,14 +70,14 @@ def add(session: Session, /, args: tuple[str, ...], peer_urls: str, learner: boo
     if len(args) > 1:
         raise bad_args("too many arguments")
     urls = _urls(peer_urls)
-    answer = session.call(client.operations.member_add(urls, is_learner=learner))
-    session.printer.show("member_add", answer)
-    if session.form != "simple":
+    response = session.call(client.operations.member_add(urls, is_learner=learner))
+    session.printer.show("member_add", response)
+    if session.output_format != "simple":
         return
     name = args[0]
     cluster = ",".join(
-        f"{name if each.ID == answer.member.ID else each.name}={url}"
-        for each in answer.members
+        f"{name if each.ID == response.member.ID else each.name}={url}"
+        for each in response.members
         for url in each.peerURLs
     )
     emit(
@@ -140,9 +140,9 @@ def replace(
 
     member_id = _only_id(args)
     urls = _urls(peer_urls) if peer_urls else []
-    session.refuse_forms("table", "fields", "protobuf")
-    found = replace_member(session, member_id, name, urls, learner=learner, running=running)
-    session.printer.show("member_replace", found)
+    session.reject_formats("table", "fields", "protobuf")
+    result = replace_member(session, member_id, name, urls, learner=learner, running=running)
+    session.printer.show("member_replace", result)
 
 
 def _urls(text: str) -> list[str]:
@@ -161,8 +161,8 @@ def _urls(text: str) -> list[str]:
 def remove(session: Session, /, args: tuple[str, ...]) -> None:
     """Permanently remove a member from the cluster."""
     member_id = _only_id(args)
-    answer = session.call(client.operations.member_remove(member_id))
-    session.printer.show("member_remove", answer, **session.in_words(member_id=member_id))
+    response = session.call(client.operations.member_remove(member_id))
+    session.printer.show("member_remove", response, **session.simple_details(member_id=member_id))
 
 
 @member.command(
@@ -174,8 +174,8 @@ def remove(session: Session, /, args: tuple[str, ...]) -> None:
 def update(session: Session, /, args: tuple[str, ...], peer_urls: str) -> None:
     """Update a member's peer URLs."""
     member_id = _only_id(args)
-    answer = session.call(client.operations.member_update(member_id, _urls(peer_urls)))
-    session.printer.show("member_update", answer, **session.in_words(member_id=member_id))
+    response = session.call(client.operations.member_update(member_id, _urls(peer_urls)))
+    session.printer.show("member_update", response, **session.simple_details(member_id=member_id))
 
 
 @member.command(examples=("kvstore member promote 8211f1d0f64f3269",))
@@ -184,9 +184,9 @@ def update(session: Session, /, args: tuple[str, ...], peer_urls: str) -> None:
 def promote(session: Session, /, args: tuple[str, ...]) -> None:
     """Promote a learner that has caught up to a voting member."""
     member_id = _only_id(args)
-    answer = session.call(client.operations.member_promote(member_id))
-    session.printer.show("member_promote", answer, **session.in_words(member_id=member_id))
+    response = session.call(client.operations.member_promote(member_id))
+    session.printer.show("member_promote", response, **session.simple_details(member_id=member_id))
 
 
 def _only_id(args: tuple[str, ...]) -> int:
-    return parse_member(only(args, "member ID is not provided"))
+    return parse_member(single_argument(args, "member ID is not provided"))

@@ -16,15 +16,15 @@ from typing import Any, Final, NamedTuple
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, as_bytes, only
+from kvstore.cli.context import Session, as_bytes, single_argument
 from kvstore.cli.exits import INTERRUPTED, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand
 from kvstore.cli.passwords import split_user
 
 __all__ = ("make_mirror",)
 
-_COUNT_PAUSE_S = 30.0
-_LEASES_KNOWN_MAX: Final = 100_000
+_PROGRESS_INTERVAL_S = 30.0
+_TTL_CACHE_MAX: Final = 100_000
 _RENEWALS: Final = 3
 """Number of renewals per TTL."""
 
@@ -82,27 +82,27 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
 
     Prints the number of keys written every 30 seconds.
     """
-    endpoint = only(args, "make-mirror takes one destination argument")
+    endpoint = single_argument(args, "make-mirror takes one destination argument")
     if options["dest_prefix"] and options["no_dest_prefix"]:
         raise bad_args("`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time")
     if options["max_txn_ops"] < 1:
         raise bad_args("--max-txn-ops must be at least 1")
     prefix = as_bytes(options["prefix"])
-    there = as_bytes(options["dest_prefix"]) or (b"" if options["no_dest_prefix"] else prefix)
+    dest_prefix = as_bytes(options["dest_prefix"]) or (b"" if options["no_dest_prefix"] else prefix)
     with _destination(session, endpoint, options) as destination:
         mirror = _Mirror(
             session,
             destination,
             prefix,
-            there,
+            dest_prefix,
             max_ops=options["max_txn_ops"],
             leased=not options["without_leased_keys"],
         )
-        counter = threading.Thread(target=mirror.tell, daemon=True)
+        counter = threading.Thread(target=mirror.print_progress, daemon=True)
         counter.start()
         try:
             revision = options["rev"] or mirror.copy() + 1
-            mirror.follow(revision)
+            mirror.sync_updates(revision)
         finally:
             mirror.stop.set()
 
@@ -141,7 +141,7 @@ class _Mirror:
         session: Session,
         destination: client.Client,
         prefix: bytes,
-        there: bytes,
+        dest_prefix: bytes,
         *,
         max_ops: int,
         leased: bool,
@@ -150,41 +150,41 @@ class _Mirror:
         self._source = session.client
         self._destination = destination
         self._prefix = prefix
-        self._there = there
+        self._dest_prefix = dest_prefix
         self._max_ops = max_ops
         self._leased = leased
         self._total = 0
         self._leases: dict[int, client.Lease] = {}
         """Destination leases by TTL in seconds."""
-        self._renewal = 0.0
+        self._renew_at = 0.0
         """Monotonic time of the next renewal."""
-        self._lacking = False
+        self._needs_recopy = False
         """Whether a destination lease expired early, so that its keys must be copied again."""
         self._ttls_s: dict[int, int] = {}
         """TTLs of source leases by lease ID."""
         self.stop = threading.Event()
 
-    def tell(self) -> None:
+    def print_progress(self) -> None:
         """Prints the number of writes periodically until `stop` is set."""
-        while not self.stop.wait(_COUNT_PAUSE_S):
+        while not self.stop.wait(_PROGRESS_INTERVAL_S):
             click.echo(str(self._total))
 
-    def copy(self, *, leased_alone: bool = False) -> int:
+    def copy(self, *, leased_only: bool = False) -> int:
         """Copies all keys at a single revision and returns that revision."""
         start, end = self._prefix or b"\0", client.prefix_end(self._prefix)
         revision = 0
         while True:
-            found = self._source.range(
+            page = self._source.range(
                 start, range_end=end, revision=revision, limit=client.limits.SCAN_PAGE
             )
-            revision = revision or found.header.revision
-            chosen = (kv for kv in found.kvs if (self._leased if kv.lease else not leased_alone))
-            self._send([self._put(kv) for kv in chosen])
-            if not found.more:
+            revision = revision or page.header.revision
+            selected = (kv for kv in page.kvs if (self._leased if kv.lease else not leased_only))
+            self._send([self._put(kv) for kv in selected])
+            if not page.more:
                 return revision
-            start = found.kvs[-1].key + b"\0"
+            start = page.kvs[-1].key + b"\0"
 
-    def follow(self, revision: int) -> None:
+    def sync_updates(self, revision: int) -> None:
         """Mirrors changes starting at `revision`. Runs until an error occurs."""
         try:
             with self._source.watch(
@@ -195,9 +195,9 @@ class _Mirror:
                     if response is not None:
                         self._send_events(response.events)
                     self._renew()
-        except client.WatchCompacted as end:
+        except client.WatchCompacted as error:
             raise CliError(
-                f"the mirror fell behind and revisions before {end.compact_revision} were "
+                f"the mirror fell behind and revisions before {error.compact_revision} were "
                 "compacted; restart it",
                 INTERRUPTED,
             ) from None
@@ -228,7 +228,7 @@ class _Mirror:
         return _Change(self._renamed(kv.key), kv.value, kv.lease)
 
     def _renamed(self, key: bytes) -> bytes:
-        return self._there + key.removeprefix(self._prefix)
+        return self._dest_prefix + key.removeprefix(self._prefix)
 
     def _send(self, changes: Sequence[_Change]) -> None:
         for first in range(0, len(changes), self._max_ops):
@@ -237,7 +237,7 @@ class _Mirror:
             while True:
                 try:
                     if lost:
-                        self._find_lost()
+                        self._refresh_leases()
                     operations = [each for change in part for each in self._operations(change)]
                     if operations:
                         self._destination.txn().then(*operations).commit()
@@ -268,7 +268,7 @@ class _Mirror:
             times = self._source.lease_time_to_live(lease_id)
             if times.ttl_s < 0:
                 return 0
-            if len(self._ttls_s) >= _LEASES_KNOWN_MAX:
+            if len(self._ttls_s) >= _TTL_CACHE_MAX:
                 self._ttls_s.clear()
             self._ttls_s[lease_id] = times.granted_ttl_s
         return self._ttls_s[lease_id]
@@ -276,32 +276,32 @@ class _Mirror:
     def _lease(self, ttl_s: int) -> int:
         if ttl_s not in self._leases:
             self._leases[ttl_s] = self._destination.lease(ttl_s, keep_alive=False)
-            self._renewal = min(self._renewal, time.monotonic() + ttl_s / _RENEWALS)
+            self._renew_at = min(self._renew_at, time.monotonic() + ttl_s / _RENEWALS)
         return self._leases[ttl_s].id
 
     def _until_renewal_s(self) -> float | None:
-        idle = not self._leases and not self._lacking
-        return None if idle else max(self._renewal - time.monotonic(), 0.0)
+        idle = not self._leases and not self._needs_recopy
+        return None if idle else max(self._renew_at - time.monotonic(), 0.0)
 
     def _renew(self) -> None:
         """Renews the destination leases if they are due and the source responds. Copies keys again
         if their destination lease expired."""
         if self._until_renewal_s() != 0.0:
             return
-        self._renewal = time.monotonic() + min(self._leases, default=1) / _RENEWALS
+        self._renew_at = time.monotonic() + min(self._leases, default=1) / _RENEWALS
         # Failures are retried at the next renewal.
         with contextlib.suppress(client.UnavailableError, client.DeadlineError):
             self._source.get(self._prefix or b"\0")
-            self._find_lost()
-            if self._lacking:
-                self.copy(leased_alone=True)
-                self._lacking = False
+            self._refresh_leases()
+            if self._needs_recopy:
+                self.copy(leased_only=True)
+                self._needs_recopy = False
 
-    def _find_lost(self) -> None:
+    def _refresh_leases(self) -> None:
         """Renews all destination leases and drops those that have expired."""
         for ttl_s, lease in list(self._leases.items()):
             try:
                 lease.refresh()
             except client.LeaseNotFoundError:
                 del self._leases[ttl_s]
-                self._lacking = True
+                self._needs_recopy = True

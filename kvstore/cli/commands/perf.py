@@ -35,7 +35,7 @@ _LOADS = {
 _ALIASES = {"small": "s", "medium": "m", "large": "l", "xlarge": "xl", "xLarge": "xl"}
 _KEY_BYTES = 256
 _VALUE_BYTES = 1024
-_RATE_PART = 0.9
+_MIN_RATE_FRACTION = 0.9
 _SLOWEST_S = 0.5
 _STDDEV_S = 0.1
 
@@ -73,20 +73,20 @@ def perf(
     The four workloads send 150, 1000, 8000 and 15000 writes of 1 KiB per second from 50, 200, 500
     and 1000 clients. Run the larger ones from a dedicated host.
     """
-    chosen = _LOADS.get(_ALIASES.get(load, load))
-    if chosen is None:
+    workload = _LOADS.get(_ALIASES.get(load, load))
+    if workload is None:
         raise CliError(f"unknown load option {load}: use {', '.join(_LOADS)}", BAD_FEATURE)
-    where = as_bytes(prefix)
-    if session.call(client.operations.range(where, prefix=True, limit=1)).kvs:
+    key_prefix = as_bytes(prefix)
+    if session.call(client.operations.range(key_prefix, prefix=True, limit=1)).kvs:
         raise CliError(
             f'prefix "{prefix}" has keys. Delete with `kvstore del --prefix {prefix}` first.',
             INVALID_INPUT,
         )
-    run = _Run(session, where, chosen, duration)
+    run = _Run(session, key_prefix, workload, duration)
     try:
-        run.go()
+        run.execute()
     finally:
-        last = session.call(client.operations.delete(where, prefix=True), timeout_s=60.0)
+        last = session.call(client.operations.delete(key_prefix, prefix=True), timeout_s=60.0)
     if auto_compact:
         session.call(client.operations.compact(last.header.revision, physical=True), timeout_s=60.0)
         click.echo(f"Compacted with revision {last.header.revision}")
@@ -94,7 +94,7 @@ def perf(
         for endpoint in session.endpoints:
             session.call(client.operations.defragment(endpoint=endpoint), timeout_s=60.0)
             click.echo(f'Defragmented "{endpoint}"')
-    if not run.judge():
+    if not run.report():
         raise SystemExit(ERROR)
 
 
@@ -106,37 +106,37 @@ class _Run:
         self._prefix = prefix
         self._load = load
         self._duration_s = duration_s
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
         self._next = 0
         self._stop = threading.Event()
-        self._delays: list[float] = []
+        self._latencies: list[float] = []
         self._errors: dict[str, int] = {}
-        self._began = self._ended = 0.0
+        self._started_at = self._finished_at = 0.0
 
-    def go(self) -> None:
+    def execute(self) -> None:
         """Runs the writers for the full duration while showing a progress bar."""
         self._session.client  # noqa: B018 - made here, before threads would each make one
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         threads = [
             threading.Thread(target=self._write, daemon=True) for _ in range(self._load.clients)
         ]
         for thread in threads:
             thread.start()
         try:
-            with progress_bar("Writing") as move:
-                while (passed := time.monotonic() - self._began) < self._duration_s:
-                    move(passed, self._duration_s)
-                    self._stop.wait(min(0.2, self._duration_s - passed))
+            with progress_bar("Writing") as update:
+                while (elapsed := time.monotonic() - self._started_at) < self._duration_s:
+                    update(elapsed, self._duration_s)
+                    self._stop.wait(min(0.2, self._duration_s - elapsed))
         finally:
             self._stop.set()
             for thread in threads:
                 thread.join()
-        self._ended = time.monotonic()
+        self._finished_at = time.monotonic()
 
-    def _take(self) -> float:
+    def _next_due(self) -> float:
         """Reserves the next write and returns the time at which it is due."""
-        with self._turn:
-            due = self._began + self._next / self._load.writes_per_s
+        with self._lock:
+            due = self._started_at + self._next / self._load.writes_per_s
             # Skip writes missed during a stall, because catching up would cause a burst.
             late = time.monotonic() - due
             self._next += 1 + max(int(late * self._load.writes_per_s) - self._load.clients, 0)
@@ -144,7 +144,7 @@ class _Run:
 
     def _write(self) -> None:
         value = os.urandom(_VALUE_BYTES)
-        while not self._stop.wait(max(self._take() - time.monotonic(), 0.0)):
+        while not self._stop.wait(max(self._next_due() - time.monotonic(), 0.0)):
             key = self._prefix + os.urandom(_KEY_BYTES)
             start = time.monotonic()
             try:
@@ -152,25 +152,25 @@ class _Run:
             except EtcdError as error:
                 self._errors[error.message] = self._errors.get(error.message, 0) + 1
             else:
-                self._delays.append(time.monotonic() - start)
+                self._latencies.append(time.monotonic() - start)
 
-    def judge(self) -> bool:
+    def report(self) -> bool:
         """Prints the results and returns whether all checks passed."""
         for error, count in self._errors.items():
             click.echo(f"FAIL: {error} -> {count}")
-        elapsed = max(self._ended - self._began, 1e-9)
-        rate = int(len(self._delays) / elapsed) + 1
-        slowest = max(self._delays, default=math.inf)
-        spread = statistics.pstdev(self._delays) if self._delays else math.inf
+        elapsed = max(self._finished_at - self._started_at, 1e-9)
+        rate = int(len(self._latencies) / elapsed) + 1
+        slowest = max(self._latencies, default=math.inf)
+        stddev = statistics.pstdev(self._latencies) if self._latencies else math.inf
         verdicts = (
-            (rate >= self._load.writes_per_s * _RATE_PART,
+            (rate >= self._load.writes_per_s * _MIN_RATE_FRACTION,
              f"Throughput is {rate} writes/s", f"FAIL: Throughput too low: {rate} writes/s"),
             (slowest <= _SLOWEST_S,
              f"Slowest request took {slowest:f}s", f"Slowest request took too long: {slowest:f}s"),
-            (spread <= _STDDEV_S, f"Stddev is {spread:f}s", f"Stddev too high: {spread:f}s"),
+            (stddev <= _STDDEV_S, f"Stddev is {stddev:f}s", f"Stddev too high: {stddev:f}s"),
         )  # fmt: skip
-        for passes, praise, complaint in verdicts:
-            click.echo(f"PASS: {praise}" if passes else complaint)
-        good = not self._errors and all(passes for passes, _, _ in verdicts)
-        click.echo("PASS" if good else "FAIL")
-        return good
+        for passes, pass_message, fail_message in verdicts:
+            click.echo(f"PASS: {pass_message}" if passes else fail_message)
+        passed = not self._errors and all(passes for passes, _, _ in verdicts)
+        click.echo("PASS" if passed else "FAIL")
+        return passed

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, as_bytes, only
+from kvstore.cli.context import Session, as_bytes, single_argument
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import TextGroup
 
@@ -41,7 +41,7 @@ def role() -> None:
 
 
 def _name(args: tuple[str, ...], command: str) -> str:
-    return only(args, f"role {command} command requires role name as its argument")
+    return single_argument(args, f"role {command} command requires role name as its argument")
 
 
 @role.command(examples=("kvstore role add payment",))
@@ -69,7 +69,7 @@ def get(session: Session, /, args: tuple[str, ...]) -> None:
     """Show a role's permissions."""
     name = _name(args, "get")
     session.printer.show(
-        "role", session.call(client.users.role_get(name)), **session.in_words(name=name)
+        "role", session.call(client.users.role_get(name)), **session.simple_details(name=name)
     )
 
 
@@ -138,9 +138,11 @@ def revoke_permission(
     call = client.users.role_revoke_permission(
         name, as_bytes(keys[0]), **_range(keys, prefix, from_key)
     )
-    answer = session.call(call)
-    details = session.in_words(name=name, key=as_bytes(keys[0]), range_end=call.request.range_end)
-    session.printer.show("revoked_permission", answer, **details)
+    response = session.call(call)
+    details = session.simple_details(
+        name=name, key=as_bytes(keys[0]), range_end=call.request.range_end
+    )
+    session.printer.show("revoked_permission", response, **details)
 
 
 def _range(keys: list[str], prefix: bool, from_key: bool) -> dict[str, Any]:

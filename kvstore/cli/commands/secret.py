@@ -63,13 +63,13 @@ def get(session: Session, /, name: str) -> None:
 @click.pass_obj
 def list_(session: Session, /) -> None:
     """List secrets and the ID of the key that encrypts each."""
-    answer = session.call(client.secrets.secrets())
-    if session.form == "json":
+    response = session.call(client.secrets.secrets())
+    if session.output_format == "json":
         from kvstore.cli.services.present import show_json
 
-        show_json([{"name": each.name, "key": each.key} for each in answer.secrets])
+        show_json([{"name": each.name, "key": each.key} for each in response.secrets])
         return
-    emit(f"{each.name}\t{each.key or 'not encrypted'}" for each in answer.secrets)
+    emit(f"{each.name}\t{each.key or 'not encrypted'}" for each in response.secrets)
 
 
 @secret.command(examples=("kvstore secret delete db-password",))
@@ -84,5 +84,5 @@ def delete(session: Session, /, name: str) -> None:
 @click.pass_obj
 def reencrypt(session: Session, /) -> None:
     """Re-encrypt all secrets with the newest key, so that older keys can be retired."""
-    answer = session.call(client.secrets.reseal())
-    emit((f"{answer.resealed} re-encrypted; all secrets now use key {answer.newest_key}",))
+    response = session.call(client.secrets.reseal())
+    emit((f"{response.resealed} re-encrypted; all secrets now use key {response.newest_key}",))

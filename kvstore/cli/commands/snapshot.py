@@ -12,8 +12,8 @@ from typing import Any, BinaryIO
 
 import click
 
-from kvstore.base.visible import visible
-from kvstore.cli.context import Session, only
+from kvstore.base.visible import escape_unprintable
+from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import ERROR, IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
 from kvstore.cli.signals import termination_interrupts
@@ -48,25 +48,27 @@ def save(session: Session, /, args: tuple[str, ...]) -> None:
     """
     from kvstore.cli.progress import progress_bar
 
-    file = only(args, "snapshot save expects one argument")
+    file = single_argument(args, "snapshot save expects one argument")
     if len(session.endpoints) != 1:
-        named = " ".join(session.endpoints)
-        raise bad_args(f"snapshot must be requested to one selected node, not multiple [{named}]")
+        endpoints = " ".join(session.endpoints)
+        raise bad_args(
+            f"snapshot must be requested to one selected node, not multiple [{endpoints}]"
+        )
     to_stdout = file == "-" or _is_stdout(file)
     target = _stdout() if to_stdout else _target(file)
-    with progress_bar("Saving", sizes=True) as move:
+    with progress_bar("Saving", sizes=True) as update:
         saved = session.client.snapshot(
             target,
             endpoint=session.endpoints[0],
-            progress=lambda received, remaining: move(received, received + remaining),
+            progress=lambda received, remaining: update(received, received + remaining),
         )
     if to_stdout:
         sys.stdout.buffer.flush()
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             os.fsync(sys.stdout.fileno())
     _warn([saved.warning] if saved.warning else [])
-    where = "to standard output" if file == "-" else f"at {file}"
-    click.echo(f"Snapshot saved {where}", err=to_stdout)
+    destination = "to standard output" if file == "-" else f"at {file}"
+    click.echo(f"Snapshot saved {destination}", err=to_stdout)
 
 
 def _is_stdout(name: str) -> bool:
@@ -110,7 +112,7 @@ def _target(name: str) -> Path:
 
 def _warn(warnings: Iterable[str]) -> None:
     for warning in warnings:
-        click.echo(f"Warning: {visible(warning)}", err=True)
+        click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
 
 
 @snapshot.command(cls=CleanUpCommand, examples=("kvstore snapshot status backup.db -w table",))
@@ -124,14 +126,14 @@ def status(session: Session, /, args: tuple[str, ...]) -> None:
     # Server modules are imported lazily because most commands do not need them.
     from kvstore.server.backups import RestoreError, snapshot_status
 
-    file = only(args, "snapshot status requires exactly one argument")
+    file = single_argument(args, "snapshot status requires exactly one argument")
     try:
         with termination_interrupts(), _source(file) as source:
-            found = snapshot_status(source)
+            info = snapshot_status(source)
     except RestoreError as error:
         raise CliError(str(error), ERROR) from None
-    session.printer.show("snapshot_status", found)
-    _warn(found.warnings)
+    session.printer.show("snapshot_status", info)
+    _warn(info.warnings)
 
 
 @snapshot.command(
@@ -214,7 +216,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     from kvstore.server.backups import RestoreError
     from kvstore.server.backups import restore as make
 
-    file = only(args, "snapshot restore requires exactly one argument")
+    file = single_argument(args, "snapshot restore requires exactly one argument")
     if bool(options["bump_revision"]) != options["mark_compacted"]:
         raise bad_args("--bump-revision and --mark-compacted must be set together")
     name = options["name"]
@@ -228,7 +230,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
     try:
         with termination_interrupts(), _source(file) as source:
-            made = make(
+            result = make(
                 source,
                 name=name,
                 data_dir=data_dir,
@@ -242,10 +244,10 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
             )
     except RestoreError as error:
         raise CliError(str(error)) from None
-    _warn(made.warnings)
+    _warn(result.warnings)
     click.echo(
-        f"Restored revision {made.revision} to {made.data_dir}"
-        f" as member {made.member_id:x} of the new cluster {made.cluster_id:x}"
+        f"Restored revision {result.revision} to {result.data_dir}"
+        f" as member {result.member_id:x} of the new cluster {result.cluster_id:x}"
     )
     if options["bump_revision"]:
         click.echo(

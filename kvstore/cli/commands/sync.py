@@ -44,21 +44,21 @@ def lock(session: Session, /, args: tuple[str, ...], ttl: int) -> None:
     """
     if not args:
         raise bad_args("lock takes a lock name argument and an optional command to execute")
-    session.refuse_forms("table")
+    session.reject_formats("table")
     name, *command = args
     code = 0
     with termination_interrupts():
         held = session.client.lock(as_bytes(name), ttl=ttl).acquire()
         try:
-            answer = _own_key(session, held.key, "lock lost on init")
+            response = _own_key(session, held.key, "lock lost on init")
             if command:
-                environment = _environment(held.key, answer.header.revision, held.token)
-                ended = run_while_held(command, environment, held.lease)
-                if ended is None:
+                environment = _environment(held.key, response.header.revision, held.token)
+                exit_code = run_while_held(command, environment, held.lease)
+                if exit_code is None:
                     raise CliError(f"lost the lock {name}; {command[0]} was terminated")
-                code = ended
+                code = exit_code
             else:
-                session.printer.show("get", answer)
+                session.printer.show("get", response)
                 held.lease.wait_lost()
                 raise CliError("session expired")
         except KeyboardInterrupt:
@@ -70,11 +70,11 @@ def lock(session: Session, /, args: tuple[str, ...], ttl: int) -> None:
         raise CliError(f"exit status {code}", code)
 
 
-def _own_key(session: Session, key: bytes, complaint: str) -> Any:
-    answer = session.call(client.operations.range(key))
-    if not answer.kvs:
-        raise CliError(complaint)
-    return answer
+def _own_key(session: Session, key: bytes, error_message: str) -> Any:
+    response = session.call(client.operations.range(key))
+    if not response.kvs:
+        raise CliError(error_message)
+    return response
 
 
 def _environment(key: bytes, revision: int, token: int) -> dict[bytes, bytes]:
@@ -106,7 +106,7 @@ def elect(session: Session, /, args: tuple[str, ...], listen: bool, ttl: int) ->
     """Campaign with PROPOSAL and lead until interrupted, or observe an election."""
     if not 1 <= len(args) <= 2:
         raise bad_args("elect takes one election name argument and an optional proposal argument")
-    session.refuse_forms("table")
+    session.reject_formats("table")
     name = as_bytes(args[0])
     with termination_interrupts():
         if listen:

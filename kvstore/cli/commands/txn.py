@@ -64,18 +64,18 @@ def txn(session: Session, /, args: tuple[str, ...], interactive: bool) -> None:
     if args:
         raise bad_args("txn command does not accept argument")
     request, lines = client.Txn(), text_input()
-    _ask("compares:", interactive)
+    _prompt("compares:", interactive)
     request.when(*map(parse_compare, _section(lines)))
-    _ask("success requests (get, put, del):", interactive)
+    _prompt("success requests (get, put, del):", interactive)
     request.then(*map(parse_operation, _section(lines)))
-    _ask("failure requests (get, put, del):", interactive)
+    _prompt("failure requests (get, put, del):", interactive)
     request.otherwise(*map(parse_operation, _section(lines)))
     session.printer.show("txn", session.call(request.build()))
 
 
-def _ask(question: str, interactive: bool) -> None:
+def _prompt(prompt: str, interactive: bool) -> None:
     if interactive:
-        click.echo(question)
+        click.echo(prompt)
 
 
 def _section(lines: TextIO) -> Iterator[str]:
@@ -107,7 +107,7 @@ _ESCAPE = re.compile(
 _SIMPLE = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11}
 
 
-def _wrong(message: str) -> CliError:
+def _invalid_input(message: str) -> CliError:
     return CliError(message, INVALID_INPUT)
 
 
@@ -115,39 +115,39 @@ def unquoted(text: str) -> bytes:
     """Decodes a Go string literal. Raises CliError for an invalid escape sequence."""
     if text.startswith("`"):
         return text[1:-1].encode("utf-8", "surrogateescape")
-    body, found, place = text[1:-1], bytearray(), 0
-    while place < len(body):
-        if body[place] != "\\":
-            found += body[place].encode("utf-8", "surrogateescape")
-            place += 1
+    body, result, position = text[1:-1], bytearray(), 0
+    while position < len(body):
+        if body[position] != "\\":
+            result += body[position].encode("utf-8", "surrogateescape")
+            position += 1
             continue
-        match = _ESCAPE.match(body, place)
+        match = _ESCAPE.match(body, position)
         if match is None:
-            raise _wrong(f"{text}: invalid escape sequence {body[place : place + 2]}")
-        found += _escaped(match, text)
-        place = match.end()
-    return bytes(found)
+            raise _invalid_input(f"{text}: invalid escape sequence {body[position : position + 2]}")
+        result += _escaped(match, text)
+        position = match.end()
+    return bytes(result)
 
 
 def _escaped(match: re.Match[str], text: str) -> bytes:
-    hexadecimal, octal, short, long, sign = match.groups()
-    if sign:
-        return bytes((_SIMPLE.get(sign, ord(sign)),))
+    hexadecimal, octal, short, long, char = match.groups()
+    if char:
+        return bytes((_SIMPLE.get(char, ord(char)),))
     number = int(octal, 8) if octal else int(hexadecimal or short or long, 16)
     try:
         return bytes((number,)) if hexadecimal or octal else chr(number).encode()
     except ValueError:
-        raise _wrong(f"{text}: {match[0]} is out of range") from None
+        raise _invalid_input(f"{text}: {match[0]} is out of range") from None
 
 
 def parse_compare(line: str) -> Compare:
     """Parses a comparison. Raises CliError if it is malformed."""
     match = _COMPARE.fullmatch(line)
     if match is None:
-        raise _wrong(f'malformed comparison: {line}; expected a form like mod("key") > "0"')
+        raise _invalid_input(f'malformed comparison: {line}; expected a form like mod("key") > "0"')
     subject = _TARGETS.get(match["target"])
     if subject is None:
-        raise _wrong(
+        raise _invalid_input(
             f"malformed comparison: {line} (unknown target {match['target']}; use {_NAMES})"
         )
     operand: Any = unquoted(match["value"])
@@ -155,11 +155,11 @@ def parse_compare(line: str) -> Compare:
         try:
             operand = int(operand)
         except ValueError:
-            raise _wrong(
+            raise _invalid_input(
                 f"malformed comparison: {line} ({match['value']} is not a number)"
             ) from None
         if not -(2**63) <= operand < 2**63:
-            raise _wrong(f"malformed comparison: {line} (the number exceeds 64 bits)")
+            raise _invalid_input(f"malformed comparison: {line} (the number exceeds 64 bits)")
     left = subject(unquoted(match["key"]))
     tests: dict[str, Callable[[], Compare]] = {
         "=": lambda: left == operand,
@@ -168,7 +168,9 @@ def parse_compare(line: str) -> Compare:
         "<": lambda: left < operand,
     }
     if match["sign"] not in tests:
-        raise _wrong(f"malformed comparison: {line} (operator {match['sign']}; use =, !=, < or >)")
+        raise _invalid_input(
+            f"malformed comparison: {line} (operator {match['sign']}; use =, !=, < or >)"
+        )
     return tests[match["sign"]]()
 
 
@@ -191,25 +193,25 @@ def parse_operation(line: str) -> Op:
 
     words = split_words(line)
     if not words or words[0] not in ("get", "put", "del"):
-        raise _wrong(f"invalid txn request: {line}; expected get, put or del")
+        raise _invalid_input(f"invalid txn request: {line}; expected get, put or del")
     try:
         if words[0] == "get":
             key, options = keys.get_arguments(*_parsed(keys.get, words[1:]))
             return Get(key, **options)
         if words[0] == "del":
-            key, options = keys.delete_span(*_parsed(keys.delete, words[1:]))
+            key, options = keys.delete_arguments(*_parsed(keys.delete, words[1:]))
             return Delete(key, **options)
         key, options = keys.put_arguments(*_parsed(keys.put, words[1:]))
         if "value" not in options and not options["ignore_value"]:
-            raise _wrong("put needs a value")
+            raise _invalid_input("put needs a value")
         return Put(key, **options)
     except click.UsageError as error:
-        raise _wrong(f"invalid txn request: {line} ({error.format_message()})") from None
+        raise _invalid_input(f"invalid txn request: {line} ({error.format_message()})") from None
     except CliError as error:
-        raise _wrong(f"invalid txn request: {line} ({error.message})") from None
+        raise _invalid_input(f"invalid txn request: {line} ({error.message})") from None
     except ValueError as error:
         # protobuf raises this for a number that overflows its field.
-        raise _wrong(f"invalid txn request: {line} ({error})") from None
+        raise _invalid_input(f"invalid txn request: {line} ({error})") from None
 
 
 def _parsed(command: click.Command, words: Iterable[str]) -> tuple[tuple[str, ...], dict[str, Any]]:

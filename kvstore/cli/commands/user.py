@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, only, text_input
+from kvstore.cli.context import Session, single_argument, text_input
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ClientCommand, TextGroup
-from kvstore.cli.passwords import ask_new, wipe
+from kvstore.cli.passwords import prompt_new_password, wipe
 from kvstore.cli.printers import emit
 
 __all__ = (
@@ -42,13 +42,13 @@ def user() -> None:
 
 
 def _name(args: tuple[str, ...], command: str) -> str:
-    return only(args, f"user {command} command requires user name as its argument")
+    return single_argument(args, f"user {command} command requires user name as its argument")
 
 
 def _new_password(name: str, interactive: bool) -> str:
     """Prompts for a new password, or reads the first word of standard input."""
     if interactive:
-        return ask_new(name)
+        return prompt_new_password(name)
     words = text_input().readline().split(maxsplit=1)
     if not words:
         raise bad_args("empty password")
@@ -99,8 +99,8 @@ def add(
             password = _new_password(name, interactive)
         elif not password:
             raise bad_args("empty password")
-    answer = session.call(client.users.user_add(name, password))
-    session.show_done(answer, f"User {name} created")
+    response = session.call(client.users.user_add(name, password))
+    session.show_done(response, f"User {name} created")
 
 
 @user.command(examples=("kvstore user delete al",))
@@ -119,15 +119,15 @@ def delete(session: Session, /, args: tuple[str, ...]) -> None:
 def get(session: Session, /, args: tuple[str, ...], detail: bool) -> None:
     """Show a user's roles."""
     name = _name(args, "get")
-    answer = session.call(client.users.user_get(name))
+    response = session.call(client.users.user_get(name))
     if not detail:
-        session.printer.show("user", answer, **session.in_words(name=name))
+        session.printer.show("user", response, **session.simple_details(name=name))
         return
     emit((f"User: {name}",))
-    for role in answer.roles:
-        found = session.call(client.users.role_get(role))
+    for role in response.roles:
+        role_response = session.call(client.users.role_get(role))
         emit(("",))
-        session.printer.show("role", found, **session.in_words(name=role))
+        session.printer.show("role", role_response, **session.simple_details(name=role))
 
 
 @user.command("list", examples=("kvstore user list",))
@@ -158,8 +158,8 @@ def grant_role(session: Session, /, args: tuple[str, ...]) -> None:
     if len(args) != 2:
         raise bad_args("user grant command requires user name and role name as its argument")
     name, role = args
-    answer = session.call(client.users.user_grant_role(name, role))
-    session.show_done(answer, f"Role {role} is granted to user {name}")
+    response = session.call(client.users.user_grant_role(name, role))
+    session.show_done(response, f"Role {role} is granted to user {name}")
 
 
 @user.command("revoke-role", examples=("kvstore user revoke-role al payment",))
@@ -170,8 +170,8 @@ def revoke_role(session: Session, /, args: tuple[str, ...]) -> None:
     if len(args) != 2:
         raise bad_args("user revoke-role requires user name and role name as its argument")
     name, role = args
-    answer = session.call(client.users.user_revoke_role(name, role))
-    session.show_done(answer, f"Role {role} is revoked from user {name}")
+    response = session.call(client.users.user_revoke_role(name, role))
+    session.show_done(response, f"Role {role} is revoked from user {name}")
 
 
 @user.group(
@@ -198,7 +198,7 @@ def create(session: Session, /, args: tuple[str, ...]) -> None:
     if not 1 <= len(args) <= 2:
         raise bad_args("user token create requires a token name and an optional user name")
     session.printer.show("token", session.call(client.users.token_create(*args)))
-    if session.form == "simple" and session.on_terminal:
+    if session.output_format == "simple" and session.on_terminal:
         click.echo(
             "Save this token; it will not be shown again. Pass it in KVSTORE_TOKEN. To revoke it: "
             f"kvstore user token revoke {args[0]}",
@@ -218,5 +218,5 @@ def tokens(session: Session, /) -> None:
 @click.pass_obj
 def revoke(session: Session, /, args: tuple[str, ...]) -> None:
     """Revoke a token immediately."""
-    name = only(args, "user token revoke requires a token name")
+    name = single_argument(args, "user token revoke requires a token name")
     session.show_done(session.call(client.users.token_revoke(name)), f"Token {name} revoked")

@@ -14,7 +14,7 @@ import click
 
 from kvstore import client
 from kvstore.cli.context import Session, as_bytes, text_input
-from kvstore.cli.exits import INTERRUPTED, INVALID_INPUT, CliError, bad_args, complain
+from kvstore.cli.exits import INTERRUPTED, INVALID_INPUT, CliError, bad_args, print_error
 from kvstore.cli.gotext import quoted
 from kvstore.cli.options import TextCommand
 from kvstore.errors import EtcdError
@@ -25,7 +25,7 @@ _SEPARATOR = "kvstore.cli.watch.command"
 _ARGUMENTS = "bad number of arguments"
 
 
-class _Wanted(NamedTuple):
+class _WatchSpec(NamedTuple):
     """A watch requested by the user."""
 
     key: bytes
@@ -40,9 +40,9 @@ class _WatchCommand(TextCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if "--" in args:
-            place = args.index("--")
-            ctx.meta[_SEPARATOR] = args[place + 1 :]
-            args = args[:place]
+            position = args.index("--")
+            ctx.meta[_SEPARATOR] = args[position + 1 :]
+            args = args[:position]
         return super().parse_args(ctx, args)
 
 
@@ -100,29 +100,29 @@ def watch(
     if interactive:
         _read_watches(session, command)
         return
-    wanted = _wanted(args, options, command, os.environ)
-    _Show(session).run(wanted)
+    spec = _make_spec(args, options, command, os.environ)
+    _WatchPrinter(session).run(spec)
 
 
 watch.params = [*_OPTIONS, *watch.params]
 
 
-def _wanted(
+def _make_spec(
     args: tuple[str, ...],
     options: Mapping[str, Any],
     command: list[str],
     environment: Mapping[str, str],
-) -> _Wanted:
+) -> _WatchSpec:
     if not args:
-        typed = environment.get("KVSTORE_WATCH_KEY", environment.get("ETCDCTL_WATCH_KEY"))
-        if typed is not None:
+        key = environment.get("KVSTORE_WATCH_KEY", environment.get("ETCDCTL_WATCH_KEY"))
+        if key is not None:
             end = environment.get("KVSTORE_WATCH_RANGE_END") or environment.get(
                 "ETCDCTL_WATCH_RANGE_END"
             )
-            args = (typed, end) if end else (typed,)
+            args = (key, end) if end else (key,)
     if not 1 <= len(args) <= 2:
         raise bad_args(_ARGUMENTS)
-    found: dict[str, Any] = {
+    arguments: dict[str, Any] = {
         "start_revision": options["rev"],
         "prev_kv": options["prev_kv"],
         "progress_notify": options["progress_notify"],
@@ -130,13 +130,13 @@ def _wanted(
     if len(args) == 2:
         if options["prefix"]:
             raise bad_args("`range_end` and `--prefix` are mutually exclusive")
-        found["range_end"] = as_bytes(args[1])
+        arguments["range_end"] = as_bytes(args[1])
     else:
-        found["prefix"] = options["prefix"]
-    return _Wanted(as_bytes(args[0]), found, command)
+        arguments["prefix"] = options["prefix"]
+    return _WatchSpec(as_bytes(args[0]), arguments, command)
 
 
-class _Show:
+class _WatchPrinter:
     """Prints the responses of concurrent watches without interleaving them."""
 
     def __init__(self, session: Session) -> None:
@@ -144,13 +144,13 @@ class _Show:
         self._printing = threading.Lock()
         self.watches: list[client.Watch] = []
 
-    def run(self, wanted: _Wanted) -> None:
+    def run(self, spec: _WatchSpec) -> None:
         """Prints one watch's responses. Raises CliError if the server cancels it."""
         try:
-            stream = self._session.client.watch(wanted.key, **wanted.options)
+            stream = self._session.client.watch(spec.key, **spec.options)
             self.watches.append(stream)
             for response in stream:
-                self._show(response, wanted.command)
+                self._show(response, spec.command)
         except client.LoginError:
             raise
         except (
@@ -159,7 +159,7 @@ class _Show:
             client.WatchCanceled,
             client.WatchCompacted,
         ) as end:
-            self._show_end(end)
+            self._show_canceled(end)
             raise CliError("watch is canceled by the server", INTERRUPTED) from None
 
     def _show(self, response: client.WatchResponse, command: list[str]) -> None:
@@ -170,7 +170,7 @@ class _Show:
             for event in response.events if command else ():
                 _execute(command, response.header.revision, event.type.name, event.kv)
 
-    def _show_end(self, end: Any) -> None:
+    def _show_canceled(self, end: Any) -> None:
         from kvstore.pb import rpc_pb2 as pb
 
         with self._printing:
@@ -195,7 +195,7 @@ def _as_message(response: client.WatchResponse) -> Any:
 
 
 def _execute(command: list[str], revision: int, kind: str, kv: client.KeyValue) -> None:
-    told = {
+    variables = {
         "REVISION": str(revision),
         "EVENT_TYPE": quoted(kind),
         "KEY": quoted(kv.key),
@@ -203,49 +203,49 @@ def _execute(command: list[str], revision: int, kind: str, kv: client.KeyValue) 
     }
     environment = dict(os.environ)
     for prefix in ("ETCD_WATCH_", "KVSTORE_WATCH_"):
-        environment.update({prefix + name: value for name, value in told.items()})
+        environment.update({prefix + name: value for name, value in variables.items()})
     sys.stdout.flush()
     try:
-        done = subprocess.run(command, env=environment, check=False)
+        process = subprocess.run(command, env=environment, check=False)
     except OSError as error:
         raise CliError(f"command {command} error ({error.strerror})") from None
-    if done.returncode:
-        raise CliError(f"command {command} error (exit status {done.returncode})")
+    if process.returncode:
+        raise CliError(f"command {command} error (exit status {process.returncode})")
 
 
 def _read_watches(session: Session, command: list[str]) -> None:
     """Starts a watch for each input line. EOF stops the watches on a terminal, but not on a
     pipe."""
-    show = _Show(session)
+    show = _WatchPrinter(session)
     failed: list[CliError] = []
     threads: list[threading.Thread] = []
 
-    def follow(wanted: _Wanted) -> None:
+    def run_watch(spec: _WatchSpec) -> None:
         try:
-            show.run(wanted)
+            show.run(spec)
         except CliError as error:
             failed.append(error)
-            complain(error.message)
+            print_error(error.message)
         except EtcdError as error:
             failed.append(CliError(error.message))
-            complain(error.message)
+            print_error(error.message)
 
     for line in text_input():
         try:
             words = shlex.split(line)
         except ValueError as error:
-            complain(f"{line.strip()!r}: {error}")
+            print_error(f"{line.strip()!r}: {error}")
             continue
         if words == ["progress"]:
             for each in show.watches:
                 each.request_progress()
         elif words:
             try:
-                wanted = _from_line(words, command)
+                spec = _from_line(words, command)
             except CliError as error:
-                complain(error.message)
+                print_error(error.message)
                 continue
-            thread = threading.Thread(target=follow, args=(wanted,), daemon=True)
+            thread = threading.Thread(target=run_watch, args=(spec,), daemon=True)
             threads.append(thread)
             thread.start()
     if not sys.stdin.isatty():
@@ -255,7 +255,7 @@ def _read_watches(session: Session, command: list[str]) -> None:
         raise SystemExit(failed[-1].code)
 
 
-def _from_line(words: list[str], command: list[str]) -> _Wanted:
+def _from_line(words: list[str], command: list[str]) -> _WatchSpec:
     if words[0] != "watch":
         raise CliError(
             f"Invalid command {words[0]!r}: expected `watch KEY [RANGE_END] [options]` or "
@@ -263,11 +263,11 @@ def _from_line(words: list[str], command: list[str]) -> _Wanted:
             INVALID_INPUT,
         )
     if "--" in words:
-        place = words.index("--")
-        words, command = words[:place], words[place + 1 :]
+        position = words.index("--")
+        words, command = words[:position], words[position + 1 :]
     try:
         parsed = _LINE.make_context("watch", words[1:])
     except click.UsageError as error:
         raise CliError(error.format_message(), INVALID_INPUT) from None
     args = parsed.params.pop("args")
-    return _wanted(args, parsed.params, command, {})
+    return _make_spec(args, parsed.params, command, {})

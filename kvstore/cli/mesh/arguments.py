@@ -14,23 +14,30 @@ from kvstore.cli.options import ClientCommand
 from kvstore.cli.services.arguments import candidates
 from kvstore.client.mesh import KINDS, Name
 
-__all__ = ("YamlCommand", "complete_words", "files_option", "names_of", "read_files", "reading_s")
+__all__ = (
+    "YamlCommand",
+    "complete_words",
+    "files_option",
+    "parse_names",
+    "read_files",
+    "parse_time_s",
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 _READ_BYTES_PER_S: Final = 20_000
 """Conservative YAML parsing rate: a member parses about 100 resources per second, fewer under
 load."""
-_ENDINGS: Final = (".yaml", ".yml", ".json")
+_SUFFIXES: Final = (".yaml", ".yml", ".json")
 
 
 class YamlCommand(ClientCommand):
     """A command that also supports YAML output."""
 
-    more_forms = ("yaml",)
+    extra_formats = ("yaml",)
 
 
-def files_option(what: str) -> Callable[[F], F]:
+def files_option(summary: str) -> Callable[[F], F]:
     """Returns a decorator that adds the repeatable `-f FILE` option."""
     return click.option(
         "-f",
@@ -39,34 +46,34 @@ def files_option(what: str) -> Callable[[F], F]:
         multiple=True,
         type=click.Path(),
         metavar="FILE|DIR|-",
-        help=f"{what} Accepts a file, a directory, or - for standard input (repeatable).",
+        help=f"{summary} Accepts a file, a directory, or - for standard input (repeatable).",
     )
 
 
 def read_files(paths: Sequence[str]) -> dict[str, bytes]:
     """Returns file contents keyed by the name to use in messages."""
-    found: dict[str, bytes] = {}
+    contents: dict[str, bytes] = {}
     for path in paths:
         if path == "-":
-            found["stdin"] = read_input()
+            contents["stdin"] = read_input()
             continue
-        place = Path(path)
-        inner = [place]
-        if place.is_dir():
-            inner = sorted(each for each in place.iterdir() if each.suffix in _ENDINGS)
-            if not inner:
-                raise bad_args(f"{path} contains no files with the suffixes {', '.join(_ENDINGS)}")
-        for each in inner:
-            found[str(each)] = each.read_bytes()
-    return found
+        source = Path(path)
+        files = [source]
+        if source.is_dir():
+            files = sorted(each for each in source.iterdir() if each.suffix in _SUFFIXES)
+            if not files:
+                raise bad_args(f"{path} contains no files with the suffixes {', '.join(_SUFFIXES)}")
+        for each in files:
+            contents[str(each)] = each.read_bytes()
+    return contents
 
 
-def reading_s(contents: Mapping[str, bytes]) -> float:
+def parse_time_s(contents: Mapping[str, bytes]) -> float:
     """Returns the extra time to allow the server for parsing the files."""
     return sum(map(len, contents.values())) / _READ_BYTES_PER_S
 
 
-def names_of(words: Sequence[str]) -> list[Name]:
+def parse_names(words: Sequence[str]) -> list[Name]:
     """Parses resource names: `vs payment cart`, `vs/payment dr/payment` or `VirtualService
     shop/payment`."""
     kind, *names = words
@@ -95,10 +102,12 @@ def complete_words(ctx: click.Context, _param: click.Parameter, incomplete: str)
     if not words:
         return [kind for kind in KINDS.values() if kind.startswith(incomplete)]
 
-    def ask(client: Any) -> list[str]:
+    def fetch(client: Any) -> list[str]:
         from kvstore.client import mesh
 
-        answer = client.call(mesh.documents(words[0], namespace=ctx.params.get("namespace") or ""))
-        return sorted({each.name.name for each in answer.documents})
+        response = client.call(
+            mesh.documents(words[0], namespace=ctx.params.get("namespace") or "")
+        )
+        return sorted({each.name.name for each in response.documents})
 
-    return candidates(ctx, ask, incomplete)
+    return candidates(ctx, fetch, incomplete)

@@ -7,25 +7,25 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from kvstore.cli.services.columns import BOLD, DIM, Cell
-from kvstore.cli.services.views import CYAN, GREEN, MAGENTA, RED, YELLOW, View
+from kvstore.cli.services.views import CYAN, GREEN, MAGENTA, RED, YELLOW, TableView
 from kvstore.mesh.status.summary import summarize
 from kvstore.pb import mesh_pb2 as pb
 
 __all__ = (
-    "about_explanation",
-    "about_lint",
+    "explanation_notes",
+    "lint_summary",
     "applied",
     "deleted",
-    "documents",
+    "resource_table",
     "findings",
-    "hidden",
+    "shadowed",
     "outcomes",
-    "place",
+    "format_problem",
     "problems",
     "status_problems",
     "title",
     "warnings",
-    "ways",
+    "routes",
 )
 
 _OUTCOMES: Final = {
@@ -52,13 +52,13 @@ def title(name: Any) -> str:
 # ---- applying -----------------------------------------------------------------------------------
 
 
-def applied(found: Iterable[Any], *, dry_run: bool = False) -> Iterator[Cell]:
+def applied(outcomes: Iterable[Any], *, dry_run: bool = False) -> Iterator[Cell]:
     """Yields each resource's outcome, followed by its changed fields."""
-    would = "would be " if dry_run else ""
-    for each in found:
-        word, colour = _OUTCOMES[each.outcome]
-        said = word if each.outcome == pb.UNCHANGED else f"{would}{word}"
-        yield Cell(f"{title(each.document)} {said}", colour)
+    verb_prefix = "would be " if dry_run else ""
+    for each in outcomes:
+        word, color = _OUTCOMES[each.outcome]
+        summary = word if each.outcome == pb.UNCHANGED else f"{verb_prefix}{word}"
+        yield Cell(f"{title(each.document)} {summary}", color)
         for change in each.changes:
             yield _change(change)
 
@@ -72,13 +72,13 @@ def _change(change: Any) -> Cell:
 
 
 def _value(text: str) -> str:
-    found = json.loads(text)
-    return found if isinstance(found, str) and found else text
+    value = json.loads(text)
+    return value if isinstance(value, str) and value else text
 
 
-def outcomes(found: Iterable[Any]) -> View:
+def outcomes(results: Iterable[Any]) -> TableView:
     """Returns a table of outcomes, without the changed fields."""
-    return View(
+    return TableView(
         ("kind", "namespace", "name", "outcome"),
         [
             [
@@ -87,60 +87,60 @@ def outcomes(found: Iterable[Any]) -> View:
                 each.document.name,
                 Cell(*_OUTCOMES[each.outcome]),
             ]
-            for each in found
+            for each in results
         ],
     )
 
 
-def deleted(answer: Any) -> Iterator[Cell]:
+def deleted(response: Any) -> Iterator[Cell]:
     """Yields a line for each deleted or missing resource."""
-    for each in answer.deleted:
+    for each in response.deleted:
         yield Cell(f"{title(each)} deleted", MAGENTA)
-    for each in answer.missing:
+    for each in response.missing:
         yield Cell(f"{title(each)} not found", DIM)
 
 
 # ---- problems -----------------------------------------------------------------------------------
 
 
-def place(problem: Any) -> str:
+def format_problem(problem: Any) -> str:
     """Formats a problem with its location: `canary.yaml:12: spec.http[0].timeout: …`."""
     at = f"{problem.file}:{problem.line}" if problem.line else problem.file
     return ": ".join(part for part in (at, problem.field, _text(problem)) if part)
 
 
 def _text(problem: Any) -> str:
-    whom = _TARGETS.get(problem.target, problem.target)
-    return f"not supported by {whom}: {problem.text}" if whom else problem.text
+    client_type = _TARGETS.get(problem.target, problem.target)
+    return f"not supported by {client_type}: {problem.text}" if client_type else problem.text
 
 
-def warnings(found: Sequence[Any]) -> Iterator[str]:
+def warnings(problems: Sequence[Any]) -> Iterator[str]:
     """Yields the first warnings. The rest are only counted, since they often share one cause."""
-    for each in found[:_WARNINGS]:
-        yield f"warning: {place(each)}"
-    if len(found) > _WARNINGS:
-        yield f"… and {len(found) - _WARNINGS} more; run `kvstore mesh lint` to see all"
+    for each in problems[:_WARNINGS]:
+        yield f"warning: {format_problem(each)}"
+    if len(problems) > _WARNINGS:
+        yield f"… and {len(problems) - _WARNINGS} more; run `kvstore mesh lint` to see all"
 
 
-def problems(found: Sequence[Any]) -> Iterator[Cell]:
+def problems(items: Sequence[Any]) -> Iterator[Cell]:
     """Yields a line per problem, grouped by resource."""
     last = None
-    for each in found:
-        about = title(each.document) if each.HasField("document") else each.file
-        if about != last:
-            yield Cell(about, BOLD)
-            last = about
-        colour = DIM if each.target else YELLOW if each.is_warning else RED
-        yield Cell(f"  {place(each)}", colour)
+    for each in items:
+        heading = title(each.document) if each.HasField("document") else each.file
+        if heading != last:
+            yield Cell(heading, BOLD)
+            last = heading
+        color = DIM if each.target else YELLOW if each.is_warning else RED
+        yield Cell(f"  {format_problem(each)}", color)
 
 
-def about_lint(answer: Any) -> Iterator[str]:
+def lint_summary(response: Any) -> Iterator[str]:
     """Yields a summary of the warnings, hints and resources checked."""
-    hints = sum(bool(each.target) for each in answer.problems)
-    found = [("warning", len(answer.problems) - hints), ("hint", hints)]
-    said = " and ".join(_count(number, what) for what, number in found if number)
-    yield f"{said or 'no problems'} in {_count(answer.documents, 'resource')}"
-    yield from _about_unread(answer.unread)
+    hints = sum(bool(each.target) for each in response.problems)
+    counts = [("warning", len(response.problems) - hints), ("hint", hints)]
+    summary = " and ".join(_count(number, what) for what, number in counts if number)
+    yield f"{summary or 'no problems'} in {_count(response.documents, 'resource')}"
+    yield from _unread_note(response.unread)
 
 
 def _count(number: int, what: str) -> str:
@@ -150,11 +150,11 @@ def _count(number: int, what: str) -> str:
 # ---- resources ----------------------------------------------------------------------------------
 
 
-def documents(found: Iterable[Any]) -> View:
+def resource_table(resources: Iterable[Any]) -> TableView:
     """Returns a table of resources, with a status column if any has a status."""
-    found = list(found)
-    has_status = any(each.status for each in found)
-    return View(
+    resources = list(resources)
+    has_status = any(each.status for each in resources)
+    return TableView(
         ("kind", "namespace", "name", "target", "revision", *(("status",) if has_status else ())),
         [
             [
@@ -165,7 +165,7 @@ def documents(found: Iterable[Any]) -> View:
                 str(each.mod_revision),
                 *((_status(each.status),) if has_status else ()),
             ]
-            for each in found
+            for each in resources
         ],
     )
 
@@ -177,9 +177,9 @@ def _status(status: bytes) -> Cell:
     return Cell(summary.text, RED if summary.problems else GREEN)
 
 
-def status_problems(found: Iterable[Any]) -> Iterator[str]:
+def status_problems(resources: Iterable[Any]) -> Iterator[str]:
     """Yields the cause of each failing status condition."""
-    for each in found:
+    for each in resources:
         if each.status:
             yield from summarize(json.loads(each.status)).problems
 
@@ -187,57 +187,62 @@ def status_problems(found: Iterable[Any]) -> Iterator[str]:
 # ---- explanations -------------------------------------------------------------------------------
 
 
-def findings(answer: Any) -> Iterator[Cell]:
+def findings(response: Any) -> Iterator[Cell]:
     """Yields a heading for the service, then each finding with a pass or fail mark."""
-    port = f" on port {answer.port}" if answer.port else ""
-    yield Cell(f"{answer.host}{port}, called by {answer.caller}", BOLD)
-    width = max(len(each.topic) for each in answer.findings)
-    for each in answer.findings:
-        mark, colour = ("✓", GREEN) if each.passes else ("✗", RED)
-        yield Cell(f"  {mark} {each.topic:<{width}}  {each.text}", colour)
+    port = f" on port {response.port}" if response.port else ""
+    yield Cell(f"{response.host}{port}, called by {response.caller}", BOLD)
+    width = max(len(each.topic) for each in response.findings)
+    for each in response.findings:
+        mark, color = ("✓", GREEN) if each.passes else ("✗", RED)
+        yield Cell(f"  {mark} {each.topic:<{width}}  {each.text}", color)
 
 
-def hidden(answer: Any) -> Iterator[Cell]:
+def shadowed(response: Any) -> Iterator[Cell]:
     """Yields the resources that have no effect, with the reason for each."""
-    for each in answer.hidden:
+    for each in response.hidden:
         yield Cell(f"  · {title(each.document)} {each.why}", DIM)
 
 
-def about_explanation(answer: Any) -> Iterator[str]:
+def explanation_notes(response: Any) -> Iterator[str]:
     """Yields notes about anything that could not be checked."""
-    for member in answer.silent_members:
+    for member in response.silent_members:
         yield f"member {member:x} did not respond; its proxies are not included"
-    yield from _about_unread(answer.unread)
+    yield from _unread_note(response.unread)
 
 
-def _about_unread(count: int) -> Iterator[str]:
+def _unread_note(count: int) -> Iterator[str]:
     if count:
         yield f"{count} resources were skipped for lack of read permission"
 
 
-def ways(answer: Any) -> View:
+def routes(response: Any) -> TableView:
     """Returns the routing table, with one row per destination that receives traffic."""
     headings = ("match", "weight", "destination", "instances", "timeout", "retries", "other")
     rows: list[list[Cell | str]] = []
-    for at, way in enumerate(answer.ways):
-        calls = way.calls or ("all others" if at else "all")
-        last = [way.timeout or "none", way.retries, "; ".join(way.more)]
-        goals = way.goals or (None,)
-        rows += [[calls, *_goal(goal, answer.host), *last] for goal in goals]
-    if any(way.more for way in answer.ways):
-        return View(headings, rows)
-    return View(headings[:-1], [row[:-1] for row in rows])
+    for at, route in enumerate(response.ways):
+        condition = route.calls or ("all others" if at else "all")
+        last = [route.timeout or "none", route.retries, "; ".join(route.more)]
+        destinations = route.goals or (None,)
+        rows += [
+            [condition, *_destination_cells(destination, response.host), *last]
+            for destination in destinations
+        ]
+    if any(route.more for route in response.ways):
+        return TableView(headings, rows)
+    return TableView(headings[:-1], [row[:-1] for row in rows])
 
 
-def _goal(goal: Any, called: str) -> list[Cell | str]:
-    if goal is None:
+def _destination_cells(destination: Any, service_host: str) -> list[Cell | str]:
+    if destination is None:
         return ["", "", ""]
-    names = [name for name in (goal.host, goal.subset) if name and name != called]
-    some = ", ".join(goal.instances[:_LISTED])
-    more = len(goal.instances) - _LISTED
-    instances = Cell(f"{some} and {more} more" if more > 0 else some)
+    names = [
+        name for name in (destination.host, destination.subset) if name and name != service_host
+    ]
+    listed = ", ".join(destination.instances[:_LISTED])
+    more = len(destination.instances) - _LISTED
+    instances = Cell(f"{listed} and {more} more" if more > 0 else listed)
     return [
-        f"{goal.share * 100:.4g}%",
+        f"{destination.share * 100:.4g}%",
         " ".join(names) or "all",
-        instances if some else Cell("none", RED),
+        instances if listed else Cell("none", RED),
     ]

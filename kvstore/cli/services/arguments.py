@@ -30,7 +30,7 @@ EVERY_NAMESPACE = "*"
 
 
 def namespace_option(
-    default: str | None = DEFAULT_NAMESPACE, what: str = "Namespace of the service."
+    default: str | None = DEFAULT_NAMESPACE, help_text: str = "Namespace of the service."
 ) -> Callable[[F], F]:
     """Returns a decorator that adds `-n`/`--namespace`. A default of None means all namespaces."""
     return click.option(
@@ -39,7 +39,7 @@ def namespace_option(
         default=default,
         show_default=default is not None,
         metavar="NAME",
-        help=what,
+        help=help_text,
         shell_complete=_complete_namespaces,
     )
 
@@ -61,15 +61,15 @@ def instance_argument(*, required: bool = True) -> Callable[[F], F]:
 
 def selection_options(command: F) -> F:
     """Adds the instance filter options for `selection`, defaulting to all instances."""
-    return _selecting(command, of_all=" (default)")
+    return _add_filter_options(command, all_suffix=" (default)")
 
 
 def caller_options(command: F) -> F:
     """Adds the instance filter options for `selection`, defaulting to routable instances."""
-    return _selecting(command, of_healthy=" (default)")
+    return _add_filter_options(command, healthy_suffix=" (default)")
 
 
-def _selecting(command: F, *, of_all: str = "", of_healthy: str = "") -> F:
+def _add_filter_options(command: F, *, all_suffix: str = "", healthy_suffix: str = "") -> F:
     for option in (
         click.option(
             "--only-zone",
@@ -96,10 +96,13 @@ def _selecting(command: F, *, of_all: str = "", of_healthy: str = "") -> F:
         click.option(
             "--healthy",
             is_flag=True,
-            help=f"Select only routable instances: UP and DEGRADED{of_healthy}.",
+            help=f"Select only routable instances: UP and DEGRADED{healthy_suffix}.",
         ),
         click.option(
-            "--all", "any_status", is_flag=True, help=f"Select instances with any status{of_all}."
+            "--all",
+            "any_status",
+            is_flag=True,
+            help=f"Select instances with any status{all_suffix}.",
         ),
     ):
         command = option(command)
@@ -113,13 +116,13 @@ def selection(options: dict[str, Any], default: Health = Health.ALL) -> Selectio
         Health.HEALTHY: options["healthy"],
         Health.HEALTHY_OR_ELSE_ALL: options["prefer_healthy"],
     }
-    wanted = [each for each, given in health.items() if given]
-    if len(wanted) > 1:
+    selected = [each for each, is_set in health.items() if is_set]
+    if len(selected) > 1:
         raise bad_args("--all, --healthy and --prefer-healthy are mutually exclusive")
     if options["only_zone"] and not options["zone"]:
         raise bad_args("--only-zone requires --zone")
     return Selection(
-        health=wanted[0] if wanted else default,
+        health=selected[0] if selected else default,
         tags=tuple(options["tags"]),
         version=options["of_version"],
         prefer_zone=options["zone"],
@@ -131,32 +134,32 @@ def selection(options: dict[str, Any], default: Health = Health.ALL) -> Selectio
 
 
 def _complete_services(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    def ask(client: Any) -> list[str]:
+    def fetch(client: Any) -> list[str]:
         namespace = ctx.params.get("namespace") or ""
-        found = client.registry.list_services(namespace=namespace, prefix=incomplete)
-        return sorted({each.name.service for each in found})
+        results = client.registry.list_services(namespace=namespace, prefix=incomplete)
+        return sorted({each.name.service for each in results})
 
-    return candidates(ctx, ask, incomplete)
+    return candidates(ctx, fetch, incomplete)
 
 
 def _complete_ids(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    def ask(client: Any) -> list[str]:
-        found = client.registry.get_instances(
+    def fetch(client: Any) -> list[str]:
+        results = client.registry.get_instances(
             ctx.params["service"],
             namespace=ctx.params.get("namespace") or DEFAULT_NAMESPACE,
             selection=Selection(health=Health.ALL),
         )
-        return sorted(each.id for each in found)
+        return sorted(each.id for each in results)
 
-    return candidates(ctx, ask, incomplete)
+    return candidates(ctx, fetch, incomplete)
 
 
 def _complete_namespaces(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     return candidates(ctx, lambda client: sorted(client.registry.list_namespaces()), incomplete)
 
 
-def candidates(ctx: click.Context, ask: Callable[[Any], list[str]], incomplete: str) -> list[str]:
-    """Fetches completions from the cluster with `ask` and returns those that start with
+def candidates(ctx: click.Context, fetch: Callable[[Any], list[str]], incomplete: str) -> list[str]:
+    """Fetches completions from the cluster with `fetch` and returns those that start with
     `incomplete`."""
     from kvstore.cli.context import Session
 
@@ -165,6 +168,6 @@ def candidates(ctx: click.Context, ask: Callable[[Any], list[str]], incomplete: 
         if values["password"] is None and ":" not in (values["user"] or ""):
             values["password"] = ""  # never prompt during completion
         with Session(values) as session:
-            return [each for each in ask(session.client) if each.startswith(incomplete)]
+            return [each for each in fetch(session.client) if each.startswith(incomplete)]
     except Exception:  # the command itself will report the error when it runs
         return []

@@ -10,13 +10,13 @@ from kvstore.client.registry.answers import Update
 from kvstore.client.registry.values import Instance, InstanceEvent, ServiceName, Status
 from kvstore.model.routability import routable
 
-__all__ = ("Board", "Row")
+__all__ = ("TopModel", "ServiceRow")
 
 CHANGES_MAX: Final = 200
 """Number of recent changes to retain."""
 
 
-class Row(NamedTuple):
+class ServiceRow(NamedTuple):
     """Instance counts of one service."""
 
     name: ServiceName
@@ -30,22 +30,22 @@ class Row(NamedTuple):
     """Stale instances that still receive traffic."""
 
 
-class Board:
+class TopModel:
     """The registry state built from a watch's updates."""
 
     def __init__(self) -> None:
         self._services: dict[ServiceName, dict[str, Instance]] = {}
-        self._rows: dict[ServiceName, Row] = {}
+        self._rows: dict[ServiceName, ServiceRow] = {}
         self.changes: deque[tuple[int, InstanceEvent]] = deque(maxlen=CHANGES_MAX)
         """Recent events with the time they were received (Unix ms), oldest first."""
         self.revision = 0
         self.no_leader = False
         """Whether the serving member has no leader, so that its data may be stale."""
-        self.known = False
+        self.loaded = False
         """Whether the first update has been received."""
 
     def apply(self, update: Update, now_ms: int) -> None:
-        self.known = True
+        self.loaded = True
         self.revision = max(self.revision, update.revision)
         self.no_leader = update.header.no_leader
         if update.is_snapshot:
@@ -69,16 +69,16 @@ class Board:
         """Returns a service's instances, sorted by ID."""
         return sorted(self._services.get(name, {}).values(), key=lambda each: each.id)
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[ServiceRow]:
         """Returns a row per service. Rows are cached until the service changes."""
         for name in self._services.keys() - self._rows.keys():
-            self._rows[name] = _counted(name, self._services[name])
+            self._rows[name] = _summarize(name, self._services[name])
         return list(self._rows.values())
 
 
-def _counted(name: ServiceName, instances: Mapping[str, Instance]) -> Row:
+def _summarize(name: ServiceName, instances: Mapping[str, Instance]) -> ServiceRow:
     serving = routable([each for each in instances.values() if each.routable])
-    return Row(
+    return ServiceRow(
         name,
         len(instances),
         len(serving),

@@ -9,12 +9,12 @@ import unicodedata
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-__all__ = ("BOLD", "DIM", "Cell", "Look", "columns", "cut", "plain", "width_of")
+__all__ = ("BOLD", "DIM", "Cell", "Style", "columns", "truncate", "sanitize", "width_of")
 
 BOLD = "1"
 DIM = "2"
 _GAP = "  "
-_NOTHING = "-"
+_EMPTY = "-"
 _LAST_CHARS_MIN = 12
 """Minimum width of the last column, even on a narrow terminal."""
 
@@ -23,32 +23,32 @@ class Cell(NamedTuple):
     """A string and its ANSI color code."""
 
     text: str
-    colour: str = ""
+    color: str = ""
 
 
-class Look(NamedTuple):
+class Style(NamedTuple):
     """Output capabilities: color support and width in columns (0 for unlimited)."""
 
-    colours: bool = False
+    colors: bool = False
     width: int = 0
 
     @classmethod
-    def of_stdout(cls) -> Look:
+    def for_stdout(cls) -> Style:
         """Detects the capabilities of stdout. Color requires a terminal and is disabled by
         NO_COLOR."""
         if not sys.stdout.isatty():
             return cls()
         dumb = os.environ.get("TERM") == "dumb" or bool(os.environ.get("NO_COLOR"))
-        return cls(colours=not dumb, width=shutil.get_terminal_size().columns)
+        return cls(colors=not dumb, width=shutil.get_terminal_size().columns)
 
-    def paint(self, text: str, colour: str) -> str:
+    def colorize(self, text: str, color: str) -> str:
         """Wraps `text` in ANSI color codes if color is enabled."""
-        return f"\x1b[{colour}m{text}\x1b[0m" if self.colours and colour and text else text
+        return f"\x1b[{color}m{text}\x1b[0m" if self.colors and color and text else text
 
 
-def plain(text: str) -> str:
+def sanitize(text: str) -> str:
     """Replaces newlines and other non-printable characters."""
-    return "".join(sign if sign.isprintable() else "\N{REPLACEMENT CHARACTER}" for sign in text)
+    return "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text)
 
 
 def width_of(text: str) -> int:
@@ -56,23 +56,23 @@ def width_of(text: str) -> int:
     if text.isascii():
         return len(text)
     return sum(
-        0 if unicodedata.combining(sign) else 2 if unicodedata.east_asian_width(sign) in "WF" else 1
-        for sign in text
+        0 if unicodedata.combining(char) else 2 if unicodedata.east_asian_width(char) in "WF" else 1
+        for char in text
     )
 
 
-def cut(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Truncates `text` to `width` columns, ending with `…` if it was shortened."""
     if width_of(text) <= width:
         return text
-    kept = text
-    while kept and width_of(kept) > width - 1:
-        kept = kept[:-1]
-    return kept + "…" if width > 0 else ""
+    prefix = text
+    while prefix and width_of(prefix) > width - 1:
+        prefix = prefix[:-1]
+    return prefix + "…" if width > 0 else ""
 
 
 def columns(
-    headings: Sequence[str], rows: Sequence[Sequence[Cell | str]], look: Look
+    headings: Sequence[str], rows: Sequence[Sequence[Cell | str]], style: Style
 ) -> Iterator[str]:
     """Yields a table with uppercase headings, left-aligned cells and `-` for empty cells.
 
@@ -80,16 +80,18 @@ def columns(
     """
     cells = [[_cell(each) for each in row] for row in rows]
     widths = _widths(headings, cells)
-    if look.width and sum(widths) + len(_GAP) * (len(widths) - 1) > look.width:
-        told = [at for at in range(len(headings)) if any(row[at].text != _NOTHING for row in cells)]
-        headings = [headings[at] for at in told]
-        cells = [[row[at] for at in told] for row in cells]
+    if style.width and sum(widths) + len(_GAP) * (len(widths) - 1) > style.width:
+        non_empty = [
+            at for at in range(len(headings)) if any(row[at].text != _EMPTY for row in cells)
+        ]
+        headings = [headings[at] for at in non_empty]
+        cells = [[row[at] for at in non_empty] for row in cells]
         widths = _widths(headings, cells)
         before = sum(widths[:-1]) + len(_GAP) * (len(widths) - 1)
-        widths[-1] = min(widths[-1], max(look.width - before, _LAST_CHARS_MIN))
-    yield _line([Cell(title.upper(), BOLD) for title in headings], widths, look)
+        widths[-1] = min(widths[-1], max(style.width - before, _LAST_CHARS_MIN))
+    yield _line([Cell(title.upper(), BOLD) for title in headings], widths, style)
     for row in cells:
-        yield _line(row, widths, look)
+        yield _line(row, widths, style)
 
 
 def _widths(headings: Sequence[str], cells: Sequence[Sequence[Cell]]) -> list[int]:
@@ -99,14 +101,14 @@ def _widths(headings: Sequence[str], cells: Sequence[Sequence[Cell]]) -> list[in
     ]
 
 
-def _cell(given: Cell | str) -> Cell:
-    text, colour = given if isinstance(given, Cell) else (given, "")
-    return Cell(plain(text) or _NOTHING, colour)
+def _cell(value: Cell | str) -> Cell:
+    text, color = value if isinstance(value, Cell) else (value, "")
+    return Cell(sanitize(text) or _EMPTY, color)
 
 
-def _line(cells: Sequence[Cell], widths: Sequence[int], look: Look) -> str:
+def _line(cells: Sequence[Cell], widths: Sequence[int], style: Style) -> str:
     parts = []
     for cell, width in zip(cells, widths, strict=True):
-        text = cut(cell.text, width)
-        parts.append(look.paint(text, cell.colour) + " " * (width - width_of(text)))
+        text = truncate(cell.text, width)
+        parts.append(style.colorize(text, cell.color) + " " * (width - width_of(text)))
     return _GAP.join(parts).rstrip()

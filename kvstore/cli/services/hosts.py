@@ -13,31 +13,38 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvstore.agent.envoy.addresses import is_ip
 from kvstore.cli.exits import CliError
 from kvstore.cli.services.arguments import EVERY_NAMESPACE
-from kvstore.client.registry.answers import Acknowledged, DrainResult
+from kvstore.client.registry.answers import AckSummary, DrainResult
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Instance, Selection, Status
 
 if TYPE_CHECKING:
     from kvstore.client.blocking import Client
 
-__all__ = ("Drained", "concerned", "drain_all", "instances_at", "names_of", "together")
+__all__ = (
+    "DrainOutcome",
+    "drain_targets",
+    "drain_all",
+    "instances_at",
+    "resolve_names",
+    "merge_results",
+)
 
-_AT_ONCE: Final = 64
+_MAX_CONCURRENCY: Final = 64
 """Maximum number of concurrent drain requests. Each may wait for acknowledgments."""
 
 
-def names_of(host: str) -> tuple[str, ...]:
+def resolve_names(host: str) -> tuple[str, ...]:
     """Returns `host` along with the addresses or names that it resolves to."""
     host = _normal(host)
-    found = [host]
+    names = [host]
     try:
         if is_ip(host):
             name, aliases, _ = socket.gethostbyaddr(host)
-            found += [name, *aliases]
+            names += [name, *aliases]
         else:
-            found += [str(each[4][0]) for each in socket.getaddrinfo(host, None)]
+            names += [str(each[4][0]) for each in socket.getaddrinfo(host, None)]
     except OSError:
         pass  # instances may be registered under a name that does not resolve
-    return tuple(dict.fromkeys(map(_normal, found)))
+    return tuple(dict.fromkeys(map(_normal, names)))
 
 
 def _normal(host: str) -> str:
@@ -56,11 +63,11 @@ def instances_at(
 
     hidden = []
     try:
-        found = _read(client, namespace or EVERY_NAMESPACE)
+        instances = _read(client, namespace or EVERY_NAMESPACE)
     except PermissionDeniedError:
         if namespace is not None:
             raise
-        found = []
+        instances = []
         try:
             namespaces = {DEFAULT_NAMESPACE, *client.registry.list_namespaces()}
         except PermissionDeniedError:
@@ -69,41 +76,41 @@ def instances_at(
             ) from None
         for each in sorted(namespaces):
             try:
-                found += _read(client, each)
+                instances += _read(client, each)
             except PermissionDeniedError:
                 hidden.append(each)
-    there = [each for each in found if _normal(each.address) in names]
-    return sorted(there, key=lambda each: each.name), hidden
+    matching = [each for each in instances if _normal(each.address) in names]
+    return sorted(matching, key=lambda each: each.name), hidden
 
 
 def _read(client: Client, namespace: str) -> list[Instance]:
-    everybody = Selection(health=Health.ALL)
-    with client.registry.watch(namespace=namespace, selection=everybody) as watch:
+    selection = Selection(health=Health.ALL)
+    with client.registry.watch(namespace=namespace, selection=selection) as watch:
         first = watch.get()
         return [] if first is None else list(first.snapshot)
 
 
-def concerned(found: Iterable[Instance], *, undo: bool) -> list[Instance]:
+def drain_targets(instances: Iterable[Instance], *, undo: bool) -> list[Instance]:
     """Returns the instances to drain or, with `undo`, those that are drained.
 
     Instances that an operator took out of service are skipped: they get no traffic anyway, and
     undoing the drain would put them back in service.
     """
     if undo:
-        return [each for each in found if each.override is Status.DRAINING]
-    return [each for each in found if each.override is not Status.OUT_OF_SERVICE]
+        return [each for each in instances if each.override is Status.DRAINING]
+    return [each for each in instances if each.override is not Status.OUT_OF_SERVICE]
 
 
-class Drained(NamedTuple):
+class DrainOutcome(NamedTuple):
     """The successes and failures of draining several instances."""
 
     done: list[DrainResult]
-    refused: list[tuple[Instance, Exception]]
+    failed: list[tuple[Instance, Exception]]
 
 
 def drain_all(
     client: Client, instances: Iterable[Instance], *, reason: str, wait: float | None, undo: bool
-) -> Drained:
+) -> DrainOutcome:
     """Drains or undrains the instances concurrently, ignoring any that no longer exist."""
     from kvstore.client import KvError
     from kvstore.errors import Code
@@ -121,38 +128,40 @@ def drain_all(
         except KvError as error:
             return error
 
-    given = list(instances)
-    result = Drained([], [])
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
-        for instance, answer in zip(given, pool.map(drain, given), strict=True):
-            if isinstance(answer, DrainResult):
-                result.done.append(answer)
-            elif answer.code is not Code.NOT_FOUND:
-                result.refused.append((instance, answer))
+    targets = list(instances)
+    result = DrainOutcome([], [])
+    with ThreadPoolExecutor(_MAX_CONCURRENCY) as pool:
+        for instance, outcome in zip(targets, pool.map(drain, targets), strict=True):
+            if isinstance(outcome, DrainResult):
+                result.done.append(outcome)
+            elif outcome.code is not Code.NOT_FOUND:
+                result.failed.append((instance, outcome))
     return result
 
 
-def together(results: Sequence[DrainResult]) -> DrainResult:
+def merge_results(results: Sequence[DrainResult]) -> DrainResult:
     """Merges several drain results into one."""
-    heard = []
+    summaries = []
     # A service's subscribers appear in the result for each of its instances; count them once.
     by_service: Counter[tuple[str, str]] = Counter()
-    deaf: Counter[str] = Counter()
+    unable: Counter[str] = Counter()
     for each in results:
         if each.acknowledged is not None:
-            heard.append(each.acknowledged)
+            summaries.append(each.acknowledged)
             name = each.instances[0].name
             by_service |= Counter({name[:2]: each.acknowledged.acknowledged})
-            deaf |= Counter(each.acknowledged.cannot_acknowledge)
+            unable |= Counter(each.acknowledged.cannot_acknowledge)
     acknowledged = None
-    if heard:
-        acknowledged = Acknowledged(
-            complete=all(each.complete for each in heard),
+    if summaries:
+        acknowledged = AckSummary(
+            complete=all(each.complete for each in summaries),
             acknowledged=by_service.total(),
-            laggards=tuple(dict.fromkeys(who for each in heard for who in each.laggards)),
-            silent_members=tuple(sorted({who for each in heard for who in each.silent_members})),
-            cannot_acknowledge=dict(deaf),
-            waited_s=max(each.waited_s for each in heard),
+            laggards=tuple(dict.fromkeys(item for each in summaries for item in each.laggards)),
+            silent_members=tuple(
+                sorted({item for each in summaries for item in each.silent_members})
+            ),
+            cannot_acknowledge=dict(unable),
+            waited_s=max(each.waited_s for each in summaries),
         )
     instances = tuple(one for each in results for one in each.instances)
     return replace(results[0], instances=instances, acknowledged=acknowledged)

@@ -14,42 +14,42 @@ from kvstore.cli.exits import bad_args
 from kvstore.client.registry.values import Check, Instance, Status
 from kvstore.model.fields import FIELDS, Kind
 
-__all__ = ("MAIN_PORT", "from_json", "pairs", "ports", "status_word", "with_fields")
+__all__ = ("MAIN_PORT", "from_json", "pairs", "ports", "parse_status", "with_fields")
 
 MAIN_PORT: Final = "main"
 """Default name for an unnamed port."""
 
 
-def ports(given: Iterable[str]) -> dict[str, int]:
+def ports(values: Iterable[str]) -> dict[str, int]:
     """Parses values such as `8080` or `http=8080`. The first is the primary port."""
-    found: dict[str, int] = {}
-    for text in given:
+    parsed: dict[str, int] = {}
+    for text in values:
         name, mark, number = text.rpartition("=")
         if not number.isascii() or not number.isdigit() or len(number) > 5:
             raise bad_args(f"invalid --port {text[:60]!r}; use a form like 8080 or http=8080")
         if mark and not name:
             raise bad_args(f"invalid --port {text[:60]!r}: missing name before `=`")
         name = name or MAIN_PORT
-        if name in found:
+        if name in parsed:
             raise bad_args(
                 f"duplicate --port name {name!r}; name each additional port, such as http=8080"
             )
-        found[name] = int(number)
-    return found
+        parsed[name] = int(number)
+    return parsed
 
 
-def pairs(given: Iterable[str]) -> dict[str, str]:
+def pairs(values: Iterable[str]) -> dict[str, str]:
     """Parses `key=value` pairs."""
-    found: dict[str, str] = {}
-    for text in given:
+    parsed: dict[str, str] = {}
+    for text in values:
         name, mark, value = text.partition("=")
         if not mark or not name:
             raise bad_args(f"invalid --meta {text[:60]!r}; use KEY=VALUE")
-        found[name] = value
-    return found
+        parsed[name] = value
+    return parsed
 
 
-def status_word(text: str) -> Status:
+def parse_status(text: str) -> Status:
     """Parses a status, ignoring case and accepting `-` for `_`."""
     try:
         return Status(text.upper().replace("-", "_"))
@@ -63,50 +63,50 @@ def from_json(text: str, service: str, namespace: str) -> Instance:
     from kvstore.base.documents import parse_json
 
     try:
-        told = parse_json(text)
+        data = parse_json(text)
     except ValueError as error:
         raise bad_args(f"invalid instance JSON: {error}") from None
-    if not isinstance(told, dict):
+    if not isinstance(data, dict):
         raise bad_args('invalid instance JSON: expected an object, such as {"port": 8080}')
     fields: dict[str, Any] = {}
-    for name, value in told.items():
+    for name, value in data.items():
         if name in ("namespace", "service"):
             expected = namespace if name == "namespace" else service
             if value != expected:
                 raise bad_args(f"JSON field {name} does not match the command line: {value!r:.60}")
         elif name == "port":
             # In the output of `get`, `port` only repeats the first entry of `ports`.
-            if not told.get("ports"):
+            if not data.get("ports"):
                 fields["ports"] = {MAIN_PORT: _read(name, _number, value)}
         elif name == "checks":
             if value:
                 fields["checks"] = _checks(value)
         elif name in _READERS:
             fields[name] = _read(name, _READERS[name], value)
-        elif name not in _ANSWERED:
+        elif name not in _OUTPUT_FIELDS:
             raise bad_args(f"unknown JSON field {name[:60]!r}; put custom data in metadata")
-    if told.get("ttl_s", 1) == 0:
+    if data.get("ttl_s", 1) == 0:
         raise bad_args("invalid JSON field ttl_s: must be at least 1")
-    if "port" in told and told.get("ports"):
-        fields["ports"] = _main_first(fields["ports"], told["port"])
+    if "port" in data and data.get("ports"):
+        fields["ports"] = _main_first(fields["ports"], data["port"])
     # `status` is the effective status. Register the self-reported one if the JSON has it.
-    if told.get("reported") is None and "status" in told:
-        fields["reported"] = _read("status", _status, told["status"])
+    if data.get("reported") is None and "status" in data:
+        fields["reported"] = _read("status", _status, data["status"])
     return Instance(service=service, namespace=namespace, **fields)
 
 
-def _checks(told: Any) -> tuple[Check, ...]:
+def _checks(data: Any) -> tuple[Check, ...]:
     # Imported lazily to keep startup fast for the commands that do not need it.
     from kvstore.cli.services.checks import of_json
 
-    return of_json(told)
+    return of_json(data)
 
 
-def _main_first(found: Mapping[str, int], main: Any) -> dict[str, int]:
-    first = [name for name, number in found.items() if number == main]
+def _main_first(parsed: Mapping[str, int], main: Any) -> dict[str, int]:
+    first = [name for name, number in parsed.items() if number == main]
     if not first:
         raise bad_args(f"invalid JSON field port: {main!r:.20} is not listed in ports")
-    return {first[0]: found[first[0]], **found}
+    return {first[0]: parsed[first[0]], **parsed}
 
 
 def _read(name: str, read: Callable[[Any], Any], value: Any) -> Any:
@@ -134,13 +134,13 @@ def _number(value: Any) -> int:
 
 
 def _ports(value: Any) -> dict[str, int]:
-    found = _expect(dict, value, "an object with integer values")
-    return {name: _number(number) for name, number in found.items()}
+    parsed = _expect(dict, value, "an object with integer values")
+    return {name: _number(number) for name, number in parsed.items()}
 
 
 def _text_map(value: Any) -> dict[str, str]:
-    found = _expect(dict, value, "an object with string values")
-    return {name: _text(text) for name, text in found.items()}
+    parsed = _expect(dict, value, "an object with string values")
+    return {name: _text(text) for name, text in parsed.items()}
 
 
 def _status(value: Any) -> Status:
@@ -150,11 +150,11 @@ def _status(value: Any) -> Status:
     return Status(word)
 
 
-_OF_KIND: Final[Mapping[Kind, Callable[[Any], Any]]] = {
+_READERS_BY_KIND: Final[Mapping[Kind, Callable[[Any], Any]]] = {
     Kind.NAME: _text,
     Kind.HOST: _text,
     Kind.TEXT: _text,
-    Kind.TEXTS: lambda value: tuple(map(_text, _expect(list, value, "a list of strings"))),
+    Kind.STRING_LIST: lambda value: tuple(map(_text, _expect(list, value, "a list of strings"))),
     Kind.TEXT_MAP: _text_map,
     Kind.NUMBER: _number,
     Kind.SECONDS: lambda value: None if value is None else _number(value),
@@ -162,16 +162,16 @@ _OF_KIND: Final[Mapping[Kind, Callable[[Any], Any]]] = {
     Kind.STATUS: _status,
 }
 _READERS: Final = {
-    **{each.name: _OF_KIND[each.kind] for each in FIELDS if each.kind in _OF_KIND},
+    **{each.name: _READERS_BY_KIND[each.kind] for each in FIELDS if each.kind in _READERS_BY_KIND},
     "ttl_s": _number,
 }
-_ANSWERED: Final = {*(each.name for each in FIELDS), "revision", "routable"}
+_OUTPUT_FIELDS: Final = {*(each.name for each in FIELDS), "revision", "routable"}
 """All fields that `get` prints. Read-only ones are ignored, so that its output is valid input."""
 
 
-def with_fields(instance: Instance, **given: Any) -> Instance:
+def with_fields(instance: Instance, **values: Any) -> Instance:
     """Returns a copy of the instance with the given fields, ignoring None and empty values."""
     return replace(
         instance,
-        **{name: value for name, value in given.items() if value not in (None, (), {}, "")},
+        **{name: value for name, value in values.items() if value not in (None, (), {}, "")},
     )

@@ -18,12 +18,21 @@ from kvstore.cli.exits import CliError
 from kvstore.cli.gotext import to_json
 from kvstore.cli.printers import emit
 from kvstore.cli.rows import ascii_table
-from kvstore.cli.services.columns import Cell, Look, columns, plain
-from kvstore.cli.services.views import View
+from kvstore.cli.services.columns import Cell, Style, columns, sanitize
+from kvstore.cli.services.views import TableView
 from kvstore.client.call import Unary
 from kvstore.errors import EtcdError
 
-__all__ = ("ask", "check_form", "now_ms", "remark", "show", "show_json", "show_lines", "tell")
+__all__ = (
+    "call_registry",
+    "check_format",
+    "now_ms",
+    "print_notes",
+    "show",
+    "show_json",
+    "show_lines",
+    "print_result",
+)
 
 T = TypeVar("T")
 
@@ -35,29 +44,29 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def check_form(session: Session, *, protobuf: bool = False) -> None:
+def check_format(session: Session, *, protobuf: bool = False) -> None:
     """Rejects output formats that the registry commands do not support."""
-    session.refuse_forms("fields", *(() if protobuf else ("protobuf",)))
+    session.reject_formats("fields", *(() if protobuf else ("protobuf",)))
 
 
-def ask(session: Session, operation: Unary[T], *, wait_s: float = 0.0) -> T:
+def call_registry(session: Session, operation: Unary[T], *, wait_s: float = 0.0) -> T:
     """Calls an RPC and returns its converted result. With `-w protobuf`, prints the raw response
     and exits.
 
     `wait_s` is how long the server may block on purpose, and is added to the command timeout.
     """
-    check_form(session, protobuf=True)
+    check_format(session, protobuf=True)
     timeout_s = session.timeout_s + wait_s if wait_s else None
-    with _advised():
+    with _namespace_hint():
         message = session.call(operation, timeout_s=timeout_s)
-    if session.form == "protobuf":
+    if session.output_format == "protobuf":
         session.printer.show("", message)
         raise click.exceptions.Exit
     return operation.convert(message)
 
 
 @contextmanager
-def _advised() -> Iterator[None]:
+def _namespace_hint() -> Iterator[None]:
     """Adds a hint to the error for an unknown namespace."""
     try:
         yield
@@ -75,40 +84,40 @@ def show_json(value: Any) -> None:
     emit((to_json(value),))
 
 
-def show(session: Session, view: View, remarks: Iterable[str] = ()) -> None:
-    """Prints a table, with borders for `-w table`, followed by `remarks`. An empty table is
+def show(session: Session, view: TableView, notes: Iterable[str] = ()) -> None:
+    """Prints a table, with borders for `-w table`, followed by `notes`. An empty table is
     omitted."""
     if view.rows:
-        if session.form == "table":
+        if session.output_format == "table":
             emit(ascii_table(view.headings, [[_text(cell) for cell in row] for row in view.rows]))
         else:
-            emit(columns(view.headings, view.rows, Look.of_stdout()), painted=True)
-    remark(*remarks)
+            emit(columns(view.headings, view.rows, Style.for_stdout()), colored=True)
+    print_notes(*notes)
 
 
-def tell(session: Session, shape: Any, shown: View | str, *remarks: str) -> None:
-    """Prints `shape` for `-w json`; otherwise prints the table or message `shown`, followed by
-    `remarks`."""
-    if session.form == "json":
-        show_json(shape)
-    elif isinstance(shown, str):
-        emit((shown,))
-        remark(*remarks)
+def print_result(session: Session, json_value: Any, output: TableView | str, *notes: str) -> None:
+    """Prints `json_value` for `-w json`; otherwise prints the table or message `output`, followed
+    by `notes`."""
+    if session.output_format == "json":
+        show_json(json_value)
+    elif isinstance(output, str):
+        emit((output,))
+        print_notes(*notes)
     else:
-        show(session, shown, remarks)
+        show(session, output, notes)
 
 
 def _text(cell: Cell | str) -> str:
-    return plain(cell.text if isinstance(cell, Cell) else cell)
+    return sanitize(cell.text if isinstance(cell, Cell) else cell)
 
 
 def show_lines(lines: Iterable[Cell]) -> None:
     """Prints lines in their colors."""
-    look = Look.of_stdout()
-    emit((look.paint(plain(each.text), each.colour) for each in lines), painted=True)
+    style = Style.for_stdout()
+    emit((style.colorize(sanitize(each.text), each.color) for each in lines), colored=True)
 
 
-def remark(*sentences: str) -> None:
+def print_notes(*notes: str) -> None:
     """Prints human-readable notes to stderr."""
-    for sentence in sentences:
-        click.echo(plain(sentence), err=True)
+    for note in notes:
+        click.echo(sanitize(note), err=True)

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Any
 
-from kvstore.cli.services.times import moment
+from kvstore.cli.services.times import format_time
 from kvstore.client.registry.answers import (
-    Acknowledged,
+    AckSummary,
     DeregisterResult,
     DrainResult,
     Explanation,
@@ -19,9 +19,9 @@ from kvstore.client.registry.answers import (
     ServiceSummary,
 )
 from kvstore.client.registry.values import (
-    Guard,
     Instance,
     InstanceEvent,
+    SelfPreservationState,
     ServiceName,
     Settings,
     to_json,
@@ -32,7 +32,7 @@ __all__ = (
     "drained",
     "event",
     "explanation",
-    "guard",
+    "self_preservation",
     "history",
     "instances",
     "settings",
@@ -40,26 +40,26 @@ __all__ = (
 )
 
 
-def instances(found: Iterable[Instance]) -> list[dict[str, Any]]:
-    return [to_json(each) for each in found]
+def instances(value: Iterable[Instance]) -> list[dict[str, Any]]:
+    return [to_json(each) for each in value]
 
 
-def event(told: InstanceEvent, *, snapshot: bool = False) -> dict[str, Any]:
+def event(instance_event: InstanceEvent, *, snapshot: bool = False) -> dict[str, Any]:
     """Encodes an event. `snapshot` marks it as part of a watch's initial state."""
-    shown: dict[str, Any] = {
-        "event": told.event,
-        "reason": {"code": told.reason.code, "text": told.reason.text},
-        "revision": told.revision,
-        "instance": to_json(told.instance),
+    fields: dict[str, Any] = {
+        "event": instance_event.event,
+        "reason": {"code": instance_event.reason.code, "text": instance_event.reason.text},
+        "revision": instance_event.revision,
+        "instance": to_json(instance_event.instance),
     }
-    if told.left:
-        shown["left"] = True
+    if instance_event.left:
+        fields["left"] = True
     if snapshot:
-        shown["snapshot"] = True
-    return shown
+        fields["snapshot"] = True
+    return fields
 
 
-def guard(name: ServiceName, held: Guard) -> dict[str, Any]:
+def self_preservation(name: ServiceName, held: SelfPreservationState) -> dict[str, Any]:
     """Encodes a service's self-preservation state."""
     return {
         "namespace": name.namespace,
@@ -67,12 +67,12 @@ def guard(name: ServiceName, held: Guard) -> dict[str, Any]:
         "state": held.state,
         "held": held.held,
         "total": held.total,
-        "since": moment(held.since_ms),
-        "until": moment(held.until_ms),
+        "since": format_time(held.since_ms),
+        "until": format_time(held.until_ms),
     }
 
 
-def summaries(found: Iterable[ServiceSummary]) -> list[dict[str, Any]]:
+def summaries(value: Iterable[ServiceSummary]) -> list[dict[str, Any]]:
     """Encodes a list of service summaries."""
     return [
         {
@@ -85,18 +85,18 @@ def summaries(found: Iterable[ServiceSummary]) -> list[dict[str, Any]]:
             "tags": list(each.tags),
             "versions": list(each.versions),
             "revision": each.service_revision,
-            "guard": None if each.guard is None else guard(each.name, each.guard),
+            "guard": None if each.guard is None else self_preservation(each.name, each.guard),
         }
-        for each in found
+        for each in value
     ]
 
 
-def _acknowledged(found: Acknowledged | None) -> dict[str, Any] | None:
-    if found is None:
+def _acknowledged(value: AckSummary | None) -> dict[str, Any] | None:
+    if value is None:
         return None
     return {
-        "complete": found.complete,
-        "acknowledged": found.acknowledged,
+        "complete": value.complete,
+        "acknowledged": value.acknowledged,
         "laggards": [
             {
                 "subscriber": each.id,
@@ -104,11 +104,11 @@ def _acknowledged(found: Acknowledged | None) -> dict[str, Any] | None:
                 "member_name": each.member_name,
                 "acked_revision": each.acked_revision,
             }
-            for each in found.laggards
+            for each in value.laggards
         ],
-        "silent_members": [f"{member:x}" for member in found.silent_members],
-        "cannot_acknowledge": dict(found.cannot_acknowledge),
-        "waited_s": found.waited_s,
+        "silent_members": [f"{member:x}" for member in value.silent_members],
+        "cannot_acknowledge": dict(value.cannot_acknowledge),
+        "waited_s": value.waited_s,
     }
 
 
@@ -136,23 +136,24 @@ def explanation(result: Explanation) -> dict[str, Any]:
         "routable": result.routable,
         "verdict": result.verdict,
         "findings": [asdict(each) for each in result.findings],
-        "recent": [{"time": moment(each.time_ms), **event(each)} for each in result.recent],
+        "recent": [{"time": format_time(each.time_ms), **event(each)} for each in result.recent],
     }
 
 
-def history(result: HistoryResult, *, then: bool) -> Any:
-    """Encodes the events, oldest first, or with `then` the instances at a point in time."""
-    if not then:
+def history(result: HistoryResult, *, point_in_time: bool) -> Any:
+    """Encodes the events, oldest first, or with `point_in_time` the instances at a point in
+    time."""
+    if not point_in_time:
         ordered = sorted(result.events, key=lambda each: each.event.revision)
-        return [{"time": moment(each.time_ms), **event(each.event)} for each in ordered]
+        return [{"time": format_time(each.time_ms), **event(each.event)} for each in ordered]
     return {
         "revision": result.as_of_revision,
-        "time": moment(result.as_of_ms),
+        "time": format_time(result.as_of_ms),
         "instances": instances(result.instances),
         "unknown": [each.id for each in result.unknown],
     }
 
 
-def settings(found: Settings, *, stored: bool) -> dict[str, Any]:
+def settings(value: Settings, *, stored: bool) -> dict[str, Any]:
     """Encodes a service's settings. Null stands for the server's default."""
-    return {"stored": stored, **asdict(found)}
+    return {"stored": stored, **asdict(value)}

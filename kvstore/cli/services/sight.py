@@ -9,10 +9,10 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, Final
 
-from kvstore.cli.services.board import Row
+from kvstore.cli.services.board import ServiceRow
 from kvstore.client.registry.values import ServiceName, Status
 
-__all__ = ("ORDERS", "Key", "Sight", "keys_of", "pressed", "visible")
+__all__ = ("ORDERS", "Key", "TopState", "parse_keys", "handle_key", "visible")
 
 
 class Key(StrEnum):
@@ -46,7 +46,7 @@ _SEQUENCES: Final[Mapping[str, Key]] = MappingProxyType(
 )
 
 
-def keys_of(text: str) -> Iterator[str]:
+def parse_keys(text: str) -> Iterator[str]:
     """Splits terminal input into keys, skipping unknown escape sequences."""
     while text:
         for length in (3, 1):
@@ -58,7 +58,7 @@ def keys_of(text: str) -> Iterator[str]:
         else:
             if text[0] == "\x1b":  # unknown escape sequence, terminated by a letter or ~
                 end = next(
-                    (at for at, sign in enumerate(text[2:], 3) if sign.isalpha() or sign == "~"),
+                    (at for at, char in enumerate(text[2:], 3) if char.isalpha() or char == "~"),
                     len(text),
                 )
                 text = text[end:]
@@ -68,7 +68,7 @@ def keys_of(text: str) -> Iterator[str]:
             text = text[1:]
 
 
-ORDERS: Final[Mapping[str, Callable[[Row], Any]]] = MappingProxyType(
+ORDERS: Final[Mapping[str, Callable[[ServiceRow], Any]]] = MappingProxyType(
     {
         "name": lambda row: row.name,
         "instances": lambda row: (-row.instances, row.name),
@@ -80,16 +80,16 @@ ORDERS: Final[Mapping[str, Callable[[Row], Any]]] = MappingProxyType(
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class TopState:
     """Immutable view state. Each key press produces a new one."""
 
     order: str = "name"
-    backwards: bool = False
-    wanted: str = ""
+    reverse: bool = False
+    name_filter: str = ""
     """Substring that service names must contain."""
     typing: bool = False
     """Whether the filter is being edited."""
-    chosen: ServiceName | None = None
+    selected: ServiceName | None = None
     opened: ServiceName | None = None
     """The service whose instances are displayed, or None for the service list."""
     first: int = 0
@@ -97,60 +97,62 @@ class Sight:
     ended: bool = False
 
 
-def visible(rows: Sequence[Row], sight: Sight) -> list[Row]:
+def visible(rows: Sequence[ServiceRow], state: TopState) -> list[ServiceRow]:
     """Returns the filtered and sorted rows."""
-    found = [row for row in rows if sight.wanted in f"{row.name.namespace}/{row.name.service}"]
-    return sorted(found, key=ORDERS[sight.order], reverse=sight.backwards)
+    matching = [
+        row for row in rows if state.name_filter in f"{row.name.namespace}/{row.name.service}"
+    ]
+    return sorted(matching, key=ORDERS[state.order], reverse=state.reverse)
 
 
-def pressed(sight: Sight, key: str, rows: Sequence[Row]) -> Sight:
+def handle_key(state: TopState, key: str, rows: Sequence[ServiceRow]) -> TopState:
     """Returns the state after a key press. `rows` are the visible rows."""
-    if sight.typing:
-        return _typed(sight, key)
+    if state.typing:
+        return _edit_filter(state, key)
     match key:
         case "q":
-            return replace(sight, ended=True)
+            return replace(state, ended=True)
         case "/":
-            return replace(sight, typing=True)
+            return replace(state, typing=True)
         case "r":
-            return replace(sight, backwards=not sight.backwards)
+            return replace(state, reverse=not state.reverse)
         case Key.LEFT | Key.RIGHT:
             names = list(ORDERS)
             step = 1 if key == Key.RIGHT else -1
-            return replace(sight, order=names[(names.index(sight.order) + step) % len(names)])
+            return replace(state, order=names[(names.index(state.order) + step) % len(names)])
         case Key.UP | Key.DOWN:
-            return _moved(sight, -1 if key == Key.UP else 1, rows)
-        case Key.ENTER if sight.opened is None and rows:
-            names_seen = [row.name for row in rows]
-            opened = sight.chosen if sight.chosen in names_seen else names_seen[0]
-            return replace(sight, opened=opened, chosen=opened, first=0)
-        case Key.ESCAPE | Key.BACKSPACE if sight.opened is not None:
-            return replace(sight, opened=None, first=0)
+            return _moved(state, -1 if key == Key.UP else 1, rows)
+        case Key.ENTER if state.opened is None and rows:
+            visible_names = [row.name for row in rows]
+            opened = state.selected if state.selected in visible_names else visible_names[0]
+            return replace(state, opened=opened, selected=opened, first=0)
+        case Key.ESCAPE | Key.BACKSPACE if state.opened is not None:
+            return replace(state, opened=None, first=0)
         case Key.ESCAPE:
-            return replace(sight, wanted="")
-    return sight
+            return replace(state, name_filter="")
+    return state
 
 
-def _typed(sight: Sight, key: str) -> Sight:
+def _edit_filter(state: TopState, key: str) -> TopState:
     match key:
         case Key.ENTER:
-            return replace(sight, typing=False)
+            return replace(state, typing=False)
         case Key.ESCAPE:
-            return replace(sight, typing=False, wanted="")
+            return replace(state, typing=False, name_filter="")
         case Key.BACKSPACE:
-            return replace(sight, wanted=sight.wanted[:-1])
+            return replace(state, name_filter=state.name_filter[:-1])
         case _ if len(key) == 1:
-            return replace(sight, wanted=sight.wanted + key)
-    return sight
+            return replace(state, name_filter=state.name_filter + key)
+    return state
 
 
-def _moved(sight: Sight, step: int, rows: Sequence[Row]) -> Sight:
-    if sight.opened is not None:
-        return replace(sight, first=max(0, sight.first + step))
+def _moved(state: TopState, step: int, rows: Sequence[ServiceRow]) -> TopState:
+    if state.opened is not None:
+        return replace(state, first=max(0, state.first + step))
     if not rows:
-        return sight
+        return state
     names = [row.name for row in rows]
-    if sight.chosen not in names:
-        return replace(sight, chosen=names[0])
-    place = names.index(sight.chosen) + step
-    return replace(sight, chosen=names[max(0, min(place, len(names) - 1))])
+    if state.selected not in names:
+        return replace(state, selected=names[0])
+    position = names.index(state.selected) + step
+    return replace(state, selected=names[max(0, min(position, len(names) - 1))])

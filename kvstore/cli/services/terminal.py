@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from kvstore.cli.services.frame import Size
-from kvstore.cli.services.sight import keys_of
+from kvstore.cli.services.sight import parse_keys
 
 __all__ = ("Terminal",)
 
@@ -31,13 +31,13 @@ class Terminal:
         self._input = sys.stdin.fileno()
         self._wake_read, self._wake_write = os.pipe()
         os.set_blocking(self._wake_write, False)
-        self._before: Any = None
-        self._resize_before: Any = None
+        self._saved_attributes: Any = None
+        self._saved_sigwinch: Any = None
 
     def __enter__(self) -> Self:
-        self._before = termios.tcgetattr(self._input)
+        self._saved_attributes = termios.tcgetattr(self._input)
         tty.setcbreak(self._input)
-        self._resize_before = signal.signal(signal.SIGWINCH, lambda *_: self.wake())
+        self._saved_sigwinch = signal.signal(signal.SIGWINCH, lambda *_: self.wake())
         sys.stdout.write(_ENTER)
         sys.stdout.flush()
         return self
@@ -50,16 +50,16 @@ class Terminal:
     ) -> None:
         sys.stdout.write(_LEAVE)
         sys.stdout.flush()
-        termios.tcsetattr(self._input, termios.TCSADRAIN, self._before)
-        signal.signal(signal.SIGWINCH, self._resize_before)
+        termios.tcsetattr(self._input, termios.TCSADRAIN, self._saved_attributes)
+        signal.signal(signal.SIGWINCH, self._saved_sigwinch)
         os.close(self._wake_read)
         os.close(self._wake_write)
 
     @property
     def size(self) -> Size:
         """The current terminal size."""
-        found = shutil.get_terminal_size()
-        return Size(found.columns, found.lines)
+        size = shutil.get_terminal_size()
+        return Size(size.columns, size.lines)
 
     def draw(self, lines: Sequence[str]) -> None:
         """Redraws the screen with these lines."""
@@ -83,4 +83,4 @@ class Terminal:
         if self._input not in ready:
             return []
         data = os.read(self._input, _READ_BYTES)
-        return list(keys_of(data.decode("utf-8", "ignore"))) if data else None
+        return list(parse_keys(data.decode("utf-8", "ignore"))) if data else None

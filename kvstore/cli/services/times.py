@@ -8,7 +8,7 @@ from kvstore.base import values
 from kvstore.base.values import BadValueError
 from kvstore.cli.exits import bad_args
 
-__all__ = ("age", "clock", "moment", "parse_moment", "whole_seconds")
+__all__ = ("age", "clock", "format_time", "parse_moment", "whole_seconds")
 
 _MINUTE_S, _HOUR_S, _DAY_S = 60, 3_600, 86_400
 
@@ -32,7 +32,7 @@ def _two(seconds: int, large_s: int, large: str, small_s: int, small: str) -> st
     return f"{seconds // large_s}{large}" + (f"{rest}{small}" if rest else "")
 
 
-def moment(unix_ms: int) -> str:
+def format_time(unix_ms: int) -> str:
     """Formats a timestamp as 2026-03-01T12:00:00.000Z. Returns an empty string for 0 (unknown)."""
     if not unix_ms:
         return ""
@@ -42,22 +42,22 @@ def moment(unix_ms: int) -> str:
 
 def clock(unix_ms: int) -> str:
     """Formats the UTC time of day, such as 12:00:00."""
-    return moment(unix_ms)[11:19]
+    return format_time(unix_ms)[11:19]
 
 
 def parse_moment(text: str, now_ms: int) -> int:
-    """Wraps `kvstore.base.values.parse_moment` to raise CliError."""
+    """Wraps `kvstore.base.values.parse_timestamp` to raise CliError."""
     try:
-        return values.parse_moment(text, now_ms)
+        return values.parse_timestamp(text, now_ms)
     except BadValueError as error:
         raise bad_args(str(error)) from None
 
 
-def whole_seconds(what: str, seconds: float, *, least: int = 0) -> int:
+def whole_seconds(flag: str, seconds: float, *, minimum: int = 0) -> int:
     """Converts a duration to whole seconds. Raises CliError if it is fractional or below
-    `least`."""
+    `minimum`."""
     if seconds != int(seconds):
-        raise bad_args(f"--{what} must be a whole number of seconds, got {seconds:g}s")
-    if seconds < least:
-        raise bad_args(f"--{what} must be at least {least}s, got {seconds:g}s")
+        raise bad_args(f"--{flag} must be a whole number of seconds, got {seconds:g}s")
+    if seconds < minimum:
+        raise bad_args(f"--{flag} must be at least {minimum}s, got {seconds:g}s")
     return int(seconds)

@@ -10,9 +10,9 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.cli.services.columns import DIM, Cell
-from kvstore.cli.services.times import age, clock, moment
+from kvstore.cli.services.times import age, clock, format_time
 from kvstore.client.registry.answers import (
-    Acknowledged,
+    AckSummary,
     Explanation,
     HistoryResult,
     InstancesResult,
@@ -23,30 +23,30 @@ from kvstore.client.registry.answers import (
 from kvstore.client.registry.values import (
     DEFAULT_NAMESPACE,
     CheckResult,
-    Guard,
     Instance,
     InstanceEvent,
+    InvalidEntry,
     Reason,
+    SelfPreservationState,
     ServiceName,
     Settings,
     Status,
-    Stray,
 )
 
 __all__ = (
-    "EVENT_COLOURS",
-    "GONE",
+    "EVENT_COLORS",
+    "REMOVAL_EVENTS",
     "STALE",
-    "STATUS_COLOURS",
-    "View",
+    "STATUS_COLORS",
+    "TableView",
     "acknowledged",
-    "about_instances",
-    "about_services",
+    "instance_notes",
+    "service_notes",
     "details",
     "events",
     "explanation",
-    "guard_line",
-    "guards",
+    "self_preservation_note",
+    "self_preservation_table",
     "instances",
     "past",
     "reason_text",
@@ -59,7 +59,7 @@ GREEN, YELLOW, RED, BLUE, MAGENTA, CYAN = "32", "33", "31", "34", "35", "36"
 STALE: Final = "30;43"
 """Black on yellow, for data that may be stale."""
 
-STATUS_COLOURS: Final[Mapping[Status, str]] = MappingProxyType(
+STATUS_COLORS: Final[Mapping[Status, str]] = MappingProxyType(
     {
         Status.UP: GREEN,
         Status.DEGRADED: YELLOW,
@@ -70,7 +70,7 @@ STATUS_COLOURS: Final[Mapping[Status, str]] = MappingProxyType(
         Status.UNKNOWN: DIM,
     }
 )
-EVENT_COLOURS: Final[Mapping[str, str]] = MappingProxyType(
+EVENT_COLORS: Final[Mapping[str, str]] = MappingProxyType(
     {
         "registered": GREEN,
         "recovered": GREEN,
@@ -83,11 +83,11 @@ EVENT_COLOURS: Final[Mapping[str, str]] = MappingProxyType(
 )
 
 
-GONE: Final = frozenset(("deregistered", "expired"))
+REMOVAL_EVENTS: Final = frozenset(("deregistered", "expired"))
 """Events that remove the instance."""
 
 
-class View(NamedTuple):
+class TableView(NamedTuple):
     """A table."""
 
     headings: Sequence[str]
@@ -100,7 +100,7 @@ def status_cell(instance: Instance) -> Cell:
     if instance.stale:
         return Cell(f"{instance.status} (stale)", STALE)
     mark = " (set)" if instance.override is not None else ""
-    return Cell(f"{instance.status}{mark}", STATUS_COLOURS[instance.status])
+    return Cell(f"{instance.status}{mark}", STATUS_COLORS[instance.status])
 
 
 def reason_text(reason: Reason) -> str:
@@ -108,14 +108,15 @@ def reason_text(reason: Reason) -> str:
     return reason.text or reason.code.replace("_", " ")
 
 
-def instances(found: Iterable[Instance], now_ms: int, *, of_many: bool = False) -> View:
-    """Returns a table of instances. `of_many` qualifies each ID with its namespace and service."""
+def instances(items: Iterable[Instance], now_ms: int, *, with_service: bool = False) -> TableView:
+    """Returns a table of instances. `with_service` qualifies each ID with its namespace and
+    service."""
     headings = ("id", "address", "status", "zone", "version", "weight", "tags", "since", "reason")
-    return View(
+    return TableView(
         headings,
         [
             [
-                str(each.name) if of_many else each.id,
+                str(each.name) if with_service else each.id,
                 each.target,
                 status_cell(each),
                 each.zone,
@@ -125,14 +126,14 @@ def instances(found: Iterable[Instance], now_ms: int, *, of_many: bool = False) 
                 age(each.changed_at_ms, now_ms),
                 reason_text(each.reason),
             ]
-            for each in found
+            for each in items
         ],
     )
 
 
-def services(found: Iterable[ServiceSummary]) -> View:
+def services(summaries: Iterable[ServiceSummary]) -> TableView:
     """Returns a table of services."""
-    return View(
+    return TableView(
         (
             "namespace",
             "service",
@@ -154,7 +155,7 @@ def services(found: Iterable[ServiceSummary]) -> View:
                 ",".join(each.tags),
                 Cell(f"holds {each.guard.held}", STALE) if each.guard else "",
             ]
-            for each in found
+            for each in summaries
         ],
     )
 
@@ -168,21 +169,21 @@ def _statuses(summary: ServiceSummary) -> str:
     )
 
 
-def about_instances(
+def instance_notes(
     name: ServiceName, result: InstancesResult, *, selected: bool = False
 ) -> Iterator[str]:
     """Yields notes about a list of instances. `selected` indicates that a filter was applied."""
     if not result.instances:
-        yield _nobody(name, selected=selected)
+        yield _no_instances_note(name, selected=selected)
     if result.fell_back:
         yield "no instance is healthy; showing all instances"
     if result.guard is not None:
-        yield guard_line(name, result.guard)
-    yield from _about_strays(result.strays)
-    yield from _about_header(result.header)
+        yield self_preservation_note(name, result.guard)
+    yield from _invalid_entry_notes(result.strays)
+    yield from _header_notes(result.header)
 
 
-def _nobody(name: ServiceName, *, selected: bool) -> str:
+def _no_instances_note(name: ServiceName, *, selected: bool) -> str:
     """Returns the note for an empty list of instances."""
     option = "" if name.namespace == DEFAULT_NAMESPACE else f" -n {name.namespace}"
     where = f"of {name.service} in namespace {name.namespace}"
@@ -192,18 +193,18 @@ def _nobody(name: ServiceName, *, selected: bool) -> str:
     return f"no instance {where} is registered; list services with `kvstore service list{option}`"
 
 
-def about_services(result: ServicesResult) -> Iterator[str]:
+def service_notes(result: ServicesResult) -> Iterator[str]:
     """Yields notes about a list of services."""
     if not result.services:
         yield "no services registered; see `kvstore service register --help`"
     for each in result.services:
         if each.guard is not None:
-            yield guard_line(each.name, each.guard)
-    yield from _about_strays(result.strays)
-    yield from _about_header(result.header)
+            yield self_preservation_note(each.name, each.guard)
+    yield from _invalid_entry_notes(result.strays)
+    yield from _header_notes(result.header)
 
 
-def guard_line(name: ServiceName, guard: Guard) -> str:
+def self_preservation_note(name: ServiceName, guard: SelfPreservationState) -> str:
     """Describes a service's self-preservation state and how to end it."""
     option = "" if name.namespace == "default" else f" -n {name.namespace}"
     return (
@@ -214,19 +215,19 @@ def guard_line(name: ServiceName, guard: Guard) -> str:
     )
 
 
-def _about_strays(strays: Sequence[Stray]) -> Iterator[str]:
+def _invalid_entry_notes(strays: Sequence[InvalidEntry]) -> Iterator[str]:
     for stray in strays:
         yield f"key {stray.key} is not a valid instance: {stray.problem}"
 
 
-def _about_header(header: RegistryHeader) -> Iterator[str]:
+def _header_notes(header: RegistryHeader) -> Iterator[str]:
     if header.no_leader:
         yield "the member has no leader; this data may be stale"
 
 
-def guards(held: Iterable[tuple[ServiceName, Guard]]) -> View:
+def self_preservation_table(held: Iterable[tuple[ServiceName, SelfPreservationState]]) -> TableView:
     """Returns a table of the services in self-preservation."""
-    return View(
+    return TableView(
         ("namespace", "service", "state", "held", "total", "since", "until"),
         [
             [
@@ -235,15 +236,15 @@ def guards(held: Iterable[tuple[ServiceName, Guard]]) -> View:
                 Cell(guard.state, STALE),
                 str(guard.held),
                 str(guard.total),
-                moment(guard.since_ms),
-                moment(guard.until_ms),
+                format_time(guard.since_ms),
+                format_time(guard.until_ms),
             ]
             for name, guard in held
         ],
     )
 
 
-def details(instance: Instance, now_ms: int) -> View:
+def details(instance: Instance, now_ms: int) -> TableView:
     """Returns a table of one instance's fields."""
     ports = ", ".join(f"{name} {number}" for name, number in instance.ports.items())
     grace = "" if instance.grace_s is None else f", removed {instance.grace_s}s later"
@@ -262,11 +263,11 @@ def details(instance: Instance, now_ms: int) -> View:
         *_rows("metadata", (f"{name}={text}" for name, text in instance.metadata.items())),
         ["heartbeat", f"at least every {instance.ttl_s}s{grace}" if instance.ttl_s else "none"],
         *(row for each in instance.check_results for row in _check_rows(each)),
-        ["registered", moment(instance.registered_at_ms)],
+        ["registered", format_time(instance.registered_at_ms)],
         ["lease", f"{instance.lease:x}" if instance.lease else ""],
         ["revision", str(instance.mod_revision)],
     ]
-    return View(("field", "value"), rows)
+    return TableView(("field", "value"), rows)
 
 
 def _rows(field: str, values: Iterable[str]) -> Iterator[list[Cell | str]]:
@@ -274,26 +275,26 @@ def _rows(field: str, values: Iterable[str]) -> Iterator[list[Cell | str]]:
         yield [field, value]
 
 
-def _check_rows(found: CheckResult) -> Iterator[list[Cell | str]]:
+def _check_rows(result: CheckResult) -> Iterator[list[Cell | str]]:
     """Yields a check's status, followed by its output."""
-    summary, *printed = found.output.splitlines() or [""]
-    yield ["check", f"{found.name}: {found.status} {summary}".rstrip()]
+    summary, *printed = result.output.splitlines() or [""]
+    yield ["check", f"{result.name}: {result.status} {summary}".rstrip()]
     for line in printed:
         yield [" ", f"  {line.expandtabs()}"]
 
 
-def events(result: HistoryResult, *, with_service: bool) -> View:
+def events(result: HistoryResult, *, with_service: bool) -> TableView:
     """Returns a table of events, oldest first."""
     headings = ("time", "revision", "event", "instance", "status", "reason")
     ordered = sorted(result.events, key=lambda each: each.event.revision)
-    return View(
+    return TableView(
         headings,
         [
             [
-                moment(each.time_ms),
+                format_time(each.time_ms),
                 str(each.event.revision),
-                Cell(each.event.event, EVENT_COLOURS.get(each.event.event, "")),
-                _who(each.event.instance, with_service=with_service),
+                Cell(each.event.event, EVENT_COLORS.get(each.event.event, "")),
+                _instance_name(each.event.instance, with_service=with_service),
                 _status_after(each.event),
                 reason_text(each.event.reason),
             ]
@@ -302,23 +303,23 @@ def events(result: HistoryResult, *, with_service: bool) -> View:
     )
 
 
-def _who(instance: Instance, *, with_service: bool) -> str:
+def _instance_name(instance: Instance, *, with_service: bool) -> str:
     return f"{instance.service}/{instance.id}" if with_service else instance.id
 
 
 def _status_after(event: InstanceEvent) -> Cell:
-    if event.event in GONE:
+    if event.event in REMOVAL_EVENTS:
         return Cell("gone", DIM)
     return status_cell(event.instance)
 
 
-def past(result: HistoryResult, asked_ms: int) -> View:
+def past(result: HistoryResult, at_ms: int) -> TableView:
     """Returns a table of past instances, with ages relative to the requested time."""
-    view = instances(result.instances, asked_ms or result.as_of_ms)
+    view = instances(result.instances, at_ms or result.as_of_ms)
     lost: list[list[Cell | str]] = [
         [each.id, "", Cell("no longer in history", DIM), *[""] * 6] for each in result.unknown
     ]
-    return View(view.headings, [*view.rows, *lost])
+    return TableView(view.headings, [*view.rows, *lost])
 
 
 def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
@@ -328,33 +329,33 @@ def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
         yield Cell(f"{instance.service}/{instance.id} at {instance.target}", "1")
     width = max((len(each.rule) for each in result.findings), default=0)
     for each in result.findings:
-        mark, colour = ("✓", GREEN) if each.passes else ("✗", RED)
-        yield Cell(f"  {mark} {each.rule:<{width}}  {each.text}", colour)
+        mark, color = ("✓", GREEN) if each.passes else ("✗", RED)
+        yield Cell(f"  {mark} {each.rule:<{width}}  {each.text}", color)
     if result.recent:
         yield Cell("recent events:", "1")
     for event in result.recent:
         time_ms = event.time_ms or event.instance.changed_at_ms
         text = reason_text(event.reason)
-        said = "" if text == event.event else f": {text}"
-        when = f"{moment(time_ms)} ({age(time_ms, now_ms)} ago)"
-        yield Cell(f"  {when}  revision {event.revision}  {event.event}{said}")
+        suffix = "" if text == event.event else f": {text}"
+        when = f"{format_time(time_ms)} ({age(time_ms, now_ms)} ago)"
+        yield Cell(f"  {when}  revision {event.revision}  {event.event}{suffix}")
     yield Cell(result.verdict, f"1;{GREEN if result.routable else RED}")
 
 
-def settings(found: Settings, *, stored: bool) -> View:
+def settings(values: Settings, *, stored: bool) -> TableView:
     """Returns a table of a service's settings. Unset values use the server's default."""
     rows: list[list[Cell | str]] = [
         [
             "self-preservation",
-            _setting(found.guard_enabled, on="on", off="off"),
+            _setting(values.guard_enabled, on="on", off="off"),
             "whether it is enabled",
         ],
-        ["percent", _setting(found.guard_percent), "activates above this percentage of instances"],
-        ["min-instances", _setting(found.guard_at_least), "minimum number of instances"],
-        ["window", _setting(found.guard_window_s, "s"), "window for counting missed heartbeats"],
-        ["hold", _setting(found.guard_hold_s, "s"), "maximum time to hold instances"],
+        ["percent", _setting(values.guard_percent), "activates above this percentage of instances"],
+        ["min-instances", _setting(values.guard_at_least), "minimum number of instances"],
+        ["window", _setting(values.guard_window_s, "s"), "window for counting missed heartbeats"],
+        ["hold", _setting(values.guard_hold_s, "s"), "maximum time to hold instances"],
     ]
-    return View(("setting", "value" if stored else "default", "meaning"), rows)
+    return TableView(("setting", "value" if stored else "default", "meaning"), rows)
 
 
 def _setting(value: bool | int | None, unit: str = "", *, on: str = "", off: str = "") -> str:
@@ -365,18 +366,18 @@ def _setting(value: bool | int | None, unit: str = "", *, on: str = "", off: str
     return f"{value}{unit}"
 
 
-def acknowledged(found: Acknowledged | None) -> Iterator[str]:
+def acknowledged(summary: AckSummary | None) -> Iterator[str]:
     """Yields a summary of the acknowledgments, if the command waited for them."""
-    if found is None:
+    if summary is None:
         return
-    yield f"{found.acknowledged} subscribers acknowledged in {found.waited_s:.3f} s"
-    for each in found.laggards:
+    yield f"{summary.acknowledged} subscribers acknowledged in {summary.waited_s:.3f} s"
+    for each in summary.laggards:
         where = each.member_name or f"{each.member_id:x}"
         yield (
             f"{each.id} (on {where}) has not acknowledged; it is at revision {each.acked_revision}"
         )
-    for member in found.silent_members:
+    for member in summary.silent_members:
         yield f"member {member:x} did not respond; its subscribers are not included"
-    for kind, count in sorted(found.cannot_acknowledge.items()):
+    for kind, count in sorted(summary.cannot_acknowledge.items()):
         clients = "client" if count == 1 else "clients"
         yield f"{count} {kind} {clients} cannot acknowledge and may not have seen the change"

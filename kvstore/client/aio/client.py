@@ -11,8 +11,8 @@ import grpc
 
 from kvstore.client import lazy, operations, recipes
 from kvstore.client.aio.connection import AsyncConnection, as_method
-from kvstore.client.aio.entered import Entered
-from kvstore.client.aio.platform import begun, in_thread
+from kvstore.client.aio.entered import ContextManagerBase
+from kvstore.client.aio.platform import auto_start, in_thread
 from kvstore.client.base import ClientBase
 from kvstore.client.call import Unary
 from kvstore.client.keys import Key, span
@@ -67,7 +67,7 @@ class AsyncBoundTxn(Txn):
         return await self._client.call(self.build(timeout))
 
 
-class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
+class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection]):
     """A client for an etcd v3 cluster that can be shared between tasks.
 
     Call `close` when done, or use the client as a context manager. Any method that sends a request
@@ -120,7 +120,7 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         """
         await self._connection.close()
 
-    _go = close
+    _on_exit = close
 
     async def call(self, call: Unary[T]) -> T:
         """Executes an operation, with failover and with retries where they are safe.
@@ -153,17 +153,17 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         """
         start, end = span(prefix, prefix=True)
         while True:
-            found = await self.range(
+            result = await self.range(
                 start, range_end=end, revision=revision, limit=page, keys_only=keys_only
             )
-            for each in found.kvs:
-                yield each
-            if not found.more:
+            for kv in result.kvs:
+                yield kv
+            if not result.more:
                 return
-            if not found.kvs:
-                raise recipes.strange_answer()
-            revision = revision or found.header.revision
-            start = found.kvs[-1].key + b"\0"
+            if not result.kvs:
+                raise recipes.unexpected_response()
+            revision = revision or result.header.revision
+            start = result.kvs[-1].key + b"\0"
 
     def txn(self) -> AsyncBoundTxn:
         """Returns a new transaction builder; see `Txn`.
@@ -228,7 +228,7 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
             progress_notify=progress_notify,
             fragment=fragment,
         )
-        return begun(
+        return auto_start(
             AsyncWatch(self._connection, create, require_leader=require_leader, timeout=timeout)
         )
 
@@ -258,7 +258,7 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         """
         from kvstore.client.aio.lease import AsyncLease
 
-        return begun(
+        return auto_start(
             AsyncLease(
                 self._connection, ttl=ttl, lease_id=lease_id, keep_alive=keep_alive, timeout=timeout
             )
@@ -279,7 +279,7 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         """
         from kvstore.client.aio.lease import AsyncLease
 
-        return begun(
+        return auto_start(
             AsyncLease(self._connection, lease_id=lease_id, existing=True, timeout=timeout)
         )
 
@@ -292,7 +292,7 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
         Returns:
             The new endpoints.
         """
-        return self._take_endpoints(await self.member_list(timeout=timeout))
+        return self._update_endpoints(await self.member_list(timeout=timeout))
 
     async def health(self, endpoint: str = "", *, timeout: float | None = None) -> EndpointHealth:
         """Checks that an endpoint serves linearizable reads and has no active alarms.
@@ -369,16 +369,16 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
 
         connection = self._connection
         with SnapshotTarget(target) as out:
-            tries = 1 if endpoint else len(connection.rotation.all)
+            attempts_left = 1 if endpoint else len(connection.rotation.all)
             logins = 0
             while True:
-                chosen = connection.endpoint(endpoint)
+                selected = connection.endpoint(endpoint)
                 check = SnapshotCheck()
-                sent = await connection.logged_in()
-                tries -= 1
+                metadata = await connection.ensure_logged_in()
+                attempts_left -= 1
                 try:
-                    stream = connection.streamed(
-                        chosen, SNAPSHOT, pb.SnapshotRequest(), timeout=timeout, metadata=sent
+                    stream = connection.open_stream(
+                        selected, SNAPSHOT, pb.SnapshotRequest(), timeout=timeout, metadata=metadata
                     )
                     try:
                         async for message in stream:
@@ -392,9 +392,11 @@ class AsyncClient(Entered, AsyncRecipes, ClientBase[AsyncConnection]):
                     finally:
                         stream.cancel()
                 except grpc.RpcError as failure:
-                    error = await connection.failed(failure, chosen)
-                    if logins < LOGINS_PER_CALL and connection.login.ended(error, sent):
+                    error = await connection.handle_failure(failure, selected)
+                    if logins < LOGINS_PER_CALL and connection.login.handle_stale_token(
+                        error, metadata
+                    ):
                         logins += 1
-                        tries += 1
-                    if tries <= 0 or check.received_bytes:
+                        attempts_left += 1
+                    if attempts_left <= 0 or check.received_bytes:
                         raise error from None

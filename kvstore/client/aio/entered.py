@@ -5,30 +5,30 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Self
 
-from kvstore.client.leaving import leaving
+from kvstore.client.leaving import preserve_error
 
-__all__ = ("Begun", "Entered")
+__all__ = ("AutoStarted", "ContextManagerBase")
 
 
-class Entered:
-    """A context manager that calls `_come` on entry and always calls `_go` on exit."""
+class ContextManagerBase:
+    """A context manager that calls `_on_enter` on entry and always calls `_on_exit` on exit."""
 
-    async def _come(self) -> object:
+    async def _on_enter(self) -> object:
         """Runs on entry. Overrides must do nothing if the object is already active."""
 
-    async def _go(self) -> object:
+    async def _on_exit(self) -> object:
         raise AssertionError(f"{type(self).__name__} must override this method")
 
     async def __aenter__(self) -> Self:
-        await self._come()
+        await self._on_enter()
         return self
 
     async def __aexit__(self, kind: object, failure: object, trace: object) -> None:
-        with leaving(failure):
-            await self._go()
+        with preserve_error(failure):
+            await self._on_exit()
 
 
-class Begun(Entered):
+class AutoStarted(ContextManagerBase):
     """A context manager that the client starts on the caller's behalf.
 
     With asyncio, it starts when it is awaited or entered.

@@ -8,16 +8,16 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import Entered
+from kvstore.client.aio.entered import ContextManagerBase
 from kvstore.client.aio.lease import AsyncLease
 from kvstore.client.aio.platform import Task, current_task
-from kvstore.client.lazy import adopted
+from kvstore.client.lazy import wraps_lazily
 from kvstore.client.recipes.holder import HolderRecipe
 from kvstore.client.recipes.lock import ExclusiveRecipe
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.txn import Compare
 
-__all__ = ("Exclusive", "Face", "Holder", "awaited")
+__all__ = ("Acquirable", "RecipeBase", "Holder", "awaited")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -34,7 +34,7 @@ H_co = TypeVar("H_co", bound=HolderRecipe, covariant=True)
 E_co = TypeVar("E_co", bound=ExclusiveRecipe, covariant=True)
 
 
-class Face(Generic[R_co]):
+class RecipeBase(Generic[R_co]):
     """Binds a recipe to the connection that runs its generators."""
 
     def __init__(self, connection: AsyncConnection, recipe: R_co) -> None:
@@ -47,22 +47,22 @@ class Face(Generic[R_co]):
 
 
 def awaited(
-    build: Callable[Concatenate[R_co, P], Program[T]],
-) -> Callable[Concatenate[Face[R_co], P], Coroutine[Any, Any, T]]:
+    build: Callable[Concatenate[R_co, P], RecipeGenerator[T]],
+) -> Callable[Concatenate[RecipeBase[R_co], P], Coroutine[Any, Any, T]]:
     """Wraps the recipe method `build` in a method that runs the generator it returns.
 
     The recipe method is looked up by name, so overrides in subclasses are used.
     """
     name = build.__name__
 
-    async def method(self: Face[R_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        program: Program[T] = getattr(self._recipe, name)(*args, **kwargs)
-        return await self._connection.run(program)
+    async def method(self: RecipeBase[R_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        generator: RecipeGenerator[T] = getattr(self._recipe, name)(*args, **kwargs)
+        return await self._connection.run(generator)
 
-    return adopted(method, build)
+    return wraps_lazily(method, build)
 
 
-class Holder(Face[H_co]):
+class Holder(RecipeBase[H_co]):
     """Base class for objects that hold a key attached to a lease, such as locks."""
 
     contenders = awaited(HolderRecipe.contenders)
@@ -122,7 +122,7 @@ class Holder(Face[H_co]):
         self._recipe.cancel()
 
 
-class Exclusive(Entered, Holder[E_co]):
+class Acquirable(ContextManagerBase, Holder[E_co]):
     """Base class for locks and semaphores: acquires on entry and releases on exit.
 
     `async with await lock.acquire(timeout=5)` acquires only once: if the task that has just
@@ -131,7 +131,7 @@ class Exclusive(Entered, Holder[E_co]):
 
     _acquirer: Task | None = None
 
-    release = _go = awaited(ExclusiveRecipe.release)
+    release = _on_exit = awaited(ExclusiveRecipe.release)
 
     async def acquire(self, timeout: float | None = None) -> Self:
         """Waits until the lock is acquired.
@@ -166,7 +166,7 @@ class Exclusive(Entered, Holder[E_co]):
             self._acquirer = current_task()
         return acquired
 
-    async def _come(self) -> None:
+    async def _on_enter(self) -> None:
         if not self.held or self._acquirer != current_task():
             await self.acquire()
         self._acquirer = None

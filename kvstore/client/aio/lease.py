@@ -14,7 +14,7 @@ import grpc
 
 from kvstore.client import operations
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import Begun
+from kvstore.client.aio.entered import AutoStarted
 from kvstore.client.aio.platform import Signal, Task
 from kvstore.client.call import Effect
 from kvstore.client.endpoints import Endpoint
@@ -24,12 +24,12 @@ from kvstore.client.logins import Metadata
 from kvstore.client.recipes.steps import deadline_of
 from kvstore.client.values import LeaseTimes
 
-__all__ = ("AsyncKeeper", "AsyncLease")
+__all__ = ("AsyncLeaseRenewer", "AsyncLease")
 
 logger = logging.getLogger("kvstore.client")
 
 
-class AsyncLease(Begun):
+class AsyncLease(AutoStarted):
     """A lease that is renewed in the background until it is revoked, released or lost.
 
     Used as a context manager, it is revoked on exit, which deletes its keys.
@@ -60,12 +60,12 @@ class AsyncLease(Begun):
         self._existing = existing
         self._keep_alive = keep_alive
         self._timeout_s = timeout
-        self._over = False
+        self._lost = False
         """Whether the lease was lost."""
         self._revoked = False
         """Whether this object revoked the lease."""
         self._changed = Signal()
-        self._watchers: list[Callable[[], None]] = []
+        self._lost_callbacks: list[Callable[[], None]] = []
         self._expires = math.inf
         self._granted = False
 
@@ -73,14 +73,14 @@ class AsyncLease(Begun):
     def lost(self) -> bool:
         """Whether the lease has expired or was revoked other than through this object."""
         # Check the clock too, because the keep-alive task may wake up later than the caller.
-        return not self._revoked and (self._over or self._left_s() <= 0)
+        return not self._revoked and (self._lost or self._time_left_s() <= 0)
 
     def remaining_s(self) -> float:
         """Returns the seconds until the lease can expire if no further renewal succeeds.
 
         Returns 0 if the lease is lost.
         """
-        return 0.0 if self.lost else max(self._left_s(), 0.0)
+        return 0.0 if self.lost else max(self._time_left_s(), 0.0)
 
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits until the lease is lost.
@@ -91,13 +91,13 @@ class AsyncLease(Begun):
         Returns:
             True if the lease is lost; False on timeout or if `revoke` was called.
         """
-        ends = deadline_of(self._connection.lease_clock(), timeout)
+        deadline = deadline_of(self._connection.lease_clock(), timeout)
         while not self.lost and not self._revoked:
-            left_s = ends - self._connection.lease_clock()
-            if left_s <= 0:
+            remaining_s = deadline - self._connection.lease_clock()
+            if remaining_s <= 0:
                 return False
             await self._changed.wait_for(
-                lambda: self._over or self._revoked, min(left_s, self._left_s())
+                lambda: self._lost or self._revoked, min(remaining_s, self._time_left_s())
             )
         return self.lost
 
@@ -110,7 +110,7 @@ class AsyncLease(Begun):
         """
         with self._changed:
             if not self.lost:
-                self._watchers.append(callback)
+                self._lost_callbacks.append(callback)
                 return
         callback()
 
@@ -121,8 +121,8 @@ class AsyncLease(Begun):
             callback: A callback that was passed to `on_lost`. Unknown callbacks are ignored.
         """
         with self._changed:
-            if callback in self._watchers:
-                self._watchers.remove(callback)
+            if callback in self._lost_callbacks:
+                self._lost_callbacks.remove(callback)
 
     async def refresh(self) -> int:
         """Renews the lease immediately.
@@ -133,14 +133,17 @@ class AsyncLease(Begun):
         Raises:
             LeaseNotFoundError: The lease has expired or been revoked.
         """
-        sent = self._connection.lease_clock()
-        answer = await self._connection.call(operations.keep_alive_once(self.id))
-        ttl_s = answer.ttl_s
-        if not self._connection.singleton(AsyncKeeper).renewed(self.id, ttl_s, sent) or ttl_s <= 0:
+        sent_at = self._connection.lease_clock()
+        response = await self._connection.call(operations.keep_alive_once(self.id))
+        ttl_s = response.ttl_s
+        if (
+            not self._connection.singleton(AsyncLeaseRenewer).renewed(self.id, ttl_s, sent_at)
+            or ttl_s <= 0
+        ):
             self.release()
             self._set_lost()
             raise LeaseNotFoundError(f"lease {self.id:x} has expired or been revoked")
-        self._expires = sent + ttl_s
+        self._expires = sent_at + ttl_s
         return ttl_s
 
     async def time_to_live(self, *, keys: bool = False) -> LeaseTimes:
@@ -156,27 +159,27 @@ class AsyncLease(Begun):
 
     def release(self) -> None:
         """Stops renewing the lease, which then expires after its TTL."""
-        if self._connection.deserted:
+        if self._connection.threads_gone:
             return  # this process has no keep-alive loop
-        self._connection.singleton(AsyncKeeper).drop(self.id)
+        self._connection.singleton(AsyncLeaseRenewer).drop(self.id)
 
     async def revoke(self) -> None:
         """Revokes the lease and deletes its keys. Does nothing if the lease no longer exists."""
         await self._revoke(math.inf)
 
-    async def _revoke(self, latest: float) -> None:
+    async def _revoke(self, deadline: float) -> None:
         self._revoked = True
-        if not self._connection.deserted:
+        if not self._connection.threads_gone:
             self._changed.fire()
         self.release()
         # Safe to retry, because "lease not found" is ignored.
         call = operations.lease_revoke(self.id)._replace(effect=Effect.REPEATABLE)
         try:
-            await self._connection.call(call, latest)
+            await self._connection.call(call, deadline)
         except LeaseNotFoundError:
             pass
 
-    def _left_s(self) -> float:
+    def _time_left_s(self) -> float:
         return self._expires - self._connection.lease_clock()
 
     async def _grant(self) -> Self:
@@ -187,33 +190,33 @@ class AsyncLease(Begun):
             call = operations.keep_alive_once(self.id, timeout=self._timeout_s)
         else:
             call = operations.lease_grant(self.ttl_s, lease_id=self.id, timeout=self._timeout_s)
-        ends = connection.clock() + connection.timeout_of(call)
-        sent = connection.lease_clock()
-        answer = await connection.call(call)
-        if is_due(answer.ttl_s, connection.lease_clock() - sent):
+        deadline = connection.clock() + connection.timeout_of(call)
+        sent_at = connection.lease_clock()
+        response = await connection.call(call)
+        if is_due(response.ttl_s, connection.lease_clock() - sent_at):
             # An unresponsive member delayed the grant until the lease is close to its local expiry
             # time. Renew it before returning it.
-            sent = connection.lease_clock()
-            answer = await connection.call(operations.keep_alive_once(answer.id), ends)
-        if answer.ttl_s <= 0:
-            raise LeaseNotFoundError(f"lease {answer.id:x} does not exist")
-        self.id, self.ttl_s = answer.id, answer.ttl_s
-        self._expires = sent + answer.ttl_s
+            sent_at = connection.lease_clock()
+            response = await connection.call(operations.keep_alive_once(response.id), deadline)
+        if response.ttl_s <= 0:
+            raise LeaseNotFoundError(f"lease {response.id:x} does not exist")
+        self.id, self.ttl_s = response.id, response.ttl_s
+        self._expires = sent_at + response.ttl_s
         self._granted = True
         if self._keep_alive:
-            connection.singleton(AsyncKeeper).add(self, sent)
+            connection.singleton(AsyncLeaseRenewer).add(self, sent_at)
         return self
 
-    _come, _go = _grant, revoke
+    _on_enter, _on_exit = _grant, revoke
 
     def _set_lost(self) -> None:
         with self._changed:
-            if self._over or self._revoked:
+            if self._lost or self._revoked:
                 return
-            self._over = True
-            watchers, self._watchers = self._watchers, []
+            self._lost = True
+            callbacks, self._lost_callbacks = self._lost_callbacks, []
             self._changed.fire()
-        for callback in watchers:
+        for callback in callbacks:
             try:
                 callback()
             except Exception:
@@ -224,16 +227,16 @@ class _Renewal(NamedTuple):
     """A completed keep-alive request."""
 
     lease_id: int
-    began: float
+    sent_at: float
     """The time when the request was sent."""
     endpoint: Endpoint
-    sent: Metadata
+    metadata: Metadata
     """The metadata, including the token, that was sent with the request."""
-    answer: Any
+    response: Any
     """The response, or the exception if the request failed."""
 
 
-class AsyncKeeper:
+class AsyncLeaseRenewer:
     """Renews a client's leases in a task that runs only while there are leases."""
 
     def __init__(self, connection: AsyncConnection) -> None:
@@ -246,12 +249,12 @@ class AsyncKeeper:
         self._closed = False
         connection.closing.subscribe(self.close)
 
-    def add(self, lease: AsyncLease, sent: float) -> None:
-        """Starts renewing a lease whose grant request was sent at the time `sent`."""
+    def add(self, lease: AsyncLease, sent_at: float) -> None:
+        """Starts renewing a lease whose grant request was sent at the time `sent_at`."""
         with self._changed:
             if self._task is None and not self._closed:
                 self._task = self._connection.spawn(self._run, "kvstore-keepalive")
-            self._schedule.add(lease.id, lease.ttl_s, sent)
+            self._schedule.add(lease.id, lease.ttl_s, sent_at)
             self._leases[lease.id] = lease
             self._changed.fire()
 
@@ -262,10 +265,11 @@ class AsyncKeeper:
             self._leases.pop(lease_id, None)
             self._changed.fire()
 
-    def renewed(self, lease_id: int, ttl_s: int, sent: float) -> bool:
-        """Records a manual renewal sent at the time `sent`. Returns False if the lease is gone."""
+    def renewed(self, lease_id: int, ttl_s: int, sent_at: float) -> bool:
+        """Records a manual renewal sent at the time `sent_at`. Returns False if the lease is
+        gone."""
         with self._changed:
-            return self._schedule.renewed(lease_id, ttl_s, sent)
+            return self._schedule.renewed(lease_id, ttl_s, sent_at)
 
     def close(self) -> None:
         """Stops all renewals and lets the leases expire."""
@@ -296,8 +300,8 @@ class AsyncKeeper:
         while not self._closed and (len(self._schedule) or self._renewals):
             # Check expiry first: a lease that has expired locally stays lost, even if a late
             # response renewed it.
-            lost = self._taken_out(self._schedule.expired(clock()))
-            lost += self._taken_out(await self._read_answers())
+            lost = self._remove_leases(self._schedule.expired(clock()))
+            lost += self._remove_leases(await self._process_responses())
             due = self._schedule.take_due(clock())
             if lost or due:
                 return due, lost
@@ -305,31 +309,33 @@ class AsyncKeeper:
             await self._changed.wait(None if wake is None else max(wake - clock(), 0.0))
         return None, []
 
-    def _taken_out(self, gone: list[int]) -> list[AsyncLease]:
-        return [lease for each in gone if (lease := self._leases.pop(each, None))]
+    def _remove_leases(self, lost_ids: list[int]) -> list[AsyncLease]:
+        return [lease for each in lost_ids if (lease := self._leases.pop(each, None))]
 
-    async def _read_answers(self) -> list[int]:
+    async def _process_responses(self) -> list[int]:
         """Processes completed renewals and returns the IDs of leases that no longer exist."""
-        gone = []
+        lost_ids = []
         while self._renewals:
-            lease_id, began, endpoint, sent, answer = self._renewals.popleft()
-            if isinstance(answer, grpc.RpcError):
-                answer = await self._connection.failed(answer, endpoint)
-            if isinstance(answer, KvError):
-                self._connection.login.ended(answer, sent)
-                logger.debug("failed to renew lease %x: %s", lease_id, answer)
+            lease_id, sent_at, endpoint, metadata, response = self._renewals.popleft()
+            if isinstance(response, grpc.RpcError):
+                response = await self._connection.handle_failure(response, endpoint)
+            if isinstance(response, KvError):
+                self._connection.login.handle_stale_token(response, metadata)
+                logger.debug("failed to renew lease %x: %s", lease_id, response)
                 self._schedule.failed(lease_id, self._connection.lease_clock())
-            elif not self._schedule.renewed(lease_id, answer.TTL, began):
-                gone.append(lease_id)
+            elif not self._schedule.renewed(lease_id, response.TTL, sent_at):
+                lost_ids.append(lease_id)
             elif lease := self._leases.get(lease_id):
-                lease._expires = began + answer.TTL
-        return gone
+                lease._expires = sent_at + response.TTL
+        return lost_ids
 
     async def _renew(self, due: list[tuple[int, float]]) -> None:
         """Sends the renewals that are due, logging in first if necessary."""
         connection = self._connection
         try:
-            sent = await connection.logged_in(connection.clock() + min(each[1] for each in due))
+            metadata = await connection.ensure_logged_in(
+                connection.clock() + min(each[1] for each in due)
+            )
         except KvError as error:
             logger.debug("cannot renew leases: %s", error)
             with self._changed:
@@ -337,19 +343,19 @@ class AsyncKeeper:
                     self._schedule.failed(lease_id, connection.lease_clock())
             return
         for lease_id, timeout_s in due:
-            self._send(lease_id, timeout_s, sent)
+            self._send(lease_id, timeout_s, metadata)
 
-    def _send(self, lease_id: int, timeout_s: float, sent: Metadata) -> None:
+    def _send(self, lease_id: int, timeout_s: float, metadata: Metadata) -> None:
         endpoint = self._connection.rotation.current
-        began = self._connection.lease_clock()
+        sent_at = self._connection.lease_clock()
 
-        def answered(answer: Any) -> None:
+        def on_response(response: Any) -> None:
             with self._changed:
-                self._renewals.append(_Renewal(lease_id, began, endpoint, sent, answer))
+                self._renewals.append(_Renewal(lease_id, sent_at, endpoint, metadata, response))
                 self._changed.fire()
 
         call = operations.keep_alive_once(lease_id)
         try:
-            self._connection.ask(call, endpoint, timeout_s, sent, answered)
+            self._connection.send_nowait(call, endpoint, timeout_s, metadata, on_response)
         except KvError as error:
-            answered(error)
+            on_response(error)

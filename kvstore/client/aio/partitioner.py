@@ -5,11 +5,11 @@
 from __future__ import annotations
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import Entered
+from kvstore.client.aio.entered import ContextManagerBase
 from kvstore.client.aio.face import Holder, awaited
 from kvstore.client.aio.tree import AsyncTreeCache
 from kvstore.client.keys import Key
-from kvstore.client.recipes.line import line_prefix
+from kvstore.client.recipes.line import queue_prefix
 from kvstore.client.recipes.partitioner import PartitionerRecipe, PartitionState
 from kvstore.client.recipes.steps import deadline_of
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
@@ -18,7 +18,7 @@ from kvstore.client.txn import Compare
 __all__ = ("AsyncPartitioner",)
 
 
-class AsyncPartitioner(Entered, Holder[PartitionerRecipe]):
+class AsyncPartitioner(ContextManagerBase, Holder[PartitionerRecipe]):
     """A member of a group that divides a set of items; see `Client.partitioner`.
 
     Used as a context manager, it joins the group on entry and leaves on exit.
@@ -80,11 +80,11 @@ class AsyncPartitioner(Entered, Holder[PartitionerRecipe]):
             LockTimeoutError: The timeout expired.
             PreconditionError: This object has already joined.
         """
-        await self._forget_members()
+        await self._close_member_cache()
         deadline = deadline_of(self._connection.clock(), timeout)
         await self._connection.run(self._recipe.join(timeout))
-        members = AsyncTreeCache(self._connection, line_prefix(self._recipe.members_name))
-        members.listen(lambda event: self._see(members, event))
+        members = AsyncTreeCache(self._connection, queue_prefix(self._recipe.members_name))
+        members.listen(lambda event: self._on_members_changed(members, event))
         try:
             self._members = await members.start()
         except BaseException:
@@ -93,16 +93,16 @@ class AsyncPartitioner(Entered, Holder[PartitionerRecipe]):
 
     async def leave(self) -> None:
         """Releases all items and leaves the group."""
-        await self._forget_members()
+        await self._close_member_cache()
         await self._connection.run(self._recipe.part())
 
-    def _see(self, members: AsyncTreeCache, event: TreeEvent) -> None:
+    def _on_members_changed(self, members: AsyncTreeCache, event: TreeEvent) -> None:
         keys = [kv.key for kv in members.items()]
         self._recipe.see(keys, members.revision, anew=event.change is TreeChange.REREAD)
 
-    async def _forget_members(self) -> None:
+    async def _close_member_cache(self) -> None:
         members, self._members = self._members, None
         if members is not None:
             await members.close()
 
-    _come, _go = join, leave
+    _on_enter, _on_exit = join, leave

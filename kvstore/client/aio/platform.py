@@ -20,7 +20,7 @@ from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError
 from kvstore.client.logins import Metadata
-from kvstore.client.threads import in_time
+from kvstore.client.threads import finite_timeout
 
 __all__ = (
     "CLOSED_CHANNEL",
@@ -29,13 +29,13 @@ __all__ = (
     "Signal",
     "Task",
     "Work",
-    "acquired",
-    "begun",
+    "acquire_within",
+    "auto_start",
     "cancel",
     "current_task",
     "in_thread",
     "time_limit",
-    "together",
+    "run_concurrently",
 )
 
 P = ParamSpec("P")
@@ -91,7 +91,7 @@ class Signal:
     async def wait_for(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
         """Waits until `condition()` is true. Returns False after `timeout` seconds."""
         try:
-            async with asyncio.timeout(in_time(timeout)):
+            async with asyncio.timeout(finite_timeout(timeout)):
                 while not condition():
                     await self._fired()
         except TimeoutError:
@@ -107,9 +107,9 @@ class Signal:
             self._waiters.discard(waiter)
 
 
-def begun(thing: T) -> T:
-    """Returns `thing` unchanged: with asyncio it starts when it is awaited or entered."""
-    return thing
+def auto_start(resource: T) -> T:
+    """Returns `resource` unchanged: with asyncio it starts when it is awaited or entered."""
+    return resource
 
 
 def current_task() -> Task:
@@ -125,10 +125,10 @@ def cancel(task: Task | None) -> None:
         task.cancel()
 
 
-async def acquired(lock: Lock, within_s: float) -> bool:
-    """Acquires the lock. Returns False if that takes longer than `within_s` seconds."""
+async def acquire_within(lock: Lock, timeout_s: float) -> bool:
+    """Acquires the lock. Returns False if that takes longer than `timeout_s` seconds."""
     try:
-        async with asyncio.timeout(in_time(within_s)):
+        async with asyncio.timeout(finite_timeout(timeout_s)):
             return await lock.acquire()
     except TimeoutError:
         return False
@@ -144,11 +144,11 @@ def time_limit(seconds: float | None) -> asyncio.Timeout:
     return asyncio.timeout(seconds)
 
 
-async def together(works: Iterable[Work], within_s: float) -> None:
-    """Runs the functions concurrently and waits at most `within_s` seconds for them."""
-    tasks = [asyncio.ensure_future(work()) for work in works]
+async def run_concurrently(functions: Iterable[Work], timeout_s: float) -> None:
+    """Runs the functions concurrently and waits at most `timeout_s` seconds for them."""
+    tasks = [asyncio.ensure_future(work()) for work in functions]
     if tasks:
-        await asyncio.wait(tasks, timeout=within_s)
+        await asyncio.wait(tasks, timeout=timeout_s)
 
 
 class AsyncTransport(ConnectionBase):
@@ -157,30 +157,30 @@ class AsyncTransport(ConnectionBase):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._tasks: set[Task] = set()
-        self._last_tasks: set[Task] = set()
+        self._shutdown_tasks: set[Task] = set()
         """Tasks that `close` waits for instead of canceling."""
 
     async def close(self) -> None:
         """Stops the background tasks and closes the channels. Idempotent."""
-        if self.deserted:
+        if self.threads_gone:
             self.closed = True
             return  # the channels belong to the parent process
         with self.lock:
             self.closed = True
             channels, self._channels = list(self._channels.values()), {}
-        self.closing.ring()
+        self.closing.trigger()
         for task in self._tasks:
             task.cancel()
-        if tasks := self._tasks | self._last_tasks:
+        if tasks := self._tasks | self._shutdown_tasks:
             await asyncio.wait(tasks)
         for channel in channels:
             await channel.close()
 
     def spawn(self, work: Work, name: str) -> Task:
         """Runs `work` in a new task, which `close` cancels."""
-        return _spawned(work, name, self._tasks)
+        return _spawn_tracked(work, name, self._tasks)
 
-    def starter(self, work: Work, name: str) -> Callable[[], None]:
+    def signal_safe_starter(self, work: Work, name: str) -> Callable[[], None]:
         """Returns a function that starts `work` and is safe to call from a signal handler.
 
         `close` waits for the work to finish.
@@ -190,7 +190,7 @@ class AsyncTransport(ConnectionBase):
         def start() -> None:
             # A signal handler can interrupt the event loop anywhere, so only schedule a callback.
             if not loop.is_closed():
-                loop.call_soon_threadsafe(_spawned, work, name, self._last_tasks)
+                loop.call_soon_threadsafe(_spawn_tracked, work, name, self._shutdown_tasks)
 
         return start
 
@@ -199,24 +199,26 @@ class AsyncTransport(ConnectionBase):
         if task is not None and task is not asyncio.current_task():
             await asyncio.wait((task,))
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     def make_channel(self, endpoint: Endpoint) -> Any:
         if endpoint.secure and self.tls.verify:
             return grpc.aio.secure_channel(endpoint.target, self.tls.credentials, self.options)
-        return grpc.aio.insecure_channel(self.plain_target(endpoint), self.options)
+        return grpc.aio.insecure_channel(self.insecure_target(endpoint), self.options)
 
-    async def failed(
+    async def handle_failure(
         self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ
     ) -> KvError:
         """Like `failure`, but also probes the server if the error may be caused by TLS."""
         error = self.failure(status, endpoint, effect)
         return (
-            await asyncio.to_thread(self.explained, error, endpoint) if may_be_tls(error) else error
+            await asyncio.to_thread(self.diagnose_tls, error, endpoint)
+            if may_be_tls(error)
+            else error
         )
 
-    async def answer(
+    async def send(
         self, call: Unary[Any], endpoint: Endpoint, timeout_s: float | None, metadata: Metadata
     ) -> Any:
         """Sends one request and returns the response.
@@ -239,26 +241,26 @@ class AsyncTransport(ConnectionBase):
                 "the client was closed", outcome=unknown_if_write(call.effect)
             ) from None
 
-    def ask(
+    def send_nowait(
         self,
         call: Unary[Any],
         endpoint: Endpoint,
         timeout_s: float,
         metadata: Metadata,
-        answered: Callable[[Any], None],
+        callback: Callable[[Any], None],
     ) -> None:
-        """Sends one request without waiting; passes the response or exception to `answered`."""
+        """Sends one request without waiting; passes the response or exception to `callback`."""
 
         async def wait() -> None:
             try:
-                answer = await self.answer(call, endpoint, timeout_s, metadata)
+                response = await self.send(call, endpoint, timeout_s, metadata)
             except (grpc.RpcError, KvError) as failure:
-                answer = failure
-            answered(answer)
+                response = failure
+            callback(response)
 
         self.spawn(wait, "kvstore-call")
 
-    def streamed(
+    def open_stream(
         self,
         endpoint: Endpoint,
         method: Method,
@@ -273,11 +275,11 @@ class AsyncTransport(ConnectionBase):
         For a `stream_stream` call without a `request`, send messages with its `write` method.
         """
         return self.stream(endpoint, method, kind)(
-            request, timeout=in_time(timeout), metadata=metadata
+            request, timeout=finite_timeout(timeout), metadata=metadata
         )
 
 
-def _spawned(work: Work, name: str, tasks: set[Task]) -> Task:
+def _spawn_tracked(work: Work, name: str, tasks: set[Task]) -> Task:
     task = asyncio.create_task(work(), name=name)
     tasks.add(task)
     task.add_done_callback(tasks.discard)

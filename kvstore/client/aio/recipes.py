@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from kvstore.client import recipes
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import Entered
-from kvstore.client.aio.face import Exclusive, Face, Holder, awaited
+from kvstore.client.aio.entered import ContextManagerBase
+from kvstore.client.aio.face import Acquirable, Holder, RecipeBase, awaited
 from kvstore.client.aio.lease import AsyncLease
 from kvstore.client.aio.partitioner import AsyncPartitioner
 from kvstore.client.aio.tree import AsyncTreeCache
@@ -44,7 +44,7 @@ __all__ = (
 T = TypeVar("T")
 
 
-class AsyncLock(Exclusive[recipes.LockRecipe]):
+class AsyncLock(Acquirable[recipes.LockRecipe]):
     """A distributed mutual exclusion lock; see `Client.lock`.
 
     Nothing stops a holder whose lease has expired. Pass `fencing_token` to the protected resource
@@ -52,15 +52,15 @@ class AsyncLock(Exclusive[recipes.LockRecipe]):
     """
 
 
-class AsyncReadLock(Exclusive[recipes.ReadLockRecipe]):
+class AsyncReadLock(Acquirable[recipes.ReadLockRecipe]):
     """The shared side of a read/write lock; see `Client.read_lock`."""
 
 
-class AsyncWriteLock(Exclusive[recipes.WriteLockRecipe]):
+class AsyncWriteLock(Acquirable[recipes.WriteLockRecipe]):
     """The exclusive side of a read/write lock; see `Client.write_lock`."""
 
 
-class AsyncSemaphore(Exclusive[recipes.SemaphoreRecipe]):
+class AsyncSemaphore(Acquirable[recipes.SemaphoreRecipe]):
     """A distributed counting semaphore; see `Client.semaphore`."""
 
     holders = awaited(recipes.SemaphoreRecipe.holders)
@@ -71,11 +71,11 @@ class AsyncSemaphore(Exclusive[recipes.SemaphoreRecipe]):
         return self._recipe.max_leases
 
 
-class AsyncLeadership(Entered, Holder[recipes.LeadershipRecipe]):
+class AsyncLeadership(ContextManagerBase, Holder[recipes.LeadershipRecipe]):
     """The leadership of an election. Used as a context manager, it resigns on exit."""
 
     proclaim = awaited(recipes.LeadershipRecipe.proclaim)
-    resign = _go = awaited(recipes.LeadershipRecipe.resign)
+    resign = _on_exit = awaited(recipes.LeadershipRecipe.resign)
 
 
 class AsyncElection:
@@ -148,7 +148,7 @@ class AsyncElection:
 
     async def contenders(self) -> tuple[Contender, ...]:
         """Returns all candidates in order of arrival, starting with the leader."""
-        return await self._connection.run(recipes.contenders(recipes.line_prefix(self.name)))
+        return await self._connection.run(recipes.contenders(recipes.queue_prefix(self.name)))
 
     async def leader(self) -> KeyValue:
         """Returns the leader's key-value pair, whose `create_revision` is its fencing token.
@@ -165,11 +165,11 @@ class AsyncElection:
         """
         connection = self._connection
         while not connection.closed:
-            found = await connection.call(recipes.leader(self.name))
-            current, revision = found.first, found.header.revision + 1
+            result = await connection.call(recipes.leader(self.name))
+            current, revision = result.first, result.header.revision + 1
             try:
                 if current is None:
-                    current = await self._first_arrival(revision)
+                    current = await self._wait_for_candidate(revision)
                     if current is None:
                         return
                     revision = current.mod_revision + 1
@@ -183,9 +183,9 @@ class AsyncElection:
             except WatchCompacted:
                 continue
 
-    async def _first_arrival(self, revision: int) -> KeyValue | None:
+    async def _wait_for_candidate(self, revision: int) -> KeyValue | None:
         puts = watch_request(
-            recipes.line_prefix(self.name),
+            recipes.queue_prefix(self.name),
             prefix=True,
             start_revision=revision,
             filters=(WatchFilter.NO_DELETE,),
@@ -196,7 +196,7 @@ class AsyncElection:
         return None
 
 
-class AsyncBarrier(Face[recipes.BarrierRecipe]):
+class AsyncBarrier(RecipeBase[recipes.BarrierRecipe]):
     """A barrier that blocks all waiters until it is removed; see `Client.barrier`."""
 
     create = awaited(recipes.BarrierRecipe.create)
@@ -204,11 +204,11 @@ class AsyncBarrier(Face[recipes.BarrierRecipe]):
     wait = awaited(recipes.BarrierRecipe.wait)
 
 
-class AsyncDoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
+class AsyncDoubleBarrier(ContextManagerBase, Holder[recipes.DoubleBarrierRecipe]):
     """A barrier that synchronizes both entry and exit; see `Client.double_barrier`."""
 
-    enter = _come = awaited(recipes.DoubleBarrierRecipe.begin)
-    leave = _go = awaited(recipes.DoubleBarrierRecipe.end)
+    enter = _on_enter = awaited(recipes.DoubleBarrierRecipe.begin)
+    leave = _on_exit = awaited(recipes.DoubleBarrierRecipe.end)
 
     @property
     def count(self) -> int:
@@ -216,7 +216,7 @@ class AsyncDoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
         return self._recipe.count
 
 
-class AsyncQueue(Face[recipes.QueueRecipe]):
+class AsyncQueue(RecipeBase[recipes.QueueRecipe]):
     """A priority queue with at-most-once delivery; see `Client.queue`."""
 
     put = awaited(recipes.QueueRecipe.put)
@@ -236,7 +236,7 @@ class AsyncLockingQueue(Holder[recipes.LockingQueueRecipe]):
     size = awaited(recipes.LockingQueueRecipe.size)
 
 
-class AsyncCounter(Face[recipes.CounterRecipe]):
+class AsyncCounter(RecipeBase[recipes.CounterRecipe]):
     """A distributed atomic counter; see `Client.counter`."""
 
     value = awaited(recipes.CounterRecipe.value)
@@ -253,14 +253,14 @@ class AsyncCounter(Face[recipes.CounterRecipe]):
         return self._recipe.post_value
 
 
-class AsyncParty(Entered, Holder[recipes.PartyRecipe]):
+class AsyncParty(ContextManagerBase, Holder[recipes.PartyRecipe]):
     """A membership in a group of live clients; see `Client.party`.
 
     Used as a context manager, it joins on entry and leaves on exit.
     """
 
-    join = _come = awaited(recipes.PartyRecipe.join)
-    leave = _go = awaited(recipes.PartyRecipe.part)
+    join = _on_enter = awaited(recipes.PartyRecipe.join)
+    leave = _on_exit = awaited(recipes.PartyRecipe.part)
     members = awaited(recipes.PartyRecipe.members)
 
 

@@ -19,57 +19,61 @@ from kvstore.client.recipes.steps import (
     UNLIMITED,
     Bounded,
     Grant,
-    Idle,
-    Later,
     Limits,
-    Program,
+    RecipeGenerator,
     Revoke,
+    RunInBackground,
+    Sleep,
     Step,
     WaitChange,
     WaitDeleted,
 )
 
-__all__ = ("run_program",)
+__all__ = ("run_recipe",)
 
 T = TypeVar("T")
 
 
-async def run_program(connection: AsyncConnection, program: Program[T]) -> T:
+async def run_recipe(connection: AsyncConnection, generator: RecipeGenerator[T]) -> T:
     """Executes each step that the generator yields, and returns the generator's result."""
     try:
-        step = next(program)
+        step = next(generator)
         while True:
             try:
-                answer = await _do(connection, step, UNLIMITED)
+                step_result = await _run_step(connection, step, UNLIMITED)
             except BaseException as error:
                 # Forward cancellation and Ctrl-C too, so that the generator can clean up.
-                step = program.throw(error)
+                step = generator.throw(error)
             else:
-                step = program.send(answer)
+                step = generator.send(step_result)
     except StopIteration as done:
         result: T = done.value
         return result
 
 
-async def _do(connection: AsyncConnection, step: Step, limits: Limits) -> Any:
+async def _run_step(connection: AsyncConnection, step: Step, limits: Limits) -> Any:
     if isinstance(step, Bounded):
-        return await _do(connection, step.step, limits.joined(step.limits))
-    why = limits.reason()
-    if why is not None:
-        raise why
+        return await _run_step(connection, step.step, limits.joined(step.limits))
+    stop_error = limits.reason()
+    if stop_error is not None:
+        raise stop_error
     try:
         match step:
             case Unary():
                 return await connection.call(step, limits.deadline)
             case Grant():
-                left_s = max(min(limits.deadline - connection.clock(), connection.timeout_s), 0.0)
-                return await AsyncLease(connection, ttl=step.ttl_s, timeout=left_s)._grant()
+                remaining_s = max(
+                    min(limits.deadline - connection.clock(), connection.timeout_s), 0.0
+                )
+                return await AsyncLease(connection, ttl=step.ttl_s, timeout=remaining_s)._grant()
             case Revoke():
                 return await cast("AsyncLease", step.lease)._revoke(limits.deadline)
-            case Later():
-                program = step.program
-                return connection.spawn(lambda: run_program(connection, program), "kvstore-cleanup")
-            case Idle() | WaitDeleted() | WaitChange():
+            case RunInBackground():
+                generator = step.program
+                return connection.spawn(
+                    lambda: run_recipe(connection, generator), "kvstore-cleanup"
+                )
+            case Sleep() | WaitDeleted() | WaitChange():
                 closing = Limits(stops=(connection.closing,))
                 return await _wait(connection, step, limits.joined(closing))
     except (DeadlineError, UnavailableError) as error:
@@ -79,19 +83,19 @@ async def _do(connection: AsyncConnection, step: Step, limits: Limits) -> Any:
 
 
 async def _wait(
-    connection: AsyncConnection, step: Idle | WaitDeleted | WaitChange, limits: Limits
+    connection: AsyncConnection, step: Sleep | WaitDeleted | WaitChange, limits: Limits
 ) -> None:
     """Returns when the expected change may have happened, or raises if a limit is reached."""
-    left_s = limits.left_s(connection.clock())
-    if isinstance(step, Idle):
+    remaining_s = limits.left_s(connection.clock())
+    if isinstance(step, Sleep):
         woken = Signal()
         with limits.telling(woken.fire):
-            await woken.wait_for(limits.reason, left_s)
+            await woken.wait_for(limits.reason, remaining_s)
     else:
         watch = AsyncWatch(connection, step.request())
         try:
             with limits.telling(watch._stop):
-                if await watch.get(left_s) is not None:
+                if await watch.get(remaining_s) is not None:
                     return
         except WatchCompacted:
             return

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from typing import Generic, TypeVar
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import Begun
+from kvstore.client.aio.entered import AutoStarted
 from kvstore.client.aio.platform import Signal
 from kvstore.client.base import check_process
 from kvstore.client.errors import DeadlineError, KvError
@@ -21,13 +21,13 @@ __all__ = ("AsyncUpdates",)
 T = TypeVar("T")
 
 
-class AsyncUpdates(Begun, ABC, Generic[T]):
+class AsyncUpdates(AutoStarted, ABC, Generic[T]):
     """An iterator over updates that a background task reads. Canceled on exit from `with`.
 
     With asyncio, it starts when it is awaited, entered or first read.
     """
 
-    _late = "timed out waiting for the watch to be established"
+    _timeout_message = "timed out waiting for the watch to be established"
 
     def __init__(self, connection: AsyncConnection, timeout: float | None) -> None:
         self._connection = connection
@@ -37,10 +37,10 @@ class AsyncUpdates(Begun, ABC, Generic[T]):
         self._established = False
         """Whether the server has accepted the watch."""
         self._canceled = False
-        self._end: KvError | None = None
-        self._trouble: KvError | None = None
+        self._final_error: KvError | None = None
+        self._last_error: KvError | None = None
 
-    async def _go(self) -> None:
+    async def _on_exit(self) -> None:
         await self.cancel()
 
     def __aiter__(self) -> AsyncIterator[T]:
@@ -65,19 +65,19 @@ class AsyncUpdates(Begun, ABC, Generic[T]):
             KvError: The watch failed permanently, and all earlier updates have been read.
         """
         check_process(self._connection.pid)
-        self._begin()
+        self._start()
         with self._changed:
             if not self._ready:
                 await self._changed.wait_for(
-                    lambda: self._ready or self._end or self._canceled, timeout
+                    lambda: self._ready or self._final_error or self._canceled, timeout
                 )
             if self._ready:
                 update = self._ready.popleft()
                 if len(self._ready) == WATCH_BUFFER - 1:
                     self._changed.fire()
                 return update
-            if self._end is not None and not self._canceled:
-                raise self._end
+            if self._final_error is not None and not self._canceled:
+                raise self._final_error
             return None
 
     @abstractmethod
@@ -85,28 +85,28 @@ class AsyncUpdates(Begun, ABC, Generic[T]):
         """Cancels the watch and stops iteration. Calling this again has no effect."""
 
     @abstractmethod
-    def _begin(self) -> None:
+    def _start(self) -> None:
         """Starts the reader, unless it has already been started or canceled."""
 
     @abstractmethod
     def _stop(self) -> None:
         """Cancels the watch without waiting for the reader task to exit."""
 
-    async def _come(self) -> None:
+    async def _on_enter(self) -> None:
         """Waits until the server accepts the watch. On timeout, raises the last error."""
         check_process(self._connection.pid)
         try:
-            self._begin()
+            self._start()
             await self._changed.wait_for(
-                lambda: self._established or self._end or self._canceled, self._timeout_s
+                lambda: self._established or self._final_error or self._canceled, self._timeout_s
             )
             if not self._established and not self._canceled:
-                raise self._end or self._trouble or DeadlineError(self._late)
+                raise self._final_error or self._last_error or DeadlineError(self._timeout_message)
         except BaseException:
             self._stop()
             raise
 
-    async def _hand_out(self, update: T) -> None:
+    async def _enqueue(self, update: T) -> None:
         """Appends an update to the buffer, waiting for space. The caller must hold the signal."""
         if len(self._ready) >= WATCH_BUFFER:
             await self._changed.wait_for(lambda: len(self._ready) < WATCH_BUFFER or self._canceled)

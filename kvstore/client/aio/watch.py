@@ -36,7 +36,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     it returns once the server has accepted it. Canceling a read loses no events.
     """
 
-    _late = "timed out waiting for the watch to be created"
+    _timeout_message = "timed out waiting for the watch to be created"
 
     def __init__(
         self,
@@ -50,10 +50,10 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         """Creates a watch. `seen` is a revision that the cluster is known to have reached."""
         super().__init__(connection, timeout)
         self._cursor = WatchCursor(create, require_leader=require_leader, seen=seen)
-        self._begun: deque[Event] = deque()
+        self._pending_events: deque[Event] = deque()
         self._call: Any = None
         self._failures = 0
-        self._sent: Metadata = ()
+        self._sent_metadata: Metadata = ()
         self._task: Task | None = None
 
     # Methods called by the consumer.
@@ -68,13 +68,13 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         await self._connection.join(self._task)
 
     def _stop(self) -> None:
-        if self._connection.deserted:
+        if self._connection.threads_gone:
             self._canceled = True
             return
         with self._changed:
             self._canceled = True
             self._ready.clear()
-            self._begun.clear()
+            self._pending_events.clear()
             call = self._call
             self._changed.fire()
         if call is not None:
@@ -102,7 +102,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     @property
     def trouble(self) -> KvError | None:
         """The error that is currently interrupting the watch, or None if it is connected."""
-        return self._trouble if self._failures else None
+        return self._last_error if self._failures else None
 
     @property
     def next_revision(self) -> int:
@@ -112,7 +112,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         """
         return self._cursor.next_revision
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         if self._task is None and not self._canceled:
             self._connection.check_usable()
             self._connection.closing.subscribe(self._stop)
@@ -120,12 +120,12 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
 
     async def _next_event(self) -> Event | None:
         with self._changed:
-            while not self._begun:
+            while not self._pending_events:
                 response = await self.get()
                 if response is None:
                     return None
-                self._begun.extend(response.events)
-            return self._begun.popleft()
+                self._pending_events.extend(response.events)
+            return self._pending_events.popleft()
 
     # Methods that run in the reader task.
 
@@ -134,7 +134,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
             await self._read_streams()
         except Exception as error:
             # Report any failure, so that the consumer does not wait forever.
-            self._end = KvError(f"watch: {error!r}", code=Code.INTERNAL)
+            self._final_error = KvError(f"watch: {error!r}", code=Code.INTERNAL)
         self._connection.closing.unsubscribe(self._stop)
         self._changed.fire()
 
@@ -147,26 +147,26 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
                 return
             rotation.failed(endpoint)
             self._failures += 1
-            pause = self._connection.pause_s(self._failures)
-            await self._changed.wait_for(lambda: self._canceled, pause)
+            backoff = self._connection.reconnect_delay_s(self._failures)
+            await self._changed.wait_for(lambda: self._canceled, backoff)
 
     def _may_resume(self, error: KvError, endpoints: int) -> bool:
-        self._trouble = error
+        self._last_error = error
         login = self._connection.login
-        error = login.after_stream(error, self._sent, served=self._established)
+        error = login.after_stream(error, self._sent_metadata, established=self._established)
         final = self._cursor.stream_failed(error, endpoints)
         if final is None and self._connection.closed:
             final = WatchCanceled("the client was closed")
-        self._end = final
+        self._final_error = final
         return final is None
 
     async def _read_stream(self, endpoint: Endpoint) -> KvError:
         """Reads one stream until it closes, and returns the error that closed it."""
         call: Any = None
         try:
-            self._sent = await self._connection.logged_in()
-            metadata = (*self._sent, *self._cursor.metadata)
-            call = self._connection.streamed(
+            self._sent_metadata = await self._connection.ensure_logged_in()
+            metadata = (*self._sent_metadata, *self._cursor.metadata)
+            call = self._connection.open_stream(
                 endpoint, WATCH, kind="stream_stream", metadata=metadata
             )
             await call.write(self._cursor.open_request())
@@ -176,10 +176,10 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
                     call.cancel()
             async for message in call:
                 await self._accept(self._cursor.feed(message))
-                if self._cursor.in_doubt:
-                    self._cursor.compare(await self._ask())
+                if self._cursor.needs_revision_check:
+                    self._cursor.check_revision(await self._read_cluster_revision())
         except grpc.RpcError as failure:
-            return await self._connection.failed(failure, endpoint)
+            return await self._connection.handle_failure(failure, endpoint)
         except KvError as error:
             return error
         except CLOSED_CHANNEL as closed:
@@ -190,9 +190,9 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
                 call.cancel()
         return UnavailableError("the server closed the watch stream", endpoint=endpoint.text)
 
-    async def _ask(self) -> RangeResult:
+    async def _read_cluster_revision(self) -> RangeResult:
         try:
-            return await self._connection.call(self._cursor.question())
+            return await self._connection.call(self._cursor.revision_request())
         except KvError as error:  # The check is retried on the next stream.
             raise UnavailableError(f"watch: {error}") from error
 
@@ -204,4 +204,4 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
                     self._established = True
                     self._changed.fire()
             if response is not None:
-                await self._hand_out(response)
+                await self._enqueue(response)

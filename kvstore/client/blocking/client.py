@@ -11,8 +11,8 @@ import grpc
 from kvstore.client import lazy, operations, recipes
 from kvstore.client.base import ClientBase
 from kvstore.client.blocking.connection import Connection, as_method
-from kvstore.client.blocking.entered import Entered
-from kvstore.client.blocking.platform import begun, in_thread
+from kvstore.client.blocking.entered import ContextManagerBase
+from kvstore.client.blocking.platform import auto_start, in_thread
 from kvstore.client.call import Unary
 from kvstore.client.keys import Key, span
 from kvstore.client.limits import LOGINS_PER_CALL, SCAN_PAGE
@@ -66,7 +66,7 @@ class BoundTxn(Txn):
         return self._client.call(self.build(timeout))
 
 
-class Client(Entered, Recipes, ClientBase[Connection]):
+class Client(ContextManagerBase, Recipes, ClientBase[Connection]):
     """A client for an etcd v3 cluster that can be shared between threads.
 
     Call `close` when done, or use the client as a context manager. Any method that sends a request
@@ -119,7 +119,7 @@ class Client(Entered, Recipes, ClientBase[Connection]):
         """
         self._connection.close()
 
-    _go = close
+    _on_exit = close
 
     def call(self, call: Unary[T]) -> T:
         """Executes an operation, with failover and with retries where they are safe.
@@ -152,16 +152,16 @@ class Client(Entered, Recipes, ClientBase[Connection]):
         """
         start, end = span(prefix, prefix=True)
         while True:
-            found = self.range(
+            result = self.range(
                 start, range_end=end, revision=revision, limit=page, keys_only=keys_only
             )
-            yield from found.kvs
-            if not found.more:
+            yield from result.kvs
+            if not result.more:
                 return
-            if not found.kvs:
-                raise recipes.strange_answer()
-            revision = revision or found.header.revision
-            start = found.kvs[-1].key + b"\0"
+            if not result.kvs:
+                raise recipes.unexpected_response()
+            revision = revision or result.header.revision
+            start = result.kvs[-1].key + b"\0"
 
     def txn(self) -> BoundTxn:
         """Returns a new transaction builder; see `Txn`.
@@ -226,7 +226,7 @@ class Client(Entered, Recipes, ClientBase[Connection]):
             progress_notify=progress_notify,
             fragment=fragment,
         )
-        return begun(
+        return auto_start(
             Watch(self._connection, create, require_leader=require_leader, timeout=timeout)
         )
 
@@ -254,7 +254,7 @@ class Client(Entered, Recipes, ClientBase[Connection]):
         """
         from kvstore.client.blocking.lease import Lease
 
-        return begun(
+        return auto_start(
             Lease(
                 self._connection, ttl=ttl, lease_id=lease_id, keep_alive=keep_alive, timeout=timeout
             )
@@ -275,7 +275,9 @@ class Client(Entered, Recipes, ClientBase[Connection]):
         """
         from kvstore.client.blocking.lease import Lease
 
-        return begun(Lease(self._connection, lease_id=lease_id, existing=True, timeout=timeout))
+        return auto_start(
+            Lease(self._connection, lease_id=lease_id, existing=True, timeout=timeout)
+        )
 
     def sync_endpoints(self, *, timeout: float | None = None) -> tuple[str, ...]:
         """Replaces the endpoints with the client URLs of the cluster's voting members.
@@ -286,7 +288,7 @@ class Client(Entered, Recipes, ClientBase[Connection]):
         Returns:
             The new endpoints.
         """
-        return self._take_endpoints(self.member_list(timeout=timeout))
+        return self._update_endpoints(self.member_list(timeout=timeout))
 
     def health(self, endpoint: str = "", *, timeout: float | None = None) -> EndpointHealth:
         """Checks that an endpoint serves linearizable reads and has no active alarms.
@@ -363,16 +365,16 @@ class Client(Entered, Recipes, ClientBase[Connection]):
 
         connection = self._connection
         with SnapshotTarget(target) as out:
-            tries = 1 if endpoint else len(connection.rotation.all)
+            attempts_left = 1 if endpoint else len(connection.rotation.all)
             logins = 0
             while True:
-                chosen = connection.endpoint(endpoint)
+                selected = connection.endpoint(endpoint)
                 check = SnapshotCheck()
-                sent = connection.logged_in()
-                tries -= 1
+                metadata = connection.ensure_logged_in()
+                attempts_left -= 1
                 try:
-                    stream = connection.streamed(
-                        chosen, SNAPSHOT, pb.SnapshotRequest(), timeout=timeout, metadata=sent
+                    stream = connection.open_stream(
+                        selected, SNAPSHOT, pb.SnapshotRequest(), timeout=timeout, metadata=metadata
                     )
                     try:
                         for message in stream:
@@ -386,9 +388,11 @@ class Client(Entered, Recipes, ClientBase[Connection]):
                     finally:
                         stream.cancel()
                 except grpc.RpcError as failure:
-                    error = connection.failed(failure, chosen)
-                    if logins < LOGINS_PER_CALL and connection.login.ended(error, sent):
+                    error = connection.handle_failure(failure, selected)
+                    if logins < LOGINS_PER_CALL and connection.login.handle_stale_token(
+                        error, metadata
+                    ):
                         logins += 1
-                        tries += 1
-                    if tries <= 0 or check.received_bytes:
+                        attempts_left += 1
+                    if attempts_left <= 0 or check.received_bytes:
                         raise error from None

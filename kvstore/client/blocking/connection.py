@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 import grpc
 
 from kvstore.client import lazy
-from kvstore.client.blocking.platform import Lock, Transport, acquired
+from kvstore.client.blocking.platform import Lock, Transport, acquire_within
 from kvstore.client.call import Unary
 from kvstore.client.errors import ClientClosedError, DeadlineError, KvError
-from kvstore.client.lazy import adopted
+from kvstore.client.lazy import wraps_lazily
 from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.client.logins import Metadata
 
 if TYPE_CHECKING:
-    from kvstore.client.recipes.steps import Program
+    from kvstore.client.recipes.steps import RecipeGenerator
 
 __all__ = ("Connection", "as_method")
 
@@ -33,7 +33,7 @@ class Connection(Transport):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._singletons: dict[object, Any] = {}
-        self._logging_in = Lock()
+        self._login_lock = Lock()
 
     def singleton(self, factory: Callable[[Connection], T]) -> T:
         """Returns this connection's only instance of `factory`, creating it on first use."""
@@ -43,74 +43,76 @@ class Connection(Transport):
             instance: T = self._singletons[factory]
             return instance
 
-    def call(self, call: Unary[T], latest: float = math.inf, metadata: Metadata | None = None) -> T:
-        """Executes `call` with failover and safe retries, giving up at the time `latest`.
+    def call(
+        self, call: Unary[T], deadline: float = math.inf, metadata: Metadata | None = None
+    ) -> T:
+        """Executes `call` with failover and safe retries, giving up at the time `deadline`.
 
         If `metadata` is set, it is sent instead of the client's token.
         """
         clock = self.clock
-        attempts = self.attempts(call, latest)
+        attempts = self.attempts(call, deadline)
         logins = 0 if metadata is None else LOGINS_PER_CALL
         while True:
             endpoint = self.endpoint(call.endpoint)
-            sent = self.login.metadata if metadata is None else metadata
-            if sent is None:
-                sent = self.logged_in(attempts.deadline)
+            sent_metadata = self.login.metadata if metadata is None else metadata
+            if sent_metadata is None:
+                sent_metadata = self.ensure_logged_in(attempts.deadline)
             try:
-                answer = self.answer(call, endpoint, attempts.timeout_s(clock()), sent)
+                response = self.send(call, endpoint, attempts.timeout_s(clock()), sent_metadata)
             except grpc.RpcError as failure:
-                error = self.failed(failure, endpoint, call.effect)
+                error = self.handle_failure(failure, endpoint, call.effect)
             else:
-                return call.convert(answer)
+                return call.convert(response)
             if self.closed:
                 raise ClientClosedError("the client was closed", outcome=error.outcome)
-            if logins < LOGINS_PER_CALL and self.login.ended(error, sent):
+            if logins < LOGINS_PER_CALL and self.login.handle_stale_token(error, sent_metadata):
                 logins += 1
                 continue
-            pause = attempts.failed(error, clock())
-            if pause is None:
+            backoff = attempts.failed(error, clock())
+            if backoff is None:
                 raise error
-            self.pause(pause)
+            self.sleep(backoff)
 
-    def logged_in(self, latest: float = math.inf) -> Metadata:
+    def ensure_logged_in(self, deadline: float = math.inf) -> Metadata:
         """Returns the request metadata, logging in first if there is no token.
 
-        The login must finish by the time `latest`.
+        The login must finish by the time `deadline`.
         """
         metadata = self.login.metadata
         if metadata is not None:
             return metadata
         if sys.is_finalizing():
-            return self._log_in(latest)  # the lock's owner may no longer exist
+            return self._log_in(deadline)  # the lock's owner may no longer exist
         attempts = self.login.attempts
-        if not acquired(self._logging_in, min(latest - self.clock(), self.timeout_s)):
+        if not acquire_within(self._login_lock, min(deadline - self.clock(), self.timeout_s)):
             raise DeadlineError("timed out waiting for another thread to log in")
         try:
             metadata = self.login.metadata
             if metadata is None:
-                self.login.share(attempts)
-                metadata = self._log_in(latest)
+                self.login.raise_concurrent_failure(attempts)
+                metadata = self._log_in(deadline)
             return metadata
         finally:
-            self._logging_in.release()
+            self._login_lock.release()
 
-    def _log_in(self, latest: float) -> Metadata:
+    def _log_in(self, deadline: float) -> Metadata:
         login = self.login
         try:
-            return login.succeeded(self.call(login.call(), latest, ()))
+            return login.succeeded(self.call(login.call(), deadline, ()))
         except KvError as error:
             return login.failed(error)
 
     if TYPE_CHECKING:
 
-        def run(self, program: Program[T]) -> T:
+        def run(self, generator: RecipeGenerator[T]) -> T:
             """Runs a recipe's generator in the calling thread."""
 
     else:
-        run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.blocking.running", "run_program"))
+        run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.blocking.running", "run_recipe"))
 
 
-class _Connected(Protocol):
+class _HasConnection(Protocol):
     """An object that has a connection."""
 
     _connection: Connection
@@ -118,10 +120,10 @@ class _Connected(Protocol):
 
 def as_method(
     build: Callable[P, Unary[T]],
-) -> Callable[Concatenate[_Connected, P], T]:
+) -> Callable[Concatenate[_HasConnection, P], T]:
     """Wraps the operation `build` in a method that executes it."""
 
-    def method(self: _Connected, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def method(self: _HasConnection, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._connection.call(build(*args, **kwargs))
 
-    return adopted(method, build)
+    return wraps_lazily(method, build)

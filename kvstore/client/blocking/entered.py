@@ -5,28 +5,28 @@ from __future__ import annotations
 
 from typing import Self
 
-from kvstore.client.leaving import leaving
+from kvstore.client.leaving import preserve_error
 
-__all__ = ("Begun", "Entered")
+__all__ = ("AutoStarted", "ContextManagerBase")
 
 
-class Entered:
-    """A context manager that calls `_come` on entry and always calls `_go` on exit."""
+class ContextManagerBase:
+    """A context manager that calls `_on_enter` on entry and always calls `_on_exit` on exit."""
 
-    def _come(self) -> object:
+    def _on_enter(self) -> object:
         """Runs on entry. Overrides must do nothing if the object is already active."""
 
-    def _go(self) -> object:
+    def _on_exit(self) -> object:
         raise AssertionError(f"{type(self).__name__} must override this method")
 
     def __enter__(self) -> Self:
-        self._come()
+        self._on_enter()
         return self
 
     def __exit__(self, kind: object, failure: object, trace: object) -> None:
-        with leaving(failure):
-            self._go()
+        with preserve_error(failure):
+            self._on_exit()
 
 
-class Begun(Entered):
+class AutoStarted(ContextManagerBase):
     """A context manager that the client starts on the caller's behalf."""

@@ -7,16 +7,16 @@ from collections.abc import Callable
 from typing import Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import Entered
+from kvstore.client.blocking.entered import ContextManagerBase
 from kvstore.client.blocking.lease import Lease
 from kvstore.client.blocking.platform import Thread, current_thread
-from kvstore.client.lazy import adopted
+from kvstore.client.lazy import wraps_lazily
 from kvstore.client.recipes.holder import HolderRecipe
 from kvstore.client.recipes.lock import ExclusiveRecipe
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.txn import Compare
 
-__all__ = ("Exclusive", "Face", "Holder", "blocking")
+__all__ = ("Acquirable", "RecipeBase", "Holder", "blocking")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,7 +33,7 @@ H_co = TypeVar("H_co", bound=HolderRecipe, covariant=True)
 E_co = TypeVar("E_co", bound=ExclusiveRecipe, covariant=True)
 
 
-class Face(Generic[R_co]):
+class RecipeBase(Generic[R_co]):
     """Binds a recipe to the connection that runs its generators."""
 
     def __init__(self, connection: Connection, recipe: R_co) -> None:
@@ -46,22 +46,22 @@ class Face(Generic[R_co]):
 
 
 def blocking(
-    build: Callable[Concatenate[R_co, P], Program[T]],
-) -> Callable[Concatenate[Face[R_co], P], T]:
+    build: Callable[Concatenate[R_co, P], RecipeGenerator[T]],
+) -> Callable[Concatenate[RecipeBase[R_co], P], T]:
     """Wraps the recipe method `build` in a method that runs the generator it returns.
 
     The recipe method is looked up by name, so overrides in subclasses are used.
     """
     name = build.__name__
 
-    def method(self: Face[R_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        program: Program[T] = getattr(self._recipe, name)(*args, **kwargs)
-        return self._connection.run(program)
+    def method(self: RecipeBase[R_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        generator: RecipeGenerator[T] = getattr(self._recipe, name)(*args, **kwargs)
+        return self._connection.run(generator)
 
-    return adopted(method, build)
+    return wraps_lazily(method, build)
 
 
-class Holder(Face[H_co]):
+class Holder(RecipeBase[H_co]):
     """Base class for objects that hold a key attached to a lease, such as locks."""
 
     contenders = blocking(HolderRecipe.contenders)
@@ -121,7 +121,7 @@ class Holder(Face[H_co]):
         self._recipe.cancel()
 
 
-class Exclusive(Entered, Holder[E_co]):
+class Acquirable(ContextManagerBase, Holder[E_co]):
     """Base class for locks and semaphores: acquires on entry and releases on exit.
 
     `with lock.acquire(timeout=5)` acquires only once: if the thread that has just
@@ -130,7 +130,7 @@ class Exclusive(Entered, Holder[E_co]):
 
     _acquirer: Thread | None = None
 
-    release = _go = blocking(ExclusiveRecipe.release)
+    release = _on_exit = blocking(ExclusiveRecipe.release)
 
     def acquire(self, timeout: float | None = None) -> Self:
         """Waits until the lock is acquired.
@@ -165,7 +165,7 @@ class Exclusive(Entered, Holder[E_co]):
             self._acquirer = current_thread()
         return acquired
 
-    def _come(self) -> None:
+    def _on_enter(self) -> None:
         if not self.held or self._acquirer != current_thread():
             self.acquire()
         self._acquirer = None

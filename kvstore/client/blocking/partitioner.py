@@ -4,11 +4,11 @@
 from __future__ import annotations
 
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import Entered
+from kvstore.client.blocking.entered import ContextManagerBase
 from kvstore.client.blocking.face import Holder, blocking
 from kvstore.client.blocking.tree import TreeCache
 from kvstore.client.keys import Key
-from kvstore.client.recipes.line import line_prefix
+from kvstore.client.recipes.line import queue_prefix
 from kvstore.client.recipes.partitioner import PartitionerRecipe, PartitionState
 from kvstore.client.recipes.steps import deadline_of
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
@@ -17,7 +17,7 @@ from kvstore.client.txn import Compare
 __all__ = ("Partitioner",)
 
 
-class Partitioner(Entered, Holder[PartitionerRecipe]):
+class Partitioner(ContextManagerBase, Holder[PartitionerRecipe]):
     """A member of a group that divides a set of items; see `Client.partitioner`.
 
     Used as a context manager, it joins the group on entry and leaves on exit.
@@ -79,11 +79,11 @@ class Partitioner(Entered, Holder[PartitionerRecipe]):
             LockTimeoutError: The timeout expired.
             PreconditionError: This object has already joined.
         """
-        self._forget_members()
+        self._close_member_cache()
         deadline = deadline_of(self._connection.clock(), timeout)
         self._connection.run(self._recipe.join(timeout))
-        members = TreeCache(self._connection, line_prefix(self._recipe.members_name))
-        members.listen(lambda event: self._see(members, event))
+        members = TreeCache(self._connection, queue_prefix(self._recipe.members_name))
+        members.listen(lambda event: self._on_members_changed(members, event))
         try:
             self._members = members.start()
         except BaseException:
@@ -92,16 +92,16 @@ class Partitioner(Entered, Holder[PartitionerRecipe]):
 
     def leave(self) -> None:
         """Releases all items and leaves the group."""
-        self._forget_members()
+        self._close_member_cache()
         self._connection.run(self._recipe.part())
 
-    def _see(self, members: TreeCache, event: TreeEvent) -> None:
+    def _on_members_changed(self, members: TreeCache, event: TreeEvent) -> None:
         keys = [kv.key for kv in members.items()]
         self._recipe.see(keys, members.revision, anew=event.change is TreeChange.REREAD)
 
-    def _forget_members(self) -> None:
+    def _close_member_cache(self) -> None:
         members, self._members = self._members, None
         if members is not None:
             members.close()
 
-    _come, _go = join, leave
+    _on_enter, _on_exit = join, leave

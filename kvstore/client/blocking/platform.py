@@ -24,7 +24,13 @@ from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
 from kvstore.client.greenlets import cooperate_with_gevent, is_patched, spawn_from_signal_handler
 from kvstore.client.logins import Metadata
-from kvstore.client.threads import Stream, close_channels, in_time, start_thread, wait_ended
+from kvstore.client.threads import (
+    Stream,
+    close_channels,
+    finite_timeout,
+    join_threads,
+    start_thread,
+)
 
 __all__ = (
     "CLOSED_CHANNEL",
@@ -33,13 +39,13 @@ __all__ = (
     "Thread",
     "Transport",
     "Work",
-    "acquired",
-    "begun",
+    "acquire_within",
+    "auto_start",
     "cancel",
     "current_thread",
     "in_thread",
     "time_limit",
-    "together",
+    "run_concurrently",
 )
 
 P = ParamSpec("P")
@@ -69,21 +75,21 @@ class Signal(threading.Condition):
     def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
         """Waits at most `timeout` seconds for `predicate()` to be true, and returns its value."""
         with self:
-            return super().wait_for(predicate, in_time(timeout))
+            return super().wait_for(predicate, finite_timeout(timeout))
 
 
-def begun(thing: AbstractContextManager[T]) -> T:
-    """Starts `thing` immediately, without waiting for a `with` statement, and returns it."""
-    return thing.__enter__()
+def auto_start(resource: AbstractContextManager[T]) -> T:
+    """Starts `resource` immediately, without waiting for a `with` statement, and returns it."""
+    return resource.__enter__()
 
 
 def cancel(thread: Thread | None) -> None:
     """Does nothing. Threads cannot be interrupted, so they check a stop flag instead."""
 
 
-def acquired(lock: threading.RLock, within_s: float) -> bool:
-    """Acquires the lock. Returns False if that takes longer than `within_s` seconds."""
-    return lock.acquire(timeout=min(max(within_s, 0.0), threading.TIMEOUT_MAX))
+def acquire_within(lock: threading.RLock, timeout_s: float) -> bool:
+    """Acquires the lock. Returns False if that takes longer than `timeout_s` seconds."""
+    return lock.acquire(timeout=min(max(timeout_s, 0.0), threading.TIMEOUT_MAX))
 
 
 def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -96,9 +102,9 @@ def time_limit(seconds: float | None) -> AbstractContextManager[None]:
     return nullcontext()
 
 
-def together(works: Iterable[Work], within_s: float) -> None:
-    """Runs the functions concurrently and waits at most `within_s` seconds for them."""
-    wait_ended([start_thread(work, "kvstore-work") for work in works], within_s)
+def run_concurrently(functions: Iterable[Work], timeout_s: float) -> None:
+    """Runs the functions concurrently and waits at most `timeout_s` seconds for them."""
+    join_threads([start_thread(work, "kvstore-work") for work in functions], timeout_s)
 
 
 _open: weakref.WeakSet[Transport] = weakref.WeakSet()
@@ -127,16 +133,16 @@ class Transport(ConnectionBase):
         if sys.is_finalizing():
             return  # the interpreter has already stopped the threads
         _open.discard(self)
-        if self.deserted:
+        if self.threads_gone:
             self.closed = True
             return  # the channels belong to the parent process
         with self.lock:
             self.closed = True
             threads = list(self._threads)
         channels, self._channels = list(self._channels.values()), {}
-        self.closing.ring()
+        self.closing.trigger()
         close_channels(channels)
-        wait_ended(threads)
+        join_threads(threads)
 
     def spawn(self, work: Work, name: str) -> Thread:
         """Runs `work` in a new thread, which `close` waits for.
@@ -153,7 +159,7 @@ class Transport(ConnectionBase):
             self._threads.add(thread)
         return thread
 
-    def starter(self, work: Work, name: str) -> Callable[[], None]:
+    def signal_safe_starter(self, work: Work, name: str) -> Callable[[], None]:
         """Returns a function that starts `work` and is safe to call from a signal handler."""
 
         def start() -> None:
@@ -167,24 +173,26 @@ class Transport(ConnectionBase):
 
     def join(self, thread: Thread | None) -> None:
         """Waits for a thread started by `spawn`, unless called from that thread."""
-        if thread is not None and not self.deserted:
-            wait_ended((thread,))
+        if thread is not None and not self.threads_gone:
+            join_threads((thread,))
 
-    def pause(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         """Sleeps for `seconds`, or until the client is closed."""
         self._over.wait(seconds)
 
     def make_channel(self, endpoint: Endpoint) -> Any:
         if endpoint.secure and self.tls.verify:
             return grpc.secure_channel(endpoint.target, self.tls.credentials, self.options)
-        return grpc.insecure_channel(self.plain_target(endpoint), self.options)
+        return grpc.insecure_channel(self.insecure_target(endpoint), self.options)
 
-    def failed(self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ) -> KvError:
+    def handle_failure(
+        self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ
+    ) -> KvError:
         """Like `failure`, but also probes the server if the error may be caused by TLS."""
         error = self.failure(status, endpoint, effect)
-        return error if sys.is_finalizing() else self.explained(error, endpoint)
+        return error if sys.is_finalizing() else self.diagnose_tls(error, endpoint)
 
-    def answer(
+    def send(
         self, call: Unary[Any], endpoint: Endpoint, timeout_s: float | None, metadata: Metadata
     ) -> Any:
         """Sends one request and returns the response. Raises RpcError or ClientClosedError."""
@@ -196,15 +204,15 @@ class Transport(ConnectionBase):
                 raise
             raise ClientClosedError("the client is closed") from None
 
-    def ask(
+    def send_nowait(
         self,
         call: Unary[Any],
         endpoint: Endpoint,
         timeout_s: float,
         metadata: Metadata,
-        answered: Callable[[Any], None],
+        callback: Callable[[Any], None],
     ) -> None:
-        """Sends one request without waiting; passes the response or exception to `answered`.
+        """Sends one request without waiting; passes the response or exception to `callback`.
 
         Raises KvError if the request cannot be sent. The callback runs in a grpcio thread.
         """
@@ -216,9 +224,9 @@ class Transport(ConnectionBase):
             )
         except ValueError:  # the channel was closed concurrently
             raise ClientClosedError("the client is closed") from None
-        future.add_done_callback(lambda done: answered(_answer_of(done)))
+        future.add_done_callback(lambda done: callback(_answer_of(done)))
 
-    def streamed(
+    def open_stream(
         self,
         endpoint: Endpoint,
         method: Method,
@@ -237,7 +245,7 @@ class Transport(ConnectionBase):
         try:
             call = self.begin(
                 lambda: self.stream(endpoint, method, kind)(
-                    sent, timeout=in_time(timeout), metadata=metadata
+                    sent, timeout=finite_timeout(timeout), metadata=metadata
                 )
             )
         except BaseException:
@@ -250,7 +258,7 @@ class Transport(ConnectionBase):
         try:
             return call()
         except RuntimeError as error:
-            self._leave_channels()  # grpcio would wait for the thread that never started
+            self._retire_channels()  # grpcio would wait for the thread that never started
             raise _no_thread(error) from error
 
     def prepare_last_calls(self) -> None:

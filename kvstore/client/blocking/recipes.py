@@ -9,8 +9,8 @@ from typing import TypeVar
 from kvstore.client import recipes
 from kvstore.client.base import ClientBase, connection_of
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import Entered
-from kvstore.client.blocking.face import Exclusive, Face, Holder, blocking
+from kvstore.client.blocking.entered import ContextManagerBase
+from kvstore.client.blocking.face import Acquirable, Holder, RecipeBase, blocking
 from kvstore.client.blocking.lease import Lease
 from kvstore.client.blocking.partitioner import Partitioner
 from kvstore.client.blocking.tree import TreeCache
@@ -42,7 +42,7 @@ __all__ = (
 T = TypeVar("T")
 
 
-class Lock(Exclusive[recipes.LockRecipe]):
+class Lock(Acquirable[recipes.LockRecipe]):
     """A distributed mutual exclusion lock; see `Client.lock`.
 
     Nothing stops a holder whose lease has expired. Pass `fencing_token` to the protected resource
@@ -50,15 +50,15 @@ class Lock(Exclusive[recipes.LockRecipe]):
     """
 
 
-class ReadLock(Exclusive[recipes.ReadLockRecipe]):
+class ReadLock(Acquirable[recipes.ReadLockRecipe]):
     """The shared side of a read/write lock; see `Client.read_lock`."""
 
 
-class WriteLock(Exclusive[recipes.WriteLockRecipe]):
+class WriteLock(Acquirable[recipes.WriteLockRecipe]):
     """The exclusive side of a read/write lock; see `Client.write_lock`."""
 
 
-class Semaphore(Exclusive[recipes.SemaphoreRecipe]):
+class Semaphore(Acquirable[recipes.SemaphoreRecipe]):
     """A distributed counting semaphore; see `Client.semaphore`."""
 
     holders = blocking(recipes.SemaphoreRecipe.holders)
@@ -69,11 +69,11 @@ class Semaphore(Exclusive[recipes.SemaphoreRecipe]):
         return self._recipe.max_leases
 
 
-class Leadership(Entered, Holder[recipes.LeadershipRecipe]):
+class Leadership(ContextManagerBase, Holder[recipes.LeadershipRecipe]):
     """The leadership of an election. Used as a context manager, it resigns on exit."""
 
     proclaim = blocking(recipes.LeadershipRecipe.proclaim)
-    resign = _go = blocking(recipes.LeadershipRecipe.resign)
+    resign = _on_exit = blocking(recipes.LeadershipRecipe.resign)
 
 
 class Election:
@@ -146,7 +146,7 @@ class Election:
 
     def contenders(self) -> tuple[Contender, ...]:
         """Returns all candidates in order of arrival, starting with the leader."""
-        return self._connection.run(recipes.contenders(recipes.line_prefix(self.name)))
+        return self._connection.run(recipes.contenders(recipes.queue_prefix(self.name)))
 
     def leader(self) -> KeyValue:
         """Returns the leader's key-value pair, whose `create_revision` is its fencing token.
@@ -163,11 +163,11 @@ class Election:
         """
         connection = self._connection
         while not connection.closed:
-            found = connection.call(recipes.leader(self.name))
-            current, revision = found.first, found.header.revision + 1
+            result = connection.call(recipes.leader(self.name))
+            current, revision = result.first, result.header.revision + 1
             try:
                 if current is None:
-                    current = self._first_arrival(revision)
+                    current = self._wait_for_candidate(revision)
                     if current is None:
                         return
                     revision = current.mod_revision + 1
@@ -181,9 +181,9 @@ class Election:
             except WatchCompacted:
                 continue
 
-    def _first_arrival(self, revision: int) -> KeyValue | None:
+    def _wait_for_candidate(self, revision: int) -> KeyValue | None:
         puts = watch_request(
-            recipes.line_prefix(self.name),
+            recipes.queue_prefix(self.name),
             prefix=True,
             start_revision=revision,
             filters=(WatchFilter.NO_DELETE,),
@@ -194,7 +194,7 @@ class Election:
         return None
 
 
-class Barrier(Face[recipes.BarrierRecipe]):
+class Barrier(RecipeBase[recipes.BarrierRecipe]):
     """A barrier that blocks all waiters until it is removed; see `Client.barrier`."""
 
     create = blocking(recipes.BarrierRecipe.create)
@@ -202,11 +202,11 @@ class Barrier(Face[recipes.BarrierRecipe]):
     wait = blocking(recipes.BarrierRecipe.wait)
 
 
-class DoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
+class DoubleBarrier(ContextManagerBase, Holder[recipes.DoubleBarrierRecipe]):
     """A barrier that synchronizes both entry and exit; see `Client.double_barrier`."""
 
-    enter = _come = blocking(recipes.DoubleBarrierRecipe.begin)
-    leave = _go = blocking(recipes.DoubleBarrierRecipe.end)
+    enter = _on_enter = blocking(recipes.DoubleBarrierRecipe.begin)
+    leave = _on_exit = blocking(recipes.DoubleBarrierRecipe.end)
 
     @property
     def count(self) -> int:
@@ -214,7 +214,7 @@ class DoubleBarrier(Entered, Holder[recipes.DoubleBarrierRecipe]):
         return self._recipe.count
 
 
-class Queue(Face[recipes.QueueRecipe]):
+class Queue(RecipeBase[recipes.QueueRecipe]):
     """A priority queue with at-most-once delivery; see `Client.queue`."""
 
     put = blocking(recipes.QueueRecipe.put)
@@ -234,7 +234,7 @@ class LockingQueue(Holder[recipes.LockingQueueRecipe]):
     size = blocking(recipes.LockingQueueRecipe.size)
 
 
-class Counter(Face[recipes.CounterRecipe]):
+class Counter(RecipeBase[recipes.CounterRecipe]):
     """A distributed atomic counter; see `Client.counter`."""
 
     value = blocking(recipes.CounterRecipe.value)
@@ -251,14 +251,14 @@ class Counter(Face[recipes.CounterRecipe]):
         return self._recipe.post_value
 
 
-class Party(Entered, Holder[recipes.PartyRecipe]):
+class Party(ContextManagerBase, Holder[recipes.PartyRecipe]):
     """A membership in a group of live clients; see `Client.party`.
 
     Used as a context manager, it joins on entry and leaves on exit.
     """
 
-    join = _come = blocking(recipes.PartyRecipe.join)
-    leave = _go = blocking(recipes.PartyRecipe.part)
+    join = _on_enter = blocking(recipes.PartyRecipe.join)
+    leave = _on_exit = blocking(recipes.PartyRecipe.part)
     members = blocking(recipes.PartyRecipe.members)
 
 

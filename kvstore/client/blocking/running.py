@@ -20,57 +20,61 @@ from kvstore.client.recipes.steps import (
     UNLIMITED,
     Bounded,
     Grant,
-    Idle,
-    Later,
     Limits,
-    Program,
+    RecipeGenerator,
     Revoke,
+    RunInBackground,
+    Sleep,
     Step,
     WaitChange,
     WaitDeleted,
 )
 
-__all__ = ("run_program",)
+__all__ = ("run_recipe",)
 
 T = TypeVar("T")
 
 
-def run_program(connection: Connection, program: Program[T]) -> T:
+def run_recipe(connection: Connection, generator: RecipeGenerator[T]) -> T:
     """Executes each step that the generator yields, and returns the generator's result."""
     try:
-        step = next(program)
+        step = next(generator)
         while True:
             try:
-                answer = _do(connection, step, UNLIMITED)
+                step_result = _run_step(connection, step, UNLIMITED)
             except BaseException as error:
                 # Forward cancellation and Ctrl-C too, so that the generator can clean up.
-                step = program.throw(error)
+                step = generator.throw(error)
             else:
-                step = program.send(answer)
+                step = generator.send(step_result)
     except StopIteration as done:
         result: T = done.value
         return result
 
 
-def _do(connection: Connection, step: Step, limits: Limits) -> Any:
+def _run_step(connection: Connection, step: Step, limits: Limits) -> Any:
     if isinstance(step, Bounded):
-        return _do(connection, step.step, limits.joined(step.limits))
-    why = limits.reason()
-    if why is not None:
-        raise why
+        return _run_step(connection, step.step, limits.joined(step.limits))
+    stop_error = limits.reason()
+    if stop_error is not None:
+        raise stop_error
     try:
         match step:
             case Unary():
                 return connection.call(step, limits.deadline)
             case Grant():
-                left_s = max(min(limits.deadline - connection.clock(), connection.timeout_s), 0.0)
-                return Lease(connection, ttl=step.ttl_s, timeout=left_s)._grant()
+                remaining_s = max(
+                    min(limits.deadline - connection.clock(), connection.timeout_s), 0.0
+                )
+                return Lease(connection, ttl=step.ttl_s, timeout=remaining_s)._grant()
             case Revoke():
                 return cast("Lease", step.lease)._revoke(limits.deadline)
-            case Later():
-                program = step.program
-                return connection.spawn(lambda: run_program(connection, program), "kvstore-cleanup")
-            case Idle() | WaitDeleted() | WaitChange():
+            case RunInBackground():
+                generator = step.program
+                return connection.spawn(
+                    lambda: run_recipe(connection, generator), "kvstore-cleanup"
+                )
+            case Sleep() | WaitDeleted() | WaitChange():
                 closing = Limits(stops=(connection.closing,))
                 return _wait(connection, step, limits.joined(closing))
     except (DeadlineError, UnavailableError) as error:
@@ -79,18 +83,18 @@ def _do(connection: Connection, step: Step, limits: Limits) -> Any:
         raise LockTimeoutError("timed out waiting for the server", outcome=error.outcome) from error
 
 
-def _wait(connection: Connection, step: Idle | WaitDeleted | WaitChange, limits: Limits) -> None:
+def _wait(connection: Connection, step: Sleep | WaitDeleted | WaitChange, limits: Limits) -> None:
     """Returns when the expected change may have happened, or raises if a limit is reached."""
-    left_s = limits.left_s(connection.clock())
-    if isinstance(step, Idle):
+    remaining_s = limits.left_s(connection.clock())
+    if isinstance(step, Sleep):
         woken = Signal()
         with limits.telling(woken.fire):
-            woken.wait_for(limits.reason, left_s)
+            woken.wait_for(limits.reason, remaining_s)
     else:
         watch = Watch(connection, step.request())
         try:
             with limits.telling(watch._stop):
-                if watch.get(left_s) is not None:
+                if watch.get(remaining_s) is not None:
                     return
         except WatchCompacted:
             return

@@ -9,7 +9,7 @@ from typing import Self
 
 from kvstore.client.base import ClientBase, check_process, connection_of
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import Entered
+from kvstore.client.blocking.entered import ContextManagerBase
 from kvstore.client.blocking.platform import Signal, Thread, cancel
 from kvstore.client.blocking.watch import Watch
 from kvstore.client.errors import ClientClosedError, CompactedError, KvError
@@ -25,7 +25,7 @@ __all__ = ("TreeCache",)
 logger = logging.getLogger("kvstore.client")
 
 
-class TreeCache(Entered):
+class TreeCache(ContextManagerBase):
     """A local cache of all keys with a prefix; see `Client.tree_cache`.
 
     Reads are served from memory. While the cluster is unreachable, they return the last known
@@ -39,7 +39,7 @@ class TreeCache(Entered):
         self._changed = Signal()
         self._watch: Watch | None = None
         self._closed = False
-        self._problem: KvError | None = None
+        self._error: KvError | None = None
         self._thread: Thread | None = None
 
     def start(self) -> Self:
@@ -59,7 +59,7 @@ class TreeCache(Entered):
 
     def close(self) -> None:
         """Stops updating the cache. Its contents remain readable."""
-        if self._connection.deserted:
+        if self._connection.threads_gone:
             return
         self._stop()
         self._connection.closing.unsubscribe(self._stop)
@@ -106,7 +106,7 @@ class TreeCache(Entered):
     def problem(self) -> KvError | None:
         """The error that is preventing updates, or None if the cache is being updated."""
         watch = self._watch
-        return self._problem or (watch.trouble if watch is not None else None)
+        return self._error or (watch.trouble if watch is not None else None)
 
     def get(self, key: Key) -> KeyValue | None:
         """Looks up a key in the cache.
@@ -117,13 +117,13 @@ class TreeCache(Entered):
         Returns:
             The cached key-value pair, or None if there is none.
         """
-        return self._copy.get(key)
+        return self._checked_tree.get(key)
 
     def items(self) -> tuple[KeyValue, ...]:
         """Returns all cached key-value pairs in key order."""
-        copy = self._copy
+        tree = self._checked_tree
         with self._changed:
-            return copy.items()
+            return tree.items()
 
     def children(self, path: Key) -> tuple[bytes, ...]:
         """Lists one level of the cache, treating keys as slash-separated paths.
@@ -134,19 +134,19 @@ class TreeCache(Entered):
         Returns:
             The sorted names of the direct children of `path`.
         """
-        copy = self._copy
+        tree = self._checked_tree
         with self._changed:
-            return copy.children(path)
+            return tree.children(path)
 
     def __len__(self) -> int:
-        return len(self._copy)
+        return len(self._checked_tree)
 
-    _come, _go = start, close
+    _on_enter, _on_exit = start, close
 
     # Internal methods.
 
     @property
-    def _copy(self) -> Tree:
+    def _checked_tree(self) -> Tree:
         """The cached tree. Raises ClientClosedError in a forked child."""
         check_process(self._connection.pid)
         return self._tree
@@ -164,45 +164,45 @@ class TreeCache(Entered):
         kvs, revision = self._connection.run(read_tree(self.prefix))
         with self._changed:
             events = self._tree.load(kvs, revision)
-        self._tell(events)
+        self._notify(events)
 
     def _run(self) -> None:
-        failures, behind = 0, False
+        failures, needs_reload = 0, False
         while not self._closed:
             try:
-                if behind:
+                if needs_reload:
                     self._read()
-                    behind = False
-                self._follow()
+                    needs_reload = False
+                self._apply_watch_events()
             except ClientClosedError as error:
-                self._problem = error
+                self._error = error
                 return
             except CompactedError:
-                behind = True
+                needs_reload = True
             except KvError as error:
-                self._problem = error
+                self._error = error
                 failures += 1
                 logger.warning("tree cache %r failed: %s; retrying", self.prefix, error)
-                pause = backoff_s(failures, self._connection.random, WATCH_BACKOFF_MAX_S)
-                self._changed.wait_for(lambda: self._closed, pause)
+                backoff = backoff_s(failures, self._connection.random, WATCH_BACKOFF_MAX_S)
+                self._changed.wait_for(lambda: self._closed, backoff)
 
-    def _follow(self) -> None:
+    def _apply_watch_events(self) -> None:
         """Applies watch events until the cache is closed. Raises if it must be reloaded."""
         create = watch_request(self.prefix, prefix=True, start_revision=self.revision + 1)
         with Watch(self._connection, create, seen=self.revision) as watch:
             with self._changed:
-                self._watch, self._problem = watch, None
+                self._watch, self._error = watch, None
                 if self._closed:
                     return
             try:
                 for response in watch:
                     with self._changed:
                         events = self._tree.apply(response.events, response.revision)
-                    self._tell(events)
+                    self._notify(events)
             finally:
                 self._watch = None
 
-    def _tell(self, events: list[TreeEvent]) -> None:
+    def _notify(self, events: list[TreeEvent]) -> None:
         for event in events:
             for listener in list(self._listeners):
                 try:

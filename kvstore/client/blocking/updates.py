@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import Begun
+from kvstore.client.blocking.entered import AutoStarted
 from kvstore.client.blocking.platform import Signal
 from kvstore.client.errors import DeadlineError, KvError
 from kvstore.client.limits import WATCH_BUFFER
@@ -20,10 +20,10 @@ __all__ = ("Updates",)
 T = TypeVar("T")
 
 
-class Updates(Begun, ABC, Generic[T]):
+class Updates(AutoStarted, ABC, Generic[T]):
     """An iterator over updates that a background thread reads. Canceled on exit from `with`."""
 
-    _late = "timed out waiting for the watch to be established"
+    _timeout_message = "timed out waiting for the watch to be established"
 
     def __init__(self, connection: Connection, timeout: float | None) -> None:
         self._connection = connection
@@ -33,10 +33,10 @@ class Updates(Begun, ABC, Generic[T]):
         self._established = False
         """Whether the server has accepted the watch."""
         self._canceled = False
-        self._end: KvError | None = None
-        self._trouble: KvError | None = None
+        self._final_error: KvError | None = None
+        self._last_error: KvError | None = None
 
-    def _go(self) -> None:
+    def _on_exit(self) -> None:
         self.cancel()
 
     def __iter__(self) -> Iterator[T]:
@@ -61,17 +61,19 @@ class Updates(Begun, ABC, Generic[T]):
             KvError: The watch failed permanently, and all earlier updates have been read.
         """
         check_process(self._connection.pid)
-        self._begin()
+        self._start()
         with self._changed:
             if not self._ready:
-                self._changed.wait_for(lambda: self._ready or self._end or self._canceled, timeout)
+                self._changed.wait_for(
+                    lambda: self._ready or self._final_error or self._canceled, timeout
+                )
             if self._ready:
                 update = self._ready.popleft()
                 if len(self._ready) == WATCH_BUFFER - 1:
                     self._changed.fire()
                 return update
-            if self._end is not None and not self._canceled:
-                raise self._end
+            if self._final_error is not None and not self._canceled:
+                raise self._final_error
             return None
 
     @abstractmethod
@@ -79,28 +81,28 @@ class Updates(Begun, ABC, Generic[T]):
         """Cancels the watch and stops iteration. Calling this again has no effect."""
 
     @abstractmethod
-    def _begin(self) -> None:
+    def _start(self) -> None:
         """Starts the reader, unless it has already been started or canceled."""
 
     @abstractmethod
     def _stop(self) -> None:
         """Cancels the watch without waiting for the reader thread to exit."""
 
-    def _come(self) -> None:
+    def _on_enter(self) -> None:
         """Waits until the server accepts the watch. On timeout, raises the last error."""
         check_process(self._connection.pid)
         try:
-            self._begin()
+            self._start()
             self._changed.wait_for(
-                lambda: self._established or self._end or self._canceled, self._timeout_s
+                lambda: self._established or self._final_error or self._canceled, self._timeout_s
             )
             if not self._established and not self._canceled:
-                raise self._end or self._trouble or DeadlineError(self._late)
+                raise self._final_error or self._last_error or DeadlineError(self._timeout_message)
         except BaseException:
             self._stop()
             raise
 
-    def _hand_out(self, update: T) -> None:
+    def _enqueue(self, update: T) -> None:
         """Appends an update to the buffer, waiting for space. The caller must hold the signal."""
         if len(self._ready) >= WATCH_BUFFER:
             self._changed.wait_for(lambda: len(self._ready) < WATCH_BUFFER or self._canceled)

@@ -12,16 +12,16 @@ from kvstore.client.recipes.line import (
     Claim,
     Contender,
     contenders,
-    line_prefix,
     queue_key,
+    queue_prefix,
     resign,
-    strange_answer,
+    unexpected_response,
 )
 from kvstore.client.recipes.steps import (
     HeldLease,
     LeaseStop,
     Limits,
-    Program,
+    RecipeGenerator,
     WaitChange,
     WaitDeleted,
     deadline_of,
@@ -49,37 +49,37 @@ class BarrierRecipe:
         self.name = to_bytes(name)
         self._clock = clock
 
-    def create(self) -> Program[bool]:
+    def create(self) -> RecipeGenerator[bool]:
         """Creates the barrier.
 
         Returns:
             False if the barrier already exists.
         """
-        ours = uuid4().bytes  # identifies this write if the first response is lost
+        marker = uuid4().bytes  # identifies this write if the first response is lost
         txn = (
             Txn()
             .when(CreateRevision(self.name) == 0)
-            .then(Put(self.name, ours))
+            .then(Put(self.name, marker))
             .otherwise(Get(self.name))
         )
-        answer: TxnResult = yield txn.build().repeatable()
-        match answer.responses:
-            case (RangeResult(kvs=(found,)),):
-                return found.value == ours
+        result: TxnResult = yield txn.build().repeatable()
+        match result.responses:
+            case (RangeResult(kvs=(existing,)),):
+                return existing.value == marker
             case _:
-                return answer.succeeded
+                return result.succeeded
 
-    def remove(self) -> Program[bool]:
+    def remove(self) -> RecipeGenerator[bool]:
         """Removes the barrier, which releases all waiters.
 
         Returns:
             False if the barrier did not exist.
         """
         call = operations.delete(self.name).repeatable()
-        answer: DeleteResult = yield call
-        return answer.deleted > 0
+        result: DeleteResult = yield call
+        return result.deleted > 0
 
-    def wait(self, timeout: float | None = None) -> Program[bool]:
+    def wait(self, timeout: float | None = None) -> RecipeGenerator[bool]:
         """Waits until the barrier does not exist.
 
         Args:
@@ -95,12 +95,12 @@ class BarrierRecipe:
             return False
         return True
 
-    def _wait(self) -> Program[None]:
+    def _wait(self) -> RecipeGenerator[None]:
         while True:
-            found: RangeResult = yield operations.range(self.name)
-            if found.first is None:
+            current: RangeResult = yield operations.range(self.name)
+            if current.first is None:
                 return
-            yield WaitDeleted(self.name, found.header.revision + 1)
+            yield WaitDeleted(self.name, current.header.revision + 1)
 
 
 class DoubleBarrierRecipe(HolderRecipe):
@@ -128,20 +128,20 @@ class DoubleBarrierRecipe(HolderRecipe):
     ) -> None:
         super().__init__(name, clock, ttl=ttl, lease=lease, identifier=identifier)
         if count < 1:
-            raise ValueError(f"{self._what}: count must be at least 1, not {count}")
+            raise ValueError(f"{self._label}: count must be at least 1, not {count}")
         self.count = count
-        self._ready = line_prefix(self.name) + b"ready"
-        self._inside = line_prefix(self.name) + b"inside"
+        self._ready = queue_prefix(self.name) + b"ready"
+        self._inside = queue_prefix(self.name) + b"inside"
         self._round = 0
 
     def own_key(self, lease_id: int) -> bytes:
         return queue_key(self._inside, lease_id)
 
-    def contenders(self) -> Program[tuple[Contender, ...]]:
+    def contenders(self) -> RecipeGenerator[tuple[Contender, ...]]:
         """Returns the participants that have entered or are waiting to enter."""
-        return contenders(line_prefix(self._inside))
+        return contenders(queue_prefix(self._inside))
 
-    def begin(self, timeout: float | None = None) -> Program[None]:
+    def begin(self, timeout: float | None = None) -> RecipeGenerator[None]:
         """Waits until `count` participants have arrived.
 
         Args:
@@ -154,7 +154,7 @@ class DoubleBarrierRecipe(HolderRecipe):
         """
         yield from self.enter(self._take, timeout)
 
-    def end(self, timeout: float | None = None) -> Program[None]:
+    def end(self, timeout: float | None = None) -> RecipeGenerator[None]:
         """Waits until all participants of this round are leaving.
 
         This participant leaves the round even if the wait fails.
@@ -173,39 +173,41 @@ class DoubleBarrierRecipe(HolderRecipe):
         stops = (LeaseStop(self.lease), self._canceled)
         limits = Limits(waiting_until(self._clock(), deadline), stops)
         try:
-            yield from ensuring(within(self._end(), limits), lambda: self.leave_by(deadline))
+            yield from ensuring(
+                within(self._wait_for_exit(), limits), lambda: self.leave_by(deadline)
+            )
         except LockTimeoutError as error:
             raise LockTimeoutError(
-                f"{self._what}: other participants did not leave within {timeout:g} s",
+                f"{self._label}: other participants did not leave within {timeout:g} s",
                 outcome=error.outcome,
             ) from error
 
     # Entering.
 
-    def _take(self, lease_id: int) -> Program[Claim]:
+    def _take(self, lease_id: int) -> RecipeGenerator[Claim]:
         key = self.own_key(lease_id)
-        place = yield from self._step_in(key, lease_id)
+        claim = yield from self._register_participant(key, lease_id)
         while True:
             txn = Txn().then(
-                Get(self._ready), Get(key), Get(line_prefix(self._inside), prefix=True)
+                Get(self._ready), Get(key), Get(queue_prefix(self._inside), prefix=True)
             )
-            answer: TxnResult = yield txn.build()
-            match answer.responses:
+            result: TxnResult = yield txn.build()
+            match result.responses:
                 case (RangeResult() as ready, RangeResult() as own, RangeResult() as inside):
                     pass
                 case _:
-                    raise strange_answer()
-            if own.first is None or own.first.create_revision != place.token:
-                raise LeaseLostError(f"{self._what}: lease {lease_id:x} was lost while waiting")
+                    raise unexpected_response()
+            if own.first is None or own.first.create_revision != claim.token:
+                raise LeaseLostError(f"{self._label}: lease {lease_id:x} was lost while waiting")
             if ready.first is not None:
                 self._round = ready.first.create_revision
-                return place
+                return claim
             if len(inside) >= self.count:
-                yield from self._open(place)
+                yield from self._start_round(claim)
                 continue
             try:
                 yield WaitChange(
-                    self._ready, answer.header.revision + 1, filters=(WatchFilter.NO_DELETE,)
+                    self._ready, result.header.revision + 1, filters=(WatchFilter.NO_DELETE,)
                 )
             except LockTimeoutError as error:
                 raise LockTimeoutError(
@@ -213,9 +215,9 @@ class DoubleBarrierRecipe(HolderRecipe):
                     outcome=error.outcome,
                 ) from error
 
-    def _step_in(self, key: bytes, lease_id: int) -> Program[Claim]:
+    def _register_participant(self, key: bytes, lease_id: int) -> RecipeGenerator[Claim]:
         """Creates this participant's key, first waiting for any running round to finish."""
-        inside = line_prefix(self._inside)
+        inside = queue_prefix(self._inside)
         oldest = Get(
             inside,
             prefix=True,
@@ -232,53 +234,53 @@ class DoubleBarrierRecipe(HolderRecipe):
             .otherwise(oldest, stale)
         )
         while True:
-            answer: TxnResult = yield txn.build().repeatable()
-            match answer.responses:
-                case (TxnResult(), RangeResult(kvs=(own,))) if answer.succeeded:
-                    revision = answer.header.revision
+            result: TxnResult = yield txn.build().repeatable()
+            match result.responses:
+                case (TxnResult(), RangeResult(kvs=(own,))) if result.succeeded:
+                    revision = result.header.revision
                     return Claim(key, own.create_revision, lease_id, False, revision)
-                case (RangeResult() as first, TxnResult()) if not answer.succeeded:
+                case (RangeResult() as first, TxnResult()) if not result.succeeded:
                     if first.first is not None:
-                        yield WaitDeleted(first.first.key, answer.header.revision + 1)
+                        yield WaitDeleted(first.first.key, result.header.revision + 1)
                 case _:
-                    raise strange_answer()
+                    raise unexpected_response()
 
-    def _open(self, place: Claim) -> Program[None]:
+    def _start_round(self, claim: Claim) -> RecipeGenerator[None]:
         """Starts the round, unless it has already started or this participant's key is gone."""
         txn = (
             Txn()
-            .when(CreateRevision(self._ready) == 0, CreateRevision(place.key) == place.token)
+            .when(CreateRevision(self._ready) == 0, CreateRevision(claim.key) == claim.token)
             .then(Put(self._ready, b"%d" % self.count))
         )
         yield txn.build().repeatable()
 
     # Leaving. The oldest participant leaves last, so that it can delete `ready`.
 
-    def _end(self) -> Program[None]:
-        place = self.claim
+    def _wait_for_exit(self) -> RecipeGenerator[None]:
+        claim = self.claim
         while True:
-            found: RangeResult = yield operations.range(
-                line_prefix(self._inside),
+            current: RangeResult = yield operations.range(
+                queue_prefix(self._inside),
                 prefix=True,
                 sort_target=SortTarget.CREATE,
                 sort_order=SortOrder.ASCEND,
                 max_create_revision=self._round,
             )
-            keys = [kv.key for kv in found]
-            revision = found.header.revision + 1
+            keys = [kv.key for kv in current]
+            revision = current.header.revision + 1
             if not keys:
                 return
-            if keys == [place.key]:
-                yield from self._close(place)
+            if keys == [claim.key]:
+                yield from self._finish_round(claim)
                 return
-            if keys[0] == place.key:
+            if keys[0] == claim.key:
                 yield WaitDeleted(keys[-1], revision)
-            elif place.key in keys:
-                yield from resign(place)
+            elif claim.key in keys:
+                yield from resign(claim)
             else:
                 yield WaitDeleted(keys[0], revision)
 
-    def _close(self, place: Claim) -> Program[None]:
+    def _finish_round(self, claim: Claim) -> RecipeGenerator[None]:
         remove = Txn().when(CreateRevision(self._ready) == self._round).then(Delete(self._ready))
-        txn = Txn().when(CreateRevision(place.key) == place.token).then(Delete(place.key), remove)
+        txn = Txn().when(CreateRevision(claim.key) == claim.token).then(Delete(claim.key), remove)
         yield txn.build().repeatable()

@@ -12,8 +12,8 @@ from typing import TypeAlias
 from kvstore.client import operations
 from kvstore.client.errors import PreconditionError
 from kvstore.client.keys import Key, to_bytes
-from kvstore.client.recipes.line import strange_answer
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.line import unexpected_response
+from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.txn import Get, ModRevision, Put, Txn
 from kvstore.client.values import KeyValue, RangeResult, TxnResult
 
@@ -33,13 +33,13 @@ class CounterRecipe:
         self.post_value: Number | None = None
         """The value after this object's last update."""
         if isinstance(default, bool) or not isinstance(default, (int, float)):
-            raise TypeError(f"{self._what}: default must be int or float, not {default!r}")
+            raise TypeError(f"{self._label}: default must be int or float, not {default!r}")
 
     @property
-    def _what(self) -> str:
+    def _label(self) -> str:
         return f"counter {self.name.decode(errors='backslashreplace')!r}"
 
-    def value(self) -> Program[Number]:
+    def value(self) -> RecipeGenerator[Number]:
         """Reads the counter.
 
         Returns:
@@ -48,10 +48,10 @@ class CounterRecipe:
         Raises:
             PreconditionError: The key does not contain a number of the counter's type.
         """
-        found: RangeResult = yield operations.range(self.name)
-        return self._parse(found.first)
+        current: RangeResult = yield operations.range(self.name)
+        return self._parse(current.first)
 
-    def add(self, delta: Number) -> Program[Number]:
+    def add(self, delta: Number) -> RecipeGenerator[Number]:
         """Adds a number to the counter atomically.
 
         Args:
@@ -68,11 +68,11 @@ class CounterRecipe:
         """
         kinds = (int,) if isinstance(self.default, int) else (int, float)
         if isinstance(delta, bool) or not isinstance(delta, kinds) or not math.isfinite(delta):
-            wanted = "integers" if kinds == (int,) else "finite numbers"
-            raise TypeError(f"{self._what} accepts only {wanted}, not {delta!r}")
-        found: RangeResult = yield operations.range(self.name)
+            expected = "integers" if kinds == (int,) else "finite numbers"
+            raise TypeError(f"{self._label} accepts only {expected}, not {delta!r}")
+        current: RangeResult = yield operations.range(self.name)
         while True:
-            stored = found.first
+            stored = current.first
             before = self._parse(stored)
             after = before + delta
             txn = (
@@ -81,15 +81,15 @@ class CounterRecipe:
                 .then(Put(self.name, repr(after)))
                 .otherwise(Get(self.name))
             )
-            answer: TxnResult = yield txn.build()
-            if answer.succeeded:
+            result: TxnResult = yield txn.build()
+            if result.succeeded:
                 self.pre_value, self.post_value = before, after
                 return after
-            match answer.responses:
-                case (RangeResult() as found,):
+            match result.responses:
+                case (RangeResult() as current,):
                     pass
                 case _:
-                    raise strange_answer()
+                    raise unexpected_response()
 
     def _parse(self, stored: KeyValue | None) -> Number:
         if stored is None:
@@ -100,6 +100,6 @@ class CounterRecipe:
         except ValueError:
             text = stored.value[:40].decode(errors="backslashreplace")
             raise PreconditionError(
-                f"{self._what}: value {text!r} is not a valid {kind.__name__}; the key may belong "
+                f"{self._label}: value {text!r} is not a valid {kind.__name__}; the key may belong "
                 "to a counter of another type or to another application"
             ) from None

@@ -28,22 +28,22 @@ from kvstore.client.recipes.line import (
     Claim,
     Contender,
     contenders,
-    line_prefix,
+    create_claim,
     queue_key,
+    queue_prefix,
     resign,
-    take_place,
 )
 from kvstore.client.recipes.steps import (
-    Bell,
     Bounded,
     Grant,
     HeldLease,
-    Idle,
-    Later,
     LeaseStop,
     Limits,
-    Program,
+    RecipeGenerator,
     Revoke,
+    RunInBackground,
+    Sleep,
+    Wakeup,
     deadline_of,
     waiting_until,
     within,
@@ -63,26 +63,26 @@ class _CleanupFinishedError(KvError):
     """Signals that a background cleanup has finished."""
 
 
-_LEAVING: WeakKeyDictionary[HeldLease, list[Bell]] = WeakKeyDictionary()
+_PENDING_CLEANUPS: WeakKeyDictionary[HeldLease, list[Wakeup]] = WeakKeyDictionary()
 """Background cleanups in progress, by lease. A new claim on the same lease waits for them, because
 they would delete its key too."""
 
 
-_Delete: TypeAlias = Callable[[], Program[None]]
+_Delete: TypeAlias = Callable[[], RecipeGenerator[None]]
 """A function that deletes a holder's keys."""
 
 
-def _rest(until: float, lease: HeldLease) -> Program[None]:
+def _sleep_until(until: float, lease: HeldLease) -> RecipeGenerator[None]:
     """Sleeps until the time `until`. Raises LeaseLostError if the lease is lost first."""
     try:
-        yield Bounded(Idle(), Limits(until, (LeaseStop(lease),)))
+        yield Bounded(Sleep(), Limits(until, (LeaseStop(lease),)))
     except LockTimeoutError:
         pass
 
 
-def _until(left: Bell, limits: Limits) -> Program[None]:
+def _wait_for_cleanup(finished: Wakeup, limits: Limits) -> RecipeGenerator[None]:
     try:
-        yield Bounded(Idle(), limits.joined(Limits(stops=(left,))))
+        yield Bounded(Sleep(), limits.joined(Limits(stops=(finished,))))
     except _CleanupFinishedError:
         pass
 
@@ -106,25 +106,25 @@ class HolderRecipe:
         self.identifier = to_bytes(identifier)
         self._clock = clock
         self._ttl_s = ttl
-        self._given = lease
+        self._external_lease = lease
         self._lease: HeldLease | None = None
         self._claim: Claim | None = None
-        self._entering = threading.Lock()
-        self._canceled = Bell(
-            lambda: LockCanceledError(f"{self._what}: cancel() was called while waiting")
+        self._enter_lock = threading.Lock()
+        self._canceled = Wakeup(
+            lambda: LockCanceledError(f"{self._label}: cancel() was called while waiting")
         )
 
     # Local state.
 
     @property
-    def _what(self) -> str:
+    def _label(self) -> str:
         return f"{self.kind} {self.name.decode(errors='backslashreplace')!r}"
 
     @property
     def claim(self) -> Claim:
         """The current claim. Raises KvError if nothing is held."""
         if self._claim is None:
-            raise KvError(f"{self._what} is not held by this object")
+            raise KvError(f"{self._label} is not held by this object")
         return self._claim
 
     @property
@@ -152,37 +152,37 @@ class HolderRecipe:
         """Raises LeaseLostError if the lease is lost, or KvError if nothing is held."""
         if self.lost:
             raise LeaseLostError(
-                f"{self._what}: lease {self.lease.id:x} was lost; another client may be the "
+                f"{self._label}: lease {self.lease.id:x} was lost; another client may be the "
                 "holder now"
             )
         assert self.claim is not None
 
     def cancel(self) -> None:
         """Interrupts a wait in another thread or task, which then raises LockCanceledError."""
-        self._canceled.ring()
+        self._canceled.trigger()
 
     # Generators.
 
-    def contenders(self) -> Program[tuple[Contender, ...]]:
+    def contenders(self) -> RecipeGenerator[tuple[Contender, ...]]:
         """Returns all holders and waiters, in order of arrival."""
-        return contenders(line_prefix(self.name))
+        return contenders(queue_prefix(self.name))
 
     def enter(
-        self, take: Callable[[int], Program[Claim | None]], timeout: float | None
-    ) -> Program[bool]:
+        self, take: Callable[[int], RecipeGenerator[Claim | None]], timeout: float | None
+    ) -> RecipeGenerator[bool]:
         """Acquires a claim by running `take(lease_id)`. Returns False if that returns None.
 
         Raises LockTimeoutError after `timeout` seconds, LeaseLostError or LockCanceledError.
         """
-        if not self._entering.acquire(blocking=False):
+        if not self._enter_lock.acquire(blocking=False):
             raise PreconditionError(
-                f"{self._what} is already being acquired through this object; use a separate "
+                f"{self._label} is already being acquired through this object; use a separate "
                 "object in each thread or task"
             )
         try:
             if self.held:
                 raise PreconditionError(
-                    f"{self._what} is already held by this object (token {self.claim.token}) and "
+                    f"{self._label} is already held by this object (token {self.claim.token}) and "
                     "is not reentrant; release it first, or use another object"
                 )
             self._claim = None
@@ -190,22 +190,24 @@ class HolderRecipe:
             return (yield from self._enter(take, timeout))
         except LockTimeoutError as error:
             raise LockTimeoutError(
-                f"{self._what} was not acquired within {timeout:g} s: {error.message}",
+                f"{self._label} was not acquired within {timeout:g} s: {error.message}",
                 outcome=error.outcome,
             ) from error
         finally:
-            self._entering.release()
+            self._enter_lock.release()
 
     def _enter(
-        self, take: Callable[[int], Program[Claim | None]], timeout: float | None
-    ) -> Program[bool]:
+        self, take: Callable[[int], RecipeGenerator[Claim | None]], timeout: float | None
+    ) -> RecipeGenerator[bool]:
         deadline = deadline_of(self._clock(), timeout)
         limits = Limits(waiting_until(self._clock(), deadline), (self._canceled,))
-        while self._given is not None and (leaving := _LEAVING.get(self._given)):
-            yield from _until(leaving[0], limits)
-        lease: HeldLease = self._given or (yield Bounded(Grant(self._ttl_s), limits))
+        while self._external_lease is not None and (
+            pending := _PENDING_CLEANUPS.get(self._external_lease)
+        ):
+            yield from _wait_for_cleanup(pending[0], limits)
+        lease: HeldLease = self._external_lease or (yield Bounded(Grant(self._ttl_s), limits))
         if lease.id == 0:
-            raise ValueError(f"{self._what}: the lease has not been granted yet; await it first")
+            raise ValueError(f"{self._label}: the lease has not been granted yet; await it first")
         self._lease = lease
         limits = replace(limits, stops=(LeaseStop(lease), *limits.stops))
         try:
@@ -213,94 +215,98 @@ class HolderRecipe:
         except GeneratorExit:
             raise
         except BaseException:
-            yield from self._give_up(lease, lambda: self.abandon(lease.id), deadline)
+            yield from self._clean_up(lease, lambda: self.abandon(lease.id), deadline)
             raise
         if self._claim is None:
-            yield from self._give_up(lease, lambda: self.abandon(lease.id), deadline)
+            yield from self._clean_up(lease, lambda: self.abandon(lease.id), deadline)
         return self._claim is not None
 
     def own_key(self, lease_id: int) -> bytes:
         """Returns the key of the holder that uses this lease."""
         return queue_key(self.name, lease_id)
 
-    def take_own_key(self, lease_id: int) -> Program[Claim]:
+    def take_own_key(self, lease_id: int) -> RecipeGenerator[Claim]:
         """Creates the holder's key without waiting for other holders."""
         key = self.own_key(lease_id)
-        return (yield from take_place(key, key, lease_id, self.identifier))
+        return (yield from create_claim(key, key, lease_id, self.identifier))
 
-    def abandon(self, lease_id: int) -> Program[None]:
+    def abandon(self, lease_id: int) -> RecipeGenerator[None]:
         """Deletes any keys that a failed `enter` left on a lease that the caller supplied."""
         yield operations.delete(self.own_key(lease_id)).repeatable()
 
-    def _give_up(self, lease: HeldLease, delete: _Delete, deadline: float) -> Program[None]:
+    def _clean_up(
+        self, lease: HeldLease, delete: _Delete, deadline: float
+    ) -> RecipeGenerator[None]:
         """Cleans up, continuing in the background if that does not finish by `deadline`."""
         try:
-            yield from within(self._take_back(lease, delete), Limits(deadline))
+            yield from within(self._release_keys(lease, delete), Limits(deadline))
         except GeneratorExit:
             raise
         except BaseException as error:
             # The deadline has passed, the cluster is unreachable, or the caller was canceled.
-            yield self._take_back_later(lease, delete)
+            yield self._release_in_background(lease, delete)
             if not isinstance(error, KvError):
                 raise
 
-    def _take_back(self, lease: HeldLease, delete: _Delete) -> Program[None]:
-        if self._given is None:
+    def _release_keys(self, lease: HeldLease, delete: _Delete) -> RecipeGenerator[None]:
+        if self._external_lease is None:
             yield Revoke(lease)
         else:
             yield from delete()
 
-    def _take_back_later(self, lease: HeldLease, delete: _Delete) -> Later:
-        left = Bell(lambda: _CleanupFinishedError("cleanup has finished"))
-        leaving = _LEAVING.setdefault(lease, [])
-        leaving.append(left)
+    def _release_in_background(self, lease: HeldLease, delete: _Delete) -> RunInBackground:
+        finished = Wakeup(lambda: _CleanupFinishedError("cleanup has finished"))
+        pending = _PENDING_CLEANUPS.setdefault(lease, [])
+        pending.append(finished)
 
-        def end() -> None:
-            leaving.remove(left)
-            left.ring()
+        def on_done() -> None:
+            pending.remove(finished)
+            finished.trigger()
 
-        return Later(self._insist(lease, delete, end))
+        return RunInBackground(self._release_with_retries(lease, delete, on_done))
 
-    def _insist(self, lease: HeldLease, delete: _Delete, end: Callable[[], None]) -> Program[None]:
+    def _release_with_retries(
+        self, lease: HeldLease, delete: _Delete, on_done: Callable[[], None]
+    ) -> RecipeGenerator[None]:
         """Runs the cleanup, retrying until it succeeds if the caller supplied the lease.
 
         The recipe's own lease expires on its own. The caller's lease stays alive, so its key would
         block all other clients indefinitely.
         """
-        tries = 0
+        attempts = 0
         try:
             while True:
                 try:
-                    yield from self._take_back(lease, delete)
+                    yield from self._release_keys(lease, delete)
                     return
                 except KvError as error:
-                    if self._given is None or not error.retryable:
+                    if self._external_lease is None or not error.retryable:
                         raise
-                tries += 1
-                yield from _rest(self._clock() + backoff_s(tries, lambda: 0.5), lease)
+                attempts += 1
+                yield from _sleep_until(self._clock() + backoff_s(attempts, lambda: 0.5), lease)
         except LeaseLostError:
             pass  # the key was deleted with the lease
         except KvError as error:
-            logger.warning("%s: failed to leave the wait queue: %s", self._what, error)
+            logger.warning("%s: failed to leave the wait queue: %s", self._label, error)
         finally:
-            end()
+            on_done()
 
-    def end_lease(self) -> Program[None]:
+    def end_lease(self) -> RecipeGenerator[None]:
         """Revokes the recipe's own lease after its keys are gone. Failures are only logged."""
-        if self._given is None and self._lease is not None:
+        if self._external_lease is None and self._lease is not None:
             try:
                 yield Revoke(self._lease)
             except KvError as error:
-                logger.warning("%s: failed to revoke the lease: %s", self._what, error)
+                logger.warning("%s: failed to revoke the lease: %s", self._label, error)
 
-    def leave_by(self, deadline: float) -> Program[None]:
+    def leave_by(self, deadline: float) -> RecipeGenerator[None]:
         """Like `leave`, but continues in the background if it does not finish by `deadline`."""
         claim, self._claim = self._claim, None
         if claim is not None:
             assert self._lease is not None
-            yield from self._give_up(self._lease, lambda: self.depart(claim), deadline)
+            yield from self._clean_up(self._lease, lambda: self.depart(claim), deadline)
 
-    def leave(self) -> Program[None]:
+    def leave(self) -> RecipeGenerator[None]:
         """Releases the claim, if there is one.
 
         If that fails for a lease that the caller supplied, it is retried in the background.
@@ -310,14 +316,14 @@ class HolderRecipe:
             return
         assert self._lease is not None
         try:
-            yield from self._take_back(self._lease, lambda: self.depart(claim))
+            yield from self._release_keys(self._lease, lambda: self.depart(claim))
         except (GeneratorExit, ClientClosedError):
             raise
         except BaseException:
-            if self._given is not None:
-                yield self._take_back_later(self._lease, lambda: self.depart(claim))
+            if self._external_lease is not None:
+                yield self._release_in_background(self._lease, lambda: self.depart(claim))
             raise
 
-    def depart(self, claim: Claim) -> Program[None]:
+    def depart(self, claim: Claim) -> RecipeGenerator[None]:
         """Deletes the keys of `claim` from a lease that the caller supplied."""
         return resign(claim)

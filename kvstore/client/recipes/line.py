@@ -22,7 +22,7 @@ from kvstore.client.errors import (
     PreconditionError,
 )
 from kvstore.client.keys import Key, to_bytes
-from kvstore.client.recipes.steps import Program, WaitDeleted
+from kvstore.client.recipes.steps import RecipeGenerator, WaitDeleted
 from kvstore.client.txn import CreateRevision, Delete, Get, Put, Txn
 from kvstore.client.values import (
     KeyValue,
@@ -40,13 +40,13 @@ __all__ = (
     "contenders",
     "enqueue",
     "leader",
-    "line_prefix",
+    "queue_prefix",
     "proclaim",
     "queue_key",
     "resign",
-    "strange_answer",
-    "take_place",
-    "wait_turn",
+    "unexpected_response",
+    "create_claim",
+    "wait_for_predecessors",
 )
 
 
@@ -82,23 +82,26 @@ class Contender:
 
 def queue_key(name: Key, lease_id: int) -> bytes:
     """Returns the key for the lease `lease_id` in the queue `name`."""
-    return line_prefix(name) + b"%x" % lease_id
+    return queue_prefix(name) + b"%x" % lease_id
 
 
-def line_prefix(name: Key) -> bytes:
+def queue_prefix(name: Key) -> bytes:
     """Returns the key prefix of the queue `name`."""
     return to_bytes(name) + b"/"
 
 
-def enqueue(name: Key, lease_id: int, value: Key = b"") -> Program[Claim]:
+def enqueue(name: Key, lease_id: int, value: Key = b"") -> RecipeGenerator[Claim]:
     """Joins the queue, or finds this lease's existing entry. Election candidates pass a `value`."""
-    return take_place(queue_key(name, lease_id), line_prefix(name), lease_id, value)
+    return create_claim(queue_key(name, lease_id), queue_prefix(name), lease_id, value)
 
 
-def take_place(key: bytes, behind: bytes, lease_id: int, value: Key = b"") -> Program[Claim]:
-    """Like `enqueue`, for an entry at `key` that waits for older keys with the prefix `behind`."""
+def create_claim(
+    key: bytes, wait_prefix: bytes, lease_id: int, value: Key = b""
+) -> RecipeGenerator[Claim]:
+    """Like `enqueue`, for an entry at `key` that waits for older keys with the prefix
+    `wait_prefix`."""
     oldest = Get(
-        behind,
+        wait_prefix,
         prefix=True,
         sort_target=SortTarget.CREATE,
         sort_order=SortOrder.ASCEND,
@@ -111,22 +114,22 @@ def take_place(key: bytes, behind: bytes, lease_id: int, value: Key = b"") -> Pr
         .otherwise(Get(key), oldest)
     )
     # The comparison makes retries safe: a second attempt finds the key that the first one wrote.
-    answer: TxnResult = yield txn.build().repeatable()
-    token = answer.header.revision
-    match answer.responses:
-        case (PutResult(), RangeResult() as first) if answer.succeeded:
+    result: TxnResult = yield txn.build().repeatable()
+    token = result.header.revision
+    match result.responses:
+        case (PutResult(), RangeResult() as first) if result.succeeded:
             pass
-        case (RangeResult(kvs=(own,)), RangeResult() as first) if not answer.succeeded:
+        case (RangeResult(kvs=(own,)), RangeResult() as first) if not result.succeeded:
             token = own.create_revision
             if own.value != to_bytes(value):
                 yield from proclaim(Claim(key, token, lease_id, False, 0), value)
         case _:
-            raise strange_answer()
+            raise unexpected_response()
     owned = first.first is None or first.first.create_revision >= token
-    return Claim(key, token, lease_id, owned, answer.header.revision)
+    return Claim(key, token, lease_id, owned, result.header.revision)
 
 
-def strange_answer() -> KvError:
+def unexpected_response() -> KvError:
     """Returns the error for a malformed response, which indicates a faulty server."""
     return KvError(
         "unexpected response from the server: its results do not match the request",
@@ -135,7 +138,7 @@ def strange_answer() -> KvError:
     )
 
 
-def wait_turn(behind: bytes, place: Claim) -> Program[Claim]:
+def wait_for_predecessors(behind: bytes, place: Claim) -> RecipeGenerator[Claim]:
     """Waits until all older keys with the prefix `behind` have been deleted.
 
     Raises PreconditionError if the predecessor uses the same lease, which would deadlock.
@@ -149,20 +152,20 @@ def wait_turn(behind: bytes, place: Claim) -> Program[Claim]:
             sort_order=SortOrder.DESCEND,
             max_create_revision=place.token - 1,
         )
-        before = ahead.first
-        if before is None:
+        predecessor = ahead.first
+        if predecessor is None:
             break
-        if before.lease == place.lease_id:
+        if predecessor.lease == place.lease_id:
             raise PreconditionError(
-                f"lease {place.lease_id:x} is already queued as {_text(before.key)} and would "
+                f"lease {place.lease_id:x} is already queued as {_text(predecessor.key)} and would "
                 "wait for itself; release that first, or use another lease"
             )
         try:
-            yield WaitDeleted(before.key, ahead.header.revision + 1)
+            yield WaitDeleted(predecessor.key, ahead.header.revision + 1)
         except LockTimeoutError as error:
-            who = f"{_text(before.value)}, " if before.value else ""
+            holder = f"{_text(predecessor.value)}, " if predecessor.value else ""
             raise LockTimeoutError(
-                f"waiting for {who}key {_text(before.key)}, lease {before.lease:x}",
+                f"waiting for {holder}key {_text(predecessor.key)}, lease {predecessor.lease:x}",
                 outcome=error.outcome,
             ) from error
     own: RangeResult = yield operations.range(place.key)
@@ -180,15 +183,15 @@ def _text(value: bytes) -> str:
 
 def claim(
     name: Key, lease_id: int, value: Key = b"", *, wait: bool = True
-) -> Program[Claim | None]:
+) -> RecipeGenerator[Claim | None]:
     """Joins the queue and waits to become the owner. Returns None instead if `wait` is false."""
     place = yield from enqueue(name, lease_id, value)
     if place.owned:
         return place
-    return (yield from wait_turn(line_prefix(name), place)) if wait else None
+    return (yield from wait_for_predecessors(queue_prefix(name), place)) if wait else None
 
 
-def proclaim(place: Claim, value: Key) -> Program[int]:
+def proclaim(place: Claim, value: Key) -> RecipeGenerator[int]:
     """Updates a candidate's value and returns the new revision.
 
     Raises ElectionError if the candidate's key is gone.
@@ -198,13 +201,13 @@ def proclaim(place: Claim, value: Key) -> Program[int]:
         .when(CreateRevision(place.key) == place.token)
         .then(Put(place.key, value, lease=place.lease_id))
     )
-    answer: TxnResult = yield txn.build()
-    if not answer.succeeded:
+    result: TxnResult = yield txn.build()
+    if not result.succeeded:
         raise ElectionError(catalogue.ELECTION_NOT_LEADER.message)
-    return answer.header.revision
+    return result.header.revision
 
 
-def resign(place: Claim) -> Program[None]:
+def resign(place: Claim) -> RecipeGenerator[None]:
     """Leaves the queue. Does nothing if the key has since been deleted or recreated."""
     txn = Txn().when(CreateRevision(place.key) == place.token).then(Delete(place.key))
     yield txn.build().repeatable()
@@ -213,7 +216,7 @@ def resign(place: Claim) -> Program[None]:
 def leader(name: Key) -> Unary[RangeResult]:
     """Returns the request that reads the first entry of the queue."""
     return operations.range(
-        line_prefix(name),
+        queue_prefix(name),
         prefix=True,
         limit=1,
         sort_target=SortTarget.CREATE,
@@ -221,9 +224,9 @@ def leader(name: Key) -> Unary[RangeResult]:
     )
 
 
-def contenders(prefix: bytes) -> Program[tuple[Contender, ...]]:
+def contenders(prefix: bytes) -> RecipeGenerator[tuple[Contender, ...]]:
     """Returns the contenders whose keys start with `prefix`, in order of arrival."""
-    found: RangeResult = yield operations.range(
+    result: RangeResult = yield operations.range(
         prefix, prefix=True, sort_target=SortTarget.CREATE, sort_order=SortOrder.ASCEND
     )
-    return tuple(map(Contender.of, found.kvs))
+    return tuple(map(Contender.of, result.kvs))

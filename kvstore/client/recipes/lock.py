@@ -20,15 +20,15 @@ from kvstore.client.recipes.line import (
     Contender,
     claim,
     contenders,
+    create_claim,
     leader,
-    line_prefix,
     proclaim,
     queue_key,
-    strange_answer,
-    take_place,
-    wait_turn,
+    queue_prefix,
+    unexpected_response,
+    wait_for_predecessors,
 )
-from kvstore.client.recipes.steps import HeldLease, Program, WaitChange
+from kvstore.client.recipes.steps import HeldLease, RecipeGenerator, WaitChange
 from kvstore.client.txn import CreateRevision, Delete, Get, Put, Txn, Value
 from kvstore.client.values import KeyValue, RangeResult, TxnResult, WatchFilter
 
@@ -46,19 +46,19 @@ __all__ = (
 class ExclusiveRecipe(HolderRecipe):
     """Base class for recipes that are acquired and released. Subclasses implement `_take`."""
 
-    def acquire(self, timeout: float | None = None) -> Program[None]:
+    def acquire(self, timeout: float | None = None) -> RecipeGenerator[None]:
         """Waits until the lock is acquired. Raises LockTimeoutError after `timeout` seconds."""
         yield from self.enter(lambda lease_id: self._take(lease_id, wait=True), timeout)
 
-    def try_acquire(self) -> Program[bool]:
+    def try_acquire(self) -> RecipeGenerator[bool]:
         """Acquires the lock if that is possible without waiting, and returns whether it did."""
         return self.enter(lambda lease_id: self._take(lease_id, wait=False), None)
 
-    def release(self) -> Program[None]:
+    def release(self) -> RecipeGenerator[None]:
         """Releases the lock. Does nothing if it is not held."""
         return self.leave()
 
-    def _take(self, lease_id: int, *, wait: bool) -> Program[Claim | None]:
+    def _take(self, lease_id: int, *, wait: bool) -> RecipeGenerator[Claim | None]:
         """Acquires a claim for the lease. Returns None if it would block and `wait` is false."""
         raise AssertionError(f"{type(self).__name__} must override this method")
         yield
@@ -69,7 +69,7 @@ class LockRecipe(ExclusiveRecipe):
 
     kind = "lock"
 
-    def _take(self, lease_id: int, *, wait: bool) -> Program[Claim | None]:
+    def _take(self, lease_id: int, *, wait: bool) -> RecipeGenerator[Claim | None]:
         return (yield from claim(self.name, lease_id, self.identifier, wait=wait))
 
 
@@ -87,14 +87,16 @@ class _SideRecipe(ExclusiveRecipe):
     """The prefix, relative to NAME/, of the keys that this side waits for."""
 
     def own_key(self, lease_id: int) -> bytes:
-        return line_prefix(self.name) + b"%s/%x" % (self.side, lease_id)
+        return queue_prefix(self.name) + b"%s/%x" % (self.side, lease_id)
 
-    def _take(self, lease_id: int, *, wait: bool) -> Program[Claim | None]:
-        behind = line_prefix(self.name) + self.behind
-        place = yield from take_place(self.own_key(lease_id), behind, lease_id, self.identifier)
-        if place.owned:
-            return place
-        return (yield from wait_turn(behind, place)) if wait else None
+    def _take(self, lease_id: int, *, wait: bool) -> RecipeGenerator[Claim | None]:
+        wait_prefix = queue_prefix(self.name) + self.behind
+        entry = yield from create_claim(
+            self.own_key(lease_id), wait_prefix, lease_id, self.identifier
+        )
+        if entry.owned:
+            return entry
+        return (yield from wait_for_predecessors(wait_prefix, entry)) if wait else None
 
 
 class ReadLockRecipe(_SideRecipe):
@@ -138,109 +140,109 @@ class SemaphoreRecipe(ExclusiveRecipe):
     ) -> None:
         super().__init__(name, clock, ttl=ttl, lease=lease, identifier=identifier)
         if max_leases < 1:
-            raise ValueError(f"{self._what}: max_leases must be at least 1, not {max_leases}")
+            raise ValueError(f"{self._label}: max_leases must be at least 1, not {max_leases}")
         self.max_leases = max_leases
-        self._limit = line_prefix(self.name) + b"limit"
-        self._line = line_prefix(self.name) + b"line"
-        self._holders = line_prefix(self.name) + b"holders"
-        self._going_in = False
+        self._limit = queue_prefix(self.name) + b"limit"
+        self._wait_queue = queue_prefix(self.name) + b"line"
+        self._holders = queue_prefix(self.name) + b"holders"
+        self._acquiring_slot = False
 
-    def holders(self) -> Program[tuple[Contender, ...]]:
+    def holders(self) -> RecipeGenerator[tuple[Contender, ...]]:
         """Returns the current holders, in order of acquisition."""
-        return contenders(line_prefix(self._holders))
+        return contenders(queue_prefix(self._holders))
 
-    def contenders(self) -> Program[tuple[Contender, ...]]:
+    def contenders(self) -> RecipeGenerator[tuple[Contender, ...]]:
         """Returns the holders, followed by the waiters."""
-        inside = yield from self.holders()
-        return inside + (yield from contenders(line_prefix(self._line)))
+        holders = yield from self.holders()
+        return holders + (yield from contenders(queue_prefix(self._wait_queue)))
 
-    def _take(self, lease_id: int, *, wait: bool) -> Program[Claim | None]:
-        self._going_in = False
-        yield from self._agree()
-        place = yield from claim(self._line, lease_id, self.identifier, wait=wait)
-        if place is None:
+    def _take(self, lease_id: int, *, wait: bool) -> RecipeGenerator[Claim | None]:
+        self._acquiring_slot = False
+        yield from self._check_limit()
+        entry = yield from claim(self._wait_queue, lease_id, self.identifier, wait=wait)
+        if entry is None:
             return None
         while True:
-            revision = yield from self._full(lease_id)
+            revision = yield from self._revision_if_full(lease_id)
             if revision == 0:
-                return (yield from self._go_in(place))
+                return (yield from self._acquire_slot(entry))
             if not wait:
                 return None
             try:
                 yield WaitChange.under(
-                    line_prefix(self._holders), revision + 1, (WatchFilter.NO_PUT,)
+                    queue_prefix(self._holders), revision + 1, (WatchFilter.NO_PUT,)
                 )
             except LockTimeoutError as error:
                 raise LockTimeoutError(
                     f"all {self.max_leases} slots are taken", outcome=error.outcome
                 ) from error
 
-    def _agree(self) -> Program[None]:
+    def _check_limit(self) -> RecipeGenerator[None]:
         """Stores the limit. Raises PreconditionError if the semaphore is in use with another."""
-        wanted = b"%d" % self.max_leases
+        limit = b"%d" % self.max_leases
         unused = (
-            CreateRevision(line_prefix(self._line), prefix=True) == 0,
-            CreateRevision(line_prefix(self._holders), prefix=True) == 0,
+            CreateRevision(queue_prefix(self._wait_queue), prefix=True) == 0,
+            CreateRevision(queue_prefix(self._holders), prefix=True) == 0,
         )
-        replace = Txn().when(unused).then(Put(self._limit, wanted)).otherwise(Get(self._limit))
-        txn = Txn().when(Value(self._limit) == wanted).otherwise(replace)
-        answer: TxnResult = yield txn.build().repeatable()
-        match answer.responses:
-            case () if answer.succeeded:
+        replace = Txn().when(unused).then(Put(self._limit, limit)).otherwise(Get(self._limit))
+        txn = Txn().when(Value(self._limit) == limit).otherwise(replace)
+        result: TxnResult = yield txn.build().repeatable()
+        match result.responses:
+            case () if result.succeeded:
                 return
             case (TxnResult(succeeded=True),):
                 return
             case (TxnResult(responses=(RangeResult() as stored,)),):
-                raise self._disagreement(stored)
+                raise self._limit_mismatch(stored)
             case _:
-                raise strange_answer()
+                raise unexpected_response()
 
-    def _disagreement(self, stored: RangeResult) -> KvError:
+    def _limit_mismatch(self, stored: RangeResult) -> KvError:
         value = stored.first.value.decode(errors="backslashreplace") if stored.first else "none"
         return PreconditionError(
-            f"{self._what} is in use with max_leases {value}, not {self.max_leases}; all clients "
+            f"{self._label} is in use with max_leases {value}, not {self.max_leases}; all clients "
             "must use the same value"
         )
 
-    def _full(self, lease_id: int) -> Program[int]:
+    def _revision_if_full(self, lease_id: int) -> RecipeGenerator[int]:
         """Returns 0 if a slot is free, otherwise the revision at which all slots were taken.
 
         The limit cannot change while this client's entry is in the queue, so the result stays
         valid.
         """
-        txn = Txn().then(Get(self._limit), Get(line_prefix(self._holders), prefix=True))
-        answer: TxnResult = yield txn.build()
-        match answer.responses:
-            case (RangeResult() as limit, RangeResult() as inside):
+        txn = Txn().then(Get(self._limit), Get(queue_prefix(self._holders), prefix=True))
+        result: TxnResult = yield txn.build()
+        match result.responses:
+            case (RangeResult() as limit, RangeResult() as holders):
                 pass
             case _:
-                raise strange_answer()
+                raise unexpected_response()
         if limit.first is None or limit.first.value != b"%d" % self.max_leases:
-            raise self._disagreement(limit)
-        if any(kv.key == queue_key(self._holders, lease_id) for kv in inside):
+            raise self._limit_mismatch(limit)
+        if any(kv.key == queue_key(self._holders, lease_id) for kv in holders):
             raise PreconditionError(
-                f"{self._what}: lease {lease_id:x} already holds a slot; use a separate lease for "
+                f"{self._label}: lease {lease_id:x} already holds a slot; use a separate lease for "
                 "each slot"
             )
-        return answer.header.revision if len(inside) >= self.max_leases else 0
+        return result.header.revision if len(holders) >= self.max_leases else 0
 
-    def _go_in(self, place: Claim) -> Program[Claim]:
-        key = queue_key(self._holders, place.lease_id)
+    def _acquire_slot(self, entry: Claim) -> RecipeGenerator[Claim]:
+        key = queue_key(self._holders, entry.lease_id)
         txn = (
             Txn()
-            .when(CreateRevision(place.key) == place.token)
-            .then(Put(key, self.identifier, lease=place.lease_id), Delete(place.key))
+            .when(CreateRevision(entry.key) == entry.token)
+            .then(Put(key, self.identifier, lease=entry.lease_id), Delete(entry.key))
         )
-        self._going_in = True
-        answer: TxnResult = yield txn.build()
-        if not answer.succeeded:
-            raise LeaseLostError(f"{self._what}: lease {place.lease_id:x} was lost while waiting")
-        revision = answer.header.revision
-        return Claim(key, revision, place.lease_id, True, revision)
+        self._acquiring_slot = True
+        result: TxnResult = yield txn.build()
+        if not result.succeeded:
+            raise LeaseLostError(f"{self._label}: lease {entry.lease_id:x} was lost while waiting")
+        revision = result.header.revision
+        return Claim(key, revision, entry.lease_id, True, revision)
 
-    def abandon(self, lease_id: int) -> Program[None]:
-        keys = [queue_key(self._line, lease_id)]
-        if self._going_in:
+    def abandon(self, lease_id: int) -> RecipeGenerator[None]:
+        keys = [queue_key(self._wait_queue, lease_id)]
+        if self._acquiring_slot:
             # The response was lost, so the holder key may have been created.
             keys.append(queue_key(self._holders, lease_id))
         txn = Txn().then(*map(Delete, keys))
@@ -252,7 +254,7 @@ class LeadershipRecipe(LockRecipe):
 
     kind = "leadership"
 
-    def proclaim(self, value: Key) -> Program[int]:
+    def proclaim(self, value: Key) -> RecipeGenerator[int]:
         """Updates the leader's value without a new election.
 
         Args:
@@ -268,14 +270,14 @@ class LeadershipRecipe(LockRecipe):
         self.check()
         return (yield from proclaim(self.claim, value))
 
-    def resign(self) -> Program[None]:
+    def resign(self) -> RecipeGenerator[None]:
         """Gives up leadership, so that the next candidate leads. Does nothing if not the leader."""
         return self.leave()
 
 
-def current_leader(name: Key) -> Program[KeyValue]:
+def current_leader(name: Key) -> RecipeGenerator[KeyValue]:
     """Returns the leader's key-value pair. Raises ElectionError if there is no leader."""
-    found: RangeResult = yield leader(name)
-    if found.first is None:
+    result: RangeResult = yield leader(name)
+    if result.first is None:
         raise ElectionError(catalogue.ELECTION_NO_LEADER.message)
-    return found.first
+    return result.first

@@ -7,20 +7,22 @@ from collections.abc import Callable, Sequence
 from kvstore import errors as catalogue
 from kvstore.client import operations
 from kvstore.client.errors import KvError, PermissionDeniedError
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.values import AlarmsResult, AlarmType, EndpointHealth
 
 __all__ = ("disarm", "health", "move_leader")
 
 
-def move_leader(endpoints: Sequence[str], target_id: int, timeout: float | None) -> Program[int]:
+def move_leader(
+    endpoints: Sequence[str], target_id: int, timeout: float | None
+) -> RecipeGenerator[int]:
     """Finds the leader among `endpoints`, transfers leadership, and returns the old leader's ID."""
-    asked: KvError | None = None
+    last_error: KvError | None = None
     for endpoint in endpoints:
         try:
             status = yield operations.status(endpoint=endpoint, timeout=timeout)
         except KvError as error:
-            asked = error
+            last_error = error
             continue
         if status.leader == status.header.member_id:
             yield operations.move_leader_at(endpoint, target_id, timeout=timeout)
@@ -29,27 +31,27 @@ def move_leader(endpoints: Sequence[str], target_id: int, timeout: float | None)
     raise KvError(
         "no leader among the endpoints " + ", ".join(endpoints),
         code=catalogue.Code.FAILED_PRECONDITION,
-    ) from asked
+    ) from last_error
 
 
-def disarm(type: AlarmType, member_id: int, timeout: float | None) -> Program[AlarmsResult]:
+def disarm(type: AlarmType, member_id: int, timeout: float | None) -> RecipeGenerator[AlarmsResult]:
     """Clears and returns the alarms that match. `AlarmType.NONE` and member 0 match all."""
-    raised: AlarmsResult = yield operations.alarms(type=type, timeout=timeout)
-    header = raised.header
+    active: AlarmsResult = yield operations.alarms(type=type, timeout=timeout)
+    header = active.header
     cleared = []
-    for each in raised.alarms:
+    for each in active.alarms:
         if member_id in (0, each.member_id):
-            answer: AlarmsResult = yield operations.alarm(
+            result: AlarmsResult = yield operations.alarm(
                 each.member_id, each.type, active=False, timeout=timeout
             )
-            header = answer.header
+            header = result.header
             cleared.append(each)
     return AlarmsResult(header, tuple(cleared))
 
 
 def health(
     endpoint: str, timeout: float | None, clock: Callable[[], float]
-) -> Program[EndpointHealth]:
+) -> RecipeGenerator[EndpointHealth]:
     """Checks for a working linearizable read and no alarms, like `etcdctl endpoint health`."""
     start = clock()
     problem = ""
@@ -60,9 +62,9 @@ def health(
         except PermissionDeniedError:
             pass
         took_s = clock() - start
-        raised: AlarmsResult = yield operations.alarms(endpoint=endpoint, timeout=timeout)
-        if raised.alarms:
-            problem = "active alarms: " + ", ".join(each.type.name for each in raised.alarms)
+        active: AlarmsResult = yield operations.alarms(endpoint=endpoint, timeout=timeout)
+        if active.alarms:
+            problem = "active alarms: " + ", ".join(each.type.name for each in active.alarms)
     except PermissionDeniedError:
         pass
     except KvError as error:

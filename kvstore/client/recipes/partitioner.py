@@ -25,19 +25,19 @@ from kvstore.client.recipes.line import (
     Claim,
     Contender,
     contenders,
-    line_prefix,
     queue_key,
-    strange_answer,
+    queue_prefix,
+    unexpected_response,
 )
 from kvstore.client.recipes.steps import (
-    Bell,
     Bounded,
     HeldLease,
-    Idle,
     LeaseStop,
     Limits,
-    Program,
+    RecipeGenerator,
+    Sleep,
     WaitDeleted,
+    Wakeup,
     deadline_of,
     within,
 )
@@ -70,16 +70,16 @@ def divide(items: Collection[bytes], members: Collection[bytes]) -> dict[bytes, 
     shares: dict[bytes, set[bytes]] = {each: set() for each in members}
     if not shares:
         return {}
-    wanted = set(items)
-    room, extras = divmod(len(wanted), len(shares))
-    given: set[bytes] = set()
-    for _, item, member in sorted(_pairs(wanted, shares)):
+    unique_items = set(items)
+    base_size, extras = divmod(len(unique_items), len(shares))
+    assigned: set[bytes] = set()
+    for _, item, member in sorted(_pairs(unique_items, shares)):
         share = shares[member]
-        if item in given or len(share) > room or (len(share) == room and extras == 0):
+        if item in assigned or len(share) > base_size or (len(share) == base_size and extras == 0):
             continue
-        extras -= len(share) == room
+        extras -= len(share) == base_size
         share.add(item)
-        given.add(item)
+        assigned.add(item)
     return {member: frozenset(share) for member, share in shares.items()}
 
 
@@ -90,9 +90,9 @@ def _pairs(
     for member in members:
         # Start with a fixed-size digest, so that the boundary between member and item is
         # unambiguous.
-        begun = blake2b(blake2b(member).digest(), digest_size=8)
+        seed = blake2b(blake2b(member).digest(), digest_size=8)
         for item in items:
-            score = begun.copy()
+            score = seed.copy()
             score.update(item)
             yield score.digest(), item, member
 
@@ -139,22 +139,22 @@ class PartitionerRecipe(HolderRecipe):
     ) -> None:
         super().__init__(name, clock, ttl=ttl, lease=lease, identifier=identifier)
         self.items = frozenset(map(to_bytes, items))
-        self.members_name = line_prefix(self.name) + b"members"
-        self._owners = line_prefix(self.name) + b"owners/"
+        self.members_name = queue_prefix(self.name) + b"members"
+        self._owners = queue_prefix(self.name) + b"owners/"
         self._divide = division
         self._tokens: dict[bytes, int] = {}
         self._returned: frozenset[bytes] = frozenset()
         """Items that the caller may be working on."""
-        self._going: dict[bytes, int] = {}
+        self._releasing: dict[bytes, int] = {}
         """Released items whose owner keys may not have been deleted yet."""
         self._target: frozenset[bytes] = frozenset()
-        self._known: frozenset[bytes] = frozenset()
+        self._member_keys: frozenset[bytes] = frozenset()
         """The member keys from which the current assignment was computed."""
         self._revision = 0
         """The revision of the latest member list."""
         self._acquired = False
-        self._seeing = threading.Lock()
-        self._changed = Bell(lambda: _MembersChangedError("the membership has changed"))
+        self._members_lock = threading.Lock()
+        self._changed = Wakeup(lambda: _MembersChangedError("the membership has changed"))
 
     # Local state.
 
@@ -183,7 +183,7 @@ class PartitionerRecipe(HolderRecipe):
         """Returns the fencing token of an owned item, which is larger for every later owner."""
         token = self._tokens.get(to_bytes(item))
         if token is None:
-            raise KvError(f"{self._what}: item {item!r} is not owned by this member")
+            raise KvError(f"{self._label}: item {item!r} is not owned by this member")
         return token
 
     def item_guard(self, item: Key) -> list[Compare]:
@@ -196,37 +196,40 @@ class PartitionerRecipe(HolderRecipe):
         An older list is ignored unless `anew` marks it as a full reload, because a cluster that was
         restored from a backup restarts at a lower revision.
         """
-        with self._seeing:
+        with self._members_lock:
             if self._claim is None or (revision <= self._revision and not anew):
                 return
             self._revision = revision
-            known = frozenset(members)
-            if known != self._known:
-                shares = self._divide(self.items, known)
-                self._known, self._target = known, shares.get(self.claim.key, frozenset())
+            member_keys = frozenset(members)
+            if member_keys != self._member_keys:
+                shares = self._divide(self.items, member_keys)
+                self._member_keys, self._target = (
+                    member_keys,
+                    shares.get(self.claim.key, frozenset()),
+                )
         if self._target != self._tokens.keys():
-            self._changed.ring()
+            self._changed.trigger()
 
     def own_key(self, lease_id: int) -> bytes:
         return queue_key(self.members_name, lease_id)
 
     # Generators.
 
-    def members(self) -> Program[tuple[Contender, ...]]:
+    def members(self) -> RecipeGenerator[tuple[Contender, ...]]:
         """Returns the members of the group, in order of joining."""
-        return contenders(line_prefix(self.members_name))
+        return contenders(queue_prefix(self.members_name))
 
-    def join(self, timeout: float | None = None) -> Program[None]:
+    def join(self, timeout: float | None = None) -> RecipeGenerator[None]:
         """Joins the group. Call `acquire` afterwards to obtain items."""
         self._tokens = {}
-        if self._given is None:
-            self._going = {}  # the old owner keys are deleted with the old lease
-        self._target = self._returned = self._known = frozenset()
+        if self._external_lease is None:
+            self._releasing = {}  # the old owner keys are deleted with the old lease
+        self._target = self._returned = self._member_keys = frozenset()
         self._acquired = False
         self._revision = 0
         yield from self.enter(self.take_own_key, timeout)
 
-    def acquire(self, timeout: float | None = None) -> Program[frozenset[bytes]]:
+    def acquire(self, timeout: float | None = None) -> RecipeGenerator[frozenset[bytes]]:
         """Waits until this member owns all items that are assigned to it.
 
         If items returned earlier have been reassigned, this returns immediately and the state is
@@ -252,7 +255,7 @@ class PartitionerRecipe(HolderRecipe):
             yield from within(self._acquire(), limits)
         except LockTimeoutError as error:
             raise LockTimeoutError(
-                f"{self._what}: not all assigned items were acquired within {timeout:g} s: "
+                f"{self._label}: not all assigned items were acquired within {timeout:g} s: "
                 f"{error.message}",
                 outcome=error.outcome,
             ) from error
@@ -260,7 +263,7 @@ class PartitionerRecipe(HolderRecipe):
         self._returned = frozenset(self._tokens)
         return self._returned
 
-    def release(self, items: Iterable[Key] | None = None) -> Program[None]:
+    def release(self, items: Iterable[Key] | None = None) -> RecipeGenerator[None]:
         """Releases reassigned items once work on them has stopped. Call `acquire` next.
 
         Args:
@@ -272,14 +275,14 @@ class PartitionerRecipe(HolderRecipe):
         """
         self.check()
         if items is None:
-            self._returned, going = frozenset(), self.leaving
+            self._returned, releasing = frozenset(), self.leaving
         else:
-            going = frozenset(map(to_bytes, items)) & self._tokens.keys()
-            self._returned -= going
+            releasing = frozenset(map(to_bytes, items)) & self._tokens.keys()
+            self._returned -= releasing
         self._acquired = False
-        yield from self._let_go(going)
+        yield from self._delete_owner_keys(releasing)
 
-    def wait_change(self, timeout: float | None = None) -> Program[bool]:
+    def wait_change(self, timeout: float | None = None) -> RecipeGenerator[bool]:
         """Waits until the state is no longer `ACQUIRED`.
 
         Args:
@@ -298,30 +301,30 @@ class PartitionerRecipe(HolderRecipe):
         stops = (self._changed, LeaseStop(self.lease), self._canceled)
         limits = Limits(deadline_of(self._clock(), timeout), stops)
         try:
-            yield Bounded(Idle(), limits)
+            yield Bounded(Sleep(), limits)
         except LockTimeoutError:
             return False
         except (_MembersChangedError, LeaseLostError):
             pass
         return True
 
-    def part(self) -> Program[None]:
+    def part(self) -> RecipeGenerator[None]:
         """Releases all items and leaves the group."""
-        self._going |= self._tokens
+        self._releasing |= self._tokens
         self._tokens = {}
         self._acquired = False
         yield from self.leave()
 
-    def depart(self, claim: Claim) -> Program[None]:
-        yield from self._let_go(())
+    def depart(self, claim: Claim) -> RecipeGenerator[None]:
+        yield from self._delete_owner_keys(())
         yield from super().depart(claim)
 
-    def _acquire(self) -> Program[None]:
+    def _acquire(self) -> RecipeGenerator[None]:
         while True:
             self._changed.reset()
-            yield from self._look()
+            yield from self._read_members()
             target = self._target
-            yield from self._let_go(self._tokens.keys() - target - self._returned)
+            yield from self._delete_owner_keys(self._tokens.keys() - target - self._returned)
             if self._returned - target:
                 return  # waiting could deadlock with members that need these items
             try:
@@ -331,18 +334,18 @@ class PartitionerRecipe(HolderRecipe):
             if target == self._target:
                 return
 
-    def _look(self) -> Program[None]:
+    def _read_members(self) -> RecipeGenerator[None]:
         """Reads the member list and updates the assignment."""
         before = self._revision
-        found: RangeResult = yield operations.range(
-            line_prefix(self.members_name), prefix=True, keys_only=True
+        result: RangeResult = yield operations.range(
+            queue_prefix(self.members_name), prefix=True, keys_only=True
         )
-        keys = [kv.key for kv in found]
+        keys = [kv.key for kv in result]
         if self.claim.key not in keys:
-            raise LeaseLostError(f"{self._what}: lease {self.lease.id:x} is no longer a member")
-        self.see(keys, found.header.revision, anew=found.header.revision < before)
+            raise LeaseLostError(f"{self._label}: lease {self.lease.id:x} is no longer a member")
+        self.see(keys, result.header.revision, anew=result.header.revision < before)
 
-    def _claim_items(self, target: frozenset[bytes]) -> Program[None]:
+    def _claim_items(self, target: frozenset[bytes]) -> RecipeGenerator[None]:
         """Acquires every item in `target`, waiting for previous owners to release them."""
         while missing := sorted(target - self._tokens.keys())[:_BATCH]:
             owner, revision = yield from self._claim_batch(missing)
@@ -357,51 +360,55 @@ class PartitionerRecipe(HolderRecipe):
                     outcome=error.outcome,
                 ) from error
 
-    def _claim_batch(self, items: Collection[bytes]) -> Program[tuple[KeyValue | None, int]]:
+    def _claim_batch(
+        self, items: Collection[bytes]
+    ) -> RecipeGenerator[tuple[KeyValue | None, int]]:
         """Acquires the free items. Returns the owner key of a busy item, if any, and the
         revision."""
-        place = self.claim
-        takes = []
+        membership = self.claim
+        claims = []
         for item in items:
             key = self._owners + item
-            put = Put(key, self.identifier, lease=place.lease_id)
-            takes.append(Txn().when(CreateRevision(key) == 0).then(put).otherwise(Get(key)))
-        txn = Txn().when(CreateRevision(place.key) == place.token).then(*takes)
+            put = Put(key, self.identifier, lease=membership.lease_id)
+            claims.append(Txn().when(CreateRevision(key) == 0).then(put).otherwise(Get(key)))
+        txn = Txn().when(CreateRevision(membership.key) == membership.token).then(*claims)
         # Safe to retry: a second attempt finds this lease's own keys.
-        answer: TxnResult = yield txn.build().repeatable()
-        revision = answer.header.revision
-        if not answer.succeeded:
-            raise LeaseLostError(f"{self._what}: lease {place.lease_id:x} is no longer a member")
-        if len(answer.responses) != len(items):
-            raise strange_answer()
-        tokens, taken = dict(self._tokens), None
-        for item, result in zip(items, answer.responses, strict=True):
-            match result:
+        txn_result: TxnResult = yield txn.build().repeatable()
+        revision = txn_result.header.revision
+        if not txn_result.succeeded:
+            raise LeaseLostError(
+                f"{self._label}: lease {membership.lease_id:x} is no longer a member"
+            )
+        if len(txn_result.responses) != len(items):
+            raise unexpected_response()
+        tokens, busy_owner = dict(self._tokens), None
+        for item, item_result in zip(items, txn_result.responses, strict=True):
+            match item_result:
                 case TxnResult(succeeded=True):
                     tokens[item] = revision
                 case TxnResult(responses=(RangeResult(kvs=(owner,)),)):
-                    if owner.lease == place.lease_id:
+                    if owner.lease == membership.lease_id:
                         tokens[item] = owner.create_revision
                     else:
-                        taken = owner
+                        busy_owner = owner
                 case _:
-                    raise strange_answer()
+                    raise unexpected_response()
         self._tokens = tokens
-        return taken, revision
+        return busy_owner, revision
 
-    def _let_go(self, items: Iterable[bytes]) -> Program[None]:
+    def _delete_owner_keys(self, items: Iterable[bytes]) -> RecipeGenerator[None]:
         """Deletes the owner keys of `items`, and any whose deletion failed earlier."""
         # Update local state first, so that an item never appears owned after another member could
         # have taken it.
         tokens = self._tokens
-        self._going |= {item: tokens[item] for item in items}
-        self._tokens = {item: tokens[item] for item in tokens.keys() - self._going.keys()}
-        while batch := sorted(self._going)[:_BATCH]:
+        self._releasing |= {item: tokens[item] for item in items}
+        self._tokens = {item: tokens[item] for item in tokens.keys() - self._releasing.keys()}
+        while batch := sorted(self._releasing)[:_BATCH]:
             deletes = []
             for item in batch:
                 key = self._owners + item
-                ours = CreateRevision(key) == self._going[item]
-                deletes.append(Txn().when(ours).then(Delete(key)))
+                is_owner = CreateRevision(key) == self._releasing[item]
+                deletes.append(Txn().when(is_owner).then(Delete(key)))
             yield Txn().then(*deletes).build().repeatable()
             for item in batch:
-                del self._going[item]
+                del self._releasing[item]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.client.recipes.holder import HolderRecipe
 from kvstore.client.recipes.line import Contender
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.steps import RecipeGenerator
 
 __all__ = ("PartyRecipe",)
 
@@ -14,7 +14,7 @@ class PartyRecipe(HolderRecipe):
 
     kind = "membership of"
 
-    def join(self, timeout: float | None = None) -> Program[None]:
+    def join(self, timeout: float | None = None) -> RecipeGenerator[None]:
         """Joins the party, or rejoins after a lost lease. Does nothing if already a member.
 
         Args:
@@ -26,10 +26,10 @@ class PartyRecipe(HolderRecipe):
         if not self.held:
             yield from self.enter(self.take_own_key, timeout)
 
-    def part(self) -> Program[None]:
+    def part(self) -> RecipeGenerator[None]:
         """Leaves the party. Does nothing if not a member."""
         return self.leave()
 
-    def members(self) -> Program[tuple[Contender, ...]]:
+    def members(self) -> RecipeGenerator[tuple[Contender, ...]]:
         """Returns the current members, in order of joining."""
         return self.contenders()

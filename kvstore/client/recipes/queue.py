@@ -15,16 +15,16 @@ from kvstore.client.recipes.line import (
     Contender,
     claim,
     contenders,
-    line_prefix,
     queue_key,
-    strange_answer,
+    queue_prefix,
+    unexpected_response,
 )
 from kvstore.client.recipes.lock import LockRecipe
 from kvstore.client.recipes.steps import (
     HeldLease,
     LeaseStop,
     Limits,
-    Program,
+    RecipeGenerator,
     WaitChange,
     deadline_of,
     ensuring,
@@ -60,12 +60,12 @@ class EntriesRecipe:
 
     def __init__(self, name: Key) -> None:
         self.name = to_bytes(name)
-        self.prefix = line_prefix(name) + b"entries/"
+        self.prefix = queue_prefix(name) + b"entries/"
         """The key prefix of the entries."""
-        self._sequence = line_prefix(name) + b"sequence"
+        self._sequence = queue_prefix(name) + b"sequence"
         self._seen = 0
 
-    def put(self, value: Key, priority: int = PRIORITY_DEFAULT) -> Program[None]:
+    def put(self, value: Key, priority: int = PRIORITY_DEFAULT) -> RecipeGenerator[None]:
         """Adds an entry.
 
         Args:
@@ -79,7 +79,9 @@ class EntriesRecipe:
         """
         return self.put_all((value,), priority)
 
-    def put_all(self, values: Iterable[Key], priority: int = PRIORITY_DEFAULT) -> Program[None]:
+    def put_all(
+        self, values: Iterable[Key], priority: int = PRIORITY_DEFAULT
+    ) -> RecipeGenerator[None]:
         """Adds several entries atomically, in order.
 
         Args:
@@ -106,24 +108,24 @@ class EntriesRecipe:
                 .then(Put(self._sequence), *puts)
                 .otherwise(Get(self._sequence))
             )
-            answer: TxnResult = yield txn.build()
-            if answer.succeeded:
-                self._seen = answer.header.revision
+            result: TxnResult = yield txn.build()
+            if result.succeeded:
+                self._seen = result.header.revision
                 return
-            match answer.responses:
+            match result.responses:
                 case (RangeResult() as last,):
                     self._seen = last.first.mod_revision if last.first else 0
                 case _:
-                    raise strange_answer()
+                    raise unexpected_response()
 
     def first(self) -> Unary[RangeResult]:
         """Returns the request that reads the next entry."""
         return operations.range(self.prefix, prefix=True, limit=1)
 
-    def size(self) -> Program[int]:
+    def size(self) -> RecipeGenerator[int]:
         """Returns the number of entries, including any that are locked by a consumer."""
-        found: RangeResult = yield operations.range(self.prefix, prefix=True, count_only=True)
-        return found.count
+        current: RangeResult = yield operations.range(self.prefix, prefix=True, count_only=True)
+        return current.count
 
 
 def entry_id(priority: int, number: int, index: int) -> bytes:
@@ -146,10 +148,10 @@ class QueueRecipe(EntriesRecipe):
         super().__init__(name)
         self._clock = clock
         self._ttl_s = ttl
-        self._given = lease
-        self._line = line_prefix(name) + b"line"
+        self._external_lease = lease
+        self._wait_queue = queue_prefix(name) + b"line"
 
-    def get(self, timeout: float | None = None) -> Program[bytes | None]:
+    def get(self, timeout: float | None = None) -> RecipeGenerator[bytes | None]:
         """Removes and returns the next entry, waiting for one if necessary.
 
         Args:
@@ -169,49 +171,53 @@ class QueueRecipe(EntriesRecipe):
             value = yield from within(self._take_unless_others_wait(), Limits(deadline))
             if value is not None:
                 return value
-            line = LockRecipe(self._line, self._clock, ttl=self._ttl_s, lease=self._given)
+            queue_lock = LockRecipe(
+                self._wait_queue, self._clock, ttl=self._ttl_s, lease=self._external_lease
+            )
             try:
-                left_s = None if timeout is None else max(deadline - self._clock(), 0.0)
-                yield from line.acquire(left_s)
+                remaining_s = None if timeout is None else max(deadline - self._clock(), 0.0)
+                yield from queue_lock.acquire(remaining_s)
             except LockTimeoutError:
                 return None  # no entry was taken, even if the outcome of queuing is unknown
             until = waiting_until(self._clock(), deadline)
-            waiting = within(self._take_first(wait=True), Limits(until, (LeaseStop(line.lease),)))
-            return (yield from ensuring(waiting, lambda: line.leave_by(deadline)))
+            waiting = within(
+                self._take_first(wait=True), Limits(until, (LeaseStop(queue_lock.lease),))
+            )
+            return (yield from ensuring(waiting, lambda: queue_lock.leave_by(deadline)))
         except LockTimeoutError as error:
             if error.outcome is Outcome.UNKNOWN:
                 raise
             return None
 
-    def _take_unless_others_wait(self) -> Program[bytes | None]:
-        found: RangeResult = yield self.first()
-        if found.first is None:
+    def _take_unless_others_wait(self) -> RecipeGenerator[bytes | None]:
+        current: RangeResult = yield self.first()
+        if current.first is None:
             return None
-        nobody_waits = CreateRevision(line_prefix(self._line), prefix=True) == 0
-        return (yield from _take(found.first, nobody_waits))
+        no_waiters = CreateRevision(queue_prefix(self._wait_queue), prefix=True) == 0
+        return (yield from _take(current.first, no_waiters))
 
-    def _take_first(self, *, wait: bool) -> Program[bytes | None]:
+    def _take_first(self, *, wait: bool) -> RecipeGenerator[bytes | None]:
         while True:
-            found: RangeResult = yield self.first()
-            if found.first is not None:
-                value = yield from _take(found.first)
+            current: RangeResult = yield self.first()
+            if current.first is not None:
+                value = yield from _take(current.first)
                 if value is not None:
                     return value
             elif wait:
                 yield WaitChange.under(
-                    self.prefix, found.header.revision + 1, (WatchFilter.NO_DELETE,)
+                    self.prefix, current.header.revision + 1, (WatchFilter.NO_DELETE,)
                 )
             else:
                 return None
 
 
-def _take(entry: KeyValue, *conditions: Compare) -> Program[bytes | None]:
+def _take(entry: KeyValue, *conditions: Compare) -> RecipeGenerator[bytes | None]:
     """Deletes an entry and returns its value, or None if it is gone or a condition fails."""
     txn = (
         Txn().when(ModRevision(entry.key) == entry.mod_revision, conditions).then(Delete(entry.key))
     )
-    answer: TxnResult = yield txn.build()
-    return entry.value if answer.succeeded else None
+    result: TxnResult = yield txn.build()
+    return entry.value if result.succeeded else None
 
 
 class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
@@ -238,16 +244,16 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
     ) -> None:
         HolderRecipe.__init__(self, name, clock, ttl=ttl, lease=lease, identifier=identifier)
         EntriesRecipe.__init__(self, name)
-        self._line = line_prefix(self.name) + b"line"
-        self._held = line_prefix(self.name) + b"held/"
+        self._wait_queue = queue_prefix(self.name) + b"line"
+        self._held = queue_prefix(self.name) + b"held/"
         self._entry: KeyValue | None = None
 
-    def contenders(self) -> Program[tuple[Contender, ...]]:
+    def contenders(self) -> RecipeGenerator[tuple[Contender, ...]]:
         """Returns the consumers that hold an entry, followed by those that are waiting."""
         working = yield from contenders(self._held)
-        return working + (yield from contenders(line_prefix(self._line)))
+        return working + (yield from contenders(queue_prefix(self._wait_queue)))
 
-    def get(self, timeout: float | None = None) -> Program[bytes | None]:
+    def get(self, timeout: float | None = None) -> RecipeGenerator[bytes | None]:
         """Locks the next available entry, waiting for one if necessary.
 
         Args:
@@ -270,7 +276,7 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
             return None
         return self._entry.value if self._claim is not None and self._entry else None
 
-    def consume(self) -> Program[None]:
+    def consume(self) -> RecipeGenerator[None]:
         """Acknowledges the locked entry and deletes it from the queue.
 
         Raises:
@@ -281,35 +287,35 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
         claim, entry = self.claim, self._entry
         assert entry is not None
         txn = Txn().when(self.guard()).then(Delete(entry.key), Delete(claim.key))
-        answer: TxnResult = yield txn.build().repeatable()
-        if not answer.succeeded:
+        result: TxnResult = yield txn.build().repeatable()
+        if not result.succeeded:
             # While the lease is alive, only this object can have deleted the lock key. In that case
             # an earlier attempt succeeded and its response was lost.
             lease: LeaseTimes = yield operations.lease_time_to_live(claim.lease_id)
             if lease.ttl_s <= 0:
                 self._claim = self._entry = None
                 raise LeaseLostError(
-                    f"{self._what}: lease {claim.lease_id:x} was lost; the entry has returned to "
+                    f"{self._label}: lease {claim.lease_id:x} was lost; the entry has returned to "
                     "the queue"
                 )
         self._claim = self._entry = None
         yield from self.end_lease()
 
-    def release(self) -> Program[None]:
+    def release(self) -> RecipeGenerator[None]:
         """Unlocks the entry, which keeps its position in the queue. Does nothing if none is
         held."""
         self._entry = None
         return self.leave()
 
-    def _take(self, lease_id: int, *, wait: bool) -> Program[Claim | None]:
+    def _take(self, lease_id: int, *, wait: bool) -> RecipeGenerator[Claim | None]:
         self._entry = None
-        place = yield from claim(self._line, lease_id, self.identifier, wait=wait)
-        if place is None:
+        queue_entry = yield from claim(self._wait_queue, lease_id, self.identifier, wait=wait)
+        if queue_entry is None:
             return None
         while True:
             entry, revision = yield from self._find_free()
             if entry is not None:
-                held = yield from self._hold(entry, place)
+                held = yield from self._lock_entry(entry, queue_entry)
                 if held is not None:
                     return held
             elif wait:
@@ -319,7 +325,7 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
             else:
                 return None
 
-    def _find_free(self) -> Program[tuple[KeyValue | None, int]]:
+    def _find_free(self) -> RecipeGenerator[tuple[KeyValue | None, int]]:
         """Returns the first unlocked entry, and the revision to watch from if there is none.
 
         The revision is that of the first page, so the watch sees any change between pages.
@@ -331,13 +337,13 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
                 Get(start, range_end=end, limit=SCAN_PAGE),
                 Get(self._held, prefix=True, keys_only=True),
             )
-            answer: TxnResult = yield txn.build()
-            match answer.responses:
+            result: TxnResult = yield txn.build()
+            match result.responses:
                 case (RangeResult() as entries, RangeResult() as held):
                     pass
                 case _:
-                    raise strange_answer()
-            revision = revision or answer.header.revision
+                    raise unexpected_response()
+            revision = revision or result.header.revision
             busy = {kv.key.removeprefix(self._held) for kv in held}
             for kv in entries:
                 if kv.key.removeprefix(self.prefix) not in busy:
@@ -345,42 +351,42 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
             if not entries.more:
                 return None, revision
             if not entries.kvs:
-                raise strange_answer()
+                raise unexpected_response()
             start = entries.kvs[-1].key + b"\0"
 
-    def _hold(self, entry: KeyValue, place: Claim) -> Program[Claim | None]:
+    def _lock_entry(self, entry: KeyValue, queue_entry: Claim) -> RecipeGenerator[Claim | None]:
         """Leaves the wait queue and locks the entry. Returns None if it is no longer available."""
         key = self._held + entry.key.removeprefix(self.prefix)
         txn = (
             Txn()
             .when(
-                CreateRevision(place.key) == place.token,
+                CreateRevision(queue_entry.key) == queue_entry.token,
                 CreateRevision(key) == 0,
                 ModRevision(entry.key) == entry.mod_revision,
             )
-            .then(Put(key, self.identifier, lease=place.lease_id), Delete(place.key))
-            .otherwise(Get(place.key))
+            .then(Put(key, self.identifier, lease=queue_entry.lease_id), Delete(queue_entry.key))
+            .otherwise(Get(queue_entry.key))
         )
         self._entry = entry
-        answer: TxnResult = yield txn.build()
-        revision = answer.header.revision
-        if answer.succeeded:
-            return Claim(key, revision, place.lease_id, True, revision)
+        result: TxnResult = yield txn.build()
+        revision = result.header.revision
+        if result.succeeded:
+            return Claim(key, revision, queue_entry.lease_id, True, revision)
         self._entry = None
-        match answer.responses:
-            case (RangeResult(kvs=(own,)),) if own.create_revision == place.token:
+        match result.responses:
+            case (RangeResult(kvs=(own,)),) if own.create_revision == queue_entry.token:
                 return None
             case _:
                 raise LeaseLostError(
-                    f"{self._what}: lease {place.lease_id:x} was lost while waiting"
+                    f"{self._label}: lease {queue_entry.lease_id:x} was lost while waiting"
                 )
 
-    def abandon(self, lease_id: int) -> Program[None]:
-        txn = Txn().then(Delete(queue_key(self._line, lease_id)))
+    def abandon(self, lease_id: int) -> RecipeGenerator[None]:
+        txn = Txn().then(Delete(queue_key(self._wait_queue, lease_id)))
         if self._entry is not None:
             # The response was lost, so the lock key may have been created.
             key = self._held + self._entry.key.removeprefix(self.prefix)
-            found: RangeResult = yield operations.range(key)
-            if found.first is not None and found.first.lease == lease_id:
+            current: RangeResult = yield operations.range(key)
+            if current.first is not None and current.first.lease == lease_id:
                 txn = txn.then(Delete(key))
         yield txn.build().repeatable()

@@ -1,8 +1,8 @@
 """The generator protocol for recipes: steps, deadlines and interruptions.
 
-A `Program` is a generator that yields steps and returns a result. The driver sends each step's
-result back, or throws in its exception. Generators use no threads or event loop, so each recipe is
-written once and run by either client (`blocking/running.py`, `aio/running.py`).
+A `RecipeGenerator` is a generator that yields steps and returns a result. The driver sends each
+step's result back, or throws in its exception. Generators use no threads or event loop, so each
+recipe is written once and run by either client (`blocking/running.py`, `aio/running.py`).
 
 A wait step returns nothing, and the generator reads the store again afterwards. It therefore does
 not matter whether the watch saw the event or its revision was compacted.
@@ -16,26 +16,26 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from kvstore.client.bell import Bell
+from kvstore.client.bell import Wakeup
 from kvstore.client.call import Unary
 from kvstore.client.errors import KvError, LeaseLostError
 from kvstore.client.keys import prefix_end
-from kvstore.client.limits import CLEANUP_PART, CLEANUP_S
+from kvstore.client.limits import CLEANUP_FRACTION, CLEANUP_S
 from kvstore.client.requests import watch_request
 from kvstore.client.values import WatchFilter
 from kvstore.pb import rpc_pb2 as pb
 
 __all__ = (
     "UNLIMITED",
-    "Bell",
+    "Wakeup",
     "Bounded",
     "Grant",
     "HeldLease",
-    "Idle",
-    "Later",
+    "Sleep",
+    "RunInBackground",
     "LeaseStop",
     "Limits",
-    "Program",
+    "RecipeGenerator",
     "Revoke",
     "Step",
     "Stop",
@@ -97,7 +97,7 @@ class WaitChange(NamedTuple):
         return cls(prefix, revision, prefix_end(prefix), filters)
 
 
-class Idle(NamedTuple):
+class Sleep(NamedTuple):
     """A step that sleeps until its deadline passes or it is interrupted."""
 
 
@@ -113,10 +113,10 @@ class Revoke(NamedTuple):
     lease: HeldLease
 
 
-class Later(NamedTuple):
+class RunInBackground(NamedTuple):
     """A step that starts a generator in the background, where it runs while the client is open."""
 
-    program: Program[None]
+    program: RecipeGenerator[None]
 
 
 class Stop(Protocol):
@@ -141,7 +141,7 @@ class Limits:
 
     def reason(self) -> KvError | None:
         """Returns the error of the first stop that has been triggered, if any."""
-        return next((why for stop in self.stops if (why := stop.reason()) is not None), None)
+        return next((error for stop in self.stops if (error := stop.reason()) is not None), None)
 
     def left_s(self, now: float) -> float | None:
         """Returns the seconds until the deadline, or None if there is no deadline."""
@@ -173,8 +173,10 @@ class Bounded(NamedTuple):
     limits: Limits
 
 
-Step: TypeAlias = "Unary[Any] | WaitDeleted | WaitChange | Idle | Grant | Revoke | Later | Bounded"
-Program: TypeAlias = Generator[Step, Any, T]
+Step: TypeAlias = (
+    "Unary[Any] | WaitDeleted | WaitChange | Sleep | Grant | Revoke | RunInBackground | Bounded"
+)
+RecipeGenerator: TypeAlias = Generator[Step, Any, T]
 
 
 def deadline_of(now: float, timeout: float | None) -> float:
@@ -184,29 +186,31 @@ def deadline_of(now: float, timeout: float | None) -> float:
 
 def waiting_until(now: float, deadline: float) -> float:
     """Returns when to stop waiting in order to leave time for cleanup before `deadline`."""
-    return deadline - min(CLEANUP_S, max(deadline - now, 0.0) * CLEANUP_PART)
+    return deadline - min(CLEANUP_S, max(deadline - now, 0.0) * CLEANUP_FRACTION)
 
 
-def within(program: Program[T], limits: Limits) -> Program[T]:
+def within(program: RecipeGenerator[T], limits: Limits) -> RecipeGenerator[T]:
     """Runs `program`, applying `limits` to each of its steps."""
     try:
         step = next(program)
         while True:
             try:
-                answer = yield Bounded(step, limits)
+                step_result = yield Bounded(step, limits)
             except GeneratorExit:
                 program.close()
                 raise
             except BaseException as error:
                 step = program.throw(error)
             else:
-                step = program.send(answer)
+                step = program.send(step_result)
     except StopIteration as done:
         result: T = done.value
         return result
 
 
-def ensuring(program: Program[T], cleanup: Callable[[], Program[None]]) -> Program[T]:
+def ensuring(
+    program: RecipeGenerator[T], cleanup: Callable[[], RecipeGenerator[None]]
+) -> RecipeGenerator[T]:
     """Runs `program` and then `cleanup`, whether or not it succeeded.
 
     Unlike `finally`, this skips the cleanup when the generator is closed, as at process exit. No

@@ -9,8 +9,8 @@ from enum import Enum
 from kvstore.client import operations
 from kvstore.client.keys import Key, span, to_bytes
 from kvstore.client.limits import SCAN_PAGE
-from kvstore.client.recipes.line import strange_answer
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.line import unexpected_response
+from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.values import Event, KeyValue, RangeResult
 
 __all__ = ("Tree", "TreeChange", "TreeEvent", "read_tree")
@@ -112,7 +112,7 @@ class Tree:
         return events
 
 
-def read_tree(prefix: bytes) -> Program[tuple[list[KeyValue], int]]:
+def read_tree(prefix: bytes) -> RecipeGenerator[tuple[list[KeyValue], int]]:
     """Reads all keys with `prefix` in pages from one revision. Returns them and the revision."""
     start, end = span(prefix, prefix=True)
     kvs: list[KeyValue] = []
@@ -126,5 +126,5 @@ def read_tree(prefix: bytes) -> Program[tuple[list[KeyValue], int]]:
         if not page.more:
             return kvs, revision
         if not page.kvs:
-            raise strange_answer()
+            raise unexpected_response()
         start = page.kvs[-1].key + b"\0"

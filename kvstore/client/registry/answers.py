@@ -6,22 +6,22 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from kvstore.client.registry.values import (
-    Guard,
     Instance,
     InstanceEvent,
     InstanceName,
+    InvalidEntry,
+    SelfPreservationState,
     ServiceName,
     Settings,
-    Stray,
 )
 
 __all__ = (
     "AckResult",
-    "Acknowledged",
+    "AckSummary",
     "DeregisterResult",
     "DrainResult",
     "Explanation",
-    "Finding",
+    "RuleResult",
     "HeartbeatResult",
     "HistoryResult",
     "InstancesResult",
@@ -77,7 +77,7 @@ class Subscriber:
 
 
 @dataclass(frozen=True, slots=True)
-class Acknowledged:
+class AckSummary:
     """The outcome of waiting for subscribers to acknowledge a change."""
 
     complete: bool
@@ -103,7 +103,7 @@ class DeregisterResult:
     header: RegistryHeader
     existed: bool
     last: Instance | None
-    acknowledged: Acknowledged | None
+    acknowledged: AckSummary | None
     """The outcome of the wait, or None if no wait was requested."""
     superseded: bool = False
     """Whether another process has registered the same ID, so that nothing was removed."""
@@ -123,7 +123,7 @@ class DrainResult:
 
     header: RegistryHeader
     instances: tuple[Instance, ...]
-    acknowledged: Acknowledged | None
+    acknowledged: AckSummary | None
     """The outcome of the wait, or None if no wait was requested."""
 
 
@@ -135,8 +135,8 @@ class InstancesResult:
     instances: tuple[Instance, ...]
     service_revision: int
     """The revision of the service's last change, from which a watch can start."""
-    guard: Guard | None = None
-    strays: tuple[Stray, ...] = ()
+    guard: SelfPreservationState | None = None
+    strays: tuple[InvalidEntry, ...] = ()
     fell_back: bool = False
     """Whether all instances were returned because none was healthy."""
 
@@ -160,7 +160,7 @@ class ServiceSummary:
     tags: tuple[str, ...]
     versions: tuple[str, ...]
     service_revision: int
-    guard: Guard | None
+    guard: SelfPreservationState | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,7 @@ class ServicesResult:
 
     header: RegistryHeader
     services: tuple[ServiceSummary, ...]
-    strays: tuple[Stray, ...] = ()
+    strays: tuple[InvalidEntry, ...] = ()
 
     def __iter__(self) -> Iterator[ServiceSummary]:
         return iter(self.services)
@@ -190,7 +190,7 @@ class Update:
     events: tuple[InstanceEvent, ...] = ()
     is_progress: bool = False
     """Whether this is a progress notification, which contains no changes."""
-    guard: Guard | None = None
+    guard: SelfPreservationState | None = None
     endpoint: str = ""
     """The endpoint that sent the update, to which the acknowledgment must be sent."""
 
@@ -204,7 +204,7 @@ class AckResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class RuleResult:
     """The result of evaluating one routing rule in an `Explanation`."""
 
     rule: str
@@ -219,7 +219,7 @@ class Explanation:
     header: RegistryHeader
     instance: Instance | None
     routable: bool
-    findings: tuple[Finding, ...]
+    findings: tuple[RuleResult, ...]
     recent: tuple[InstanceEvent, ...]
     """The instance's recent events, newest first."""
     verdict: str

@@ -28,7 +28,7 @@ __all__ = (
     "ZoneAware",
 )
 
-Chance = Callable[[], float]
+RandomSource = Callable[[], float]
 """Returns a random number in [0, 1)."""
 
 
@@ -76,9 +76,9 @@ class _RoutableCache:
 class RoundRobin(Balancer):
     """Picks instances in ID order from a random start, keeping its position when they change."""
 
-    def __init__(self, random: Chance = random_module.random) -> None:
+    def __init__(self, random: RandomSource = random_module.random) -> None:
         self._random = random
-        self._known: Sequence[Instance] = ()
+        self._instances: Sequence[Instance] = ()
         self._order: list[Instance] = []
         self._ids: list[str] = []
         self._last: str | None = None
@@ -86,8 +86,8 @@ class RoundRobin(Balancer):
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        if instances is not self._known:
-            self._known = instances
+        if instances is not self._instances:
+            self._instances = instances
             self._order = sorted(routable(instances), key=lambda each: each.id)
             self._ids = [each.id for each in self._order]
         count = len(self._order)
@@ -106,7 +106,7 @@ class RoundRobin(Balancer):
 class Random(Balancer):
     """Picks an instance uniformly at random."""
 
-    def __init__(self, random: Chance = random_module.random) -> None:
+    def __init__(self, random: RandomSource = random_module.random) -> None:
         self._random = random
         self._routable = _RoutableCache()
 
@@ -157,9 +157,9 @@ class LeastRequests(Balancer):
     nearly as even as picking the least loaded instance, without all clients choosing the same one.
     """
 
-    def __init__(self, random: Chance = random_module.random) -> None:
+    def __init__(self, random: RandomSource = random_module.random) -> None:
         self._random = random
-        self._under_way: Counter[str] = Counter()
+        self._in_flight: Counter[str] = Counter()
         self._routable = _RoutableCache()
 
     def pick(
@@ -174,19 +174,19 @@ class LeastRequests(Balancer):
         return one if self._load(one) <= self._load(other) else other
 
     def began(self, id: str) -> None:
-        self._under_way[id] += 1
+        self._in_flight[id] += 1
 
     def ended(self, id: str) -> None:
-        self._under_way[id] -= 1
-        if self._under_way[id] <= 0:
-            del self._under_way[id]
+        self._in_flight[id] -= 1
+        if self._in_flight[id] <= 0:
+            del self._in_flight[id]
 
     def under_way(self, id: str) -> int:
         """Returns the number of in-flight requests to the instance `id`."""
-        return self._under_way[id]
+        return self._in_flight[id]
 
     def _load(self, instance: Instance) -> float:
-        return (self._under_way[instance.id] + 1) / (instance.weight or 0.001)
+        return (self._in_flight[instance.id] + 1) / (instance.weight or 0.001)
 
 
 class ZoneAware(Balancer):
@@ -203,17 +203,17 @@ class ZoneAware(Balancer):
         self._inner = inner
         self._zone = zone
         self._at_least = at_least
-        self._known: Sequence[Instance] = ()
-        self._near: tuple[Instance, ...] = ()
+        self._instances: Sequence[Instance] = ()
+        self._local: tuple[Instance, ...] = ()
 
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        if instances is not self._known:
-            self._known = instances
-            self._near = tuple(each for each in routable(instances) if each.zone == self._zone)
-        if len(_allowed(self._near, avoid)) >= self._at_least:
-            return self._inner.pick(self._near, key=key, avoid=avoid)
+        if instances is not self._instances:
+            self._instances = instances
+            self._local = tuple(each for each in routable(instances) if each.zone == self._zone)
+        if len(_allowed(self._local, avoid)) >= self._at_least:
+            return self._inner.pick(self._local, key=key, avoid=avoid)
         return self._inner.pick(instances, key=key, avoid=avoid)
 
     def began(self, id: str) -> None:
@@ -233,24 +233,24 @@ class ConsistentHash(Balancer):
         random: Source of random numbers in [0, 1).
     """
 
-    def __init__(self, points: int = 100, random: Chance = random_module.random) -> None:
+    def __init__(self, points: int = 100, random: RandomSource = random_module.random) -> None:
         self._points = points
         self._random = random
-        self._known: Sequence[Instance] = ()
+        self._instances: Sequence[Instance] = ()
         self._ring: list[tuple[int, str]] = []
-        self._places: list[int] = []
+        self._positions: list[int] = []
         self._by_id: dict[str, Instance] = {}
         self._points_of: dict[tuple[str, int], list[tuple[int, str]]] = {}
 
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        if instances is not self._known:
+        if instances is not self._instances:
             self._build(instances)
         if not self._ring:
             return None
-        place = _hashes(key, 1)[0] if key else int(self._random() * 2**64)
-        start = bisect_right(self._places, place)
+        position = _hashes(key, 1)[0] if key else int(self._random() * 2**64)
+        start = bisect_right(self._positions, position)
         seen: set[str] = set()
         for step in range(len(self._ring)):
             id = self._ring[(start + step) % len(self._ring)][1]
@@ -262,28 +262,28 @@ class ConsistentHash(Balancer):
         return None
 
     def _build(self, instances: Sequence[Instance]) -> None:
-        self._known = instances
-        weighty = routable(instances)
+        self._instances = instances
+        eligible = routable(instances)
         before, self._points_of = self._points_of, {}
-        for each in weighty:
+        for each in eligible:
             count = self._points * min(each.weight or 1, 100)
             name = (each.id, count)
-            found = before.get(name)
-            if found is None:
-                found = sorted((place, each.id) for place in _hashes(each.id, count))
-            self._points_of[name] = found
+            points = before.get(name)
+            if points is None:
+                points = sorted((position, each.id) for position in _hashes(each.id, count))
+            self._points_of[name] = points
         self._ring = sorted(chain.from_iterable(self._points_of.values()))
-        self._places = [place for place, _ in self._ring]
-        self._by_id = {each.id: each for each in weighty}
+        self._positions = [position for position, _ in self._ring]
+        self._by_id = {each.id: each for each in eligible}
 
 
 def _hashes(text: str, count: int) -> list[int]:
     """Derives `count` 64-bit hashes from `text`."""
-    found: list[int] = []
+    hashes: list[int] = []
     for part in range((count + 7) // 8):
         digest = blake2b(text.encode(), salt=part.to_bytes(8, "big")).digest()
-        found += (int.from_bytes(digest[at : at + 8], "big") for at in range(0, 64, 8))
-    return found[:count]
+        hashes += (int.from_bytes(digest[at : at + 8], "big") for at in range(0, 64, 8))
+    return hashes[:count]
 
 
 def _allowed(instances: Sequence[Instance], avoid: Container[str]) -> Sequence[Instance]:

@@ -70,7 +70,7 @@ class CircuitBreaker:
         self._until = 0.0
         self._probing = 0
         self._probed = 0
-        self._turn = 0
+        self._generation = 0
         self._lock = threading.Lock()
 
     @property
@@ -93,7 +93,7 @@ class CircuitBreaker:
         with self._lock:
             now = self._clock()
             if self._state is BreakerState.OPEN and now >= self._until:
-                self._turn_to(BreakerState.HALF_OPEN)
+                self._set_state(BreakerState.HALF_OPEN)
             if self._state is BreakerState.HALF_OPEN:
                 if self._probing + self._probed >= self._probes:
                     raise CircuitOpenError(
@@ -101,26 +101,28 @@ class CircuitBreaker:
                     )
                 self._probing += 1
             elif self._state is BreakerState.OPEN:
-                left = self._until - now
-                raise CircuitOpenError(f"circuit {self.name} is open for {left:.1f} s", left)
-            return Permit(self, self._turn)
+                remaining_s = self._until - now
+                raise CircuitOpenError(
+                    f"circuit {self.name} is open for {remaining_s:.1f} s", remaining_s
+                )
+            return Permit(self, self._generation)
 
-    def _done(self, turn: int, error: BaseException | None) -> None:
-        """Records the result of a call that was permitted in generation `turn`."""
-        counts = error is None or isinstance(error, Exception)
-        failed = error is not None and counts and self._judge(error) is not Failure.CALLER
+    def _done(self, generation: int, error: BaseException | None) -> None:
+        """Records the result of a call that was permitted in generation `generation`."""
+        completed = error is None or isinstance(error, Exception)
+        failed = error is not None and completed and self._judge(error) is not Failure.CALLER
         with self._lock:
-            if turn != self._turn:
+            if generation != self._generation:
                 return  # the call started before the last state change
             if self._state is BreakerState.HALF_OPEN:
                 self._probing -= 1
                 if failed:
                     self._open()
-                elif counts:
+                elif completed:
                     self._probed += 1
                     if self._probed >= self._probes:
-                        self._turn_to(BreakerState.CLOSED)
-            elif self._state is BreakerState.CLOSED and counts:
+                        self._set_state(BreakerState.CLOSED)
+            elif self._state is BreakerState.CLOSED and completed:
                 self._failed.append(failed)
                 failures = sum(self._failed)
                 seen = len(self._failed)
@@ -129,12 +131,12 @@ class CircuitBreaker:
 
     def _open(self) -> None:
         self._until = self._clock() + self._open_s
-        self._turn_to(BreakerState.OPEN)
+        self._set_state(BreakerState.OPEN)
 
-    def _turn_to(self, state: BreakerState) -> None:
+    def _set_state(self, state: BreakerState) -> None:
         logger.info("circuit %s is %s", self.name, state)
         self._state = state
-        self._turn += 1
+        self._generation += 1
         self._probing = self._probed = 0
         self._failed.clear()
 
@@ -142,11 +144,11 @@ class CircuitBreaker:
 class Permit:
     """A context manager around one call that reports the result to the circuit breaker."""
 
-    __slots__ = ("_breaker", "_turn")
+    __slots__ = ("_breaker", "_generation")
 
-    def __init__(self, breaker: CircuitBreaker, turn: int) -> None:
+    def __init__(self, breaker: CircuitBreaker, generation: int) -> None:
         self._breaker = breaker
-        self._turn = turn
+        self._generation = generation
 
     def __enter__(self) -> Self:
         return self
@@ -157,4 +159,4 @@ class Permit:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._breaker._done(self._turn, error)
+        self._breaker._done(self._generation, error)

@@ -12,7 +12,7 @@ from typing import Self
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.errors import BulkheadFullError
 
-__all__ = ("Bulkhead", "Place")
+__all__ = ("Bulkhead", "BulkheadPermit")
 
 
 class _Waiter:
@@ -52,32 +52,32 @@ class Bulkhead:
         self.limit = limit
         self._wait_s = wait_s
         self._clock = clock
-        self._inside = 0
+        self._in_flight = 0
         self._queue: deque[_Waiter] = deque()
         self._lock = threading.Lock()
 
     @property
     def inside(self) -> int:
         """The number of calls in flight."""
-        return self._inside
+        return self._in_flight
 
     @property
     def waiting(self) -> int:
         """The number of queued calls."""
         return len(self._queue)
 
-    def permit(self) -> Place:
+    def permit(self) -> BulkheadPermit:
         """Returns a context manager that holds a slot for one call.
 
         Entering it raises `BulkheadFullError` if no slot becomes free in time.
         """
-        return Place(self)
+        return BulkheadPermit(self)
 
     def _enter(self, waiter: _Waiter) -> bool:
         """Takes a free slot and returns True, or queues the waiter if waiting is enabled."""
         with self._lock:
-            if self._inside < self.limit:
-                self._inside += 1
+            if self._in_flight < self.limit:
+                self._in_flight += 1
                 return True
             if self._wait_s > 0:
                 self._queue.append(waiter)
@@ -94,25 +94,25 @@ class Bulkhead:
                     continue
                 waiter.called = True
                 return
-            self._inside -= 1
+            self._in_flight -= 1
 
-    def _give_up(self, waiter: _Waiter) -> bool:
+    def _stop_waiting(self, waiter: _Waiter) -> bool:
         """Removes a waiter from the queue. Returns True if it was given a slot in the meantime."""
         with self._lock:
             if not waiter.called and waiter in self._queue:
                 self._queue.remove(waiter)
             return waiter.called
 
-    def _left_s(self) -> float:
+    def _max_wait_s(self) -> float:
         return timeout_s(self._wait_s, clock=self._clock) or 0.0
 
-    def _refusal(self) -> BulkheadFullError:
+    def _full_error(self) -> BulkheadFullError:
         waited = f", and none finished within {self._wait_s:g} s" if self._wait_s else ""
         name = f"bulkhead {self.name}" if self.name else "bulkhead"
         return BulkheadFullError(f"{name} is full: {self.limit} calls are in flight{waited}")
 
 
-class Place:
+class BulkheadPermit:
     """A context manager that holds one slot of a bulkhead."""
 
     __slots__ = ("_bulkhead",)
@@ -122,17 +122,17 @@ class Place:
 
     def __enter__(self) -> Self:
         bulkhead, called = self._bulkhead, threading.Event()
-        left_s = bulkhead._left_s()
+        max_wait_s = bulkhead._max_wait_s()
         waiter = _Waiter(called.set)
         if not bulkhead._enter(waiter):
             try:
-                called.wait(left_s)
+                called.wait(max_wait_s)
             except BaseException:
-                if bulkhead._give_up(waiter):
+                if bulkhead._stop_waiting(waiter):
                     bulkhead._leave()
                 raise
-            if not bulkhead._give_up(waiter):
-                raise bulkhead._refusal()
+            if not bulkhead._stop_waiting(waiter):
+                raise bulkhead._full_error()
         return self
 
     def __exit__(self, *failure: object) -> None:
@@ -140,21 +140,21 @@ class Place:
 
     async def __aenter__(self) -> Self:
         bulkhead, called = self._bulkhead, asyncio.Event()
-        left_s = bulkhead._left_s()
+        max_wait_s = bulkhead._max_wait_s()
         loop = asyncio.get_running_loop()
         waiter = _Waiter(lambda: loop.call_soon_threadsafe(called.set))
         if not bulkhead._enter(waiter):
             try:
-                async with asyncio.timeout(left_s):
+                async with asyncio.timeout(max_wait_s):
                     await called.wait()
             except TimeoutError:
                 pass  # a slot may have been granted just as the wait timed out
             except BaseException:
-                if bulkhead._give_up(waiter):
+                if bulkhead._stop_waiting(waiter):
                     bulkhead._leave()
                 raise
-            if not bulkhead._give_up(waiter):
-                raise bulkhead._refusal()
+            if not bulkhead._stop_waiting(waiter):
+                raise bulkhead._full_error()
         return self
 
     async def __aexit__(self, *failure: object) -> None:

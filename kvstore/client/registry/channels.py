@@ -51,7 +51,7 @@ class _Pool:
         self._linger_s = linger_s
         self._clock = clock
         self._channels: dict[_Key, Any] = {}
-        self._leaving: dict[_Key, float] = {}
+        self._close_at: dict[_Key, float] = {}
         self._lock = threading.Lock()
         self._resolver = resolver
         resolver.on_change(self._changed)
@@ -61,20 +61,22 @@ class _Pool:
         key = self._key(instance)
         with self._lock:
             now = self._clock()
-            over = [each for each, until in self._leaving.items() if until <= now and each != key]
-            for each in over:
-                del self._leaving[each]
-            done = [self._channels.pop(each) for each in over]
+            expired = [
+                each for each, until in self._close_at.items() if until <= now and each != key
+            ]
+            for each in expired:
+                del self._close_at[each]
+            evicted = [self._channels.pop(each) for each in expired]
             channel = self._channels.get(key)
             if channel is None:
                 channel = self._channels[key] = self._make(instance.target_of(self._port))
-            return channel, done
+            return channel, evicted
 
     def _all(self) -> list[Any]:
         self._resolver.off_change(self._changed)  # the resolver may long outlive this pool
         with self._lock:
             channels, self._channels = list(self._channels.values()), {}
-            self._leaving.clear()
+            self._close_at.clear()
             return channels
 
     def _changed(self, change: Change) -> None:
@@ -83,9 +85,9 @@ class _Pool:
             until = self._clock() + self._linger_s
             for key in self._channels:
                 if key in present:
-                    self._leaving.pop(key, None)
+                    self._close_at.pop(key, None)
                 else:
-                    self._leaving.setdefault(key, until)
+                    self._close_at.setdefault(key, until)
 
     def _key(self, instance: Instance) -> _Key:
         # An instance that has registered again may be a different process.
@@ -118,8 +120,8 @@ class ChannelPool(_Pool):
 
     def channel(self, instance: Instance) -> Any:
         """Returns the channel to `instance`, opening it if necessary."""
-        channel, over = self._channel(instance)
-        close_channels(over)
+        channel, expired = self._channel(instance)
+        close_channels(expired)
         return channel
 
     def close(self) -> None:
@@ -145,8 +147,8 @@ class AsyncChannelPool(_Pool):
 
     def channel(self, instance: Instance) -> Any:
         """Returns the channel to `instance`, opening it if necessary."""
-        channel, over = self._channel(instance)
-        for each in over:
+        channel, expired = self._channel(instance)
+        for each in expired:
             self.begin(each.close())
         return channel
 

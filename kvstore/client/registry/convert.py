@@ -6,7 +6,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from kvstore.client.registry.answers import (
-    Acknowledged,
+    AckSummary,
     HeartbeatResult,
     PastEvent,
     RegistryHeader,
@@ -17,16 +17,16 @@ from kvstore.client.registry.answers import (
 from kvstore.client.registry.values import (
     Check,
     CheckResult,
-    Guard,
     Instance,
     InstanceEvent,
     InstanceName,
+    InvalidEntry,
     Reason,
     Selection,
+    SelfPreservationState,
     ServiceName,
     Settings,
     Status,
-    Stray,
     check_of,
     check_to_json,
 )
@@ -52,7 +52,7 @@ __all__ = (
     "settings_to_pb",
     "status",
     "status_to_pb",
-    "stray",
+    "invalid_entry",
     "summary",
     "update",
 )
@@ -199,12 +199,14 @@ def past_event(message: Any) -> PastEvent:
     return PastEvent(message.time_ms, event(message.event))
 
 
-def guard(holder: Any) -> Guard | None:
+def guard(holder: Any) -> SelfPreservationState | None:
     """Converts a message's optional self-preservation state."""
     if not holder.HasField("guard"):
         return None
     message = holder.guard
-    return Guard(message.since_ms, message.until_ms, message.held, message.total, message.state)
+    return SelfPreservationState(
+        message.since_ms, message.until_ms, message.held, message.total, message.state
+    )
 
 
 def heartbeat_result(message: Any) -> HeartbeatResult:
@@ -212,9 +214,9 @@ def heartbeat_result(message: Any) -> HeartbeatResult:
     return HeartbeatResult(header(message.header), tuple(message.ttl_s))
 
 
-def stray(message: Any) -> Stray:
+def invalid_entry(message: Any) -> InvalidEntry:
     """Converts the report of an invalid registry key."""
-    return Stray(message.key, message.problem)
+    return InvalidEntry(message.key, message.problem)
 
 
 def summary(message: Any) -> ServiceSummary:
@@ -232,12 +234,12 @@ def summary(message: Any) -> ServiceSummary:
     )
 
 
-def acknowledged(holder: Any) -> Acknowledged | None:
+def acknowledged(holder: Any) -> AckSummary | None:
     """Converts a message's optional acknowledgment summary."""
     if not holder.HasField("acknowledged"):
         return None
     message = holder.acknowledged
-    return Acknowledged(
+    return AckSummary(
         complete=message.complete,
         acknowledged=message.acknowledged,
         laggards=tuple(
@@ -275,5 +277,5 @@ def settings(message: Any) -> Settings:
 
 
 def settings_to_pb(value: Settings) -> Any:
-    told = {name: getattr(value, name) for name in Settings.__dataclass_fields__}
-    return pb.Settings(**{name: given for name, given in told.items() if given is not None})
+    fields = {name: getattr(value, name) for name in Settings.__dataclass_fields__}
+    return pb.Settings(**{name: setting for name, setting in fields.items() if setting is not None})

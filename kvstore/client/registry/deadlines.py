@@ -20,7 +20,7 @@ from kvstore.client.errors import DeadlineError
 
 __all__ = ("deadline", "deadline_at", "timeout_s")
 
-_ends: ContextVar[float] = ContextVar("kvstore_deadline", default=math.inf)
+_current_deadline: ContextVar[float] = ContextVar("kvstore_deadline", default=math.inf)
 
 
 @contextmanager
@@ -33,19 +33,19 @@ def deadline(
         seconds: Time limit of the block, or None to keep the enclosing deadline.
         clock: Monotonic clock in seconds.
     """
-    token = _ends.set(deadline_at(seconds, clock=clock))
+    token = _current_deadline.set(deadline_at(seconds, clock=clock))
     try:
         yield
     finally:
-        _ends.reset(token)
+        _current_deadline.reset(token)
 
 
 def deadline_at(
     seconds: float | None = None, *, clock: Callable[[], float] = time.monotonic
 ) -> float:
     """Returns the earlier of the current deadline and `seconds` from now, as a time on `clock`."""
-    ends = _ends.get()
-    return ends if seconds is None else min(ends, clock() + seconds)
+    current = _current_deadline.get()
+    return current if seconds is None else min(current, clock() + seconds)
 
 
 def timeout_s(
@@ -64,9 +64,9 @@ def timeout_s(
         DeadlineError: The deadline has passed.
     """
     now = clock()
-    left = _ends.get() - now
-    if left <= 0:
+    remaining_s = _current_deadline.get() - now
+    if remaining_s <= 0:
         raise DeadlineError("the deadline has passed")
     if at_most is not None:
-        return min(left, at_most)
-    return None if math.isinf(left) else left
+        return min(remaining_s, at_most)
+    return None if math.isinf(remaining_s) else remaining_s

@@ -68,17 +68,17 @@ def judge(error: BaseException) -> Failure:
     status = _http_status(error)
     if status is not None:
         return Failure.INSTANCE if status >= 500 else Failure.CALLER
-    found = Failure.CALLER
+    failure = Failure.CALLER
     for each in _chain(error):
         if isinstance(each, _NEVER_CALLED):
             return Failure.NOT_SENT
         if isinstance(each, OSError) and each.errno in _NO_CONNECTION:
             return Failure.NOT_SENT
         if isinstance(each, (ConnectionError, TimeoutError, http.client.HTTPException, EOFError)):
-            found = Failure.INSTANCE
+            failure = Failure.INSTANCE
         if isinstance(each, UnavailableError):
-            found = Failure.INSTANCE
-    return found
+            failure = Failure.INSTANCE
+    return failure
 
 
 def _of_grpc(error: Any) -> Failure:
@@ -86,8 +86,8 @@ def _of_grpc(error: Any) -> Failure:
     if code is None:
         return Failure.CALLER
     number = code.value[0]
-    known = from_status(number, error.details() or "", write=True)
-    if isinstance(known, ConnectError):
+    mapped = from_status(number, error.details() or "", write=True)
+    if isinstance(mapped, ConnectError):
         return Failure.NOT_SENT
     return Failure.INSTANCE if Code(number) in _INSTANCE_CODES else Failure.CALLER
 
@@ -107,13 +107,13 @@ def _http_status(error: BaseException) -> int | None:
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
     """Yields the exception and the exceptions that it wraps."""
-    left: list[Any] = [error]
+    pending: list[Any] = [error]
     for _ in range(_CHAIN_MAX):
-        if not left:
+        if not pending:
             return
-        each = left.pop()
+        each = pending.pop()
         if isinstance(each, BaseException):
             yield each
             inner = each.__cause__ or (None if each.__suppress_context__ else each.__context__)
-            left += [inner, getattr(each, "reason", None), *each.args[:1]]
-            left = [one for one in left if isinstance(one, BaseException)]
+            pending += [inner, getattr(each, "reason", None), *each.args[:1]]
+            pending = [one for one in pending if isinstance(one, BaseException)]

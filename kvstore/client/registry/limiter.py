@@ -11,7 +11,7 @@ from typing import Self
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.errors import RateLimitedError
 
-__all__ = ("RateLimiter", "Turn")
+__all__ = ("RateLimiter", "RateLimitPermit")
 
 
 class RateLimiter:
@@ -53,29 +53,31 @@ class RateLimiter:
         """The scheduled time of the next call. A burst may start up to `_early_s` before it."""
         self._lock = threading.Lock()
 
-    def permit(self) -> Turn:
+    def permit(self) -> RateLimitPermit:
         """Returns a context manager that delays one call until the rate allows it.
 
         Entering it raises `RateLimitedError` immediately if the delay would be too long.
         """
-        return Turn(self)
+        return RateLimitPermit(self)
 
-    def _pause_s(self) -> float:
+    def _reserve(self) -> float:
         """Reserves the next slot and returns the delay until it. Raises RateLimitedError."""
-        most_s = timeout_s(self._wait_s, clock=self._clock) or 0.0
+        max_wait_s = timeout_s(self._wait_s, clock=self._clock) or 0.0
         with self._lock:
             now = self._clock()
             due = max(self._next, now)
-            pause = max(due - self._early_s - now, 0.0)
-            if pause > most_s:
+            delay_s = max(due - self._early_s - now, 0.0)
+            if delay_s > max_wait_s:
                 name = f"rate limit {self.name}" if self.name else "rate limit"
-                text = f"{name} of {self.per_s:g} calls per second exceeded; retry in {pause:.3g} s"
-                raise RateLimitedError(text, pause)
+                text = (
+                    f"{name} of {self.per_s:g} calls per second exceeded; retry in {delay_s:.3g} s"
+                )
+                raise RateLimitedError(text, delay_s)
             self._next = due + 1 / self.per_s
-            return pause
+            return delay_s
 
 
-class Turn:
+class RateLimitPermit:
     """A context manager that waits until the rate limiter allows one call."""
 
     __slots__ = ("_limiter",)
@@ -84,16 +86,16 @@ class Turn:
         self._limiter = limiter
 
     def __enter__(self) -> Self:
-        if pause := self._limiter._pause_s():
-            self._limiter._sleep(pause)
+        if delay_s := self._limiter._reserve():
+            self._limiter._sleep(delay_s)
         return self
 
     def __exit__(self, *failure: object) -> None:
         """Does nothing, because only the start of a call is limited."""
 
     async def __aenter__(self) -> Self:
-        if pause := self._limiter._pause_s():
-            await asyncio.sleep(pause)
+        if delay_s := self._limiter._reserve():
+            await asyncio.sleep(delay_s)
         return self
 
     async def __aexit__(self, *failure: object) -> None:

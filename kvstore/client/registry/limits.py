@@ -7,19 +7,19 @@ __all__ = (
     "BEHIND_ROUNDS",
     "CHANNEL_LINGER_S",
     "DRAIN_S",
-    "HEARTBEATS_TOGETHER",
-    "HEARTBEAT_COMPANY",
+    "HEARTBEAT_BATCH_MAX",
+    "HEARTBEAT_BATCH_WINDOW",
     "HEARTBEAT_FRACTION",
     "HEARTBEAT_JITTER",
     "HEARTBEAT_RETRY_S",
     "HEARTBEAT_TIMEOUT_MAX_S",
     "HEARTBEAT_TIMEOUT_MIN_S",
-    "LEAVE_TIMEOUT_S",
+    "DEREGISTER_TIMEOUT_S",
     "LINGER_S",
     "READY_TIMEOUT_S",
     "REGISTER_RETRY_MAX_S",
     "REGISTER_TIMEOUT_S",
-    "REGISTRATIONS_TOGETHER",
+    "CONCURRENT_REGISTRATIONS",
     "WAIT_MARGIN_S",
 )
 
@@ -39,7 +39,7 @@ HEARTBEAT_FRACTION = 3
 HEARTBEAT_JITTER = 0.1
 """Random ± fraction of the interval, which spreads out processes that started together."""
 
-HEARTBEAT_COMPANY = 0.5
+HEARTBEAT_BATCH_WINDOW = 0.5
 """A heartbeat that is due within this fraction of its interval joins the current batch. At 0.5, any
 two groups with the same TTL merge within two rounds, so a client sends them in one RPC."""
 
@@ -48,18 +48,18 @@ HEARTBEAT_RETRY_S = 0.25
 
 HEARTBEAT_TIMEOUT_MIN_S = 0.5
 HEARTBEAT_TIMEOUT_MAX_S = 5.0
-HEARTBEATS_TOGETHER = 5000
+HEARTBEAT_BATCH_MAX = 5000
 """Maximum number of heartbeats per RPC."""
 
 REGISTER_TIMEOUT_S = 3.0
 """Timeout of a background registration."""
 
 REGISTER_RETRY_MAX_S = 5.0
-REGISTRATIONS_TOGETHER = 16
+CONCURRENT_REGISTRATIONS = 16
 """Maximum concurrent background registrations per client. Running them in parallel lets a process
 with thousands of instances recover quickly after an outage."""
 
-LEAVE_TIMEOUT_S = 3.0
+DEREGISTER_TIMEOUT_S = 3.0
 """Time allowed for deregistration on SIGTERM, in addition to the drain time."""
 
 DRAIN_S = 5.0

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from kvstore.client.call import Method
 from kvstore.client.errors import KvError
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.registry.balancers import (
     Balancer,
     ConsistentHash,
@@ -23,34 +23,34 @@ from kvstore.client.registry.balancers import (
 from kvstore.client.registry.bulkhead import Bulkhead
 from kvstore.client.registry.outliers import OutlierPolicy
 from kvstore.client.registry.retries import RetryPolicy
-from kvstore.client.registry.stream import is_passing
+from kvstore.client.registry.stream import is_transient
 from kvstore.client.registry.values import Instance
 from kvstore.pb import mesh_pb2 as pb
 
 __all__ = (
-    "NO_MANNERS",
-    "Manners",
-    "Pieces",
+    "NO_MESH_POLICY",
+    "MeshCallPolicy",
+    "PolicyComponents",
     "PolicyCursor",
-    "Split",
+    "TrafficSplit",
     "labels_of",
-    "manners_of",
+    "components_of",
 )
 
 _FOLLOW = Method("/kvstore.mesh.v1.Mesh/Follow", pb.CallPolicy)
 
 
-class Manners(NamedTuple):
+class MeshCallPolicy(NamedTuple):
     """The policy settings that apply to a call as a whole."""
 
     timeout_s: float | None = None
     """The total timeout of a call."""
     bulkhead: Bulkhead | None = None
-    elsewhere: tuple[str, ...] = ()
+    other_hosts: tuple[str, ...] = ()
     """Other hosts that the policy routes traffic to, which the resolver cannot call."""
 
 
-NO_MANNERS = Manners()
+NO_MESH_POLICY = MeshCallPolicy()
 
 
 class PolicyCursor:
@@ -64,17 +64,17 @@ class PolicyCursor:
         """Creates a cursor. `caller` is `order`, `shop/order`, or empty for any caller."""
         self.namespace = namespace
         self.service = service
-        inside, _, self._caller = caller.rpartition("/")
-        self._inside = inside or namespace
+        caller_namespace, _, self._caller = caller.rpartition("/")
+        self._caller_namespace = caller_namespace or namespace
 
-    def look_back(self, endpoint: str) -> Program[None]:
+    def check_for_restore(self, endpoint: str) -> RecipeGenerator[None]:
         """Does nothing, because every stream starts with the complete policy."""
         yield from ()
 
     def request(self) -> Any:
         """Returns the request that opens a stream."""
         name = f"{self.service}.{self.namespace}"
-        return pb.FollowRequest(service=name, namespace=self._inside, caller=self._caller)
+        return pb.FollowRequest(service=name, namespace=self._caller_namespace, caller=self._caller)
 
     def feed(self, message: Any, endpoint: str) -> Any:
         """Returns the policy message unchanged."""
@@ -82,10 +82,10 @@ class PolicyCursor:
 
     def failed(self, error: KvError, endpoints: int) -> bool:
         """Returns whether the stream's error is transient, rather than a rejection."""
-        return is_passing(error)
+        return is_transient(error)
 
 
-class Split(Balancer):
+class TrafficSplit(Balancer):
     """Splits traffic by weight between subsets of the instances, each with its own balancer.
 
     Subsets are selected by the labels from `labels_of`. The share of an empty subset is distributed
@@ -100,18 +100,18 @@ class Split(Balancer):
     ) -> None:
         self._shares = [(labels, weight, make()) for labels, weight in shares]
         self._random = random
-        self._known: Sequence[Instance] | None = None
+        self._instances: Sequence[Instance] | None = None
         self._parts: list[tuple[int, Balancer, Sequence[Instance]]] = []
 
     def pick(
         self, instances: Sequence[Instance], *, key: str = "", avoid: Container[str] = ()
     ) -> Instance | None:
-        if instances is not self._known:
-            self._known = instances
+        if instances is not self._instances:
+            self._instances = instances
             self._parts = [
                 (weight, balancer, part)
                 for labels, weight, balancer in self._shares
-                if (part := _part(instances, labels))
+                if (part := _subset(instances, labels))
             ]
         at = self._random() * sum(weight for weight, _, _ in self._parts)
         for weight, balancer, part in self._parts:
@@ -129,7 +129,7 @@ class Split(Balancer):
             balancer.ended(id)
 
 
-def _part(instances: Sequence[Instance], labels: Mapping[str, str]) -> Sequence[Instance]:
+def _subset(instances: Sequence[Instance], labels: Mapping[str, str]) -> Sequence[Instance]:
     """Returns the instances that have all of `labels`."""
     if not labels:
         return instances
@@ -146,18 +146,18 @@ def labels_of(instance: Instance) -> dict[str, str]:
     }
 
 
-class Pieces(NamedTuple):
+class PolicyComponents(NamedTuple):
     """The resolver components that a mesh policy configures."""
 
     balancer: Balancer
     retry: RetryPolicy
     outliers: OutlierPolicy
-    manners: Manners
+    call_policy: MeshCallPolicy
 
 
-def manners_of(
-    policy: Any, zone: str, random: Callable[[], float], before: Manners = NO_MANNERS
-) -> Pieces:
+def components_of(
+    policy: Any, zone: str, random: Callable[[], float], before: MeshCallPolicy = NO_MESH_POLICY
+) -> PolicyComponents:
     """Converts a CallPolicy message. `zone` is the caller's zone, or empty if unknown."""
 
     def balancer() -> Balancer:
@@ -166,21 +166,21 @@ def manners_of(
             pb.RANDOM: lambda: Random(random),
             pb.BY_KEY: lambda: ConsistentHash(random=random),
         }
-        found = kinds.get(policy.balance, lambda: RoundRobin(random))()
-        return ZoneAware(found, zone) if zone and policy.prefers_near else found
+        inner = kinds.get(policy.balance, lambda: RoundRobin(random))()
+        return ZoneAware(inner, zone) if zone and policy.prefers_near else inner
 
     shares = [(dict(each.labels), each.weight) for each in policy.shares]
-    is_plain = all(not labels for labels, _ in shares)
+    is_unsplit = all(not labels for labels, _ in shares)
     retry = RetryPolicy(
         attempts=max(policy.attempts, 1), attempt_s=_seconds(policy, "attempt_timeout")
     )
     if policy.backoff_ms:
         retry = RetryPolicy(retry.attempts, policy.backoff_ms / 1000, retry.max_s, retry.attempt_s)
-    return Pieces(
-        balancer() if is_plain else Split(shares, balancer, random),
+    return PolicyComponents(
+        balancer() if is_unsplit else TrafficSplit(shares, balancer, random),
         retry,
         _outliers(policy),
-        Manners(
+        MeshCallPolicy(
             _seconds(policy, "timeout"),
             _bulkhead(policy.requests_max, before.bulkhead),
             tuple(policy.elsewhere),
@@ -196,17 +196,17 @@ def _seconds(policy: Any, name: str) -> float | None:
 def _outliers(policy: Any) -> OutlierPolicy:
     if not policy.HasField("outliers") or not policy.outliers.failures:
         return OutlierPolicy(max_ejected_percent=0)
-    told = policy.outliers
+    settings = policy.outliers
     return OutlierPolicy(
-        consecutive_failures=told.failures,
-        ejection_s=told.ejection_ms / 1000,
-        max_ejected_percent=told.max_percent,
+        consecutive_failures=settings.failures,
+        ejection_s=settings.ejection_ms / 1000,
+        max_ejected_percent=settings.max_percent,
         least_ejected=1,
     )
 
 
-def _bulkhead(most: int, before: Bulkhead | None) -> Bulkhead | None:
+def _bulkhead(limit: int, before: Bulkhead | None) -> Bulkhead | None:
     """Returns a bulkhead, reusing `before` and its in-flight count if the limit is unchanged."""
-    if before and before.limit == most:
+    if before and before.limit == limit:
         return before
-    return Bulkhead(most, "of the mesh policy") if most else None
+    return Bulkhead(limit, "of the mesh policy") if limit else None

@@ -24,11 +24,11 @@ from kvstore.client.registry.answers import (
     DeregisterResult,
     DrainResult,
     Explanation,
-    Finding,
     HeartbeatResult,
     HistoryResult,
     InstancesResult,
     RegisterResult,
+    RuleResult,
     ServicesResult,
     StatusResult,
 )
@@ -172,7 +172,7 @@ def deregister(
         ),
         timeout,
         endpoint,
-        _waiting(wait),
+        _default_timeout_s(wait),
         wait or 0.0,
     )
 
@@ -213,8 +213,8 @@ def set_status(
         ValueError: Not exactly one of `reported`, `override`, `release` and `check` is set.
         PreconditionError: `owner` is set, and another process holds the ID.
     """
-    given = (reported is not None, override is not None, release, check is not None)
-    if sum(given) != 1:
+    options_set = (reported is not None, override is not None, release, check is not None)
+    if sum(options_set) != 1:
         raise ValueError("exactly one of reported, override, release and check must be set")
     request = pb.SetStatusRequest(
         name=convert.instance_name_to_pb(namespace, service, id), reason=reason, owner=_owner(owner)
@@ -278,7 +278,7 @@ def drain(
         ),
         timeout,
         endpoint,
-        _waiting(wait),
+        _default_timeout_s(wait),
         wait or 0.0,
     )
 
@@ -319,7 +319,7 @@ def get_instances(
             tuple(map(convert.instance, m.instances)),
             m.service_revision,
             convert.guard(m),
-            tuple(map(convert.stray, m.strays)),
+            tuple(map(convert.invalid_entry, m.strays)),
             m.fell_back,
         ),
         timeout,
@@ -351,7 +351,7 @@ def list_services(
         lambda m: ServicesResult(
             convert.header(m.header),
             tuple(map(convert.summary, m.services)),
-            tuple(map(convert.stray, m.strays)),
+            tuple(map(convert.invalid_entry, m.strays)),
         ),
         timeout,
         endpoint,
@@ -427,7 +427,7 @@ def explain(
             convert.header(m.header),
             convert.instance(m.instance) if m.HasField("instance") else None,
             m.routable,
-            tuple(Finding(each.rule, each.passes, each.text) for each in m.findings),
+            tuple(RuleResult(each.rule, each.passes, each.text) for each in m.findings),
             tuple(map(convert.event, m.recent)),
             m.verdict,
         ),
@@ -512,6 +512,6 @@ def _wait(wait: float | None) -> Any:
     return None if wait is None else pb.WaitForSubscribers(timeout_ms=convert.milliseconds(wait))
 
 
-def _waiting(wait: float | None) -> float:
+def _default_timeout_s(wait: float | None) -> float:
     """Returns the minimum default timeout of a call that waits `wait` seconds on the server."""
     return 0.0 if wait is None else wait + WAIT_MARGIN_S

@@ -30,7 +30,7 @@ class OutlierPolicy:
 class _Record:
     failures: int = 0
     """The number of consecutive failures."""
-    times: int = 0
+    ejections: int = 0
     """The ejection count, which decreases while the instance is healthy."""
     until: float = 0.0
 
@@ -62,15 +62,15 @@ class Outliers:
     def succeeded(self, id: str) -> None:
         """Records a successful call to the instance `id`."""
         record = self._records.get(id)
-        if record is not None and (record.failures or record.times):
+        if record is not None and (record.failures or record.ejections):
             with self._lock:
                 record.failures = 0
-                well_s = self._clock() - record.until
+                healthy_s = self._clock() - record.until
                 each_s = self.policy.ejection_s  # 0 disables ejection
-                if record.times and well_s >= each_s:
-                    good = int(well_s / each_s) if each_s else record.times
-                    record.times = max(record.times - good, 0)
-                    record.until += good * each_s
+                if record.ejections and healthy_s >= each_s:
+                    healthy_periods = int(healthy_s / each_s) if each_s else record.ejections
+                    record.ejections = max(record.ejections - healthy_periods, 0)
+                    record.until += healthy_periods * each_s
 
     def failed(self, id: str) -> bool:
         """Records a failure of the instance `id`. Returns True if this ejects it."""
@@ -82,14 +82,16 @@ class Outliers:
             now = self._clock()
             if record.failures < self.policy.consecutive_failures or now < record.until:
                 return False
-            out = sum(each.until > now for each in self._records.values())
-            part = (out + 1) * 100 <= self.policy.max_ejected_percent * len(self._records)
-            if not part and out >= self.policy.least_ejected:
+            ejected_count = sum(each.until > now for each in self._records.values())
+            within_limit = (ejected_count + 1) * 100 <= self.policy.max_ejected_percent * len(
+                self._records
+            )
+            if not within_limit and ejected_count >= self.policy.least_ejected:
                 return False
-            record.times += 1
+            record.ejections += 1
             record.failures = 0
-            pause = min(self.policy.ejection_s * record.times, self.policy.ejection_max_s)
-            record.until = now + pause
+            duration_s = min(self.policy.ejection_s * record.ejections, self.policy.ejection_max_s)
+            record.until = now + duration_s
             self._last_until = max(self._last_until, record.until)
             return True
 

@@ -20,19 +20,19 @@ from kvstore.client.endpoints import Endpoint, outgoing_address
 from kvstore.client.errors import KvError
 from kvstore.client.registry.answers import RegisterResult
 from kvstore.client.registry.limits import (
-    HEARTBEAT_COMPANY,
+    HEARTBEAT_BATCH_MAX,
+    HEARTBEAT_BATCH_WINDOW,
     HEARTBEAT_FRACTION,
     HEARTBEAT_JITTER,
     HEARTBEAT_RETRY_S,
     HEARTBEAT_TIMEOUT_MAX_S,
     HEARTBEAT_TIMEOUT_MIN_S,
-    HEARTBEATS_TOGETHER,
     REGISTER_RETRY_MAX_S,
 )
 from kvstore.client.registry.values import Check, Instance, Owner, Status
 from kvstore.model.addresses import is_wildcard
 
-__all__ = ("RegistrationBase", "RegistrationState", "Schedule", "Work", "wanted_instance")
+__all__ = ("RegistrationBase", "RegistrationState", "Schedule", "DueWork", "desired_instance")
 
 logger = logging.getLogger("kvstore.client")
 
@@ -49,7 +49,7 @@ class RegistrationState(StrEnum):
     """The application has deregistered or released the instance."""
 
 
-def wanted_instance(
+def desired_instance(
     service: str,
     *,
     endpoint: Endpoint,
@@ -114,10 +114,10 @@ def _binds_everywhere(address: str, ports: Mapping[str, int]) -> bool:
 class RegistrationBase:
     """The registration state shared by both clients. `Schedule` plans the heartbeats."""
 
-    def __init__(self, wanted: Instance, drain_s: float, random: Callable[[], float]) -> None:
-        self._wanted = wanted
-        self._told = wanted
-        self._owner = Owner.of(wanted)
+    def __init__(self, desired: Instance, drain_s: float, random: Callable[[], float]) -> None:
+        self._desired = desired
+        self._current = desired
+        self._owner = Owner.of(desired)
         self._drain_s = drain_s
         self._random = random
         # Both the heartbeat thread and the application change the state.
@@ -127,10 +127,10 @@ class RegistrationBase:
         self._due = 0.0
         self._failures = 0
         self._changes = 0
-        self._taken = False
+        self._in_flight = False
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._wanted.name} {self._state}>"
+        return f"<{type(self).__name__} {self._desired.name} {self._state}>"
 
     @property
     def state(self) -> RegistrationState:
@@ -145,12 +145,12 @@ class RegistrationBase:
     @property
     def instance(self) -> Instance:
         """The instance as the registry last returned it."""
-        return self._told
+        return self._current
 
     @property
     def id(self) -> str:
         """The instance ID."""
-        return self._wanted.id
+        return self._desired.id
 
     @property
     def drain_s(self) -> float:
@@ -159,40 +159,41 @@ class RegistrationBase:
 
     # State transitions.
 
-    def _reports(self, status: Status) -> None:
+    def _set_reported_status(self, status: Status) -> None:
         """Sets the reported status, which later re-registrations also use."""
         with self._transition:
-            self._wanted = replace(self._wanted, reported=status, status=status)
+            self._desired = replace(self._desired, reported=status, status=status)
             self._changes += 1
 
-    def _registered(self, result: RegisterResult, sent: float, changes: int) -> None:
-        """Records a successful registration, sent at `sent` after `changes` status changes."""
+    def _registered(self, result: RegisterResult, sent_at: float, changes: int) -> None:
+        """Records a successful registration, sent at `sent_at` after `changes` status changes."""
         with self._transition:
-            self._told = result.instance
+            self._current = result.instance
             self._owner = replace(self._owner, lease=result.instance.lease)
             if self._state is RegistrationState.ENDED:
                 return
-            self._well("registered")
+            self._mark_registered("registered")
             # If the status changed while the request was in flight, register again to report it.
-            self._due = self._next_beat(sent) if changes == self._changes else sent
+            self._due = self._next_beat(sent_at) if changes == self._changes else sent_at
             if changes != self._changes:
                 self._state = RegistrationState.REGISTERING
 
-    def _beat(self, ttl_s: int, sent: float) -> None:
-        """Records the response to a heartbeat sent at `sent`. A TTL of 0 means not registered."""
+    def _on_heartbeat(self, ttl_s: int, sent_at: float) -> None:
+        """Records the response to a heartbeat sent at `sent_at`. A TTL of 0 means not
+        registered."""
         with self._transition:
             if self._state is RegistrationState.ENDED:
                 return
             if ttl_s <= 0:
                 logger.warning(
-                    "%s is not registered any more; registering again", self._wanted.name
+                    "%s is not registered any more; registering again", self._desired.name
                 )
-                self._lose(sent)
+                self._mark_lost(sent_at)
             elif self._state is not RegistrationState.REGISTERING:
-                self._well("sending heartbeats again")
-                self._due = self._next_beat(sent)
+                self._mark_registered("sending heartbeats again")
+                self._due = self._next_beat(sent_at)
 
-    def _lose(self, now: float) -> None:
+    def _mark_lost(self, now: float) -> None:
         """Marks the instance for immediate re-registration."""
         with self._transition:
             if self._state is not RegistrationState.ENDED:
@@ -207,41 +208,41 @@ class RegistrationBase:
                 return
             if self._last_error is None:
                 logger.warning(
-                    "heartbeat or registration of %s failed: %s", self._wanted.name, error
+                    "heartbeat or registration of %s failed: %s", self._desired.name, error
                 )
             self._last_error = error
             self._failures += 1
             if self._state is RegistrationState.REGISTERED:
                 self._state = RegistrationState.LATE
-            pause = HEARTBEAT_RETRY_S
+            backoff = HEARTBEAT_RETRY_S
             if self._state is RegistrationState.REGISTERING:
-                pause = min(pause * 2.0 ** min(self._failures - 1, 8), REGISTER_RETRY_MAX_S)
-            self._due = now + pause * (0.5 + self._random())
+                backoff = min(backoff * 2.0 ** min(self._failures - 1, 8), REGISTER_RETRY_MAX_S)
+            self._due = now + backoff * (0.5 + self._random())
 
     def _end(self) -> None:
         """Marks the registration as finished."""
         with self._transition:
             self._state = RegistrationState.ENDED
 
-    def _well(self, how: str) -> None:
+    def _mark_registered(self, description: str) -> None:
         if self._last_error is not None or self._state is not RegistrationState.REGISTERED:
-            logger.info("%s is %s", self._wanted.name, how)
+            logger.info("%s is %s", self._desired.name, description)
         self._state = RegistrationState.REGISTERED
         self._last_error = None
         self._failures = 0
 
     @property
     def _interval_s(self) -> float:
-        return (self._told.ttl_s or self._wanted.ttl_s) / HEARTBEAT_FRACTION
+        return (self._current.ttl_s or self._desired.ttl_s) / HEARTBEAT_FRACTION
 
-    def _next_beat(self, sent: float) -> float:
-        return sent + self._interval_s * (1 + HEARTBEAT_JITTER * (2 * self._random() - 1))
+    def _next_beat(self, sent_at: float) -> float:
+        return sent_at + self._interval_s * (1 + HEARTBEAT_JITTER * (2 * self._random() - 1))
 
 
 R = TypeVar("R", bound=RegistrationBase)
 
 
-class Work(NamedTuple, Generic[R]):
+class DueWork(NamedTuple, Generic[R]):
     """The heartbeats and registrations that are due."""
 
     heartbeats: Sequence[R]
@@ -271,7 +272,7 @@ class Schedule(Generic[R]):
     def drop(self, registration: R) -> None:
         self._registrations.discard(registration)
 
-    def due(self, now: float, registrations: int = sys.maxsize) -> Work[R]:
+    def due(self, now: float, registrations: int = sys.maxsize) -> DueWork[R]:
         """Returns the work that is due at `now`, with at most `registrations` registrations.
 
         Heartbeats that are due soon are added to a batch that is being sent anyway.
@@ -281,28 +282,28 @@ class Schedule(Generic[R]):
         soon: list[R] = []
         for each in self._registrations:
             if each.state is RegistrationState.REGISTERING:
-                if each._due <= now and not each._taken and len(lost) < registrations:
-                    each._taken = True
+                if each._due <= now and not each._in_flight and len(lost) < registrations:
+                    each._in_flight = True
                     lost.append(each)
             elif each._due <= now:
                 beats.append(each)
-            elif each._due <= now + each._interval_s * HEARTBEAT_COMPANY:
+            elif each._due <= now + each._interval_s * HEARTBEAT_BATCH_WINDOW:
                 soon.append(each)
         if beats:
-            beats = (beats + soon)[:HEARTBEATS_TOGETHER]
+            beats = (beats + soon)[:HEARTBEAT_BATCH_MAX]
         shortest = min((each._interval_s for each in beats), default=inf)
         timeout_s = max(min(shortest, HEARTBEAT_TIMEOUT_MAX_S), HEARTBEAT_TIMEOUT_MIN_S)
-        return Work(beats, lost, timeout_s)
+        return DueWork(beats, lost, timeout_s)
 
     def tried(self, registration: R) -> bool:
         """Records a finished registration attempt. Returns whether to wake up earlier than
         planned."""
-        registration._taken = False
+        registration._in_flight = False
         return registration._due < self._wake_at
 
     def next_wake(self) -> float | None:
         """Returns the time when work is next due, or None if nothing is scheduled."""
         self._wake_at = min(
-            (each._due for each in self._registrations if not each._taken), default=inf
+            (each._due for each in self._registrations if not each._in_flight), default=inf
         )
         return None if self._wake_at == inf else self._wake_at

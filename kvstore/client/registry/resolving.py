@@ -19,14 +19,14 @@ from kvstore.client.registry.balancers import Balancer, RoundRobin
 from kvstore.client.registry.deadlines import deadline_at
 from kvstore.client.registry.errors import NoInstanceError
 from kvstore.client.registry.failures import Failure, judge
-from kvstore.client.registry.manners import NO_MANNERS, manners_of
+from kvstore.client.registry.manners import NO_MESH_POLICY, components_of
 from kvstore.client.registry.outliers import Outliers
 from kvstore.client.registry.retries import RetryBudget, RetryPolicy
 from kvstore.client.registry.values import Instance, Selection
-from kvstore.client.registry.view import EMPTY, Change, View, updated
+from kvstore.client.registry.view import EMPTY, Change, View, apply_update
 from kvstore.errors import Code
 
-__all__ = ("Attempt", "CallPlan", "ResolverBase", "Toolbox", "subscriber_name")
+__all__ = ("Attempt", "CallPlan", "ResolverBase", "ResolverOptions", "subscriber_name")
 
 logger = logging.getLogger("kvstore.client")
 
@@ -36,7 +36,7 @@ def subscriber_name() -> str:
     return f"{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
 
 
-class Toolbox(NamedTuple):
+class ResolverOptions(NamedTuple):
     """The pluggable components of a resolver."""
 
     balancer: Balancer
@@ -58,7 +58,7 @@ class Toolbox(NamedTuple):
         judge: Callable[[BaseException], Failure] = judge,
         random: Callable[[], float] = random_module.random,
         clock: Callable[[], float] = time.monotonic,
-    ) -> Toolbox:
+    ) -> ResolverOptions:
         """Creates the options, using defaults for the components that are None."""
         return cls(
             RoundRobin(random) if balancer is None else balancer,
@@ -79,21 +79,22 @@ class ResolverBase:
         namespace: str,
         service: str,
         selection: Selection,
-        tools: Toolbox,
+        options: ResolverOptions,
         *,
-        with_manners: bool = False,
+        use_mesh_policy: bool = False,
     ) -> None:
-        """Creates a resolver. With `with_manners`, it is ready only once it has the mesh policy."""
+        """Creates a resolver. With `use_mesh_policy`, it is ready only once it has the mesh
+        policy."""
         self.namespace = namespace
         self.service = service
         self._selection = selection
-        self._tools = tools
-        self._manners = NO_MANNERS
-        self._awaits_manners = with_manners
+        self._options = options
+        self._mesh_policy = NO_MESH_POLICY
+        self._awaiting_policy = use_mesh_policy
         self._view = EMPTY
         self._last_error: KvError | None = None
         self._callbacks: list[Callable[[Change], None]] = []
-        self._picking = threading.Lock()
+        self._balancer_lock = threading.Lock()
         self._pid = os.getpid()
 
     # Cached state.
@@ -106,7 +107,7 @@ class ResolverBase:
     @property
     def ready(self) -> bool:
         """Whether the first list of instances, and the mesh policy if requested, has arrived."""
-        return self._view.ready and not self._awaits_manners
+        return self._view.ready and not self._awaiting_policy
 
     @property
     def stale(self) -> bool:
@@ -162,21 +163,21 @@ class ResolverBase:
         check_process(self._pid)
         view = self._view
         candidates = view.candidates
-        ejected = self._tools.outliers.ejected()
-        with self._picking:
-            balancer = self._tools.balancer
+        ejected = self._options.outliers.ejected()
+        with self._balancer_lock:
+            balancer = self._options.balancer
             chosen = None
             if ejected or avoid:
-                unwanted = [
+                excluded = [
                     each.id for each in candidates if each.id in ejected or each.id in avoid
                 ]
-                chosen = balancer.pick(candidates, key=key, avoid=frozenset(unwanted))
+                chosen = balancer.pick(candidates, key=key, avoid=frozenset(excluded))
                 if chosen is None and ejected and avoid:
                     chosen = balancer.pick(candidates, key=key, avoid=avoid)
             if chosen is None:
                 chosen = balancer.pick(candidates, key=key)
         if chosen is None:
-            raise NoInstanceError(self._nobody(view))
+            raise NoInstanceError(self._no_instance_message(view))
         return chosen
 
     def began(self, instance: Instance) -> None:
@@ -185,8 +186,8 @@ class ResolverBase:
         Args:
             instance: The instance that receives the request.
         """
-        with self._picking:
-            self._tools.balancer.began(instance.id)
+        with self._balancer_lock:
+            self._options.balancer.began(instance.id)
 
     def ended(self, instance: Instance, error: BaseException | None = None) -> None:
         """Records the result of a request, for load balancing and outlier detection.
@@ -195,32 +196,32 @@ class ResolverBase:
             instance: The instance that was passed to `began`.
             error: The request's exception, or None if it succeeded.
         """
-        with self._picking:
-            self._tools.balancer.ended(instance.id)
-        if error is None or self._tools.judge(error) is Failure.CALLER:
-            self._tools.outliers.succeeded(instance.id)
-        elif isinstance(error, Exception) and self._tools.outliers.failed(instance.id):
+        with self._balancer_lock:
+            self._options.balancer.ended(instance.id)
+        if error is None or self._options.judge(error) is Failure.CALLER:
+            self._options.outliers.succeeded(instance.id)
+        elif isinstance(error, Exception) and self._options.outliers.failed(instance.id):
             logger.warning("%s ejected after consecutive failures: %s", instance.name, error)
 
-    def _nobody(self, view: View) -> str:
+    def _no_instance_message(self, view: View) -> str:
         service = f"{self.namespace}/{self.service}"
         if not view.ready:
-            why = "no response from the registry yet"
-            return f"{service}: {why}" + (f" ({self._last_error})" if self._last_error else "")
+            reason = "no response from the registry yet"
+            return f"{service}: {reason}" + (f" ({self._last_error})" if self._last_error else "")
         if not view.instances:
             return f"{service} has no healthy instance"
         return f"none of the {len(view.instances)} instances of {service} is routable"
 
     # Updates from the reader.
 
-    def _take(self, update: Update) -> Change:
+    def _apply_update(self, update: Update) -> Change:
         """Applies an update to the cache and notifies the callbacks."""
         if self._last_error is not None:
             logger.info("instances of %s/%s are up to date again", self.namespace, self.service)
         self._last_error = None
-        change = updated(self._view, update, self._selection)
+        change = apply_update(self._view, update, self._selection)
         if change or not self._view.ready:
-            self._tools.outliers.members(each.id for each in change.view.instances)
+            self._options.outliers.members(each.id for each in change.view.instances)
         self._view = change.view
         if change:
             for callback in list(self._callbacks):
@@ -230,7 +231,7 @@ class ResolverBase:
                     logger.exception("on_change callback of %s failed", self.service)
         return change
 
-    def _cut_off(self, error: KvError) -> None:
+    def _mark_stale(self, error: KvError) -> None:
         """Marks the cache as stale until the watch reconnects."""
         if self._last_error is None:
             logger.warning(
@@ -241,102 +242,105 @@ class ResolverBase:
 
     # Mesh policy.
 
-    def _behave(self, policy: Any) -> None:
+    def _apply_policy(self, policy: Any) -> None:
         """Applies a mesh policy to later calls."""
-        tools, before = self._tools, self._manners
-        found = manners_of(policy, self._selection.prefer_zone, tools.random, before)
-        with self._picking:
-            self._tools = tools._replace(balancer=found.balancer, retry=found.retry)
-        tools.outliers.policy = found.outliers
-        self._manners = found.manners
-        self._awaits_manners = False
-        if found.manners.elsewhere != before.elsewhere and found.manners.elsewhere:
+        options, before = self._options, self._mesh_policy
+        components = components_of(policy, self._selection.prefer_zone, options.random, before)
+        with self._balancer_lock:
+            self._options = options._replace(balancer=components.balancer, retry=components.retry)
+        options.outliers.policy = components.outliers
+        self._mesh_policy = components.call_policy
+        self._awaiting_policy = False
+        if (
+            components.call_policy.other_hosts != before.other_hosts
+            and components.call_policy.other_hosts
+        ):
             logger.warning(
                 "mesh policy for %s/%s also routes to %s, for which this resolver has no instances",
                 self.namespace,
                 self.service,
-                ", ".join(found.manners.elsewhere),
+                ", ".join(components.call_policy.other_hosts),
             )
 
-    def _without_manners(self, error: KvError, refused: bool) -> bool:
+    def _on_policy_stream_error(self, error: KvError, rejected: bool) -> bool:
         """Handles a failed policy stream, keeping the settings. Returns whether to reconnect."""
-        if refused and self._awaits_manners:
-            self._awaits_manners = False
+        if rejected and self._awaiting_policy:
+            self._awaiting_policy = False
             logger.warning(
                 "calling %s/%s without mesh policy: %s", self.namespace, self.service, error
             )
         return error.code is not Code.UNIMPLEMENTED
 
-    def _most_s(self, timeout: float | None) -> float | None:
+    def _effective_timeout_s(self, timeout: float | None) -> float | None:
         """Returns the smaller of `timeout` and the mesh policy's timeout."""
-        most_s = self._manners.timeout_s
-        return timeout if most_s is None else most_s if timeout is None else min(timeout, most_s)
+        limit_s = self._mesh_policy.timeout_s
+        return timeout if limit_s is None else limit_s if timeout is None else min(timeout, limit_s)
 
     def _plan(self, key: str, retry: RetryPolicy | None, idempotent: bool) -> CallPlan:
         """Returns the retry state for a new call under the current deadline."""
-        ends = deadline_at(clock=self._tools.clock)
-        self._tools.budget.called()
-        return CallPlan(self, key, retry or self._tools.retry, ends, idempotent)
+        deadline = deadline_at(clock=self._options.clock)
+        self._options.budget.called()
+        return CallPlan(self, key, retry or self._options.retry, deadline, idempotent)
 
 
 class Attempt(NamedTuple):
     """One attempt of a call to one instance."""
 
     instance: Instance
-    ends: float
+    deadline: float
     """The deadline of the attempt, which may be infinite."""
 
 
 class CallPlan:
     """The retry state of one call: selects instances and computes backoffs. Never blocks."""
 
-    __slots__ = ("_ends", "_failures", "_idempotent", "_key", "_resolver", "_retry", "_tried")
+    __slots__ = ("_deadline", "_failures", "_idempotent", "_key", "_resolver", "_retry", "_tried")
 
     def __init__(
         self,
         resolver: ResolverBase,
         key: str,
         retry: RetryPolicy,
-        ends: float,
+        deadline: float,
         idempotent: bool,
     ) -> None:
         self._resolver = resolver
         self._key = key
         self._retry = retry
-        self._ends = ends
+        self._deadline = deadline
         self._idempotent = idempotent
         self._failures = 0
         self._tried: set[str] = set()
 
     @property
-    def ends(self) -> float:
+    def deadline(self) -> float:
         """The deadline of the entire call."""
-        return self._ends
+        return self._deadline
 
     def begin(self) -> Attempt:
         """Starts an attempt, preferring an untried instance. Raises NoInstanceError."""
         instance = self._resolver.pick(key=self._key, avoid=self._tried)
         self._tried.add(instance.id)
         self._resolver.began(instance)
-        ends = self._ends
+        deadline = self._deadline
         if self._retry.attempt_s is not None:
-            ends = min(ends, self._resolver._tools.clock() + self._retry.attempt_s)
-        return Attempt(instance, ends)
+            deadline = min(deadline, self._resolver._options.clock() + self._retry.attempt_s)
+        return Attempt(instance, deadline)
 
     def done(self, attempt: Attempt, error: BaseException | None = None) -> None:
         """Records the result of an attempt."""
         self._resolver.ended(attempt.instance, error)
 
-    def pause_s(self, error: Exception) -> float | None:
+    def backoff_s(self, error: Exception) -> float | None:
         """Returns the backoff before the next attempt, or None if `error` should be raised."""
-        tools = self._resolver._tools
+        options = self._resolver._options
         self._failures += 1
         if self._failures >= self._retry.attempts:
             return None
-        failure = tools.judge(error)
+        failure = options.judge(error)
         if failure is Failure.CALLER or (failure is Failure.INSTANCE and not self._idempotent):
             return None
-        pause = self._retry.pause_s(self._failures, tools.random)
-        if tools.clock() + pause >= self._ends or not tools.budget.spend():
+        backoff = self._retry.pause_s(self._failures, options.random)
+        if options.clock() + backoff >= self._deadline or not options.budget.spend():
             return None
-        return pause
+        return backoff

@@ -15,26 +15,27 @@ from typing import Any
 
 from kvstore.client.greenlets import is_patched
 
-__all__ = ("Sigterm",)
+__all__ = ("SigtermHandler",)
 
 
-class Sigterm:
+class SigtermHandler:
     """The SIGTERM handler of one client."""
 
-    _leave: Callable[[], None]
+    _deregister: Callable[[], None]
 
     def __init__(self) -> None:
         self._previous: Any = None
         self._installed = False
-        self._leaving = False
+        self._deregistering = False
         self._pid = 0
 
-    def install(self, leave: Callable[[], None]) -> None:
+    def install(self, deregister: Callable[[], None]) -> None:
         """Installs the handler. Idempotent. Raises ValueError outside the main thread.
 
-        `leave` must start deregistration without blocking, and call `left` when it has finished.
+        `deregister` must start deregistration without blocking, and call `forward_signal` when it
+        has finished.
         """
-        self._leave = leave
+        self._deregister = deregister
         if self._installed:
             return
         if threading.current_thread() is not threading.main_thread():
@@ -47,14 +48,14 @@ class Sigterm:
         """Restores the previous handler, if this is the main thread and ours is still installed."""
         if (
             self._installed
-            and not self._leaving
+            and not self._deregistering
             and threading.current_thread() is threading.main_thread()
             and signal.getsignal(signal.SIGTERM) == self._received
         ):
             signal.signal(signal.SIGTERM, self._previous)
             self._installed = False
 
-    def left(self) -> None:
+    def forward_signal(self) -> None:
         """Forwards the signal after deregistration. May be called from any thread."""
         main = threading.main_thread().ident
         if is_patched():
@@ -67,9 +68,9 @@ class Sigterm:
     def _received(self, number: int, frame: FrameType | None) -> None:
         # A forked child inherits the handler, but has no instances and no thread to deregister
         # them.
-        if not self._leaving and self._pid == os.getpid():
-            self._leaving = True
-            self._leave()
+        if not self._deregistering and self._pid == os.getpid():
+            self._deregistering = True
+            self._deregister()
             return
         previous = self._previous
         signal.signal(signal.SIGTERM, previous if previous is not None else signal.SIG_DFL)

@@ -1,8 +1,9 @@
 """Tracks the position of a registry watch, so that it can resume after a failure. Does no I/O.
 
 If a member is behind the watch, the watch fails over instead of going back. If the entire cluster
-is behind, it was restored from a backup, and the watch restarts from a snapshot (`look_back`). It
-also restarts if that check is unavailable and all members are repeatedly behind.
+is behind, it was restored from a backup, and the watch restarts from a snapshot
+(`check_for_restore`). It also restarts if that check is unavailable and all members are repeatedly
+behind.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Protocol
 from kvstore.client import operations as kv
 from kvstore.client.call import Method
 from kvstore.client.errors import DeadlineError, KvError, TooManyRequestsError, UnavailableError
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.registry import convert, operations
 from kvstore.client.registry.answers import Update
 from kvstore.client.registry.limits import BEHIND_ROUNDS
@@ -22,17 +23,19 @@ from kvstore.client.values import RangeResult
 from kvstore.errors import Code
 from kvstore.pb import registry_pb2 as pb
 
-__all__ = ("Cursor", "Position", "is_passing")
+__all__ = ("Cursor", "Position", "is_transient")
 
 logger = logging.getLogger("kvstore.client")
 
-_PASSING = frozenset({Code.UNAVAILABLE, Code.CANCELLED, Code.INTERNAL, Code.UNKNOWN, Code.ABORTED})
+_TRANSIENT_CODES = frozenset(
+    {Code.UNAVAILABLE, Code.CANCELLED, Code.INTERNAL, Code.UNKNOWN, Code.ABORTED}
+)
 """Status codes of member or network failures. Any other code is a rejection of the request."""
 
 
-def is_passing(error: KvError) -> bool:
+def is_transient(error: KvError) -> bool:
     """Returns whether a stream error is transient, so that a new stream may succeed."""
-    return error.code in _PASSING or isinstance(
+    return error.code in _TRANSIENT_CODES or isinstance(
         error, (UnavailableError, DeadlineError, TooManyRequestsError)
     )
 
@@ -60,7 +63,7 @@ class Position(Protocol):
     def revision(self) -> int:
         """The revision up to which updates have been received."""
 
-    def look_back(self, endpoint: str) -> Program[None]:
+    def check_for_restore(self, endpoint: str) -> RecipeGenerator[None]:
         """Checks for a restore from backup before a stream resumes at `endpoint`."""
 
     def request(self) -> Any:
@@ -96,18 +99,18 @@ class Cursor:
         self._cluster_id = 0
         self._behind = 0
 
-    def look_back(self, endpoint: str) -> Program[None]:
+    def check_for_restore(self, endpoint: str) -> RecipeGenerator[None]:
         """Resets the position if the cluster's revision is lower than the watch's.
 
         A single member may just be lagging, so a low revision at `endpoint` is confirmed with a
         linearizable read. Raises UnavailableError or DeadlineError if there is no response.
         """
         try:
-            for where in (endpoint, ""):
-                here: RangeResult = yield kv.range(
-                    b"\0", count_only=True, serializable=bool(where), endpoint=where
+            for target in (endpoint, ""):
+                result: RangeResult = yield kv.range(
+                    b"\0", count_only=True, serializable=bool(target), endpoint=target
                 )
-                if here.header.revision >= self.revision:
+                if result.header.revision >= self.revision:
                     return
         except (UnavailableError, DeadlineError):
             raise
@@ -117,7 +120,7 @@ class Cursor:
             "registry watch of %s: cluster revision went back to %d from %d; "
             "it was restored from a backup",
             self.service,
-            here.header.revision,
+            result.header.revision,
             self.revision,
         )
         self.revision = 0
@@ -152,16 +155,16 @@ class Cursor:
         """Returns whether the stream's error is transient, rather than a rejection."""
         if error.code is Code.OUT_OF_RANGE:
             self._member_behind(error.endpoint, error.message)
-            passing = True
+            transient = True
         else:
-            passing = is_passing(error)
+            transient = is_transient(error)
         if self._behind >= BEHIND_ROUNDS * endpoints:
             self.revision = 0
             self._behind = 0
-        return passing
+        return transient
 
-    def _member_behind(self, endpoint: str, how: str) -> UnavailableError:
+    def _member_behind(self, endpoint: str, detail: str) -> UnavailableError:
         self._behind += 1
         return UnavailableError(
-            f"member is behind this watch's revision {self.revision}: {how}", endpoint=endpoint
+            f"member is behind this watch's revision {self.revision}: {detail}", endpoint=endpoint
         )

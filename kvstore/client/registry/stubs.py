@@ -22,7 +22,7 @@ from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.limits import READY_TIMEOUT_S
 from kvstore.client.registry.retries import NO_RETRY
 from kvstore.client.registry.values import Instance
-from kvstore.client.threads import StreamEnded
+from kvstore.client.threads import StreamClosedError
 
 __all__ = ("AsyncServiceChannel", "ServiceChannel")
 
@@ -45,54 +45,54 @@ class _ServiceChannel:
         self._idempotent = idempotent
         self._pool = self._pool_of(resolver, *((make,) if make else ()), port=port)
 
-    def unary_unary(self, *words: Any, **more: Any) -> Any:
+    def unary_unary(self, *args: Any, **kwargs: Any) -> Any:
         """Returns a callable for a unary method."""
-        return self._single("unary_unary", words, more, idempotent=self._idempotent)
+        return self._single("unary_unary", args, kwargs, idempotent=self._idempotent)
 
-    def unary_stream(self, *words: Any, **more: Any) -> Any:
+    def unary_stream(self, *args: Any, **kwargs: Any) -> Any:
         """Returns a callable for a server-streaming method."""
-        return self._streaming("unary_stream", words, more)
+        return self._streaming("unary_stream", args, kwargs)
 
-    def stream_unary(self, *words: Any, **more: Any) -> Any:
+    def stream_unary(self, *args: Any, **kwargs: Any) -> Any:
         """Returns a callable for a client-streaming method, which is never retried."""
-        return self._single("stream_unary", words, more, retry=NO_RETRY)
+        return self._single("stream_unary", args, kwargs, retry=NO_RETRY)
 
-    def stream_stream(self, *words: Any, **more: Any) -> Any:
+    def stream_stream(self, *args: Any, **kwargs: Any) -> Any:
         """Returns a callable for a bidirectional streaming method."""
-        return self._streaming("stream_stream", words, more)
+        return self._streaming("stream_stream", args, kwargs)
 
-    def _method(self, instance: Instance, kind: str, words: Any, more: Any) -> Any:
-        return getattr(self._pool.channel(instance), kind)(*words, **more)
+    def _method(self, instance: Instance, kind: str, args: Any, kwargs: Any) -> Any:
+        return getattr(self._pool.channel(instance), kind)(*args, **kwargs)
 
-    def _single(self, kind: str, words: Any, more: Any, **how: Any) -> Any:
+    def _single(self, kind: str, args: Any, kwargs: Any, **call_options: Any) -> Any:
         """Returns a callable that obtains a single response through the resolver's `call`."""
 
         def call(request: Any, timeout: float | None = None, **options: Any) -> Any:
             return self._resolver.call(
-                lambda instance: self._method(instance, kind, words, more)(
+                lambda instance: self._method(instance, kind, args, kwargs)(
                     request, timeout=timeout_s(), **options
                 ),
                 timeout=timeout,
-                **how,
+                **call_options,
             )
 
         return call
 
-    def _streaming(self, kind: str, words: Any, more: Any) -> Any:
+    def _streaming(self, kind: str, args: Any, kwargs: Any) -> Any:
         """Returns a callable that opens a response stream and calls `_ended` when it closes."""
 
         def call(request: Any, timeout: float | None = None, **options: Any) -> Any:
             instance = self._pick()
             self._resolver.began(instance)
             try:
-                left_s = timeout_s(self._resolver._most_s(timeout))
-                method = self._method(instance, kind, words, more)
-                made = method(request, timeout=left_s, **options)
+                remaining_s = timeout_s(self._resolver._effective_timeout_s(timeout))
+                method = self._method(instance, kind, args, kwargs)
+                stream = method(request, timeout=remaining_s, **options)
             except BaseException as error:
                 self._resolver.ended(instance, error)
                 raise
-            made.add_done_callback(lambda done: self._ended(instance, done))
-            return made
+            stream.add_done_callback(lambda done: self._ended(instance, done))
+            return stream
 
         return call
 
@@ -107,7 +107,7 @@ class _ServiceChannel:
 
 def _failure(code: Any, details: str | None) -> BaseException | None:
     """Returns the exception for a final status, or None if it is OK."""
-    return None if code is grpc.StatusCode.OK else StreamEnded(code, details or "")
+    return None if code is grpc.StatusCode.OK else StreamClosedError(code, details or "")
 
 
 class ServiceChannel(_ServiceChannel):
@@ -141,10 +141,10 @@ class AsyncServiceChannel(_ServiceChannel):
     _pool_of = AsyncChannelPool
 
     def _ended(self, instance: Instance, call: Any) -> None:
-        async def tell() -> None:
+        async def report() -> None:
             self._resolver.ended(instance, _failure(await call.code(), await call.details()))
 
-        self._pool.begin(tell())
+        self._pool.begin(report())
 
     async def close(self) -> None:
         """Closes all connections, canceling calls in flight."""

@@ -24,7 +24,7 @@ __all__ = (
     "Check",
     "CheckResult",
     "GrpcCheck",
-    "Guard",
+    "SelfPreservationState",
     "Health",
     "HttpCheck",
     "Instance",
@@ -37,7 +37,7 @@ __all__ = (
     "ServiceName",
     "Settings",
     "Status",
-    "Stray",
+    "InvalidEntry",
     "TcpCheck",
     "check_of",
     "check_to_json",
@@ -280,7 +280,7 @@ class InstanceEvent:
 
 
 @dataclass(frozen=True, slots=True)
-class Guard:
+class SelfPreservationState:
     """The state of a service's self-preservation, which keeps stale instances from expiring."""
 
     since_ms: int
@@ -291,7 +291,7 @@ class Guard:
 
 
 @dataclass(frozen=True, slots=True)
-class Stray:
+class InvalidEntry:
     """A key in the registry's key space that is not a valid instance, and the reason."""
 
     key: str
@@ -372,14 +372,18 @@ def check_to_json(check: Check) -> dict[str, Any]:
 
 def check_of(check: Any, kind: str, probe: Any, interval_s: float, timeout_s: float) -> Check:
     """Builds a `Check` from a protobuf message or a server-side check with the same fields."""
-    asked: Probe
-    rare = {name: getattr(probe, name) for name in fields.RARELY_ASKED if hasattr(probe, name)}
+    client_probe: Probe
+    optional_fields = {
+        name: getattr(probe, name) for name in fields.OPTIONAL_PROBE_FIELDS if hasattr(probe, name)
+    }
     if kind == "http":
         expected = tuple(probe.expected_statuses)
-        asked = HttpCheck(probe.url, probe.method, dict(probe.headers), expected, **rare)
+        client_probe = HttpCheck(
+            probe.url, probe.method, dict(probe.headers), expected, **optional_fields
+        )
     elif kind == "grpc":
-        asked = GrpcCheck(probe.target, probe.service, **rare)
+        client_probe = GrpcCheck(probe.target, probe.service, **optional_fields)
     else:
-        asked = TcpCheck(probe.target, **rare)
+        client_probe = TcpCheck(probe.target, **optional_fields)
     thresholds = check.healthy_after, check.unhealthy_after
-    return Check(asked, check.name, interval_s, timeout_s, *thresholds)
+    return Check(client_probe, check.name, interval_s, timeout_s, *thresholds)

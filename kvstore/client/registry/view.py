@@ -7,16 +7,16 @@ from dataclasses import dataclass, replace
 
 from kvstore.client.registry.answers import Update
 from kvstore.client.registry.values import (
-    Guard,
     Health,
     Instance,
     InstanceName,
     Selection,
+    SelfPreservationState,
     Status,
 )
 from kvstore.model.routability import routable
 
-__all__ = ("EMPTY", "Change", "View", "updated")
+__all__ = ("EMPTY", "Change", "View", "apply_update")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class View:
     """The revision of the snapshot, or 0 before the first update."""
     stale: bool = True
     """Whether the view may be outdated, because the cluster is unreachable or has no leader."""
-    guard: Guard | None = None
+    guard: SelfPreservationState | None = None
 
     @property
     def ready(self) -> bool:
@@ -60,7 +60,7 @@ class Change:
         return bool(self.joined or self.changed or self.left)
 
 
-def updated(view: View, update: Update, selection: Selection) -> Change:
+def apply_update(view: View, update: Update, selection: Selection) -> Change:
     """Applies an update to a view and returns the change."""
     before = {each.name: each for each in view.instances}
     after = {each.name: each for each in update.snapshot} if update.is_snapshot else dict(before)
@@ -103,12 +103,12 @@ def _change(
 
 
 def _candidates(instances: tuple[Instance, ...], selection: Selection) -> tuple[Instance, ...]:
-    fit = tuple(
+    eligible = tuple(
         each
         for each in instances
         if each.routable or (selection.unknown_is_healthy and each.status is Status.UNKNOWN)
     )
-    if fit or selection.health is not Health.HEALTHY_OR_ELSE_ALL:
+    if eligible or selection.health is not Health.HEALTHY_OR_ELSE_ALL:
         # Older members, and selections of all instances, also return those on standby.
-        return fit if selection.include_standby else tuple(routable(fit))
+        return eligible if selection.include_standby else tuple(routable(eligible))
     return instances

@@ -17,90 +17,91 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from kvstore.base.values import BadValueError, parse_duration
-from kvstore.doors.consul.agent import Agent, AgentReads
-from kvstore.doors.consul.catalog import Catalog
-from kvstore.doors.consul.check_expiry import Keeping
-from kvstore.doors.consul.cluster import Cluster
-from kvstore.doors.consul.events import Events
-from kvstore.doors.consul.health import Health
-from kvstore.doors.consul.key_changes import Changes
-from kvstore.doors.consul.kv import Keys
+from kvstore.doors.consul.agent import AgentReads, AgentWrites
+from kvstore.doors.consul.catalog import CatalogEndpoints
+from kvstore.doors.consul.check_expiry import CheckReaper
+from kvstore.doors.consul.cluster import ClusterEndpoints
+from kvstore.doors.consul.events import EventEndpoints
+from kvstore.doors.consul.health import HealthEndpoints
+from kvstore.doors.consul.key_changes import KeyWatches
+from kvstore.doors.consul.kv import KvEndpoints
 from kvstore.doors.consul.kv_store import KeyStore
 from kvstore.doors.consul.lock_delays import LockDelays
-from kvstore.doors.consul.lookups import Reader
-from kvstore.doors.consul.other_datacenters import Elsewhere, MeantFor
-from kvstore.doors.consul.prepared_queries import Queries
+from kvstore.doors.consul.lookups import ServiceReader
+from kvstore.doors.consul.other_datacenters import DatacenterForwarder, WrongDatacenterError
+from kvstore.doors.consul.prepared_queries import QueryEndpoints
 from kvstore.doors.consul.registration import Registrar
-from kvstore.doors.consul.request import Ask
-from kvstore.doors.consul.response import Answer, refusal_of, respond, respond_refusal
-from kvstore.doors.consul.sessions import Sessions
+from kvstore.doors.consul.request import ConsulRequest
+from kvstore.doors.consul.response import ConsulResult, error_response, respond, to_api_error
+from kvstore.doors.consul.sessions import SessionEndpoints
 from kvstore.doors.consul.storage import Leases
-from kvstore.doors.consul.txn import Transactions
-from kvstore.doors.consul.view import View
-from kvstore.doors.http.bodies import TooLarge
-from kvstore.doors.http.door import Door, Refusal
-from kvstore.doors.http.foreign_pages import ForeignPages, host_check
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.consul.txn import TxnEndpoint
+from kvstore.doors.consul.view import ConsulView
+from kvstore.doors.http.bodies import BodyTooLargeError
+from kvstore.doors.http.door import ApiError, HttpApi
+from kvstore.doors.http.foreign_pages import OriginPolicy, host_check
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.errors import EtcdError
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
-__all__ = ("Group", "Handler", "Router", "Routes", "key_groups", "make_app", "service_groups")
+__all__ = ("RouteGroup", "Handler", "Router", "Routes", "key_groups", "make_app", "service_groups")
 
 
-Handler = Callable[[Ask], Awaitable[Answer]]
+Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 Routes = Mapping[tuple[str, str], Handler]
 """Handlers by method and path, such as ("GET", "catalog/services") and ("GET",
 "health/service/")."""
 
-_START: Final = "/v1/"
+_API_PREFIX: Final = "/v1/"
 _ENTERPRISE: Final = {"ns": "Namespaces are", "partition": "Partitions are"}
 
 
-def make_app(surroundings: Surroundings) -> web.Application:
+def make_app(context: ServerContext) -> web.Application:
     """Creates the aiohttp application for the Consul listeners."""
-    hosts = surroundings.hosts
+    hosts = context.hosts
     # A middleware costs 1 KB per blocked request, so install it only when hosts are restricted.
     checks = [host_check(hosts)] if hosts and "*" not in hosts else []
     app = web.Application(middlewares=checks)
-    view = View(surroundings.node, surroundings.registry.catalog)
-    groups = [*service_groups(surroundings, app, view), *key_groups(surroundings, app, view)]
-    router = Router(surroundings, groups)
+    view = ConsulView(context.node, context.registry.catalog)
+    groups = [*service_groups(context, app, view), *key_groups(context, app, view)]
+    router = Router(context, groups)
     app.router.add_route("*", "/{path:.*}", router.handle)
     return app
 
 
-class Router(Door):
+class Router(HttpApi):
     """Dispatches requests to handlers and builds the responses."""
 
-    def __init__(self, surroundings: Surroundings, groups: Iterable[Group]) -> None:
-        self._surroundings = surroundings
-        self._elsewhere = Elsewhere(surroundings)
-        self._pages = ForeignPages(surroundings)
+    def __init__(self, context: ServerContext, groups: Iterable[RouteGroup]) -> None:
+        self._context = context
+        self._forwarder = DatacenterForwarder(context)
+        self._cross_origin = OriginPolicy(context)
         self._exact: dict[str, dict[str, Handler]] = {}
-        self._below: dict[str, dict[str, Handler]] = {}
-        for group in (*groups, self._elsewhere):
+        self._prefixed: dict[str, dict[str, Handler]] = {}
+        for group in (*groups, self._forwarder):
             for (method, path), handler in group.routes.items():
-                table = self._below if path.endswith("/") else self._exact
+                table = self._prefixed if path.endswith("/") else self._exact
                 table.setdefault(path, {})[method] = handler
 
-    def _refuse(self, _request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, _request: web.Request, error: Exception) -> web.Response | None:
         match error:
-            case Refusal():
-                refusal = error
-            case Invalid():
-                refusal = Refusal(HTTPStatus.BAD_REQUEST, str(error))
-            case TooLarge():
-                refusal = Refusal(
+            case ApiError():
+                api_error = error
+            case ValidationError():
+                api_error = ApiError(HTTPStatus.BAD_REQUEST, str(error))
+            case BodyTooLargeError():
+                api_error = ApiError(
                     HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-                    f"Request body({error.size} bytes) too large, max size: {error.most} bytes.",
+                    f"Request body({error.size} bytes) too large, max size: {error.max_bytes} "
+                    "bytes.",
                 )
             case EtcdError():
-                refusal = refusal_of(error)
+                api_error = to_api_error(error)
             case _:
                 return None
-        return respond_refusal(refusal)
+        return error_response(api_error)
 
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
         raw, _, query = request.raw_path.partition("?")
         clean = re.sub("/{2,}", "/", raw)
         if clean != raw:
@@ -108,14 +109,14 @@ class Router(Door):
             return web.Response(
                 status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
             )
-        self._pages.check(request)
-        path = raw.removeprefix(_START) if raw.startswith(_START) else ""
-        remote = self._elsewhere.of(request, path)
+        self._cross_origin.check(request)
+        path = raw.removeprefix(_API_PREFIX) if raw.startswith(_API_PREFIX) else ""
+        remote = self._forwarder.target_of(request, path)
         if remote is not None:
-            return await self._elsewhere.pass_on(remote, Ask(request, ""))
+            return await self._forwarder.forward(remote, ConsulRequest(request, ""))
         methods, name = self._find(path)
         if not methods:
-            raise Refusal(
+            raise ApiError(
                 HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint"
             )
         allowed = {"Allow": ",".join(["OPTIONS", *methods])}
@@ -124,15 +125,15 @@ class Router(Door):
         handler = methods.get(request.method)
         if handler is None:
             text = f"method {request.method} not allowed"
-            raise Refusal(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
-        ask = Ask(request, name, self._surroundings.callers.know)
-        self._check(ask)
-        ask.rights = await self._surroundings.callers.enter(request, ask.token)
+            raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
+        req = ConsulRequest(request, name, self._context.authenticator.require_user)
+        self._check(req)
+        req.permissions = await self._context.authenticator.authenticate(request, req.token)
         try:
-            answer = await handler(ask)
-            return await respond(ask, answer, has_leader=self._surroundings.registry.has_leader)
-        except MeantFor as there:
-            return await self._elsewhere.follow(there, ask)
+            result = await handler(req)
+            return await respond(req, result, has_leader=self._context.registry.has_leader)
+        except WrongDatacenterError as redirect:
+            return await self._forwarder.forward_to_named(redirect, req)
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], str]:
         """Returns the path's handlers by method, and the name that follows the route."""
@@ -141,30 +142,30 @@ class Router(Door):
             return methods, ""
         start = path[: path.rfind("/") + 1]
         while start:
-            methods = self._below.get(start)
+            methods = self._prefixed.get(start)
             if methods is not None:
                 return methods, unquote(path[len(start) :], errors="surrogateescape")
             start = start[: start.rstrip("/").rfind("/") + 1]
         return {}, ""
 
-    def _check(self, ask: Ask) -> None:
+    def _check(self, req: ConsulRequest) -> None:
         """Validates the query parameters common to all endpoints."""
         for name, what in _ENTERPRISE.items():
-            if ask.text(name):
-                raise Refusal(
+            if req.text(name):
+                raise ApiError(
                     HTTPStatus.BAD_REQUEST,
                     f'Invalid query parameter: "{name}" - {what} a Consul Enterprise feature',
                 )
-        if ask.has("stale") and ask.has("consistent"):
-            raise Refusal(
+        if req.has("stale") and req.has("consistent"):
+            raise ApiError(
                 HTTPStatus.BAD_REQUEST,
                 "Cannot specify ?stale with ?consistent, conflicting semantics.",
             )
-        stale = ask.text("max_stale")
+        stale = req.text("max_stale")
         if stale and not _is_duration(stale):
-            raise Refusal(HTTPStatus.BAD_REQUEST, f'Invalid max_stale value "{stale}"')
-        if not self._elsewhere.knows(ask.text("dc") or self._surroundings.datacenter):
-            raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
+            raise ApiError(HTTPStatus.BAD_REQUEST, f'Invalid max_stale value "{stale}"')
+        if not self._forwarder.knows(req.text("dc") or self._context.datacenter):
+            raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
 
 
 def _is_duration(text: str) -> bool:
@@ -178,7 +179,7 @@ def _is_duration(text: str) -> bool:
 # ---- route groups --------------------------------------------------------------------------------
 
 
-class Group(Protocol):
+class RouteGroup(Protocol):
     """A group of related endpoints, such as those under `/v1/catalog/`."""
 
     @property
@@ -186,17 +187,19 @@ class Group(Protocol):
         """Handlers by method and path."""
 
 
-def service_groups(surroundings: Surroundings, app: web.Application, view: View) -> Sequence[Group]:
+def service_groups(
+    context: ServerContext, app: web.Application, view: ConsulView
+) -> Sequence[RouteGroup]:
     """Creates the service discovery endpoints and ties their lifetime to the application's."""
-    registrar = Registrar(surroundings, view)
-    keeping = Keeping(surroundings, view, registrar)
-    reader = Reader(surroundings, view)
+    registrar = Registrar(context, view)
+    reaper = CheckReaper(context, view, registrar)
+    reader = ServiceReader(context, view)
 
-    async def begin_and_end(_app: web.Application) -> AsyncIterator[None]:
+    async def lifespan(_app: web.Application) -> AsyncIterator[None]:
         view.start()
         tasks = (
             asyncio.create_task(view.keys.run(), name="consul nodes"),
-            asyncio.create_task(keeping.run(), name="consul checks"),
+            asyncio.create_task(reaper.run(), name="consul checks"),
         )
         yield
         view.stop()
@@ -204,40 +207,46 @@ def service_groups(surroundings: Surroundings, app: web.Application, view: View)
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def answer_all(_app: web.Application) -> None:
-        view.news.close()
+    async def release_blocked_queries(_app: web.Application) -> None:
+        view.change_index.close()
 
-    app.cleanup_ctx.append(begin_and_end)
-    app.on_shutdown.append(answer_all)
+    app.cleanup_ctx.append(lifespan)
+    app.on_shutdown.append(release_blocked_queries)
     return (
-        Agent(surroundings, registrar),
-        AgentReads(surroundings, reader),
-        Catalog(reader, registrar),
-        Health(reader),
-        Cluster(surroundings),
-        Queries(surroundings, reader),
+        AgentWrites(context, registrar),
+        AgentReads(context, reader),
+        CatalogEndpoints(reader, registrar),
+        HealthEndpoints(reader),
+        ClusterEndpoints(context),
+        QueryEndpoints(context, reader),
     )
 
 
-def key_groups(surroundings: Surroundings, app: web.Application, view: View) -> Sequence[Group]:
+def key_groups(
+    context: ServerContext, app: web.Application, view: ConsulView
+) -> Sequence[RouteGroup]:
     """Creates the KV, session and event endpoints and ties their lifetime to the application's."""
-    node = surroundings.node
-    changes, delays, leases = Changes(node, surroundings.callers), LockDelays(node), Leases(node)
-    store = KeyStore(surroundings, delays)
+    node = context.node
+    changes, delays, leases = (
+        KeyWatches(node, context.authenticator),
+        LockDelays(node),
+        Leases(node),
+    )
+    store = KeyStore(context, delays)
 
-    async def begin_and_end(_app: web.Application) -> AsyncIterator[None]:
+    async def lifespan(_app: web.Application) -> AsyncIterator[None]:
         delays.start()
         yield
         delays.stop()
 
-    async def answer_all(_app: web.Application) -> None:
+    async def release_blocked_queries(_app: web.Application) -> None:
         changes.stop()
 
-    app.cleanup_ctx.append(begin_and_end)
-    app.on_shutdown.append(answer_all)
+    app.cleanup_ctx.append(lifespan)
+    app.on_shutdown.append(release_blocked_queries)
     return (
-        Keys(store, changes),
-        Sessions(surroundings, changes, leases),
-        Transactions(surroundings, store, view),
-        Events(surroundings, changes, leases),
+        KvEndpoints(store, changes),
+        SessionEndpoints(context, changes, leases),
+        TxnEndpoint(context, store, view),
+        EventEndpoints(context, changes, leases),
     )

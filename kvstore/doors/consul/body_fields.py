@@ -15,7 +15,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from kvstore.base.values import BadValueError, parse_duration
-from kvstore.doors.http.door import Refusal
+from kvstore.doors.http.door import ApiError
 
 __all__ = (
     "AGENT_CHECK",
@@ -26,19 +26,19 @@ __all__ = (
     "TXN_CHECK",
     "TXN_NODE",
     "TXN_SERVICE",
-    "Shape",
+    "ObjectSchema",
     "read",
 )
 
-Reader = Callable[[Any, str], Any]
-"""Converts a JSON value, given the name of its field. Raises `Refusal`."""
+FieldParser = Callable[[Any, str], Any]
+"""Converts a JSON value, given the name of its field. Raises `ApiError`."""
 
 
-def _refused(text: str) -> Refusal:
-    return Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {text}")
+def _decode_error(text: str) -> ApiError:
+    return ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {text}")
 
 
-def _kind(value: Any) -> str:
+def _json_type(value: Any) -> str:
     """Returns Consul's name for the type of a JSON value."""
     if isinstance(value, bool):
         return "bool"
@@ -47,42 +47,46 @@ def _kind(value: Any) -> str:
     return "array" if isinstance(value, list) else "object" if isinstance(value, dict) else "number"
 
 
-def _of(kind: type, wanted: str) -> Reader:
+def _typed(kind: type, type_name: str) -> FieldParser:
     def reader(value: Any, field: str) -> Any:
         if type(value) is not kind:
-            raise _refused(f"json: cannot unmarshal {_kind(value)} into {field} of type {wanted}")
+            raise _decode_error(
+                f"json: cannot unmarshal {_json_type(value)} into {field} of type {type_name}"
+            )
         return value
 
     return reader
 
 
-def _text(value: Any, field: str) -> str:
+def _string(value: Any, field: str) -> str:
     if type(value) is not str:
-        raise _refused(f"json: cannot unmarshal {_kind(value)} into {field} of type string")
+        raise _decode_error(
+            f"json: cannot unmarshal {_json_type(value)} into {field} of type string"
+        )
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise _refused(f"json: {field} contains an unpaired surrogate") from None
+        raise _decode_error(f"json: {field} contains an unpaired surrogate") from None
     return value
 
 
-_number: Final = _of(int, "int")
-_truth: Final = _of(bool, "bool")
-_list: Final = _of(list, "array")
-_object: Final = _of(dict, "object")
+_number: Final = _typed(int, "int")
+_boolean: Final = _typed(bool, "bool")
+_list: Final = _typed(list, "array")
+_object: Final = _typed(dict, "object")
 
 
-def _texts(value: Any, field: str) -> list[str]:
-    return [_text(each, field) for each in _list(value, field) if each is not None]
+def _strings(value: Any, field: str) -> list[str]:
+    return [_string(each, field) for each in _list(value, field) if each is not None]
 
 
-def _text_map(value: Any, field: str) -> dict[str, str]:
-    told = _object(value, field).items()
-    return {key: "" if each is None else _text(each, field) for key, each in told}
+def _string_map(value: Any, field: str) -> dict[str, str]:
+    raw = _object(value, field).items()
+    return {key: "" if each is None else _string(each, field) for key, each in raw}
 
 
 def _headers(value: Any, field: str) -> dict[str, list[str]]:
-    return {key: _texts(each or [], field) for key, each in _object(value, field).items()}
+    return {key: _strings(each or [], field) for key, each in _object(value, field).items()}
 
 
 def _seconds(value: Any, field: str) -> float:
@@ -90,15 +94,15 @@ def _seconds(value: Any, field: str) -> float:
     if type(value) is int:
         return value / 1e9
     try:
-        return parse_duration(_text(value, field))
+        return parse_duration(_string(value, field))
     except BadValueError:
-        raise _refused(f"time: invalid duration {json.dumps(value)}") from None
+        raise _decode_error(f"time: invalid duration {json.dumps(value)}") from None
 
 
-def _nothing(value: Any, field: str) -> None:
+def _must_be_empty(value: Any, field: str) -> None:
     """Rejects any non-empty value of a field that belongs to an unsupported feature."""
     if value:
-        raise _refused(f'json: unknown field "{field}"')
+        raise _decode_error(f'json: unknown field "{field}"')
 
 
 def _ignored(_value: Any, _field: str) -> None:
@@ -109,23 +113,25 @@ _WORDS: Final = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 """Matches the word boundaries in a CamelCase name."""
 
 
-class Shape:
+class ObjectSchema:
     """Schema of a JSON object."""
 
-    def __init__(self, fields: Mapping[str, Reader], snake: Sequence[str] = ()) -> None:
+    def __init__(self, fields: Mapping[str, FieldParser], snake: Sequence[str] = ()) -> None:
         """Fields listed in `snake` are also accepted in snake_case."""
         self._fields = {name.lower(): (name, reader) for name, reader in fields.items()}
         for name in snake:
             self._fields[_with_underscores(name)] = self._fields[name.lower()]
 
-    def read(self, told: Any, field: str = "") -> dict[str, Any]:
-        """Returns the non-null fields under their canonical names. Raises `Refusal`."""
+    def read(self, raw: Any, field: str = "") -> dict[str, Any]:
+        """Returns the non-null fields under their canonical names. Raises `ApiError`."""
         found: dict[str, Any] = {}
-        for written, value in _object(told, field).items():
-            known = self._fields.get(written.lower())
-            if known is None:
-                raise _refused(f"json: unknown field {json.dumps(written, ensure_ascii=False)}")
-            name, reader = known
+        for raw_name, value in _object(raw, field).items():
+            spec = self._fields.get(raw_name.lower())
+            if spec is None:
+                raise _decode_error(
+                    f"json: unknown field {json.dumps(raw_name, ensure_ascii=False)}"
+                )
+            name, reader = spec
             if value is not None:
                 found[name] = reader(value, name)
         return found
@@ -136,45 +142,45 @@ def _with_underscores(name: str) -> str:
     return _WORDS.sub("_", name).lower()
 
 
-def read(shape: Shape, told: Any) -> dict[str, Any]:
-    """Parses a request body with the given schema. Raises `Refusal`."""
-    return shape.read(told, "the body")
+def read(schema: ObjectSchema, raw: Any) -> dict[str, Any]:
+    """Parses a request body with the given schema. Raises `ApiError`."""
+    return schema.read(raw, "the body")
 
 
-def _list_of(shape: Shape) -> Reader:
+def _list_of(schema: ObjectSchema) -> FieldParser:
     def reader(value: Any, field: str) -> list[dict[str, Any]]:
-        return [shape.read(each, field) for each in _list(value, field) if each is not None]
+        return [schema.read(each, field) for each in _list(value, field) if each is not None]
 
     return reader
 
 
 # ---- schemas -------------------------------------------------------------------------------------
 
-_CHECK: Final[Mapping[str, Reader]] = {
-    "Name": _text,
-    "Notes": _text,
-    "Status": _text,
-    "Args": _texts,
-    "ScriptArgs": _texts,
-    "HTTP": _text,
-    "Method": _text,
+_CHECK: Final[Mapping[str, FieldParser]] = {
+    "Name": _string,
+    "Notes": _string,
+    "Status": _string,
+    "Args": _strings,
+    "ScriptArgs": _strings,
+    "HTTP": _string,
+    "Method": _string,
     "Header": _headers,
-    "Body": _text,
-    "DisableRedirects": _truth,
-    "TCP": _text,
-    "TCPUseTLS": _truth,
-    "UDP": _text,
-    "H2PING": _text,
-    "H2PingUseTLS": _truth,
-    "GRPC": _text,
-    "GRPCUseTLS": _truth,
-    "OSService": _text,
-    "DockerContainerID": _text,
-    "Shell": _text,
-    "AliasNode": _text,
-    "AliasService": _text,
-    "TLSServerName": _text,
-    "TLSSkipVerify": _truth,
+    "Body": _string,
+    "DisableRedirects": _boolean,
+    "TCP": _string,
+    "TCPUseTLS": _boolean,
+    "UDP": _string,
+    "H2PING": _string,
+    "H2PingUseTLS": _boolean,
+    "GRPC": _string,
+    "GRPCUseTLS": _boolean,
+    "OSService": _string,
+    "DockerContainerID": _string,
+    "Shell": _string,
+    "AliasNode": _string,
+    "AliasService": _string,
+    "TLSServerName": _string,
+    "TLSSkipVerify": _boolean,
     "Interval": _seconds,
     "Timeout": _seconds,
     "TTL": _seconds,
@@ -185,68 +191,68 @@ _CHECK: Final[Mapping[str, Reader]] = {
     "OutputMaxSize": _number,
 }
 _CHECK_SNAKE: Final = (*_CHECK, "ServiceID")
-_SERVICE_CHECK: Final = Shape(
-    {**_CHECK, "CheckID": _text, "ServiceID": _ignored},  # implied by the enclosing service
+_SERVICE_CHECK: Final = ObjectSchema(
+    {**_CHECK, "CheckID": _string, "ServiceID": _ignored},  # implied by the enclosing service
     _CHECK_SNAKE,
 )
-AGENT_CHECK: Final = Shape(
+AGENT_CHECK: Final = ObjectSchema(
     {
         **_CHECK,
-        "ID": _text,
-        "ServiceID": _text,
+        "ID": _string,
+        "ServiceID": _string,
         "Token": _ignored,
-        "Namespace": _nothing,
-        "Partition": _nothing,
+        "Namespace": _must_be_empty,
+        "Partition": _must_be_empty,
     },
     _CHECK_SNAKE,
 )
 """The body of `agent/check/register`."""
-CHECK_UPDATE: Final = Shape({"Status": _text, "Output": _text})
+CHECK_UPDATE: Final = ObjectSchema({"Status": _string, "Output": _string})
 
-_WEIGHTS: Final = Shape({"Passing": _number, "Warning": _number})
-_PLACE: Final = Shape({"Address": _text, "Port": _number})
-_PORT: Final = Shape({"Name": _text, "Port": _number, "Default": _truth})
-_LOCALITY: Final = Shape({"Region": _text, "Zone": _text})
+_WEIGHTS: Final = ObjectSchema({"Passing": _number, "Warning": _number})
+_TAGGED_ADDRESS: Final = ObjectSchema({"Address": _string, "Port": _number})
+_PORT: Final = ObjectSchema({"Name": _string, "Port": _number, "Default": _boolean})
+_LOCALITY: Final = ObjectSchema({"Region": _string, "Zone": _string})
 
 
-def _places(value: Any, field: str) -> dict[str, Any]:
+def _tagged_addresses(value: Any, field: str) -> dict[str, Any]:
     """Parses a map of tagged addresses."""
     return {
-        name: {"Address": "", "Port": 0, **_PLACE.read(each, field)}
+        name: {"Address": "", "Port": 0, **_TAGGED_ADDRESS.read(each, field)}
         for name, each in _object(value, field).items()
     }
 
 
 def _ports(value: Any, field: str) -> list[dict[str, Any]]:
     """Parses the ports of a multi-port service."""
-    told = _list_of(_PORT)(value, field)
-    return [{"Name": "", "Port": 0, "Default": False, **each} for each in told]
+    raw = _list_of(_PORT)(value, field)
+    return [{"Name": "", "Port": 0, "Default": False, **each} for each in raw]
 
 
-_CONNECT: Final = Shape({"Native": _truth, "SidecarService": _object}, ("SidecarService",))
-_SERVICE: Final[Mapping[str, Reader]] = {
-    "Kind": _text,
-    "ID": _text,
-    "Tags": _texts,
-    "Address": _text,
-    "TaggedAddresses": _places,
-    "SocketPath": _text,
-    "Meta": _text_map,
+_CONNECT: Final = ObjectSchema({"Native": _boolean, "SidecarService": _object}, ("SidecarService",))
+_SERVICE: Final[Mapping[str, FieldParser]] = {
+    "Kind": _string,
+    "ID": _string,
+    "Tags": _strings,
+    "Address": _string,
+    "TaggedAddresses": _tagged_addresses,
+    "SocketPath": _string,
+    "Meta": _string_map,
     "Port": _number,
     "Ports": _ports,
     "Weights": _WEIGHTS.read,
-    "EnableTagOverride": _truth,
+    "EnableTagOverride": _boolean,
     "Proxy": _object,
     "Connect": _CONNECT.read,
     "Locality": _LOCALITY.read,
-    "Namespace": _nothing,
-    "Partition": _nothing,
+    "Namespace": _must_be_empty,
+    "Partition": _must_be_empty,
 }
 _SERVICE_SNAKE: Final = ("EnableTagOverride", "TaggedAddresses")
-AGENT_SERVICE: Final = Shape(
+AGENT_SERVICE: Final = ObjectSchema(
     {
         **_SERVICE,
-        "Name": _text,
+        "Name": _string,
         "Token": _ignored,
         "Check": _SERVICE_CHECK.read,
         "Checks": _list_of(_SERVICE_CHECK),
@@ -255,89 +261,95 @@ AGENT_SERVICE: Final = Shape(
 )
 """The body of `agent/service/register`."""
 
-_INDEXES: Final[Mapping[str, Reader]] = {
+_INDEXES: Final[Mapping[str, FieldParser]] = {
     "CreateIndex": _ignored,
     "ModifyIndex": _ignored,
-    "PeerName": _nothing,
-    "Namespace": _nothing,
-    "Partition": _nothing,
+    "PeerName": _must_be_empty,
+    "Namespace": _must_be_empty,
+    "Partition": _must_be_empty,
 }
-_IN_CATALOG: Final[Mapping[str, Reader]] = {
+_CATALOG_SERVICE_FIELDS: Final[Mapping[str, FieldParser]] = {
     **_SERVICE,
     **_INDEXES,
-    "Service": _text,
+    "Service": _string,
     "ContentHash": _ignored,
     "Datacenter": _ignored,
 }
-_CATALOG_SERVICE: Final = Shape(_IN_CATALOG, _SERVICE_SNAKE)
-_CHECKED: Final[Mapping[str, Reader]] = {
+_CATALOG_SERVICE: Final = ObjectSchema(_CATALOG_SERVICE_FIELDS, _SERVICE_SNAKE)
+_CATALOG_CHECK_FIELDS: Final[Mapping[str, FieldParser]] = {
     **_INDEXES,
-    "Node": _text,
-    "CheckID": _text,
-    "Name": _text,
-    "Status": _text,
-    "Notes": _text,
-    "Output": _text,
-    "ServiceID": _text,
+    "Node": _string,
+    "CheckID": _string,
+    "Name": _string,
+    "Status": _string,
+    "Notes": _string,
+    "Output": _string,
+    "ServiceID": _string,
     "ServiceName": _ignored,
     "ServiceTags": _ignored,
-    "Type": _text,
-    "Interval": _text,
-    "Timeout": _text,
+    "Type": _string,
+    "Interval": _string,
+    "Timeout": _string,
     "ExposedPort": _ignored,
     "Definition": _object,
 }
-_CATALOG_CHECK: Final = Shape(_CHECKED)
-CATALOG_REGISTRATION: Final = Shape(
+_CATALOG_CHECK: Final = ObjectSchema(_CATALOG_CHECK_FIELDS)
+CATALOG_REGISTRATION: Final = ObjectSchema(
     {
-        "Datacenter": _text,
-        "ID": _text,
-        "Node": _text,
-        "Address": _text,
-        "TaggedAddresses": _text_map,
-        "NodeMeta": _text_map,
+        "Datacenter": _string,
+        "ID": _string,
+        "Node": _string,
+        "Address": _string,
+        "TaggedAddresses": _string_map,
+        "NodeMeta": _string_map,
         "Locality": _ignored,
         "Service": _CATALOG_SERVICE.read,
         "Check": _CATALOG_CHECK.read,
         "Checks": _list_of(_CATALOG_CHECK),
-        "SkipNodeUpdate": _truth,
+        "SkipNodeUpdate": _boolean,
         "Token": _ignored,
-        "PeerName": _nothing,
-        "Partition": _nothing,
+        "PeerName": _must_be_empty,
+        "Partition": _must_be_empty,
     }
 )
-CATALOG_DEREGISTRATION: Final = Shape(
+CATALOG_DEREGISTRATION: Final = ObjectSchema(
     {
-        "Datacenter": _text,
-        "Node": _text,
+        "Datacenter": _string,
+        "Node": _string,
         "Address": _ignored,
-        "ServiceID": _text,
-        "CheckID": _text,
+        "ServiceID": _string,
+        "CheckID": _string,
         "Token": _ignored,
-        "PeerName": _nothing,
-        "Namespace": _nothing,
-        "Partition": _nothing,
+        "PeerName": _must_be_empty,
+        "Namespace": _must_be_empty,
+        "Partition": _must_be_empty,
     }
 )
 
-_AT: Final[Mapping[str, Reader]] = {"ModifyIndex": _number}
+_CAS_FIELDS: Final[Mapping[str, FieldParser]] = {"ModifyIndex": _number}
 """The index that a check-and-set operation expects."""
-_TXN_NODE: Final = Shape(
+_TXN_NODE: Final = ObjectSchema(
     {
         **_INDEXES,
-        **_AT,
-        "ID": _text,
-        "Node": _text,
-        "Address": _text,
+        **_CAS_FIELDS,
+        "ID": _string,
+        "Node": _string,
+        "Address": _string,
         "Datacenter": _ignored,
-        "TaggedAddresses": _text_map,
-        "Meta": _text_map,
+        "TaggedAddresses": _string_map,
+        "Meta": _string_map,
         "Locality": _ignored,
     }
 )
-TXN_NODE: Final = Shape({"Verb": _text, "Node": _TXN_NODE.read})
-TXN_SERVICE: Final = Shape(
-    {"Verb": _text, "Node": _text, "Service": Shape({**_IN_CATALOG, **_AT}, _SERVICE_SNAKE).read}
+TXN_NODE: Final = ObjectSchema({"Verb": _string, "Node": _TXN_NODE.read})
+TXN_SERVICE: Final = ObjectSchema(
+    {
+        "Verb": _string,
+        "Node": _string,
+        "Service": ObjectSchema({**_CATALOG_SERVICE_FIELDS, **_CAS_FIELDS}, _SERVICE_SNAKE).read,
+    }
 )
-TXN_CHECK: Final = Shape({"Verb": _text, "Check": Shape({**_CHECKED, **_AT}).read})
+TXN_CHECK: Final = ObjectSchema(
+    {"Verb": _string, "Check": ObjectSchema({**_CATALOG_CHECK_FIELDS, **_CAS_FIELDS}).read}
+)
 """`TXN_NODE`, `TXN_SERVICE` and `TXN_CHECK` describe transaction operations."""

@@ -12,25 +12,25 @@ from urllib.parse import urlsplit
 
 from kvstore import __version__
 from kvstore.doors.consul.nodes import node_id
-from kvstore.doors.consul.request import Ask, agent_of
-from kvstore.doors.consul.response import DENIED, Answer
-from kvstore.doors.http.door import Refusal
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.consul.request import ConsulRequest, agent_of
+from kvstore.doors.consul.response import DENIED, ConsulResult
+from kvstore.doors.http.door import ApiError
+from kvstore.doors.http.surroundings import ServerContext
 
-__all__ = ("Cluster",)
+__all__ = ("ClusterEndpoints",)
 
-_AS: Final = "1.22.0"
+_CONSUL_VERSION: Final = "1.22.0"
 """The Consul version whose API is emulated."""
 _ALIVE: Final = 1
 _FAILED: Final = 4
 
 
-class Cluster:
+class ClusterEndpoints:
     """Status, membership and operator endpoints."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._surroundings = surroundings
-        self._node = surroundings.node
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        self._node = context.node
         self.routes = {
             ("GET", "agent/self"): self._self,
             ("GET", "agent/members"): self._members,
@@ -38,8 +38,8 @@ class Cluster:
             ("GET", "status/leader"): self._leader,
             ("GET", "status/peers"): self._peers,
             ("GET", "operator/raft/configuration"): self._raft,
-            ("GET", "coordinate/nodes"): self._nothing,
-            ("GET", "coordinate/datacenters"): self._nothing,
+            ("GET", "coordinate/nodes"): self._empty_list,
+            ("GET", "coordinate/datacenters"): self._empty_list,
             ("GET", "config/"): self._config,
             ("GET", "acl/"): self._acl,
             ("PUT", "acl/"): self._acl,
@@ -50,36 +50,41 @@ class Cluster:
         alive = {self._node.member_id, *self._node.connected_members}
         found = []
         for member in await self._node.members(False):
-            place = urlsplit(member.peer_urls[0] if member.peer_urls else "")
-            host = place.hostname or self._surroundings.host
+            peer_url = urlsplit(member.peer_urls[0] if member.peer_urls else "")
+            host = peer_url.hostname or self._context.host
             found.append(
                 {
                     "id": member.id,
                     "name": member.name or f"{member.id:x}",
                     "host": host,
-                    "port": place.port or 0,
+                    "port": peer_url.port or 0,
                     "alive": member.id in alive,
                     "voter": not member.is_learner,
                 }
             )
         return found
 
-    async def _leader(self, _ask: Ask) -> Answer:
-        leads = [each for each in await self._servers() if each["id"] == self._node.leader_id]
-        return Answer(_place(leads[0]) if leads else "")
+    async def _leader(self, _req: ConsulRequest) -> ConsulResult:
+        leaders = [each for each in await self._servers() if each["id"] == self._node.leader_id]
+        return ConsulResult(_host_port(leaders[0]) if leaders else "")
 
-    async def _peers(self, _ask: Ask) -> Answer:
-        return Answer([_place(each) for each in await self._servers()])
+    async def _peers(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult([_host_port(each) for each in await self._servers()])
 
-    async def _version(self, _ask: Ask) -> Answer:
-        return Answer(
-            {"SHA": "", "HumanVersion": _AS, "FIPS": "", "Program": f"kvstore {__version__}"}
+    async def _version(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult(
+            {
+                "SHA": "",
+                "HumanVersion": _CONSUL_VERSION,
+                "FIPS": "",
+                "Program": f"kvstore {__version__}",
+            }
         )
 
-    async def _members(self, ask: Ask) -> Answer:
-        if ask.rights is not None:
-            return Answer([])
-        return Answer([self._member(each) for each in await self._servers()])
+    async def _members(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            return ConsulResult([])
+        return ConsulResult([self._member(each) for each in await self._servers()])
 
     def _member(self, server: dict[str, Any]) -> dict[str, Any]:
         return {
@@ -88,7 +93,7 @@ class Cluster:
             "Port": server["port"],
             "Tags": {
                 "role": "consul",
-                "dc": self._surroundings.datacenter,
+                "dc": self._context.datacenter,
                 "id": node_id(server["name"]),
                 "port": str(server["port"]),
             },
@@ -101,13 +106,13 @@ class Cluster:
             "DelegateCur": 4,
         }
 
-    async def _self(self, ask: Ask) -> Answer:
-        if ask.rights is not None:
-            raise Refusal(HTTPStatus.FORBIDDEN, DENIED)
-        datacenter = self._surroundings.datacenter
-        agent = agent_of(ask, self._surroundings)
+    async def _self(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+        datacenter = self._context.datacenter
+        agent = agent_of(req, self._context)
         own = [each for each in await self._servers() if each["id"] == self._node.member_id]
-        return Answer(
+        return ConsulResult(
             {
                 "Config": {
                     "Datacenter": datacenter,
@@ -116,7 +121,7 @@ class Cluster:
                     "NodeID": node_id(agent),
                     "Revision": f"kvstore {__version__}",
                     "Server": True,
-                    "Version": _AS,
+                    "Version": _CONSUL_VERSION,
                 },
                 "DebugConfig": {},
                 "Coord": None,
@@ -128,41 +133,41 @@ class Cluster:
             }
         )
 
-    async def _raft(self, ask: Ask) -> Answer:
-        if ask.rights is not None:
-            raise Refusal(HTTPStatus.FORBIDDEN, DENIED)
+    async def _raft(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
         servers = [
             {
                 "ID": node_id(each["name"]),
                 "Node": each["name"],
-                "Address": _place(each),
+                "Address": _host_port(each),
                 "Leader": each["id"] == self._node.leader_id,
                 "ProtocolVersion": "3",
                 "Voter": each["voter"],
             }
             for each in await self._servers()
         ]
-        return Answer({"Servers": servers, "Index": 0})
+        return ConsulResult({"Servers": servers, "Index": 0})
 
     # ---- unsupported features ------------------------------------------------------------
 
-    async def _nothing(self, _ask: Ask) -> Answer:
-        return Answer([], index=1)
+    async def _empty_list(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult([], index=1)
 
-    async def _config(self, ask: Ask) -> Answer:
+    async def _config(self, req: ConsulRequest) -> ConsulResult:
         """Reports that there are no config entries. They belong to Consul Connect."""
-        kind, slash, name = ask.name.partition("/")
+        kind, slash, name = req.name.partition("/")
         if slash:
-            raise Refusal(HTTPStatus.NOT_FOUND, f'Config entry not found for "{kind}" / "{name}"')
-        return Answer([], index=1)
+            raise ApiError(HTTPStatus.NOT_FOUND, f'Config entry not found for "{kind}" / "{name}"')
+        return ConsulResult([], index=1)
 
-    async def _acl(self, _ask: Ask) -> Answer:
-        raise Refusal(
+    async def _acl(self, _req: ConsulRequest) -> ConsulResult:
+        raise ApiError(
             HTTPStatus.UNAUTHORIZED,
             "ACL support disabled: manage users and tokens with `kvstore user` and `auth`",
         )
 
 
-def _place(server: dict[str, Any]) -> str:
+def _host_port(server: dict[str, Any]) -> str:
     host = f"[{server['host']}]" if ":" in server["host"] else server["host"]
     return f"{host}:{server['port']}"

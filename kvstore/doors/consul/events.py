@@ -18,30 +18,30 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.key_changes import Changes, Made
-from kvstore.doors.consul.lookups import written
-from kvstore.doors.consul.request import Ask
-from kvstore.doors.consul.response import Answer
+from kvstore.doors.consul.key_changes import KeyWatches, RevisionedResult
+from kvstore.doors.consul.lookups import serialize
+from kvstore.doors.consul.request import ConsulRequest
+from kvstore.doors.consul.response import ConsulResult
 from kvstore.doors.consul.storage import Leases, read_ranges, readable, write
-from kvstore.doors.grpc.keys import deleting, putting
-from kvstore.doors.http.door import Refusal
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.grpc.keys import delete_op, put_op
+from kvstore.doors.http.door import ApiError
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.http.turns import time_sliced
 from kvstore.model.consul_keys import EVENTS, prefix_end
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 
-__all__ = ("Events",)
+__all__ = ("EventEndpoints",)
 
 _FILTERS: Final = {"node": "NodeFilter", "service": "ServiceFilter", "tag": "TagFilter"}
-_EVERYWHERE: Final = ((EVENTS, prefix_end(EVENTS)),)
+_ALL_EVENTS: Final = ((EVENTS, prefix_end(EVENTS)),)
 
 
-class Events:
+class EventEndpoints:
     """Endpoints under `/v1/event/`."""
 
-    def __init__(self, surroundings: Surroundings, changes: Changes, leases: Leases) -> None:
-        self._node = surroundings.node
-        self._callers = surroundings.callers
+    def __init__(self, context: ServerContext, changes: KeyWatches, leases: Leases) -> None:
+        self._node = context.node
+        self._callers = context.authenticator
         self._changes = changes
         self._leases = leases
         self.routes = {
@@ -49,80 +49,82 @@ class Events:
             ("GET", "event/list"): self.list,
         }
 
-    async def fire(self, ask: Ask) -> Answer:
+    async def fire(self, req: ConsulRequest) -> ConsulResult:
         """Stores a new event and evicts the oldest ones beyond the limit."""
-        ask.named("name")
-        payload = await ask.body(limits.EVENT_BYTES_MAX)
-        revision, (kept,) = await read_ranges(self._node, [_oldest_first(keys_only=True)])
+        req.require_name("name")
+        payload = await req.body(limits.EVENT_BYTES_MAX)
+        revision, (existing,) = await read_ranges(self._node, [_oldest_first(keys_only=True)])
         event: dict[str, Any] = {
             "ID": _new_id(revision),
-            "Name": ask.name,
+            "Name": req.name,
             "Payload": b64encode(payload).decode() or None,
-            **{field: _pattern(ask, name) for name, field in _FILTERS.items()},
+            **{field: _pattern(req, name) for name, field in _FILTERS.items()},
             "Version": 1,
             "LTime": 0,
         }
         value = json.dumps(event).encode()
-        writes = [deleting(kv.key) for kv in kept.kvs[: 1 - limits.EVENTS_MAX]]
+        writes = [delete_op(kv.key) for kv in existing.kvs[: 1 - limits.EVENTS_MAX]]
         async with self._leases.granted(limits.EVENT_TTL_S) as lease:
-            writes.append(putting(EVENTS + event["ID"].encode(), value, lease))
+            writes.append(put_op(EVENTS + event["ID"].encode(), value, lease))
             await write(self._node, TxnRequest(success=writes))
-        return Answer(event)
+        return ConsulResult(event)
 
-    async def list(self, ask: Ask) -> Answer:
+    async def list(self, req: ConsulRequest) -> ConsulResult:
         """Lists recent events, oldest first. If the client has seen the latest, blocks until a new
         event or the timeout."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + ask.wait_s
+        deadline = loop.time() + req.wait_s
         while True:
-            make = partial(self._read, ask)
-            revision, answer = await self._changes.shared(ask, _EVERYWHERE, make)
-            left_s = end - loop.time()
-            if answer.index != ask.index or left_s <= 0:
-                return answer
-            if not await self._changes.after(revision, _EVERYWHERE, left_s):
-                return answer
+            build = partial(self._read, req)
+            revision, result = await self._changes.shared_result(req, _ALL_EVENTS, build)
+            left_s = deadline - loop.time()
+            if result.index != req.index or left_s <= 0:
+                return result
+            if not await self._changes.wait_for_change(revision, _ALL_EVENTS, left_s):
+                return result
 
-    async def _read(self, ask: Ask) -> Made:
-        name = ask.text("name")
-        revision, (answer,) = await read_ranges(self._node, [_oldest_first()])
-        told = []
-        async for kv in in_turns(readable(self._callers.rights(), answer.kvs)):
-            event = _stored(kv.value)
+    async def _read(self, req: ConsulRequest) -> RevisionedResult:
+        name = req.text("name")
+        revision, (result,) = await read_ranges(self._node, [_oldest_first()])
+        events = []
+        async for kv in time_sliced(readable(self._callers.permissions(), result.kvs)):
+            event = _parse_event(kv.value)
             if event and name in ("", event["Name"]):
-                told.append({**event, "LTime": kv.create_revision})
-        index = _index_of(told[-1]["ID"]) if told else 1
-        return revision, Answer(body=await written(told, pretty=ask.has("pretty")), index=index)
+                events.append({**event, "LTime": kv.create_revision})
+        index = _index_of(events[-1]["ID"]) if events else 1
+        return revision, ConsulResult(
+            body=await serialize(events, pretty=req.has("pretty")), index=index
+        )
 
 
-_HALF: Final = 64
-_CHANCE: Final = 20
+_HALF_BITS: Final = 64
+_RANDOM_BITS: Final = 20
 """Number of random bits that distinguish events fired at the same revision."""
 
 
 def _new_id(revision: int) -> str:
     """Returns a UUID whose index exceeds that of every event up to `revision`."""
-    index = (revision + 1 << _CHANCE) + getrandbits(_CHANCE)
+    index = (revision + 1 << _RANDOM_BITS) + getrandbits(_RANDOM_BITS)
     # No index reaches the top two bits, so both halves start with the UUID variant bits. The 4 is
     # the version number of a random UUID.
-    first = 0b10 << _HALF - 2 | getrandbits(_HALF - 2) & ~0xF000 | 0x4000
-    return str(UUID(int=first << _HALF | first ^ index))
+    first = 0b10 << _HALF_BITS - 2 | getrandbits(_HALF_BITS - 2) & ~0xF000 | 0x4000
+    return str(UUID(int=first << _HALF_BITS | first ^ index))
 
 
 def _index_of(id_: str) -> int:
     """Returns the XOR of the two halves of an event ID, as Consul clients compute it."""
     number = UUID(id_).int
-    return number >> _HALF ^ number & (1 << _HALF) - 1
+    return number >> _HALF_BITS ^ number & (1 << _HALF_BITS) - 1
 
 
-def _stored(value: bytes) -> dict[str, Any]:
+def _parse_event(value: bytes) -> dict[str, Any]:
     """Parses a stored event. Returns an empty dict for an invalid value."""
     try:
-        told = json.loads(value)
-        UUID(told["ID"])
+        event = json.loads(value)
+        UUID(event["ID"])
     except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
         return {}
-    return told if isinstance(told, dict) and "Name" in told else {}
+    return event if isinstance(event, dict) and "Name" in event else {}
 
 
 def _oldest_first(**fields: Any) -> RangeRequest:
@@ -135,10 +137,12 @@ def _oldest_first(**fields: Any) -> RangeRequest:
     )
 
 
-def _pattern(ask: Ask, name: str) -> str:
-    text = ask.text(name)
+def _pattern(req: ConsulRequest, name: str) -> str:
+    text = req.text(name)
     try:
         re.compile(text)
     except re.error as error:
-        raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, f"Invalid {name} filter: {error}") from None
+        raise ApiError(
+            HTTPStatus.INTERNAL_SERVER_ERROR, f"Invalid {name} filter: {error}"
+        ) from None
     return text

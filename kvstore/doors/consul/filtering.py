@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import re2
 
-from kvstore.doors.http.door import Refusal
+from kvstore.doors.http.door import ApiError
 
 __all__ = (
     "CATALOG_SERVICE",
@@ -30,23 +30,23 @@ __all__ = (
     "NODES",
     "SERVICES",
     "SERVICE_NAMES",
-    "BadPattern",
+    "PatternError",
     "Fields",
     "Pattern",
-    "Test",
+    "Predicate",
     "read_filter",
 )
 
-Test: TypeAlias = Callable[[Any], bool]
+Predicate: TypeAlias = Callable[[Any], bool]
 """Returns whether a row matches."""
 
 TEXT: Final = "text"
 NUMBER: Final = "number"
-TRUTH: Final = "truth"
-TEXTS: Final = "texts"
+BOOLEAN: Final = "truth"
+STRING_LIST: Final = "texts"
 """A list of strings."""
 TEXT_MAP: Final = "map"
-_LEFT_OUT: Final[Mapping[str, Any]] = {TEXT: "", NUMBER: 0, TRUTH: False}
+_ZERO_VALUES: Final[Mapping[str, Any]] = {TEXT: "", NUMBER: 0, BOOLEAN: False}
 """Zero values, which rows may omit."""
 
 
@@ -60,9 +60,9 @@ class _Rows:
 Fields: TypeAlias = "Mapping[str, str | Fields | _Rows]"
 """Schema of a row. `{"*": …}` describes an object with arbitrary keys."""
 
-_PLACES: Final[Fields] = {"*": {"Address": TEXT, "Port": NUMBER}}
-_PORTS: Final = _Rows({"Name": TEXT, "Port": NUMBER, "Default": TRUTH})
-_CONNECT: Final[Fields] = {"Native": TRUTH}
+_TAGGED_ADDRESSES: Final[Fields] = {"*": {"Address": TEXT, "Port": NUMBER}}
+_PORTS: Final = _Rows({"Name": TEXT, "Port": NUMBER, "Default": BOOLEAN})
+_CONNECT: Final[Fields] = {"Native": BOOLEAN}
 _PROXY: Final[Fields] = {
     "DestinationServiceName": TEXT,
     "DestinationServiceID": TEXT,
@@ -83,15 +83,15 @@ _SERVICE: Final[Fields] = {
     "Kind": TEXT,
     "ID": TEXT,
     "Service": TEXT,
-    "Tags": TEXTS,
+    "Tags": STRING_LIST,
     "Address": TEXT,
-    "TaggedAddresses": _PLACES,
+    "TaggedAddresses": _TAGGED_ADDRESSES,
     "Meta": TEXT_MAP,
     "Port": NUMBER,
     "Ports": _PORTS,
     "SocketPath": TEXT,
     "Weights": {"Passing": NUMBER, "Warning": NUMBER},
-    "EnableTagOverride": TRUTH,
+    "EnableTagOverride": BOOLEAN,
     "Proxy": _PROXY,
     "Connect": _CONNECT,
 }
@@ -104,7 +104,7 @@ _CHECK: Final[Fields] = {
     "Output": TEXT,
     "ServiceID": TEXT,
     "ServiceName": TEXT,
-    "ServiceTags": TEXTS,
+    "ServiceTags": STRING_LIST,
     "Type": TEXT,
 }
 
@@ -118,15 +118,15 @@ CATALOG_SERVICE: Final[Fields] = {
     "ServiceKind": TEXT,
     "ServiceID": TEXT,
     "ServiceName": TEXT,
-    "ServiceTags": TEXTS,
+    "ServiceTags": STRING_LIST,
     "ServiceAddress": TEXT,
-    "ServiceTaggedAddresses": _PLACES,
+    "ServiceTaggedAddresses": _TAGGED_ADDRESSES,
     "ServiceWeights": {"Passing": NUMBER, "Warning": NUMBER},
     "ServiceMeta": TEXT_MAP,
     "ServicePort": NUMBER,
     "ServicePorts": _PORTS,
     "ServiceSocketPath": TEXT,
-    "ServiceEnableTagOverride": TRUTH,
+    "ServiceEnableTagOverride": BOOLEAN,
     "ServiceProxy": _PROXY,
     "ServiceConnect": _CONNECT,
 }
@@ -155,24 +155,24 @@ class _Token(NamedTuple):
     at: int
 
 
-class _Bad(Exception):  # noqa: N818
+class _FilterError(Exception):
     """The filter expression is invalid."""
 
 
-def read_filter(text: str, fields: Fields) -> Test | None:
-    """Compiles a filter into a predicate, or returns None if it is empty. Raises `Refusal`."""
+def read_filter(text: str, fields: Fields) -> Predicate | None:
+    """Compiles a filter into a predicate, or returns None if it is empty. Raises `ApiError`."""
     if not text.strip():
         return None
     try:
         if len(text) > _CHARS_MAX:
-            raise _Bad(f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})")
-        return _Reader(_tokens(text), fields).read()
-    except _Bad as error:
-        raise _refused(str(error)) from None
+            raise _FilterError(f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})")
+        return _Parser(_tokens(text), fields).read()
+    except _FilterError as error:
+        raise _filter_error(str(error)) from None
 
 
-def _refused(text: str) -> Refusal:
-    return Refusal(
+def _filter_error(text: str) -> ApiError:
+    return ApiError(
         HTTPStatus.INTERNAL_SERVER_ERROR, f"Failed to create boolean expression evaluator: {text}"
     )
 
@@ -184,7 +184,7 @@ def _tokens(text: str) -> list[_Token]:
         match = _TOKEN.match(text, at)
         if match is None:
             at += len(text[at:]) - len(text[at:].lstrip())
-            raise _Bad(f"1:{at + 1} ({at}): no match found at {text[at : at + 20]!r}")
+            raise _FilterError(f"1:{at + 1} ({at}): no match found at {text[at : at + 20]!r}")
         kind = str(match.lastgroup)
         found.append(_Token(kind, match[kind], match.start(kind)))
         if kind == "end":
@@ -192,7 +192,7 @@ def _tokens(text: str) -> list[_Token]:
         at = match.end()
 
 
-class _Reader:
+class _Parser:
     """Recursive descent parser for one filter expression."""
 
     def __init__(self, tokens: list[_Token], fields: Fields) -> None:
@@ -202,8 +202,8 @@ class _Reader:
         self._depth = 0
         self._patterns = 0
 
-    def read(self) -> Test:
-        test = self._either()
+    def read(self) -> Predicate:
+        test = self._disjunction()
         if self._next.kind != "end":
             raise self._unexpected("and, or, or end of input")
         return test
@@ -212,75 +212,75 @@ class _Reader:
     def _next(self) -> _Token:
         return self._tokens[self._number]
 
-    def _unexpected(self, wanted: str) -> _Bad:
+    def _unexpected(self, expected: str) -> _FilterError:
         token = self._next
         found = repr(token.text) if token.text else "end of input"
-        return _Bad(
-            f"1:{token.at + 1} ({token.at}): no match found, expected: {wanted}, not {found}"
+        return _FilterError(
+            f"1:{token.at + 1} ({token.at}): no match found, expected: {expected}, not {found}"
         )
 
-    def _is(self, *texts: str) -> bool:
+    def _accept(self, *expected: str) -> bool:
         """Consumes the given tokens if they come next, and returns whether they did."""
-        tokens = self._tokens[self._number : self._number + len(texts)]
-        if [token.text for token in tokens] != list(texts) or tokens[0].kind == "text":
+        tokens = self._tokens[self._number : self._number + len(expected)]
+        if [token.text for token in tokens] != list(expected) or tokens[0].kind == "text":
             return False
-        self._number += len(texts)
+        self._number += len(expected)
         return True
 
-    def _either(self) -> Test:
-        tests = [self._both()]
-        while self._is("or"):
-            tests.append(self._both())
+    def _disjunction(self) -> Predicate:
+        tests = [self._conjunction()]
+        while self._accept("or"):
+            tests.append(self._conjunction())
         return tests[0] if len(tests) == 1 else lambda row: any(test(row) for test in tests)
 
-    def _both(self) -> Test:
+    def _conjunction(self) -> Predicate:
         tests = [self._negation()]
-        while self._is("and"):
+        while self._accept("and"):
             tests.append(self._negation())
         return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
 
-    def _negation(self) -> Test:
+    def _negation(self) -> Predicate:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
-            raise _Bad(f"filter is nested more than {_DEPTH_MAX} levels deep")
+            raise _FilterError(f"filter is nested more than {_DEPTH_MAX} levels deep")
         try:
-            if self._is("not"):
+            if self._accept("not"):
                 test = self._negation()
                 return lambda row: not test(row)
-            if self._is("("):
-                test = self._either()
-                if not self._is(")"):
+            if self._accept("("):
+                test = self._disjunction()
+                if not self._accept(")"):
                     raise self._unexpected('")"')
                 return test
             return self._comparison()
         finally:
             self._depth -= 1
 
-    def _comparison(self) -> Test:
+    def _comparison(self) -> Predicate:
         """Parses a comparison, which starts with either a value or a selector."""
         start = self._number
         value = self._value()
         for words, negated in ((("in",), False), (("not", "in"), True)):
-            if self._is(*words):
-                return self._selector().holding(value, negated=negated)
+            if self._accept(*words):
+                return self._selector().contains(value, negated=negated)
         self._number = start
         selector = self._selector()
-        if self._is("is", "empty"):
+        if self._accept("is", "empty"):
             return selector.empty(negated=False)
-        if self._is("is", "not", "empty"):
+        if self._accept("is", "not", "empty"):
             return selector.empty(negated=True)
         for words, method, negated in (
             (("==",), selector.equal, False),
             (("!=",), selector.equal, True),
-            (("contains",), selector.holding, False),
-            (("not", "contains"), selector.holding, True),
-            (("matches",), selector.matching, False),
-            (("not", "matches"), selector.matching, True),
+            (("contains",), selector.contains, False),
+            (("not", "contains"), selector.contains, True),
+            (("matches",), selector.matches, False),
+            (("not", "matches"), selector.matches, True),
         ):
-            if self._is(*words):
+            if self._accept(*words):
                 self._patterns += "matches" in words
                 if self._patterns > _PATTERNS_MAX:
-                    raise _Bad(f"filter has more than {_PATTERNS_MAX} regular expressions")
+                    raise _FilterError(f"filter has more than {_PATTERNS_MAX} regular expressions")
                 return method(self._value(), negated=negated)
         raise self._unexpected('"==", "!=", "in", "contains", "matches", "is", "not"')
 
@@ -292,7 +292,7 @@ class _Reader:
         self._number += 1
         if token.kind != "text":
             text = token.text
-            while token.kind == "word" and self._is("."):
+            while token.kind == "word" and self._accept("."):
                 text += f".{self._next.text}"
                 self._number += 1
             return text
@@ -301,7 +301,7 @@ class _Reader:
         try:
             return str(json.loads(token.text))
         except ValueError:
-            raise _Bad(
+            raise _FilterError(
                 f"1:{token.at + 1} ({token.at}): invalid string literal {token.text:.40}"
             ) from None
 
@@ -320,7 +320,7 @@ class _Reader:
             path.append(self._value() if bracket else token.text)
             if not bracket:
                 self._number += 1
-            elif not self._is("]"):
+            elif not self._accept("]"):
                 raise self._unexpected('"]"')
         return _Selector(path, self._fields)
 
@@ -331,93 +331,95 @@ class _Selector:
 
     def __init__(self, path: list[str], fields: Fields) -> None:
         self._path = path
-        self._shown = ".".join(path)
-        known: str | Fields | _Rows | None = fields
+        self._name = ".".join(path)
+        schema: str | Fields | _Rows | None = fields
         always = True
         for name in path:
-            if isinstance(known, _Rows):
-                known, always = known.fields, False
-            if known == TEXT_MAP:
-                known, always = TEXT, False
-            elif isinstance(known, Mapping):
-                always = always and name in known
-                known = known.get(name, known.get("*"))
+            if isinstance(schema, _Rows):
+                schema, always = schema.fields, False
+            if schema == TEXT_MAP:
+                schema, always = TEXT, False
+            elif isinstance(schema, Mapping):
+                always = always and name in schema
+                schema = schema.get(name, schema.get("*"))
             else:
-                known = None
-        if known is None:
-            raise _Bad(f'Selector "{self._shown}" is not valid')
-        self._kind = known
-        self._left_out: list[Any] = []
+                schema = None
+        if schema is None:
+            raise _FilterError(f'Selector "{self._name}" is not valid')
+        self._kind = schema
+        self._defaults: list[Any] = []
         """The zero value to compare with when a row omits a field that the schema always has."""
-        if always and isinstance(known, str) and known in _LEFT_OUT:
-            self._left_out.append(_LEFT_OUT[known])
+        if always and isinstance(schema, str) and schema in _ZERO_VALUES:
+            self._defaults.append(_ZERO_VALUES[schema])
 
-    def _any(self, test: Test, *, negated: bool) -> Test:
-        path, left_out = self._path, self._left_out
-        return lambda row: any(map(test, _found(row, path, 0) or left_out)) != negated
+    def _any(self, test: Predicate, *, negated: bool) -> Predicate:
+        path, defaults = self._path, self._defaults
+        return lambda row: any(map(test, _values_at(row, path, 0) or defaults)) != negated
 
-    def _cannot(self, what: str) -> _Bad:
-        return _Bad(f'Invalid match operator "{what}" for selector "{self._shown}"')
+    def _invalid_operator(self, what: str) -> _FilterError:
+        return _FilterError(f'Invalid match operator "{what}" for selector "{self._name}"')
 
-    def empty(self, *, negated: bool) -> Test:
+    def empty(self, *, negated: bool) -> Predicate:
         """Builds the predicate for `is empty`, which also matches a missing field."""
-        if self._kind in (NUMBER, TRUTH):
-            raise self._cannot("Is Empty")
+        if self._kind in (NUMBER, BOOLEAN):
+            raise self._invalid_operator("Is Empty")
         path = self._path
-        return lambda row: any(map(bool, _found(row, path, 0))) == negated
+        return lambda row: any(map(bool, _values_at(row, path, 0))) == negated
 
-    def equal(self, value: str, *, negated: bool) -> Test:
+    def equal(self, value: str, *, negated: bool) -> Predicate:
         """Builds the predicate for `==` and `!=`."""
-        wanted: Any = value
+        operand: Any = value
         if self._kind == NUMBER:
             try:
-                wanted = int(value)
+                operand = int(value)
             except ValueError:
-                raise _Bad(
-                    f'Failed to coerce value "{value}" for selector "{self._shown}": '
+                raise _FilterError(
+                    f'Failed to coerce value "{value}" for selector "{self._name}": '
                     f'strconv.ParseInt: parsing "{value}": invalid syntax'
                 ) from None
-        elif self._kind == TRUTH:
+        elif self._kind == BOOLEAN:
             if value.lower() not in ("true", "false"):
-                raise _Bad(f'Failed to coerce value "{value}" for selector "{self._shown}"')
-            wanted = value.lower() == "true"
+                raise _FilterError(f'Failed to coerce value "{value}" for selector "{self._name}"')
+            operand = value.lower() == "true"
         elif self._kind != TEXT:
-            raise self._cannot("Equal")
-        return self._any(lambda found: bool(found == wanted), negated=negated)
+            raise self._invalid_operator("Equal")
+        return self._any(lambda found: bool(found == operand), negated=negated)
 
-    def holding(self, value: str, *, negated: bool) -> Test:
+    def contains(self, value: str, *, negated: bool) -> Predicate:
         """Builds the predicate for `contains` and `in`: a substring, list element or object key."""
-        if self._kind in (NUMBER, TRUTH) or isinstance(self._kind, _Rows):
-            raise self._cannot("In")
+        if self._kind in (NUMBER, BOOLEAN) or isinstance(self._kind, _Rows):
+            raise self._invalid_operator("In")
         return self._any(lambda found: value in found, negated=negated)
 
-    def matching(self, value: str, *, negated: bool) -> Test:
+    def matches(self, value: str, *, negated: bool) -> Predicate:
         """Builds the predicate for `matches`."""
         if self._kind != TEXT:
-            raise self._cannot("Matches")
+            raise self._invalid_operator("Matches")
         quoted = json.dumps(value, ensure_ascii=False)
         try:
             pattern = Pattern(value)
-        except BadPattern as error:
-            raise _Bad(f"Failed to compile regular expression {quoted}: {error}") from None
+        except PatternError as error:
+            raise _FilterError(f"Failed to compile regular expression {quoted}: {error}") from None
 
         def test(found: Any) -> bool:
             try:
-                return pattern.found_in(found)
-            except BadPattern as error:
-                raise _refused(f"cannot evaluate regular expression {quoted}: {error}") from None
+                return pattern.search(found)
+            except PatternError as error:
+                raise _filter_error(
+                    f"cannot evaluate regular expression {quoted}: {error}"
+                ) from None
 
         return self._any(test, negated=negated)
 
 
-def _found(value: Any, path: list[str], at: int) -> list[Any]:
+def _values_at(value: Any, path: list[str], at: int) -> list[Any]:
     """Returns the values at a path, or an empty list if the path does not exist."""
     if at == len(path):
         return [] if value is None else [value]
     if isinstance(value, list):
-        return [found for each in value for found in _found(each, path, at)]
+        return [found for each in value for found in _values_at(each, path, at)]
     if isinstance(value, dict) and path[at] in value:
-        return _found(value[path[at]], path, at + 1)
+        return _values_at(value[path[at]], path, at + 1)
     return []
 
 
@@ -432,16 +434,16 @@ _MEMORY_BYTES: Final = 1024 * 1024
 """Memory limit per compiled pattern. Expanding repetitions can grow a pattern a thousandfold."""
 
 
-class BadPattern(ValueError):  # noqa: N818
+class PatternError(ValueError):
     """The regular expression is invalid or too expensive to evaluate."""
 
 
 class Pattern:
-    """A regular expression with resource limits. Raises `BadPattern` if it is invalid."""
+    """A regular expression with resource limits. Raises `PatternError` if it is invalid."""
 
     def __init__(self, text: str) -> None:
         if len(text) > _PATTERN_CHARS_MAX:
-            raise BadPattern(
+            raise PatternError(
                 f"pattern is too long: {len(text)} characters (limit {_PATTERN_CHARS_MAX})"
             )
         options = re2.Options()
@@ -450,11 +452,11 @@ class Pattern:
         try:
             self._compiled = re2.compile(text, options)
         except re2.error as error:
-            raise BadPattern(error.args[0].decode(errors="replace")) from None
+            raise PatternError(error.args[0].decode(errors="replace")) from None
 
-    def found_in(self, text: str) -> bool:
-        """Returns whether the pattern matches anywhere in `text`. Raises `BadPattern` if the search
-        could take too long."""
+    def search(self, text: str) -> bool:
+        """Returns whether the pattern matches anywhere in `text`. Raises `PatternError` if the
+        search could take too long."""
         if self._compiled.programsize * len(text) > _WORK_MAX:
-            raise BadPattern(f"pattern is too large for an input of {len(text)} characters")
+            raise PatternError(f"pattern is too large for an input of {len(text)} characters")
         return self._compiled.search(text) is not None

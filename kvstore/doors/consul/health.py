@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.doors.consul.filtering import CHECKS, HEALTH_SERVICE, Test, read_filter
-from kvstore.doors.consul.lookups import Reader, routable_rows, rows_of, service_asked_for
-from kvstore.doors.consul.request import Ask
-from kvstore.doors.consul.response import Answer
+from kvstore.doors.consul.filtering import CHECKS, HEALTH_SERVICE, Predicate, read_filter
+from kvstore.doors.consul.lookups import ServiceReader, requested_service, routable_rows, rows_of
+from kvstore.doors.consul.request import ConsulRequest
+from kvstore.doors.consul.response import ConsulResult
 from kvstore.doors.consul.rows import health_row, node_checks, service_checks
-from kvstore.doors.consul.view import ANY_STATE, about
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.consul.view import ANY_STATE, topic_of
+from kvstore.doors.http.turns import time_sliced
 
-__all__ = ("Health",)
+__all__ = ("HealthEndpoints",)
 
 Rows = list[dict[str, Any]]
 
 
-class Health:
+class HealthEndpoints:
     """Endpoints under `/v1/health/`."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: ServiceReader) -> None:
         self._datacenter = reader.datacenter
         self._view = reader.view
         self._reader = reader
@@ -35,75 +35,75 @@ class Health:
             ("GET", "catalog/connect/"): self._none,
         }
 
-    async def _service(self, ask: Ask) -> Answer:
-        test = read_filter(ask.text("filter"), HEALTH_SERVICE)
-        passing = ask.truth("passing")
-        service = service_asked_for(ask)
+    async def _service(self, req: ConsulRequest) -> ConsulResult:
+        test = read_filter(req.text("filter"), HEALTH_SERVICE)
+        passing = req.flag("passing")
+        service = requested_service(req)
 
-        def is_wanted(row: dict[str, Any]) -> bool:
+        def matches(row: dict[str, Any]) -> bool:
             if passing and any(check["Status"] != "passing" for check in row["Checks"]):
                 return False
             return test is None or test(row)
 
-        async def make() -> Rows:
-            found = await self._reader.of_service(ask, service)
+        async def build() -> Rows:
+            found = await self._reader.of_service(req, service)
             rows = routable_rows if passing else rows_of
-            return await rows(found, lambda each: health_row(*each, self._datacenter), is_wanted)
+            return await rows(found, lambda each: health_row(*each, self._datacenter), matches)
 
-        return await self._reader.answer(ask, about("health", service.service), make)
+        return await self._reader.blocking_query(req, topic_of("health", service.service), build)
 
-    async def _checks(self, ask: Ask) -> Answer:
-        test = read_filter(ask.text("filter"), CHECKS)
-        service = service_asked_for(ask)
+    async def _checks(self, req: ConsulRequest) -> ConsulResult:
+        test = read_filter(req.text("filter"), CHECKS)
+        service = requested_service(req)
 
-        async def make() -> Rows:
+        async def build() -> Rows:
             rows: Rows = []
-            async for entry, node in in_turns(await self._reader.of_service(ask, service)):
+            async for entry, node in time_sliced(await self._reader.of_service(req, service)):
                 rows += service_checks(entry, node.name)
-            return _tested(test, rows)
+            return _filtered(test, rows)
 
-        return await self._reader.answer(ask, about("checks", service.service), make)
+        return await self._reader.blocking_query(req, topic_of("checks", service.service), build)
 
-    async def _node(self, ask: Ask) -> Answer:
-        ask.named("node name")
-        test = read_filter(ask.text("filter"), CHECKS)
+    async def _node(self, req: ConsulRequest) -> ConsulResult:
+        req.require_name("node name")
+        test = read_filter(req.text("filter"), CHECKS)
 
-        async def make() -> Rows:
-            return _tested(test, await self._of_node(ask, ask.name))
+        async def build() -> Rows:
+            return _filtered(test, await self._of_node(req, req.name))
 
-        return await self._reader.answer(ask, about("node", ask.name), make)
+        return await self._reader.blocking_query(req, topic_of("node", req.name), build)
 
-    async def _of_node(self, ask: Ask, name: str) -> Rows:
+    async def _of_node(self, req: ConsulRequest, name: str) -> Rows:
         """Returns all checks on a node that the client may read."""
         node = self._view.node(name)
-        entries = self._reader.on_node(ask, name)
-        if node is None or (ask.rights is not None and not entries):
+        entries = self._reader.on_node(req, name)
+        if node is None or (req.permissions is not None and not entries):
             return []
         rows = node_checks(node)
         for entry in entries:
             rows += service_checks(entry, name)
         return rows
 
-    async def _state(self, ask: Ask) -> Answer:
-        ask.named("check state")
-        test = read_filter(ask.text("filter"), CHECKS)
+    async def _state(self, req: ConsulRequest) -> ConsulResult:
+        req.require_name("check state")
+        test = read_filter(req.text("filter"), CHECKS)
 
-        async def make() -> Rows:
+        async def build() -> Rows:
             rows: Rows = []
-            async for node in in_turns(await self._reader.nodes(ask)):
-                found = await self._of_node(ask, node.name)
-                rows += [row for row in found if ask.name in (ANY_STATE, row["Status"])]
-            return _tested(test, rows)
+            async for node in time_sliced(await self._reader.nodes(req)):
+                found = await self._of_node(req, node.name)
+                rows += [row for row in found if req.name in (ANY_STATE, row["Status"])]
+            return _filtered(test, rows)
 
-        return await self._reader.answer(ask, about("state", ask.name), make)
+        return await self._reader.blocking_query(req, topic_of("state", req.name), build)
 
-    async def _none(self, ask: Ask) -> Answer:
-        async def make() -> Rows:
+    async def _none(self, req: ConsulRequest) -> ConsulResult:
+        async def build() -> Rows:
             return []
 
-        return await self._reader.answer(ask, "nothing", make)
+        return await self._reader.blocking_query(req, "nothing", build)
 
 
-def _tested(test: Test | None, rows: Rows) -> Rows:
+def _filtered(test: Predicate | None, rows: Rows) -> Rows:
     """Returns the checks that match the filter."""
     return rows if test is None else [row for row in rows if test(row)]

@@ -20,30 +20,30 @@ from functools import partial
 from typing import Any, Final
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.request import Ask
-from kvstore.doors.consul.response import Answer
+from kvstore.doors.consul.request import ConsulRequest
+from kvstore.doors.consul.response import ConsulResult
 from kvstore.doors.consul.storage import Ranges, read_ranges, responses
-from kvstore.doors.http.callers import Callers
-from kvstore.doors.http.waiting import Bell, Waiters, at_once
+from kvstore.doors.http.callers import HttpAuthenticator
+from kvstore.doors.http.waiting import BatchWaker, Waiters, completed_wait
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvstore.store.node.node import Node
 
-__all__ = ("Changes", "Made")
+__all__ = ("KeyWatches", "RevisionedResult")
 
-Made = tuple[int, Answer]
+RevisionedResult = tuple[int, ConsulResult]
 """A revision and the response at that revision, without an index."""
-_OWN: Final = ("index", "wait", "token")
+_NON_CACHE_KEY_PARAMS: Final = ("index", "wait", "token")
 """Query parameters that do not affect the response body."""
 
 
 class _Scope:
     """A watch on some key ranges, and the requests blocked on them."""
 
-    __slots__ = ("changed", "idle", "made", "since", "stream", "waiters")
+    __slots__ = ("changed", "idle", "responses", "since", "stream", "waiters")
 
     def __init__(
-        self, node: Node, ranges: Ranges, heard: Callable[[_Scope], None], waiters: Waiters
+        self, node: Node, ranges: Ranges, on_ready: Callable[[_Scope], None], waiters: Waiters
     ) -> None:
         loop = asyncio.get_running_loop()
         self.waiters = waiters
@@ -51,14 +51,14 @@ class _Scope:
         """The scope has observed every change after this revision."""
         self.changed = 0
         """The revision of the last change."""
-        self.made: dict[object, asyncio.Task[Made]] = {}
+        self.responses: dict[object, asyncio.Task[RevisionedResult]] = {}
         """Responses from the last second, keyed by request and by the revision of the last
         change."""
         self.idle: asyncio.TimerHandle | None = None
         """Timer that closes the scope when it has been idle."""
 
         def woken() -> None:
-            loop.call_soon(heard, self)
+            loop.call_soon(on_ready, self)
 
         self.stream = node.watches.open(woken)
         for key, end in ranges:
@@ -66,13 +66,13 @@ class _Scope:
             self.stream.request(WatchRequest(create_request=create))
 
 
-class Changes:
+class KeyWatches:
     """Runs one member's blocking queries on keys."""
 
-    def __init__(self, node: Node, callers: Callers) -> None:
+    def __init__(self, node: Node, callers: HttpAuthenticator) -> None:
         self._node = node
         self._callers = callers
-        self._bell = Bell(limits.WOKEN_IN_A_TURN)
+        self._bell = BatchWaker(limits.WAKEUPS_PER_ITERATION)
         self._scopes: dict[tuple[tuple[bytes, bytes], ...], _Scope] = {}
         self._stopped = False
 
@@ -80,61 +80,75 @@ class Changes:
         """Completes all blocked requests as if they had timed out."""
         self._stopped = True
         for ranges, scope in list(self._scopes.items()):
-            scope.waiters.end(news=False)
-            self._end(ranges)
+            scope.waiters.wake_all(changed=False)
+            self._close_scope(ranges)
 
-    async def answer(
-        self, ask: Ask, ranges: Ranges, make: Callable[[], Coroutine[Any, Any, Made]]
-    ) -> Answer:
-        """Returns the response from `make` with its index, first blocking for a change if the
+    async def blocking_query(
+        self,
+        req: ConsulRequest,
+        ranges: Ranges,
+        build: Callable[[], Coroutine[Any, Any, RevisionedResult]],
+    ) -> ConsulResult:
+        """Returns the response from `build` with its index, first blocking for a change if the
         client's index is current.
 
         If nothing changed, the response has the client's index.
         """
-        news = not ask.index or await self.after(ask.index, ranges, ask.wait_s)
-        revision, answer = await self.shared(ask, ranges, make)
-        return replace(answer, index=revision if news or revision < ask.index else ask.index)
+        changed = not req.index or await self.wait_for_change(req.index, ranges, req.wait_s)
+        revision, result = await self.shared_result(req, ranges, build)
+        return replace(result, index=revision if changed or revision < req.index else req.index)
 
-    async def shared(
-        self, ask: Ask, ranges: Ranges, make: Callable[[], Coroutine[Any, Any, Made]]
-    ) -> Made:
+    async def shared_result(
+        self,
+        req: ConsulRequest,
+        ranges: Ranges,
+        build: Callable[[], Coroutine[Any, Any, RevisionedResult]],
+    ) -> RevisionedResult:
         """Shares one response among identical blocking requests where that is safe. A non-blocking
         request always gets a fresh response, because the client must see its own writes."""
-        scope = self._scopes.get(tuple(ranges)) if ask.index else None
-        if scope is None or ask.has("consistent") or self._callers.rights() is not None:
-            return await make()
-        query = {name: value for name, value in ask.request.query.items() if name not in _OWN}
-        kind = (scope.changed, ask.request.path, tuple(sorted(query.items())))
-        made = scope.made.get(kind)
-        if made is None:
-            made = scope.made[kind] = asyncio.create_task(make())
-            asyncio.get_running_loop().call_later(limits.SHARED_S, scope.made.pop, kind)
-        return await asyncio.shield(made)
+        scope = self._scopes.get(tuple(ranges)) if req.index else None
+        if scope is None or req.has("consistent") or self._callers.permissions() is not None:
+            return await build()
+        query = {
+            name: value
+            for name, value in req.request.query.items()
+            if name not in _NON_CACHE_KEY_PARAMS
+        }
+        cache_key = (scope.changed, req.request.path, tuple(sorted(query.items())))
+        task = scope.responses.get(cache_key)
+        if task is None:
+            task = scope.responses[cache_key] = asyncio.create_task(build())
+            asyncio.get_running_loop().call_later(
+                limits.SHARED_RESPONSE_TTL_S, scope.responses.pop, cache_key
+            )
+        return await asyncio.shield(task)
 
-    def after(self, revision: int, ranges: Ranges, wait_s: float) -> Awaitable[bool]:
+    def wait_for_change(self, revision: int, ranges: Ranges, wait_s: float) -> Awaitable[bool]:
         """Waits for a change after `revision`. The result is False on timeout."""
         if self._stopped:
-            return at_once(False)
+            return completed_wait(False)
         key = tuple(ranges)
         scope = self._scopes.get(key)
         if scope is None:
-            waiters = Waiters(self._bell, partial(self._rest, key))
-            scope = self._scopes[key] = _Scope(self._node, ranges, self._heard, waiters)
+            waiters = Waiters(self._bell, partial(self._release, key))
+            scope = self._scopes[key] = _Scope(self._node, ranges, self._on_watch_ready, waiters)
         if scope.changed > revision:
-            self._rest(key)
-            return at_once(True)
+            self._release(key)
+            return completed_wait(True)
         if scope.idle is not None:
             scope.idle.cancel()
             scope.idle = None
-        look = partial(self._changed, scope, revision, ranges) if revision < scope.since else None
-        return scope.waiters.wait(revision, wait_s, look)
+        check_history = (
+            partial(self._changed, scope, revision, ranges) if revision < scope.since else None
+        )
+        return scope.waiters.wait(revision, wait_s, check_history)
 
     async def _changed(self, scope: _Scope, revision: int, ranges: Ranges) -> bool:
         """Returns whether the keys changed after `revision`, or True if that revision is
         compacted."""
-        wanted: list[RangeRequest] = []
+        requests: list[RangeRequest] = []
         for key, end in ranges:
-            wanted += (
+            requests += (
                 RangeRequest(
                     key=key,
                     range_end=end,
@@ -145,7 +159,7 @@ class Changes:
                 RangeRequest(key=key, range_end=end, revision=revision, count_only=True),
             )
         try:
-            _, found = await read_ranges(self._node, wanted, stale=True)
+            _, found = await read_ranges(self._node, requests, stale=True)
         except EtcdError as error:
             if error == COMPACTED:
                 return True
@@ -158,23 +172,23 @@ class Changes:
 
     # ---- scopes ----------------------------------------------------------------------------
 
-    def _heard(self, scope: _Scope) -> None:
+    def _on_watch_ready(self, scope: _Scope) -> None:
         """Processes pending watch responses, which carry events or a cancellation."""
         for response in responses(scope.stream):
             if response.canceled:
-                self._lose(scope)
+                self._invalidate(scope)
             elif response.events:
                 scope.changed = max(scope.changed, response.header.revision)
         scope.waiters.changed(scope.changed)
 
-    def _lose(self, scope: _Scope) -> None:
+    def _invalidate(self, scope: _Scope) -> None:
         """Wakes all of the scope's requests, because changes may have been missed."""
-        scope.waiters.end(news=True)
+        scope.waiters.wake_all(changed=True)
         for ranges, each in list(self._scopes.items()):
             if each is scope:
-                self._end(ranges)
+                self._close_scope(ranges)
 
-    def _rest(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
+    def _release(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
         """Starts the idle timer if the scope has no requests left."""
         scope = self._scopes.get(ranges)
         if scope is None or len(scope.waiters):
@@ -183,12 +197,12 @@ class Changes:
             scope.idle.cancel()
             scope.idle = None
         if len(self._scopes) > limits.SCOPES_IDLE_MAX:
-            self._end(ranges)
+            self._close_scope(ranges)
         else:
             loop = asyncio.get_running_loop()
-            scope.idle = loop.call_later(limits.SCOPE_IDLE_S, self._end, ranges)
+            scope.idle = loop.call_later(limits.SCOPE_IDLE_S, self._close_scope, ranges)
 
-    def _end(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
+    def _close_scope(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
         scope = self._scopes.pop(ranges)
         if scope.idle is not None:
             scope.idle.cancel()

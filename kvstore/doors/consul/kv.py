@@ -7,27 +7,27 @@ from http import HTTPStatus
 from typing import Final
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.key_changes import Changes, Made
-from kvstore.doors.consul.kv_operations import Impossible, Operation
-from kvstore.doors.consul.kv_store import Denied, KeyStore
-from kvstore.doors.consul.lookups import written
-from kvstore.doors.consul.request import Ask
-from kvstore.doors.consul.response import Answer, bytes_of
-from kvstore.doors.http.door import Refusal
-from kvstore.doors.http.turns import in_turns
-from kvstore.model.consul_keys import Entry, shown_key
+from kvstore.doors.consul.key_changes import KeyWatches, RevisionedResult
+from kvstore.doors.consul.kv_operations import InvalidOperationError, KvOperation
+from kvstore.doors.consul.kv_store import DeniedError, KeyStore
+from kvstore.doors.consul.lookups import serialize
+from kvstore.doors.consul.request import ConsulRequest
+from kvstore.doors.consul.response import ConsulResult, bytes_of
+from kvstore.doors.http.door import ApiError
+from kvstore.doors.http.turns import time_sliced
+from kvstore.model.consul_keys import ConsulEntry, key_text
 
-__all__ = ("Keys",)
+__all__ = ("KvEndpoints",)
 
 _NUMBER_MAX: Final = (1 << 64) - 1
-_MISSING: Final = Answer(status=HTTPStatus.NOT_FOUND, body=b"", content_type="")
+_MISSING: Final = ConsulResult(status=HTTPStatus.NOT_FOUND, body=b"", content_type="")
 _SANDBOX: Final = {"Content-Security-Policy": "sandbox"}
 
 
-class Keys:
+class KvEndpoints:
     """Endpoints that read, write and delete keys."""
 
-    def __init__(self, store: KeyStore, changes: Changes) -> None:
+    def __init__(self, store: KeyStore, changes: KeyWatches) -> None:
         self._store = store
         self._changes = changes
         self.routes = {
@@ -37,120 +37,128 @@ class Keys:
             **{(method, "kv"): self.redirect for method in ("GET", "PUT", "DELETE")},
         }
 
-    async def redirect(self, ask: Ask) -> Answer:
+    async def redirect(self, req: ConsulRequest) -> ConsulResult:
         """Redirects `/v1/kv` to `/v1/kv/`."""
-        location = f"/v1/kv/?{ask.request.rel_url.raw_query_string}".rstrip("?")
-        return Answer(
+        location = f"/v1/kv/?{req.request.rel_url.raw_query_string}".rstrip("?")
+        return ConsulResult(
             status=HTTPStatus.TEMPORARY_REDIRECT, body=b"", headers={"Location": location}
         )
 
     # ---- reading ---------------------------------------------------------------------------
 
-    async def get(self, ask: Ask) -> Answer:
+    async def get(self, req: ConsulRequest) -> ConsulResult:
         """Returns one key, or all keys with a prefix."""
-        key = _key(ask)
-        if ask.has("keys") or ask.has("recurse"):
-            make = self._names if ask.has("keys") else self._tree
+        key = _key(req)
+        if req.has("keys") or req.has("recurse"):
+            build = self._names if req.has("keys") else self._tree
             scope = self._store.scope(key, tree=True)
-            return await self._changes.answer(ask, scope, lambda: make(ask, key))
-        ask.named("key name")
+            return await self._changes.blocking_query(req, scope, lambda: build(req, key))
+        req.require_name("key name")
         self._store.permit(key)
         scope = self._store.scope(key, tree=False)
-        return await self._changes.answer(ask, scope, lambda: self._one(ask, key))
+        return await self._changes.blocking_query(req, scope, lambda: self._one(req, key))
 
-    async def _one(self, ask: Ask, key: bytes) -> Made:
-        revision, entries = await self._store.key(key, stale=ask.has("stale"))
+    async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
+        revision, entries = await self._store.key(key, stale=req.has("stale"))
         if not entries:
             return revision, _MISSING
         (entry,) = entries
-        if ask.has("raw"):
-            return revision, Answer(body=entry.value, content_type="text/plain", headers=_SANDBOX)
-        return revision, Answer([entry.shown()])
+        if req.has("raw"):
+            return revision, ConsulResult(
+                body=entry.value, content_type="text/plain", headers=_SANDBOX
+            )
+        return revision, ConsulResult([entry.to_json()])
 
-    async def _tree(self, ask: Ask, prefix: bytes) -> Made:
-        with self._store.reading() as take:
-            revision, entries = await self._store.tree(prefix, take, stale=ask.has("stale"))
+    async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
+        with self._store.read_budget() as take:
+            revision, entries = await self._store.tree(prefix, take, stale=req.has("stale"))
             if not entries:
                 return revision, _MISSING
-            told = [entry.shown() async for entry in in_turns(entries)]
-            return revision, Answer(body=await written(told, pretty=ask.has("pretty")))
+            rows = [entry.to_json() async for entry in time_sliced(entries)]
+            return revision, ConsulResult(body=await serialize(rows, pretty=req.has("pretty")))
 
-    async def _names(self, ask: Ask, prefix: bytes) -> Made:
-        with self._store.reading() as take:
-            revision, entries = await self._store.names(prefix, take, stale=ask.has("stale"))
+    async def _names(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
+        with self._store.read_budget() as take:
+            revision, entries = await self._store.names(prefix, take, stale=req.has("stale"))
             if not entries and prefix:
                 return revision, _MISSING
-            separator = ask.text("separator") or ask.text("seperator")
-            names = _folded(entries, prefix, bytes_of(separator))
-            return revision, Answer(body=await written(list(names), pretty=ask.has("pretty")))
+            separator = req.text("separator") or req.text("seperator")
+            names = _common_prefixes(entries, prefix, bytes_of(separator))
+            return revision, ConsulResult(
+                body=await serialize(list(names), pretty=req.has("pretty"))
+            )
 
     # ---- writing -------------------------------------------------------------------------
 
-    async def put(self, ask: Ask) -> Answer:
+    async def put(self, req: ConsulRequest) -> ConsulResult:
         """Writes a key, optionally with check-and-set or while acquiring or releasing its lock."""
-        key = _key(ask)
-        ask.named("key name")
-        _exclude(ask, "cas", "acquire", "release")
-        flags = _number(ask, "flags")
-        at = _number(ask, "cas")
+        key = _key(req)
+        req.require_name("key name")
+        _exclude(req, "cas", "acquire", "release")
+        flags = _number(req, "flags")
+        expected_index = _number(req, "cas")
         verb, session = "set", ""
-        if ask.has("cas"):
+        if req.has("cas"):
             verb = "cas"
-        elif ask.has("acquire"):
-            verb, session = "lock", ask.text("acquire")
-        elif ask.has("release"):
-            verb, session = "unlock", ask.text("release")
-        value = await ask.body(limits.VALUE_BYTES_MAX)
-        return await self._change(Operation(verb, key, value, flags, at, session))
+        elif req.has("acquire"):
+            verb, session = "lock", req.text("acquire")
+        elif req.has("release"):
+            verb, session = "unlock", req.text("release")
+        value = await req.body(limits.VALUE_BYTES_MAX)
+        return await self._change(KvOperation(verb, key, value, flags, expected_index, session))
 
-    async def delete(self, ask: Ask) -> Answer:
+    async def delete(self, req: ConsulRequest) -> ConsulResult:
         """Deletes one key, or all keys with a prefix."""
-        key = _key(ask)
-        _exclude(ask, "recurse", "cas")
-        if ask.has("recurse"):
-            return await self._change(Operation("delete-tree", key))
-        ask.named("key name")
-        if ask.has("cas"):
-            return await self._change(Operation("delete-cas", key, at=_number(ask, "cas")))
-        return await self._change(Operation("delete", key))
+        key = _key(req)
+        _exclude(req, "recurse", "cas")
+        if req.has("recurse"):
+            return await self._change(KvOperation("delete-tree", key))
+        req.require_name("key name")
+        if req.has("cas"):
+            return await self._change(
+                KvOperation("delete-cas", key, expected_index=_number(req, "cas"))
+            )
+        return await self._change(KvOperation("delete", key))
 
-    async def _change(self, operation: Operation) -> Answer:
+    async def _change(self, operation: KvOperation) -> ConsulResult:
         """Runs an operation and responds with `true`, or `false` if its precondition failed."""
         _, outcome = await self._store.change((operation,))
-        for _, unmet in outcome.errors:
-            if isinstance(unmet, Denied):
-                raise Refusal(HTTPStatus.FORBIDDEN, str(unmet))
-            if isinstance(unmet, Impossible):
-                raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, f"raft apply failed: {unmet}")
-        return Answer(not outcome.errors)
+        for _, error in outcome.errors:
+            if isinstance(error, DeniedError):
+                raise ApiError(HTTPStatus.FORBIDDEN, str(error))
+            if isinstance(error, InvalidOperationError):
+                raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, f"raft apply failed: {error}")
+        return ConsulResult(not outcome.errors)
 
 
-def _key(ask: Ask) -> bytes:
-    return ask.name.encode("utf-8", "surrogateescape")
+def _key(req: ConsulRequest) -> bytes:
+    return req.name.encode("utf-8", "surrogateescape")
 
 
-def _exclude(ask: Ask, *names: str) -> None:
+def _exclude(req: ConsulRequest, *names: str) -> None:
     """Rejects a request that has more than one of the given parameters."""
-    if sum(map(ask.has, names)) > 1:
-        told = "&".join(f"{name}={value}" for name, value in sorted(ask.request.query.items()))
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"Conflicting flags: {told}")
+    if sum(map(req.has, names)) > 1:
+        query = "&".join(f"{name}={value}" for name, value in sorted(req.request.query.items()))
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Conflicting flags: {query}")
 
 
-def _number(ask: Ask, name: str) -> int:
+def _number(req: ConsulRequest, name: str) -> int:
     """Parses an unsigned 64-bit parameter, which defaults to 0."""
-    text = ask.text(name, "0")
+    text = req.text(name, "0")
     if not (text.isascii() and text.isdigit() and len(text) <= 40):
-        why = "invalid syntax"
+        reason = "invalid syntax"
     elif int(text) > _NUMBER_MAX:
-        why = "value out of range"
+        reason = "value out of range"
     else:
         return int(text)
-    raise Refusal(
-        HTTPStatus.INTERNAL_SERVER_ERROR, f'strconv.ParseUint: parsing "{text:.100}": {why}'
+    raise ApiError(
+        HTTPStatus.INTERNAL_SERVER_ERROR, f'strconv.ParseUint: parsing "{text:.100}": {reason}'
     )
 
 
-def _folded(entries: Iterable[Entry], prefix: bytes, separator: bytes) -> Iterator[str]:
+def _common_prefixes(
+    entries: Iterable[ConsulEntry], prefix: bytes, separator: bytes
+) -> Iterator[str]:
     """Yields the distinct keys, each truncated after the first separator that follows the
     prefix."""
     last = b""
@@ -160,5 +168,5 @@ def _folded(entries: Iterable[Entry], prefix: bytes, separator: bytes) -> Iterat
         if end >= 0:
             name = name[: end + len(separator)]
         if name != last:
-            yield shown_key(name)
+            yield key_text(name)
         last = name

@@ -19,28 +19,28 @@ from kvstore.doors.consul import limits
 from kvstore.doors.consul.kv_operations import (
     READING,
     TREES,
-    Draft,
-    Impossible,
-    Operation,
-    Outcome,
-    Unmet,
+    InvalidOperationError,
+    KvOperation,
+    KvOutcome,
+    PendingKeys,
+    PreconditionError,
 )
 from kvstore.doors.consul.lock_delays import LockDelays
-from kvstore.doors.consul.response import bytes_of, refusal_of
+from kvstore.doors.consul.response import bytes_of, to_api_error
 from kvstore.doors.consul.storage import Ranges, read_ranges, readable, unchanged_since, write
-from kvstore.doors.grpc.keys import deleting, putting, unchanged
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.grpc.keys import delete_op, put_op, unchanged
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.errors import Code, EtcdError
 from kvstore.model.consul_keys import (
     LOCKS,
     NOTES,
     PENDING,
     SESSIONS,
-    Entry,
-    Found,
-    Pair,
+    ConsulEntry,
     Session,
-    found_of,
+    StoredEntry,
+    StoredValue,
+    assemble_entry,
     lease_of,
     note_of,
     prefix_end,
@@ -54,31 +54,31 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.errors import CONTENDED
-from kvstore.registry.rights import ASKER
+from kvstore.registry.rights import PRINCIPAL
 
-__all__ = ("Beside", "Denied", "KeyStore", "Read", "transaction")
+__all__ = ("ExtraOperations", "DeniedError", "KeyStore", "ReadResult", "transaction")
 
-Take = Callable[[int], None]
+ChargeBytes = Callable[[int], None]
 """Accounts for a number of bytes read. Raises if the budget is exceeded."""
-_TOO_MUCH: Final = EtcdError(
+_READ_BUDGET_EXCEEDED: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
     "the prefix holds too much data, or other large reads are in progress; read narrower prefixes "
     "one at a time",
 )
 
 
-class Denied(Impossible):
+class DeniedError(InvalidOperationError):
     """The client lacks permission for the operation."""
 
 
-class Read(NamedTuple):
+class ReadResult(NamedTuple):
     """Entries as of a revision."""
 
     revision: int
-    entries: Sequence[Entry]
+    entries: Sequence[ConsulEntry]
 
 
-class Beside(Protocol):
+class ExtraOperations(Protocol):
     """Non-KV operations that belong to the same transaction."""
 
     @property
@@ -87,22 +87,22 @@ class Beside(Protocol):
 
     @property
     def errors(self) -> Sequence[object]:
-        """Errors from the last call to `draft`."""
+        """Errors from the last call to `evaluate`."""
 
-    async def draft(self, *, sure: bool) -> TxnRequest:
+    async def evaluate(self, *, linearizable: bool) -> TxnRequest:
         """Evaluates the operations and returns their conditions and writes. Uses this member's
-        local state, or a linearizable read if `sure` is set."""
+        local state, or a linearizable read if `linearizable` is set."""
 
 
 class KeyStore:
     """Access to Consul KV entries on one member."""
 
-    def __init__(self, surroundings: Surroundings, delays: LockDelays) -> None:
-        self._node = surroundings.node
-        self._callers = surroundings.callers
-        self._prefix = surroundings.consul_kv_prefix.encode()
+    def __init__(self, context: ServerContext, delays: LockDelays) -> None:
+        self._node = context.node
+        self._callers = context.authenticator
+        self._prefix = context.consul_kv_prefix.encode()
         self._delays = delays
-        self._taken = 0
+        self._bytes_in_use = 0
         """Total bytes held by prefix reads in progress."""
 
     # ---- reading ---------------------------------------------------------------------------
@@ -120,82 +120,86 @@ class KeyStore:
         if users.state.enabled:
             start = self._prefix + key
             end = prefix_end(start) if tree else b""
-            users.permit_range(ASKER.get(), start, end)
+            users.permit_range(PRINCIPAL.get(), start, end)
             if writing:
-                users.permit_writing(ASKER.get(), start, end)
+                users.permit_writing(PRINCIPAL.get(), start, end)
 
     @contextmanager
-    def reading(self) -> Iterator[Take]:
+    def read_budget(self) -> Iterator[ChargeBytes]:
         """Limits the total size of concurrent prefix reads."""
-        taken = 0
+        charged = 0
 
-        def take(size: int) -> None:
-            nonlocal taken
-            taken += size
-            self._taken += size
-            if self._taken > limits.FOLDERS_BYTES_MAX:
-                raise _TOO_MUCH
+        def charge(size: int) -> None:
+            nonlocal charged
+            charged += size
+            self._bytes_in_use += size
+            if self._bytes_in_use > limits.PREFIX_READS_BYTES_MAX:
+                raise _READ_BUDGET_EXCEEDED
 
         try:
-            yield take
+            yield charge
         finally:
-            self._taken -= taken
+            self._bytes_in_use -= charged
 
-    async def key(self, key: bytes, *, stale: bool = False) -> Read:
+    async def key(self, key: bytes, *, stale: bool = False) -> ReadResult:
         """Reads one key. The result is empty if it does not exist."""
         self.permit(key)
-        revision, answers = await read_ranges(self._node, _parts(self._prefix, key), stale=stale)
-        entry = _found(key, answers).entry
-        return Read(revision, () if entry is None else (entry,))
+        revision, responses = await read_ranges(self._node, _parts(self._prefix, key), stale=stale)
+        entry = _found(key, responses).entry
+        return ReadResult(revision, () if entry is None else (entry,))
 
-    async def tree(self, prefix: bytes, take: Take, *, stale: bool = False) -> Read:
+    async def tree(self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False) -> ReadResult:
         """Returns the entries with a prefix that the client may read, sorted by key."""
-        revision, found = await self._tree(prefix, take, stale=stale)
-        return Read(revision, [each.entry for each in found.values() if each.entry is not None])
+        revision, found = await self._tree(prefix, charge, stale=stale)
+        return ReadResult(
+            revision, [each.entry for each in found.values() if each.entry is not None]
+        )
 
-    async def names(self, prefix: bytes, take: Take, *, stale: bool = False) -> Read:
+    async def names(self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False) -> ReadResult:
         """Returns the same keys as `tree`, without values, flags or locks."""
         revision = 0
-        entries: list[Entry] = []
+        entries: list[ConsulEntry] = []
         cut = len(self._prefix)
         start = self._prefix + prefix
-        async for at, kvs in self._pages(start, take, stale=stale, keys_only=True):
+        async for at, kvs in self._pages(start, charge, stale=stale, keys_only=True):
             revision = at
-            entries += [Entry(kv.key[cut:]) for kv in readable(self._callers.rights(), kvs)]
-        return Read(revision, entries)
+            entries += [
+                ConsulEntry(kv.key[cut:]) for kv in readable(self._callers.permissions(), kvs)
+            ]
+        return ReadResult(revision, entries)
 
     async def _tree(
-        self, prefix: bytes, take: Take, *, revision: int = 0, stale: bool = False
-    ) -> tuple[int, dict[bytes, Found]]:
+        self, prefix: bytes, charge: ChargeBytes, *, revision: int = 0, stale: bool = False
+    ) -> tuple[int, dict[bytes, StoredEntry]]:
         """Reads all keys with a prefix at a single revision."""
-        found: dict[bytes, Found] = {}
-        notes: dict[bytes, Pair] | None = None
-        locks: dict[bytes, Pair] = {}
+        found: dict[bytes, StoredEntry] = {}
+        notes: dict[bytes, StoredValue] | None = None
+        locks: dict[bytes, StoredValue] = {}
         at = revision
         cut = len(self._prefix)
         start = self._prefix + prefix
-        async for newest, kvs in self._pages(start, take, revision=revision, stale=stale):
+        async for newest, kvs in self._pages(start, charge, revision=revision, stale=stale):
             at = revision or newest
             if notes is None:
-                notes = await self._beside(NOTES, prefix, take, at)
-                locks = await self._beside(LOCKS, prefix, take, at)
-            for kv in readable(self._callers.rights(), kvs):
+                notes = await self._read_auxiliary(NOTES, prefix, charge, at)
+                locks = await self._read_auxiliary(LOCKS, prefix, charge, at)
+            for kv in readable(self._callers.permissions(), kvs):
                 key = kv.key[cut:]
-                found[key] = found_of(key, _pair(kv), notes.get(key), locks.get(key))
+                found[key] = assemble_entry(key, _pair(kv), notes.get(key), locks.get(key))
         return at, found
 
-    async def _beside(
-        self, start: bytes, prefix: bytes, take: Take, revision: int
-    ) -> dict[bytes, Pair]:
-        pairs: dict[bytes, Pair] = {}
-        async for _, kvs in self._pages(start + prefix, take, revision=revision):
+    async def _read_auxiliary(
+        self, start: bytes, prefix: bytes, charge: ChargeBytes, revision: int
+    ) -> dict[bytes, StoredValue]:
+        pairs: dict[bytes, StoredValue] = {}
+        async for _, kvs in self._pages(start + prefix, charge, revision=revision):
             pairs.update((kv.key[len(start) :], _pair(kv)) for kv in kvs)
         return pairs
 
     async def _pages(
         self,
         start: bytes,
-        take: Take,
+        charge: ChargeBytes,
         *,
         revision: int = 0,
         stale: bool = False,
@@ -210,82 +214,90 @@ class KeyStore:
             keys_only=keys_only,
         )
         async for at, body, _ in self._node.range_chunks(request, limits.PAGE_BYTES):
-            take(len(body))
+            charge(len(body))
             yield at, RangeResponse.FromString(body).kvs
 
     # ---- writing -------------------------------------------------------------------------
 
     async def change(
-        self, operations: Sequence[Operation], beside: Beside | None = None
-    ) -> tuple[int, Outcome]:
+        self, operations: Sequence[KvOperation], extra: ExtraOperations | None = None
+    ) -> tuple[int, KvOutcome]:
         """Runs the operations atomically and returns the revision and the outcome.
 
-        `beside` holds further operations to commit in the same transaction.
+        `extra` holds further operations to commit in the same transaction.
         """
         denied = self._denied(operations)
-        if denied and beside is None:
-            return 0, Outcome([], denied)
-        sure = all(each.verb in READING for each in operations)
-        sure = sure and (beside is None or beside.only_reads)
+        if denied and extra is None:
+            return 0, KvOutcome([], denied)
+        linearizable = all(each.verb in READING for each in operations)
+        linearizable = linearizable and (extra is None or extra.only_reads)
         for _ in range(limits.CHANGE_ATTEMPTS):
-            with self.reading() as take:
-                revision, draft = await self._draft(operations, take, stale=not sure)
-            outcome = draft.run(operations)
+            with self.read_budget() as charge:
+                revision, pending = await self._read_state(
+                    operations, charge, stale=not linearizable
+                )
+            outcome = pending.run(operations)
             if denied:
-                outcome = Outcome([], denied)
-            more = await beside.draft(sure=sure) if beside is not None else None
+                outcome = KvOutcome([], denied)
+            extra_request = (
+                await extra.evaluate(linearizable=linearizable) if extra is not None else None
+            )
             request = None
-            if not outcome.errors and (beside is None or not beside.errors):
-                always = more is not None and bool(more.success)
-                request = transaction(draft, self._prefix, revision, always=always)
-                if request is not None and more is not None:
-                    request.MergeFrom(more)
+            if not outcome.errors and (extra is None or not extra.errors):
+                always = extra_request is not None and bool(extra_request.success)
+                request = transaction(pending, self._prefix, revision, always=always)
+                if request is not None and extra_request is not None:
+                    request.MergeFrom(extra_request)
             if request is not None:
-                written = await write(self._node, request)
-                if written:
-                    return written, _as_of(written, outcome)
-            elif sure:
+                commit_revision = await write(self._node, request)
+                if commit_revision:
+                    return commit_revision, _as_of(commit_revision, outcome)
+            elif linearizable:
                 return revision, outcome
-            sure = True
+            linearizable = True
         raise CONTENDED
 
-    def _denied(self, operations: Sequence[Operation]) -> list[tuple[int, Unmet]]:
-        denied: list[tuple[int, Unmet]] = []
-        for place, each in enumerate(operations):
+    def _denied(self, operations: Sequence[KvOperation]) -> list[tuple[int, PreconditionError]]:
+        denied: list[tuple[int, PreconditionError]] = []
+        for position, each in enumerate(operations):
             try:
                 self.permit(each.key, tree=each.verb in TREES, writing=each.verb not in READING)
             except EtcdError as error:
-                denied.append((place, Denied(refusal_of(error).text)))
+                denied.append((position, DeniedError(to_api_error(error).text)))
         return denied
 
-    async def _draft(
-        self, operations: Sequence[Operation], take: Take, *, stale: bool
-    ) -> tuple[int, Draft]:
+    async def _read_state(
+        self, operations: Sequence[KvOperation], charge: ChargeBytes, *, stale: bool
+    ) -> tuple[int, PendingKeys]:
         """Reads all the state that the operations refer to."""
         keys = list({each.key: None for each in operations if each.verb not in TREES})
         sessions = list({each.session: None for each in operations if each.verb == "lock"})
         cleared = list({each.key: None for each in operations if each.verb == "delete-tree"})
-        folders = [start + key for key in cleared for start in (NOTES, LOCKS)]
-        folders = [each for each in folders if self._may_write(each, prefix_end(each))]
-        wanted = [part for key in keys for part in _parts(self._prefix, key)]
-        wanted += [RangeRequest(key=SESSIONS + bytes_of(each)) for each in sessions]
-        wanted += [
+        prefixes = [start + key for key in cleared for start in (NOTES, LOCKS)]
+        prefixes = [each for each in prefixes if self._may_write(each, prefix_end(each))]
+        requests = [part for key in keys for part in _parts(self._prefix, key)]
+        requests += [RangeRequest(key=SESSIONS + bytes_of(each)) for each in sessions]
+        requests += [
             RangeRequest(key=each, range_end=prefix_end(each), limit=1, keys_only=True)
-            for each in folders
+            for each in prefixes
         ]
-        revision, answers = await read_ranges(self._node, wanted, stale=stale)
-        rest = iter(answers)
+        revision, responses = await read_ranges(self._node, requests, stale=stale)
+        rest = iter(responses)
         found = {key: _found(key, [next(rest), next(rest), next(rest)]) for key in keys}
-        told = {each: _session(next(rest)) for each in sessions}
-        beside = {each for each in folders if next(rest).kvs}
+        parsed_sessions = {each: _session(next(rest)) for each in sessions}
+        auxiliary_prefixes = {each for each in prefixes if next(rest).kvs}
         for each in operations:
             if each.verb == "get-tree":
-                found.update((await self._tree(each.key, take, revision=revision))[1])
-        found = {key: self._within_reach(key, each) for key, each in found.items()}
-        known = {id_: session for id_, session in told.items() if session is not None}
-        return revision, Draft(found, known, self._delays.holds, beside)
+                found.update((await self._tree(each.key, charge, revision=revision))[1])
+        found = {key: self._without_undeletable(key, each) for key, each in found.items()}
+        live_sessions = {
+            id_: session for id_, session in parsed_sessions.items() if session is not None
+        }
+        return revision, PendingKeys(
+            found, live_sessions, self._delays.is_delayed, auxiliary_prefixes
+        )
 
-    def _within_reach(self, key: bytes, found: Found) -> Found:
+    def _without_undeletable(self, key: bytes, found: StoredEntry) -> StoredEntry:
         """Omits a metadata key or lock key that the client may not delete. Such keys outlive the
         value and are then ignored."""
         note = found.note if self._may_write(NOTES + key) else 0
@@ -293,38 +305,41 @@ class KeyStore:
         return found._replace(note=note, lock=lock)
 
     def _may_write(self, key: bytes, end: bytes = b"") -> bool:
-        rights = self._callers.rights()
-        return rights is None or rights.writing.covers(key, end)
+        permissions = self._callers.permissions()
+        return permissions is None or permissions.writable.covers(key, end)
 
 
 def _parts(prefix: bytes, key: bytes) -> list[RangeRequest]:
     return [RangeRequest(key=start + key) for start in (prefix, NOTES, LOCKS)]
 
 
-def _found(key: bytes, answers: Sequence[RangeResponse]) -> Found:
-    value, note, lock = (_pair(each.kvs[0]) if each.kvs else None for each in answers)
-    return found_of(key, value, note, lock)
+def _found(key: bytes, responses: Sequence[RangeResponse]) -> StoredEntry:
+    value, note, lock = (_pair(each.kvs[0]) if each.kvs else None for each in responses)
+    return assemble_entry(key, value, note, lock)
 
 
-def _pair(kv: Any) -> Pair:
-    return Pair(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
+def _pair(kv: Any) -> StoredValue:
+    return StoredValue(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
 
 
-def _session(answer: RangeResponse) -> Session | None:
-    return Session.read(answer.kvs[0].value) if answer.kvs else None
+def _session(result: RangeResponse) -> Session | None:
+    return Session.read(result.kvs[0].value) if result.kvs else None
 
 
-def _as_of(revision: int, outcome: Outcome) -> Outcome:
+def _as_of(revision: int, outcome: KvOutcome) -> KvOutcome:
     """Fills the commit revision into the results."""
 
-    def told(entry: Entry) -> Entry:
+    def with_revision(entry: ConsulEntry) -> ConsulEntry:
         if entry.modified != PENDING:
             return entry
         created = revision if entry.created == PENDING else entry.created
         return entry._replace(created=created, modified=revision)
 
     return outcome._replace(
-        results=[(place, told(entry), shown) for place, entry, shown in outcome.results]
+        results=[
+            (position, with_revision(entry), with_value)
+            for position, entry, with_value in outcome.results
+        ]
     )
 
 
@@ -332,67 +347,74 @@ def _as_of(revision: int, outcome: Outcome) -> Outcome:
 
 
 def transaction(
-    draft: Draft, prefix: bytes, revision: int, *, always: bool = False
+    pending: PendingKeys, prefix: bytes, revision: int, *, always: bool = False
 ) -> TxnRequest | None:
-    """Returns the transaction that commits `draft` if its read set is unchanged since `revision`.
+    """Returns the transaction that commits `pending` if its read set is unchanged since `revision`.
 
     Returns None if there are no writes, unless `always` is set, in which case the transaction has
     only conditions. `prefix` is the key prefix of the values.
     """
-    changed = draft.changed()
-    if not (changed or draft.cleared or always):
+    changed = pending.changed()
+    if not (changed or pending.cleared or always):
         return None
-    request = TxnRequest(compare=_conditions(draft, prefix, revision))
-    for folder in draft.cleared:
-        starts = (prefix, *(start for start in (NOTES, LOCKS) if start + folder in draft.beside))
-        for key in (start + folder for start in starts):
+    request = TxnRequest(compare=_conditions(pending, prefix, revision))
+    for tree_prefix in pending.cleared:
+        starts = (
+            prefix,
+            *(
+                start
+                for start in (NOTES, LOCKS)
+                if start + tree_prefix in pending.auxiliary_prefixes
+            ),
+        )
+        for key in (start + tree_prefix for start in starts):
             tree = DeleteRangeRequest(key=key, range_end=prefix_end(key))
             request.success.append(RequestOp(request_delete_range=tree))
     for found, entry, key in changed:
-        request.success.extend(_gone(found, key, prefix) if entry is None else ())
-        request.success.extend(_written(found, entry, prefix) if entry is not None else ())
+        request.success.extend(_delete_ops(found, key, prefix) if entry is None else ())
+        request.success.extend(_put_ops(found, entry, prefix) if entry is not None else ())
     return request
 
 
-def _conditions(draft: Draft, prefix: bytes, revision: int) -> Iterator[Compare]:
-    for folder in draft.relies_on_trees:
-        yield unchanged_since(revision, prefix + folder, prefix_end(prefix + folder))
-    for key in draft.relies_on_values:
-        entry = draft.found[key].entry
+def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> Iterator[Compare]:
+    for tree_prefix in pending.relies_on_trees:
+        yield unchanged_since(revision, prefix + tree_prefix, prefix_end(prefix + tree_prefix))
+    for key in pending.relies_on_values:
+        entry = pending.found[key].entry
         modified = entry.modified if entry is not None else 0
         yield unchanged(prefix + key, modified)
-    for key in draft.relies_on_locks:
-        yield unchanged(LOCKS + key, draft.found[key].lock)
-    for found, entry, key in draft.changed():
+    for key in pending.relies_on_locks:
+        yield unchanged(LOCKS + key, pending.found[key].lock)
+    for found, entry, key in pending.changed():
         # Do not accidentally detach a value from the lease of the session that will delete it.
-        if entry is not None and key not in draft.relies_on_values:
+        if entry is not None and key not in pending.relies_on_values:
             yield Compare(key=prefix + key, target=Compare.LEASE, lease=found.lease)
 
 
-def _written(found: Found, entry: Entry, prefix: bytes) -> Iterator[RequestOp]:
+def _put_ops(found: StoredEntry, entry: ConsulEntry, prefix: bytes) -> Iterator[RequestOp]:
     key = entry.key
     before = found.entry
     if before is not None and entry.created == PENDING:  # deleted and then recreated
-        yield from _gone(found, key, prefix)
+        yield from _delete_ops(found, key, prefix)
         before = None
     held = lease_of(entry.session)
     lease = held if entry.ends_with_session else 0
-    yield putting(prefix + key, entry.value, lease)
+    yield put_op(prefix + key, entry.value, lease)
     note = note_of(entry)
     if note:
-        yield putting(NOTES + key, note, lease)
+        yield put_op(NOTES + key, note, lease)
     elif found.note and before is not None:
-        yield deleting(NOTES + key)
+        yield delete_op(NOTES + key)
     if entry.session != (before.session if before is not None else ""):
         if entry.session:
-            yield putting(LOCKS + key, entry.session.encode(), held)
+            yield put_op(LOCKS + key, entry.session.encode(), held)
         else:
-            yield deleting(LOCKS + key)
+            yield delete_op(LOCKS + key)
 
 
-def _gone(found: Found, key: bytes, prefix: bytes) -> Iterator[RequestOp]:
-    yield deleting(prefix + key)
+def _delete_ops(found: StoredEntry, key: bytes, prefix: bytes) -> Iterator[RequestOp]:
+    yield delete_op(prefix + key)
     if found.note:
-        yield deleting(NOTES + key)
+        yield delete_op(NOTES + key)
     if found.lock:
-        yield deleting(LOCKS + key)
+        yield delete_op(LOCKS + key)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "ANSWERS_KEPT",
-    "ANSWER_KEPT_BYTES_MAX",
+    "CACHED_RESPONSES_MAX",
+    "CACHED_RESPONSE_BYTES_MAX",
     "BODY_BYTES_MAX",
     "CHANGE_ATTEMPTS",
     "CHECKED_TTL_S",
@@ -14,11 +14,11 @@ __all__ = (
     "EVENTS_MAX",
     "EVENT_BYTES_MAX",
     "EVENT_TTL_S",
-    "FOLDERS_BYTES_MAX",
+    "PREFIX_READS_BYTES_MAX",
     "GZIP_BYTES_MIN",
-    "INDEXED_IN_A_TURN",
-    "LAPSE_PAUSE_S",
-    "LASTING_LEASE_S",
+    "INDEXED_PER_ITERATION",
+    "FOLLOWER_EXPIRY_DELAY_S",
+    "PERMANENT_LEASE_TTL_S",
     "LOCK_DELAY_MAX_S",
     "NODE_ATTEMPTS",
     "PAGE_BYTES",
@@ -26,26 +26,26 @@ __all__ = (
     "SCOPES_IDLE_MAX",
     "SCOPE_IDLE_S",
     "SESSION_TTLS",
-    "SHARED_S",
+    "SHARED_RESPONSE_TTL_S",
     "SESSION_TTL_MAX_S",
     "SESSION_TTL_MIN_S",
     "SWEEP_S",
-    "TAKEN_BYTES",
-    "TAKEN_MESSAGES",
-    "TOPICS_KEPT",
+    "WATCH_BATCH_BYTES",
+    "WATCH_BATCH_MESSAGES",
+    "TOPICS_MAX",
     "TXN_OPERATIONS_MAX",
     "VALUE_BYTES_MAX",
     "WAIT_DEFAULT_S",
     "WAIT_MAX_S",
-    "WAIT_SPREAD",
-    "WOKEN_IN_A_TURN",
+    "WAIT_JITTER_DIVISOR",
+    "WAKEUPS_PER_ITERATION",
     "ZIPPED_INLINE_BYTES_MAX",
 )
 
 WAIT_DEFAULT_S: Final = 300.0
 WAIT_MAX_S: Final = 600.0
 """Default and maximum wait time of a blocking query."""
-WAIT_SPREAD: Final = 16
+WAIT_JITTER_DIVISOR: Final = 16
 """Up to 1/16 of the wait time is added as jitter, so that queries do not time out together."""
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Maximum size of a request body. Some endpoints have a lower limit."""
@@ -62,25 +62,25 @@ REMOVAL_AFTER_MIN_S: Final = 60
 """Smaller values of DeregisterCriticalServiceAfter are raised to this."""
 SWEEP_S: Final = 5.0
 """Interval between scans for expired checks."""
-LAPSE_PAUSE_S: Final = 0.5
+FOLLOWER_EXPIRY_DELAY_S: Final = 0.5
 """Delay before a member other than the leader marks an expired check as critical."""
 
-TOPICS_KEPT: Final = 100_000
+TOPICS_MAX: Final = 100_000
 """Maximum number of topics with their own index. All others share the index of the most recently
 evicted topic."""
-WOKEN_IN_A_TURN: Final = 20
+WAKEUPS_PER_ITERATION: Final = 20
 """Blocking queries completed per event loop iteration. Each takes about 150 µs."""
-INDEXED_IN_A_TURN: Final = 100
+INDEXED_PER_ITERATION: Final = 100
 """Changed instances indexed per event loop iteration. Each takes about 50 µs."""
 
 NODE_ATTEMPTS: Final = 6
 """Maximum number of attempts to update a node that is being modified concurrently."""
-TAKEN_MESSAGES: Final = 100
-TAKEN_BYTES: Final = 1024 * 1024
+WATCH_BATCH_MESSAGES: Final = 100
+WATCH_BATCH_BYTES: Final = 1024 * 1024
 """Size of one batch read from a watch stream."""
 
-ANSWERS_KEPT: Final = 64
-ANSWER_KEPT_BYTES_MAX: Final = 1024 * 1024
+CACHED_RESPONSES_MAX: Final = 64
+CACHED_RESPONSE_BYTES_MAX: Final = 1024 * 1024
 """Maximum number of cached responses, and maximum size of each."""
 
 VALUE_BYTES_MAX: Final = 512 * 1024
@@ -90,10 +90,10 @@ CHANGE_ATTEMPTS: Final = 10
 """Maximum number of attempts for a KV write that conflicts with concurrent writes."""
 PAGE_BYTES: Final = 64 * 1024
 """Page size for prefix reads."""
-FOLDERS_BYTES_MAX: Final = 128 * 1024 * 1024
+PREFIX_READS_BYTES_MAX: Final = 128 * 1024 * 1024
 """Maximum total size of concurrent prefix reads. Building the responses takes several times as much
 memory."""
-SHARED_S: Final = 1.0
+SHARED_RESPONSE_TTL_S: Final = 1.0
 """How long the response to a blocking query is cached for identical requests."""
 SCOPE_IDLE_S: Final = 60.0
 """How long keys stay watched after their last blocking query. Clients poll again immediately or
@@ -106,7 +106,7 @@ SESSION_TTLS: Final = 2
 """A session expires after this multiple of its TTL without a renewal. Consul clients rely on it."""
 LOCK_DELAY_MAX_S: Final = 60.0
 """Longer lock delays are capped, because a delay cannot be canceled."""
-LASTING_LEASE_S: Final = 9_000_000_000
+PERMANENT_LEASE_TTL_S: Final = 9_000_000_000
 """The maximum lease TTL, used for sessions without a TTL."""
 EVENTS_MAX: Final = 256
 EVENT_TTL_S: Final = 3600

@@ -20,7 +20,7 @@ __all__ = ("LockDelays",)
 
 
 class LockDelays:
-    """One member's lock delays. Call `start` before `holds`."""
+    """One member's lock delays. Call `start` before `is_delayed`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -32,7 +32,7 @@ class LockDelays:
         loop = asyncio.get_running_loop()
 
         def woken() -> None:
-            loop.call_soon(self._take)
+            loop.call_soon(self._drain_watch)
 
         self._stream = self._node.watches.open(woken)
         self._watch()
@@ -49,12 +49,12 @@ class LockDelays:
         )
         self._stream.request(WatchRequest(create_request=create))
 
-    def holds(self, key: bytes) -> bool:
+    def is_delayed(self, key: bytes) -> bool:
         """Returns whether the key's lock delay is still running."""
-        self._take()
+        self._drain_watch()
         return self._until.get(key, 0.0) > asyncio.get_running_loop().time()
 
-    def _take(self) -> None:
+    def _drain_watch(self) -> None:
         for response in responses(self._stream):
             if response.canceled:
                 self._watch()
@@ -62,15 +62,15 @@ class LockDelays:
             for event in response.events:
                 by_revision[event.kv.mod_revision].append(event)
             for events in by_revision.values():
-                self._ended(events)
+                self._start_delays(events)
 
-    def _ended(self, events: list[Event]) -> None:
+    def _start_delays(self, events: list[Event]) -> None:
         """Starts a delay for each lock that was deleted in the same revision as its session."""
         loop = asyncio.get_running_loop()
-        for ended in events:
-            if not ended.kv.key.startswith(SESSIONS):
+        for deletion in events:
+            if not deletion.kv.key.startswith(SESSIONS):
                 continue
-            session = Session.read(ended.prev_kv.value) or Session("")
+            session = Session.read(deletion.prev_kv.value) or Session("")
             delay_s = min(session.lock_delay_ns / 1e9, limits.LOCK_DELAY_MAX_S)
             if delay_s <= 0:
                 continue
@@ -78,8 +78,8 @@ class LockDelays:
                 if event.kv.key.startswith(LOCKS):
                     key = event.kv.key[len(LOCKS) :]
                     self._until[key] = loop.time() + delay_s
-                    loop.call_later(delay_s + 1, self._forget, key)
+                    loop.call_later(delay_s + 1, self._expire, key)
 
-    def _forget(self, key: bytes) -> None:
+    def _expire(self, key: bytes) -> None:
         if self._until.get(key, 0.0) <= asyncio.get_running_loop().time():
             self._until.pop(key, None)

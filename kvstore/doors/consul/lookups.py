@@ -12,220 +12,222 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.filtering import Test
+from kvstore.doors.consul.filtering import Predicate
 from kvstore.doors.consul.news import Topic
-from kvstore.doors.consul.nodes import Node
-from kvstore.doors.consul.request import Ask, agent_of
-from kvstore.doors.consul.response import Answer, Packed, bytes_of, json_body, json_text
-from kvstore.doors.consul.view import View
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.consul.nodes import ConsulNode
+from kvstore.doors.consul.request import ConsulRequest, agent_of
+from kvstore.doors.consul.response import ConsulResult, SharedBody, bytes_of, json_body, json_text
+from kvstore.doors.consul.view import ConsulView
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.http.turns import time_sliced
 from kvstore.model.consul import node_of, service_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.model.written import label_of
-from kvstore.registry.catalog import Entry
+from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.rights import may_read
 
 __all__ = (
-    "Chosen",
-    "Reader",
+    "EntryWithNode",
+    "ServiceReader",
     "Selecting",
     "routable_rows",
     "rows_of",
-    "service_asked_for",
-    "written",
+    "requested_service",
+    "serialize",
 )
 
 T = TypeVar("T")
 Row = dict[str, Any]
-Make = Callable[[], Awaitable[Any]]
+BuildValue = Callable[[], Awaitable[Any]]
 """Builds a response value: a list, an object or None."""
-_OF_THE_CALL: Final = frozenset(
+_NON_CACHE_KEY_PARAMS: Final = frozenset(
     ("index", "wait", "token", "stale", "consistent", "cached", "dc", "max_stale")
 )
 """Query parameters that do not affect the response body."""
 
 
-Chosen = tuple[Entry, Node]
+EntryWithNode = tuple[CatalogEntry, ConsulNode]
 
 
-def service_asked_for(ask: Ask) -> ServiceName:
+def requested_service(req: ConsulRequest) -> ServiceName:
     """Returns the service named in the request path. Raises `Refusal`."""
-    ask.named("service name")
+    req.require_name("service name")
     # A name with a trailing slash can be queried, but is unlikely to be registered.
-    label = "" if ask.name.endswith("/") else label_of(ask.name)
+    label = "" if req.name.endswith("/") else label_of(req.name)
     return ServiceName(DEFAULT_NAMESPACE, label)
 
 
 async def rows_of(
-    found: Iterable[T], row: Callable[[T], Row], test: Test | None = None
+    found: Iterable[T], row: Callable[[T], Row], test: Predicate | None = None
 ) -> list[Row]:
     """Builds a row for each item and returns those that pass `test`. Yields to the event loop
     periodically."""
     rows = []
-    async for each in in_turns(found):
-        made = row(each)
-        if test is None or test(made):
-            rows.append(made)
+    async for each in time_sliced(found):
+        built = row(each)
+        if test is None or test(built):
+            rows.append(built)
     return rows
 
 
 async def routable_rows(
-    found: Iterable[Chosen], row: Callable[[Chosen], Row], test: Test
+    found: Iterable[EntryWithNode], row: Callable[[EntryWithNode], Row], test: Predicate
 ) -> list[Row]:
     """Like `rows_of` for a test that accepts only healthy instances; omits those on standby."""
     healthy = []
-    async for each in in_turns(found):
-        made = row(each)
-        if test(made):
-            healthy.append((each[0].known, made))
+    async for each in time_sliced(found):
+        built = row(each)
+        if test(built):
+            healthy.append((each[0].valid_instance, built))
     rule = standby_rule([instance for instance, _ in healthy])
-    return [made for instance, made in healthy if not rule.excludes(instance)]
+    return [built for instance, built in healthy if not rule.excludes(instance)]
 
 
 # ---- responses -----------------------------------------------------------------------------------
 
 
-async def written(value: Any, *, pretty: bool) -> Packed:
+async def serialize(value: Any, *, pretty: bool) -> SharedBody:
     """Serializes a response as JSON, yielding to the event loop between the items of a list."""
     if not isinstance(value, list) or not value:
-        return Packed(json_body(value, pretty=pretty))
-    pieces = []
-    async for each in in_turns(value):
+        return SharedBody(json_body(value, pretty=pretty))
+    chunks = []
+    async for each in time_sliced(value):
         text = json_text(each, pretty=pretty)
         # Safe because JSON strings never contain a literal newline.
-        pieces.append(text.replace("\n", "\n    ") if pretty else text)
+        chunks.append(text.replace("\n", "\n    ") if pretty else text)
     if pretty:
-        joined = ",\n    ".join(pieces)
-        return Packed(bytes_of(f"[\n    {joined}\n]\n"))
-    return Packed(bytes_of(f"[{','.join(pieces)}]"))
+        joined = ",\n    ".join(chunks)
+        return SharedBody(bytes_of(f"[\n    {joined}\n]\n"))
+    return SharedBody(bytes_of(f"[{','.join(chunks)}]"))
 
 
-class _Made(NamedTuple):
+class _CachedResponse(NamedTuple):
     """A cached response, which may still be being built."""
 
     version: int
     """The version of the view that it was built from."""
-    task: asyncio.Task[Packed]
+    task: asyncio.Task[SharedBody]
 
 
-class Reader:
+class ServiceReader:
     """Instance lookup and response caching shared by all service endpoints."""
 
-    def __init__(self, surroundings: Surroundings, view: View) -> None:
-        self._surroundings = surroundings
-        self.datacenter = surroundings.datacenter
+    def __init__(self, context: ServerContext, view: ConsulView) -> None:
+        self._context = context
+        self.datacenter = context.datacenter
         self.view = view
-        self._made: dict[Any, _Made] = {}
+        self._cache: dict[Any, _CachedResponse] = {}
 
     # ---- lookups -------------------------------------------------------------------------
 
-    async def of_service(self, ask: Ask, service: ServiceName) -> list[Chosen]:
+    async def of_service(self, req: ConsulRequest, service: ServiceName) -> list[EntryWithNode]:
         """Returns a service's matching instances with their nodes, those on the `?near` node
         first."""
-        known = self._surroundings.registry.catalog.service(service)
-        if known is None or not may_read(ask.rights, service):
+        catalog_service = self._context.registry.catalog.service(service)
+        if catalog_service is None or not may_read(req.permissions, service):
             return []
-        tags = frozenset(tag.lower() for tag in ask.texts("tag") if tag)
+        tags = frozenset(tag.lower() for tag in req.values("tag") if tag)
         chosen = []
-        async for _, entry in in_turns(sorted(known.entries.items())):
+        async for _, entry in time_sliced(sorted(catalog_service.entries.items())):
             if entry.instance is None or not self.has_tags(entry, tags):
                 continue
             node = self.node_of(entry)
-            if self.has_meta(ask, node):
+            if self.has_meta(req, node):
                 chosen.append((entry, node))
-        near = ask.text("near")
+        near = req.text("near")
         if near:
-            near = agent_of(ask, self._surroundings) if near == "_agent" else near
+            near = agent_of(req, self._context) if near == "_agent" else near
             chosen.sort(key=lambda each: each[1].name != near)
         return chosen
 
-    def node_of(self, entry: Entry) -> Node:
-        name = node_of(entry.known)
-        return self.view.node(name) or Node(name, name)
+    def node_of(self, entry: CatalogEntry) -> ConsulNode:
+        name = node_of(entry.valid_instance)
+        return self.view.node(name) or ConsulNode(name, name)
 
     @staticmethod
-    def has_tags(entry: Entry, tags: frozenset[str]) -> bool:
+    def has_tags(entry: CatalogEntry, tags: frozenset[str]) -> bool:
         """Returns whether an instance has all of the lowercase `tags`, ignoring the case of its
         own."""
-        return not tags or tags <= {tag.lower() for tag in service_of(entry.known)["Tags"]}
+        return not tags or tags <= {tag.lower() for tag in service_of(entry.valid_instance)["Tags"]}
 
     @staticmethod
-    def has_meta(ask: Ask, node: Node) -> bool:
+    def has_meta(req: ConsulRequest, node: ConsulNode) -> bool:
         """Returns whether a node matches every `?node-meta=key:value` parameter."""
         meta = node.meta or {}
-        for pair in ask.texts("node-meta"):
+        for pair in req.values("node-meta"):
             key, _, value = pair.partition(":")
             if meta.get(key) != value:
                 return False
         return True
 
-    async def nodes(self, ask: Ask) -> list[Node]:
+    async def nodes(self, req: ConsulRequest) -> list[ConsulNode]:
         """Returns the matching nodes that are visible to the client."""
         found = []
-        async for name in in_turns(self.view.node_names()):
+        async for name in time_sliced(self.view.node_names()):
             node = self.view.node(name)
-            if node is None or not self.has_meta(ask, node):
+            if node is None or not self.has_meta(req, node):
                 continue
-            if ask.rights is None or self.on_node(ask, name):
+            if req.permissions is None or self.on_node(req, name):
                 found.append(node)
         return found
 
-    def on_node(self, ask: Ask, name: str) -> list[Entry]:
+    def on_node(self, req: ConsulRequest, name: str) -> list[CatalogEntry]:
         """Returns the services of a node that the client may read."""
         entries = self.view.on_node(name)
-        return [entry for entry in entries if may_read(ask.rights, entry.name.of)]
+        return [entry for entry in entries if may_read(req.permissions, entry.name.of)]
 
     # ---- responses -----------------------------------------------------------------------
 
-    async def ready(self, ask: Ask) -> None:
+    async def ready(self, req: ConsulRequest) -> None:
         """Waits until the view satisfies the request's consistency mode."""
-        if ask.has("consistent"):
-            await self._surroundings.registry.catalog.catch_up()
+        if req.has("consistent"):
+            await self._context.registry.catalog.catch_up()
         await self.view.settle()
 
-    async def answer(self, ask: Ask, topic: Topic, make: Make) -> Answer:
+    async def blocking_query(
+        self, req: ConsulRequest, topic: Topic, build: BuildValue
+    ) -> ConsulResult:
         """Returns the response for a topic. If the client's index is current, blocks until a change
         or the timeout."""
-        await self.ready(ask)
-        news = self.view.news
-        if ask.index and news.index(topic) <= ask.index:
-            await news.wait(topic, ask.index, ask.wait_s)
+        await self.ready(req)
+        change_index = self.view.change_index
+        if req.index and change_index.index(topic) <= req.index:
+            await change_index.wait(topic, req.index, req.wait_s)
             await self.view.settle()
-            ask.rights = self._surroundings.callers.rights()
-        index = news.index(topic)
-        query = ask.request.query
+            req.permissions = self._context.authenticator.permissions()
+        index = change_index.index(topic)
+        query = req.request.query
         key = (
-            ask.request.path,
-            ask.rights,
-            ask.client if ask.text("near") else "",
-            *((name, text) for name, text in query.items() if name not in _OF_THE_CALL),
+            req.request.path,
+            req.permissions,
+            req.client if req.text("near") else "",
+            *((name, text) for name, text in query.items() if name not in _NON_CACHE_KEY_PARAMS),
         )
-        made = self._made.get(key)
-        if made is None or made.version != self.view.version:
-            made = self._begin(key, make, pretty=ask.has("pretty"))
-        return Answer(body=await asyncio.shield(made.task), index=index)
+        cached = self._cache.get(key)
+        if cached is None or cached.version != self.view.version:
+            cached = self._start_build(key, build, pretty=req.has("pretty"))
+        return ConsulResult(body=await asyncio.shield(cached.task), index=index)
 
-    def _begin(self, key: Any, make: Make, *, pretty: bool) -> _Made:
-        async def go() -> Packed:
-            return await written(await make(), pretty=pretty)
+    def _start_build(self, key: Any, build_value: BuildValue, *, pretty: bool) -> _CachedResponse:
+        async def build() -> SharedBody:
+            return await serialize(await build_value(), pretty=pretty)
 
-        task = asyncio.get_running_loop().create_task(go(), name="consul answer")
-        self._made.pop(key, None)
-        made = self._made[key] = _Made(self.view.version, task)
-        task.add_done_callback(lambda done: self._ended(key, made, done))
-        while len(self._made) > limits.ANSWERS_KEPT:
-            del self._made[next(iter(self._made))]
-        return made
+        task = asyncio.get_running_loop().create_task(build(), name="consul answer")
+        self._cache.pop(key, None)
+        cached = self._cache[key] = _CachedResponse(self.view.version, task)
+        task.add_done_callback(lambda done: self._on_built(key, cached, done))
+        while len(self._cache) > limits.CACHED_RESPONSES_MAX:
+            del self._cache[next(iter(self._cache))]
+        return cached
 
-    def _ended(self, key: Any, made: _Made, task: asyncio.Task[Packed]) -> None:
+    def _on_built(self, key: Any, cached: _CachedResponse, task: asyncio.Task[SharedBody]) -> None:
         """Evicts a response that failed or is too large to cache."""
         failed = task.cancelled() or task.exception() is not None
-        large = not failed and len(task.result().plain) > limits.ANSWER_KEPT_BYTES_MAX
-        if (failed or large) and self._made.get(key) is made:
-            del self._made[key]
+        large = not failed and len(task.result().raw) > limits.CACHED_RESPONSE_BYTES_MAX
+        if (failed or large) and self._cache.get(key) is cached:
+            del self._cache[key]
 
 
-Selecting = Reader
+Selecting = ServiceReader
 """Alias for backward compatibility."""

@@ -13,22 +13,22 @@ from functools import partial
 from typing import TypeAlias
 
 from kvstore.doors.consul import limits
-from kvstore.doors.http.waiting import Bell, Waiters, at_once
+from kvstore.doors.http.waiting import BatchWaker, Waiters, completed_wait
 
-__all__ = ("News", "Topic")
+__all__ = ("ChangeIndex", "Topic")
 
 Topic: TypeAlias = Hashable
 
 
-class News:
+class ChangeIndex:
     """One member's topic indexes and the requests blocked on them."""
 
     def __init__(self) -> None:
         self._floor = 1
-        """The index of every topic that is not in `_moved`."""
-        self._moved: dict[Topic, int] = {}
+        """The index of every topic that is not in `_indexes`."""
+        self._indexes: dict[Topic, int] = {}
         """Indexes by topic, ordered from least to most recently changed."""
-        self._bell = Bell(limits.WOKEN_IN_A_TURN)
+        self._bell = BatchWaker(limits.WAKEUPS_PER_ITERATION)
         self._waiting: dict[Topic, Waiters] = {}
         self.closed = False
         """Once set, requests no longer block."""
@@ -40,23 +40,23 @@ class News:
 
     def index(self, topic: Topic) -> int:
         """Returns a revision at or after the topic's last change."""
-        return self._moved.get(topic, self._floor)
+        return self._indexes.get(topic, self._floor)
 
-    def moved(self, topics: Iterable[Topic], revision: int) -> None:
+    def advance(self, topics: Iterable[Topic], revision: int) -> None:
         """Records that the topics changed at `revision`."""
         for topic in topics:
-            index = max(revision, self._moved.pop(topic, 0))
-            self._moved[topic] = index
+            index = max(revision, self._indexes.pop(topic, 0))
+            self._indexes[topic] = index
             if topic in self._waiting:
                 self._waiting[topic].changed(index)
-        while len(self._moved) > limits.TOPICS_KEPT:
+        while len(self._indexes) > limits.TOPICS_MAX:
             # Evict the least recently changed topic. Raising the floor keeps its index from
             # decreasing.
-            self._floor = max(self._floor, self._moved.pop(next(iter(self._moved))))
+            self._floor = max(self._floor, self._indexes.pop(next(iter(self._indexes))))
 
-    def anew(self, revision: int) -> None:
+    def advance_all(self, revision: int) -> None:
         """Records that any topic may have changed."""
-        self._moved.clear()
+        self._indexes.clear()
         self._floor = max(self._floor, revision)
         for waiters in self._waiting.values():
             waiters.changed(self._floor)
@@ -67,12 +67,12 @@ class News:
         for waiters in self._waiting.values():
             waiters.changed(math.inf)
 
-    def wait(self, topic: Topic, known: int, seconds: float) -> Awaitable[bool]:
-        """Waits until the topic's index exceeds `known` or the timeout elapses."""
-        if self.closed or self.index(topic) > known:
-            return at_once(True)
+    def wait(self, topic: Topic, client_index: int, seconds: float) -> Awaitable[bool]:
+        """Waits until the topic's index exceeds `client_index` or the timeout elapses."""
+        if self.closed or self.index(topic) > client_index:
+            return completed_wait(True)
         waiters = self._waiting.get(topic)
         if waiters is None:
-            left = partial(self._waiting.pop, topic)
-            waiters = self._waiting[topic] = Waiters(self._bell, left)
-        return waiters.wait(known, seconds)
+            on_empty = partial(self._waiting.pop, topic)
+            waiters = self._waiting[topic] = Waiters(self._bell, on_empty)
+        return waiters.wait(client_index, seconds)

@@ -13,12 +13,12 @@ from hashlib import sha256
 from typing import Any, Final
 
 from kvstore.base.values import json_object
-from kvstore.doors.consul.check_definitions import STATUSES, Asked, Definition
-from kvstore.doors.consul.check_states import Standing
+from kvstore.doors.consul.check_definitions import STATUSES, CheckDefinition, CheckRequest
+from kvstore.doors.consul.check_states import CheckState
 from kvstore.model.limits import VALUE_BYTES_MAX
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
-__all__ = ("ALIVE", "ALIVE_AGENT", "MAINTENANCE", "Node", "NodeCheck", "node_id")
+__all__ = ("ALIVE", "ALIVE_AGENT", "MAINTENANCE", "ConsulNode", "NodeCheck", "node_id")
 
 ALIVE: Final = "serfHealth"
 """The check that every agent node has. Nodes registered directly in the catalog lack it."""
@@ -29,19 +29,19 @@ MAINTENANCE: Final = "_node_maintenance"
 class NodeCheck:
     """A node-level check with its latest result."""
 
-    definition: Definition
+    definition: CheckDefinition
     status: str
     output: str
     since_ms: int
     """When the check entered its current status."""
 
 
-def _nothing(told: Any) -> dict[str, Any]:
-    return told if isinstance(told, dict) else {}
+def _as_dict(raw: Any) -> dict[str, Any]:
+    return raw if isinstance(raw, dict) else {}
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class ConsulNode:
     """A node in the Consul catalog."""
 
     name: str
@@ -59,11 +59,11 @@ class Node:
     """The revision of the node's key."""
 
     @property
-    def says_something(self) -> bool:
+    def has_state(self) -> bool:
         """Whether the node has any state that must be stored."""
         return self.external or bool(self.checks) or self.maintenance is not None
 
-    def described_as(self, new: Node) -> Node:
+    def with_attributes(self, new: ConsulNode) -> ConsulNode:
         """Returns this node with the attributes of `new`, retaining its checks."""
         return replace(
             self,
@@ -74,16 +74,16 @@ class Node:
             external=True,
         )
 
-    def standings(self) -> list[Standing]:
+    def check_states(self) -> list[CheckState]:
         """Returns the checks visible to clients."""
-        found = [Standing(each.definition, each.status, each.output) for each in self.checks]
+        found = [CheckState(each.definition, each.status, each.output) for each in self.checks]
         if not self.external:
             found.insert(0, ALIVE_AGENT)
         if self.maintenance is not None:
-            check = Definition(
+            check = CheckDefinition(
                 MAINTENANCE, "Node Maintenance Mode", "maintenance", self.maintenance
             )
-            found.append(Standing(check, "critical"))
+            found.append(CheckState(check, "critical"))
         return found
 
     def worst(self) -> tuple[str, str]:
@@ -95,42 +95,46 @@ class Node:
         """Returns the check with the given ID, or None."""
         return next((each for each in self.checks if each.definition.id == check_id), None)
 
-    def with_check(self, asked: Asked, now_ms: int) -> Node:
+    def with_check(self, check_request: CheckRequest, now_ms: int) -> ConsulNode:
         """Returns the node with a check added or redefined. A redefined check retains its
         result."""
-        known = self.check(asked.definition.id)
-        if known is not None:
-            new = replace(known, definition=asked.definition)
+        existing = self.check(check_request.definition.id)
+        if existing is not None:
+            new = replace(existing, definition=check_request.definition)
         else:
-            new = NodeCheck(asked.definition, asked.status, asked.output, now_ms)
+            new = NodeCheck(
+                check_request.definition, check_request.status, check_request.output, now_ms
+            )
         return replace(self, checks=(*self._without(new.definition.id), new))
 
-    def without_check(self, check_id: str) -> Node:
+    def without_check(self, check_id: str) -> ConsulNode:
         return replace(self, checks=self._without(check_id))
 
     def _without(self, check_id: str) -> tuple[NodeCheck, ...]:
         return tuple(each for each in self.checks if each.definition.id != check_id)
 
-    def after_word(self, check_id: str, status: str, output: str, now_ms: int) -> Node:
+    def after_check_update(
+        self, check_id: str, status: str, output: str, now_ms: int
+    ) -> ConsulNode:
         """Applies a check update. An update with the same status is a no-op."""
-        known = self.check(check_id)
-        if known is None or known.status == status:
+        existing = self.check(check_id)
+        if existing is None or existing.status == status:
             return self
-        new = replace(known, status=status, output=output, since_ms=now_ms)
-        checks = tuple(new if each is known else each for each in self.checks)
+        new = replace(existing, status=status, output=output, since_ms=now_ms)
+        checks = tuple(new if each is existing else each for each in self.checks)
         return replace(self, checks=checks)
 
     # ---- serialization -------------------------------------------------------------------
 
     def encode(self) -> bytes:
-        """Serializes the node for storage. Raises `Invalid` if it is too large."""
-        told: dict[str, Any] = {"address": self.address}
+        """Serializes the node for storage. Raises `ValidationError` if it is too large."""
+        raw: dict[str, Any] = {"address": self.address}
         for field in ("id", "meta", "tagged", "external", "maintenance"):
             value = getattr(self, field)
             if value or (field == "maintenance" and value is not None):
-                told[field] = value
+                raw[field] = value
         if self.checks:
-            told["checks"] = [
+            raw["checks"] = [
                 {
                     "definition": each.definition.to_json(),
                     "status": each.status,
@@ -139,39 +143,41 @@ class Node:
                 }
                 for each in self.checks
             ]
-        text = json.dumps(told, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
+        text = json.dumps(raw, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
         value = text.encode("utf-8", "replace")
         if len(value) > VALUE_BYTES_MAX:
-            raise Invalid(f"node is too large: {len(value)} bytes (limit {VALUE_BYTES_MAX})")
+            raise ValidationError(
+                f"node is too large: {len(value)} bytes (limit {VALUE_BYTES_MAX})"
+            )
         return value
 
     @classmethod
-    def decode(cls, name: str, value: bytes, created: int, revision: int) -> Node:
+    def decode(cls, name: str, value: bytes, created: int, revision: int) -> ConsulNode:
         """Parses the output of `encode`, ignoring any invalid parts."""
-        told = json_object(value)
-        maintenance = told.get("maintenance")
+        raw = json_object(value)
+        maintenance = raw.get("maintenance")
         return cls(
             name,
-            str(told.get("address") or name),
-            str(told.get("id") or ""),
-            _texts(told.get("meta")),
-            _texts(told.get("tagged")),
-            told.get("external") is True,
-            tuple(_checks(told.get("checks"))),
+            str(raw.get("address") or name),
+            str(raw.get("id") or ""),
+            _string_map(raw.get("meta")),
+            _string_map(raw.get("tagged")),
+            raw.get("external") is True,
+            tuple(_checks(raw.get("checks"))),
             maintenance if isinstance(maintenance, str) else None,
             created,
             revision,
         )
 
 
-def _texts(told: Any) -> Mapping[str, str] | None:
-    return {key: str(value) for key, value in _nothing(told).items()} or None
+def _string_map(raw: Any) -> Mapping[str, str] | None:
+    return {key: str(value) for key, value in _as_dict(raw).items()} or None
 
 
-def _checks(told: Any) -> Sequence[NodeCheck]:
+def _checks(raw: Any) -> Sequence[NodeCheck]:
     found = []
-    for each in told if isinstance(told, list) else ():
-        definition = Definition.of_json(_nothing(each).get("definition"))
+    for each in raw if isinstance(raw, list) else ():
+        definition = CheckDefinition.from_json(_as_dict(each).get("definition"))
         if definition is not None:
             status, since_ms = str(each.get("status")), each.get("since_ms")
             found.append(
@@ -191,6 +197,6 @@ def node_id(name: str) -> str:
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-8{digits[17:20]}-{digits[20:32]}"
 
 
-ALIVE_AGENT: Final = Standing(
-    Definition(ALIVE, "Serf Health Status"), "passing", "Agent alive and reachable"
+ALIVE_AGENT: Final = CheckState(
+    CheckDefinition(ALIVE, "Serf Health Status"), "passing", "Agent alive and reachable"
 )

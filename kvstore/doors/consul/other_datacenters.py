@@ -14,20 +14,20 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.request import Ask
-from kvstore.doors.consul.response import Answer
+from kvstore.doors.consul.request import ConsulRequest
+from kvstore.doors.consul.response import ConsulResult
 from kvstore.doors.datacenters.connection import Connection
-from kvstore.doors.datacenters.limits import PATIENCE_S
-from kvstore.doors.datacenters.remote import Remote, Unreachable
-from kvstore.doors.datacenters.reply import BadReply
-from kvstore.doors.http.door import Refusal
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.datacenters.limits import RESPONSE_TIMEOUT_S
+from kvstore.doors.datacenters.remote import DatacenterUnreachableError, RemoteDatacenter
+from kvstore.doors.datacenters.reply import BadResponseError
+from kvstore.doors.http.door import ApiError
+from kvstore.doors.http.surroundings import ServerContext
 
-__all__ = ("PASSED_BY", "Elsewhere", "MeantFor")
+__all__ = ("FORWARDED_BY_HEADER", "DatacenterForwarder", "WrongDatacenterError")
 
-PASSED_BY: Final = "X-Kvstore-Passed-By"
+FORWARDED_BY_HEADER: Final = "X-Kvstore-Passed-By"
 """Header listing the datacenters that have forwarded the request."""
-_TO_THERE: Final = (
+_REQUEST_HEADERS: Final = (
     "Accept",
     "Accept-Encoding",
     "Authorization",
@@ -35,11 +35,11 @@ _TO_THERE: Final = (
     "Content-Type",
     "X-Consul-Token",
 )
-_FROM_THERE: Final = frozenset(("age", "allow", "content-encoding", "content-type", "vary"))
+_RESPONSE_HEADERS: Final = frozenset(("age", "allow", "content-encoding", "content-type", "vary"))
 """Response headers to relay, in addition to all that start with `X-`."""
 
 
-class MeantFor(Exception):  # noqa: N818
+class WrongDatacenterError(Exception):
     """Signals that the request body names another datacenter and must be forwarded."""
 
     def __init__(self, datacenter: str) -> None:
@@ -47,13 +47,13 @@ class MeantFor(Exception):  # noqa: N818
         self.datacenter = datacenter
 
 
-class Elsewhere:
+class DatacenterForwarder:
     """Forwards requests to other datacenters."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._own = surroundings.datacenter
-        self._datacenters = surroundings.datacenters
-        self._remotes: Mapping[str, Remote] = (
+    def __init__(self, context: ServerContext) -> None:
+        self._own = context.datacenter
+        self._datacenters = context.datacenters
+        self._remotes: Mapping[str, RemoteDatacenter] = (
             self._datacenters.remotes if self._datacenters is not None else {}
         )
         self.routes = {("GET", "catalog/datacenters"): self._list}
@@ -62,79 +62,87 @@ class Elsewhere:
         """Returns whether `datacenter` is the local one or a configured remote."""
         return datacenter == self._own or datacenter in self._remotes
 
-    def of(self, request: web.Request, path: str) -> Remote | None:
+    def target_of(self, request: web.Request, path: str) -> RemoteDatacenter | None:
         """Returns the datacenter to forward `/v1/<path>` to, or None to serve it locally."""
         if not self._remotes or not path or unquote(path).startswith("agent/"):
             return None
         return self._remotes.get(request.query.get("dc", ""))
 
-    async def follow(self, there: MeantFor, ask: Ask) -> web.StreamResponse:
+    async def forward_to_named(
+        self, redirect: WrongDatacenterError, req: ConsulRequest
+    ) -> web.StreamResponse:
         """Forwards a request to the datacenter named in its body."""
-        remote = self._remotes.get(there.datacenter)
+        remote = self._remotes.get(redirect.datacenter)
         if remote is None:
-            raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
-        return await self.pass_on(remote, ask)
+            raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
+        return await self.forward(remote, req)
 
-    async def pass_on(self, remote: Remote, ask: Ask) -> web.StreamResponse:
+    async def forward(self, remote: RemoteDatacenter, req: ConsulRequest) -> web.StreamResponse:
         """Forwards a request and streams back the response."""
-        request = ask.request
+        request = req.request
         path = unquote(request.raw_path.partition("?")[0])
         if {".", ".."} & set(path.split("/")):
             # A proxy in front of the remote datacenter could resolve this to a path outside the
             # API.
-            raise Refusal(
+            raise ApiError(
                 HTTPStatus.BAD_REQUEST, "Invalid URL path: . and .. segments are not allowed"
             )
-        passed_by = request.headers.get(PASSED_BY, "")
-        if self._own in passed_by.split(","):
-            raise Refusal(
+        forwarded_by = request.headers.get(FORWARDED_BY_HEADER, "")
+        if self._own in forwarded_by.split(","):
+            raise ApiError(
                 HTTPStatus.INTERNAL_SERVER_ERROR,
                 f"No path to datacenter: forwarding to {remote.name} loops back to {self._own}; "
                 "check --remote-datacenter",
             )
-        headers = {name: text for name in _TO_THERE if (text := request.headers.get(name))}
-        headers[PASSED_BY] = f"{passed_by},{self._own}" if passed_by else self._own
-        waits_s = ask.wait_s * (1 + 1 / limits.WAIT_SPREAD) if ask.index else 0.0
-        body = await ask.body()
+        headers = {name: text for name in _REQUEST_HEADERS if (text := request.headers.get(name))}
+        headers[FORWARDED_BY_HEADER] = f"{forwarded_by},{self._own}" if forwarded_by else self._own
+        waits_s = req.wait_s * (1 + 1 / limits.WAIT_JITTER_DIVISOR) if req.index else 0.0
+        body = await req.body()
         try:
-            async with remote.ask(
-                request.method, request.raw_path, headers, body, patience_s=waits_s + PATIENCE_S
+            async with remote.request(
+                request.method,
+                request.raw_path,
+                headers,
+                body,
+                timeout_s=waits_s + RESPONSE_TIMEOUT_S,
             ) as connection:
-                return await _answer(request, connection)
-        except (Unreachable, BadReply, TimeoutError) as error:
-            raise Refusal(
+                return await _relay_response(request, connection)
+        except (DatacenterUnreachableError, BadResponseError, TimeoutError) as error:
+            raise ApiError(
                 HTTPStatus.INTERNAL_SERVER_ERROR, f"No path to datacenter {remote.name}: {error}"
             ) from None
 
-    async def _list(self, _: Ask) -> Answer:
+    async def _list(self, _: ConsulRequest) -> ConsulResult:
         if self._datacenters is None:
-            return Answer([self._own])
-        return Answer(await self._datacenters.by_distance())
+            return ConsulResult([self._own])
+        return ConsulResult(await self._datacenters.by_distance())
 
 
-async def _answer(request: web.Request, connection: Connection) -> web.StreamResponse:
-    """Streams the remote response to the client. Raises `BadReply` only before the headers are
-    sent."""
-    status, told = await connection.head()
+async def _relay_response(request: web.Request, connection: Connection) -> web.StreamResponse:
+    """Streams the remote response to the client. Raises `BadResponseError` only before the headers
+    are sent."""
+    status, remote_headers = await connection.head()
     if 300 <= status < 400:
-        raise Refusal(
+        raise ApiError(
             HTTPStatus.INTERNAL_SERVER_ERROR,
             f"remote datacenter returned a redirect ({status}), which is not followed; point "
             "--remote-datacenter at its Consul API",
         )
     headers = {
-        name: text for name, text in told.items() if name in _FROM_THERE or name.startswith("x-")
+        name: text
+        for name, text in remote_headers.items()
+        if name in _RESPONSE_HEADERS or name.startswith("x-")
     }
     response = web.StreamResponse(status=status, headers=headers)
-    length = told.get("content-length")
+    length = remote_headers.get("content-length")
     if length is not None:
         response.content_length = int(length)
-    piece = await connection.piece()
+    chunk = await connection.read_chunk()
     await response.prepare(request)
     try:
-        while piece:
-            await response.write(piece)
-            piece = await connection.piece()
+        while chunk:
+            await response.write(chunk)
+            chunk = await connection.read_chunk()
         await response.write_eof()
     except OSError:
         # Abort, so that the client does not treat a truncated body as complete.

@@ -16,49 +16,49 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.lookups import Reader, routable_rows
-from kvstore.doors.consul.request import Ask, agent_of
-from kvstore.doors.consul.response import Answer, bytes_of
+from kvstore.doors.consul.lookups import ServiceReader, routable_rows
+from kvstore.doors.consul.request import ConsulRequest, agent_of
+from kvstore.doors.consul.response import ConsulResult, bytes_of
 from kvstore.doors.consul.rows import health_row
 from kvstore.doors.consul.storage import read_ranges, readable, unchanged_since, write
-from kvstore.doors.datacenters.remote import Remote
-from kvstore.doors.grpc.keys import deleting, putting
-from kvstore.doors.http.bodies import parsed
-from kvstore.doors.http.door import Refusal
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.datacenters.remote import RemoteDatacenter
+from kvstore.doors.grpc.keys import delete_op, put_op
+from kvstore.doors.http.bodies import parse_body
+from kvstore.doors.http.door import ApiError
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.model import prepared_queries as model
 from kvstore.model.consul_keys import lease_of
-from kvstore.model.names import DEFAULT_NAMESPACE, Invalid, ServiceName
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 from kvstore.model.prepared_queries import (
+    CLIENT_NODE_ALIASES,
     QUERIES,
     QUERIES_END,
-    THE_CLIENT,
     Query,
-    Wanted,
-    chosen,
-    filled,
+    QuerySelector,
+    failover_order,
+    find_query,
+    render_template,
     stored_query,
-    successors,
     ttl_s_of,
 )
 from kvstore.model.written import label_of
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.errors import CONTENDED
 
-__all__ = ("Queries", "Query", "chosen", "filled", "read_query", "stored_query")
+__all__ = ("QueryEndpoints", "Query", "find_query", "render_template", "read_query", "stored_query")
 
 _LOG = logging.getLogger(__name__)
 _ID_CHARS: Final = 36
 
 
-class Queries:
+class QueryEndpoints:
     """Endpoints under `/v1/query`."""
 
-    def __init__(self, surroundings: Surroundings, reader: Reader) -> None:
-        self._surroundings = surroundings
-        self._node = surroundings.node
-        self._callers = surroundings.callers
-        self._datacenter = surroundings.datacenter
+    def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
+        self._context = context
+        self._node = context.node
+        self._callers = context.authenticator
+        self._datacenter = context.datacenter
         self._reader = reader
         self.routes = {
             ("POST", "query"): self.create,
@@ -70,29 +70,29 @@ class Queries:
 
     # ---- writing -------------------------------------------------------------------------
 
-    async def create(self, ask: Ask) -> Answer:
+    async def create(self, req: ConsulRequest) -> ConsulResult:
         """Stores a new query and returns its ID."""
-        query = {"ID": str(uuid4()), **_told(await ask.object())}
-        await self._keep(query)
-        return Answer({"ID": query["ID"]})
+        query = {"ID": str(uuid4()), **_validated_query(await req.object())}
+        await self._store(query)
+        return ConsulResult({"ID": query["ID"]})
 
-    async def update(self, ask: Ask) -> Answer:
+    async def update(self, req: ConsulRequest) -> ConsulResult:
         """Replaces a query."""
-        await self._must_know(ask.name)
-        await self._keep({"ID": ask.name, **_told(await ask.object())})
-        return Answer(body=b"")
+        await self._require(req.name)
+        await self._store({"ID": req.name, **_validated_query(await req.object())})
+        return ConsulResult(body=b"")
 
-    async def delete(self, ask: Ask) -> Answer:
+    async def delete(self, req: ConsulRequest) -> ConsulResult:
         """Removes a query, if it exists."""
-        _check_id(ask.name)
-        gone = deleting(QUERIES + bytes_of(ask.name))
-        await write(self._node, TxnRequest(success=[gone]))
-        return Answer(body=b"")
+        _check_id(req.name)
+        deletion = delete_op(QUERIES + bytes_of(req.name))
+        await write(self._node, TxnRequest(success=[deletion]))
+        return ConsulResult(body=b"")
 
-    async def _keep(self, query: Query) -> None:
+    async def _store(self, query: Query) -> None:
         """Stores a query unless its name is already taken."""
         lease = lease_of(query["Session"])
-        put = putting(QUERIES + query["ID"].encode(), json.dumps(query).encode(), lease)
+        put = put_op(QUERIES + query["ID"].encode(), json.dumps(query).encode(), lease)
         for _ in range(limits.CHANGE_ATTEMPTS):
             revision, queries = await self._read()
             name = query["Name"]
@@ -108,18 +108,18 @@ class Queries:
 
     async def _read(self, *, permitted: bool = False) -> tuple[int, list[Query]]:
         """Returns all queries, or with `permitted` those that the client may read."""
-        wanted = RangeRequest(key=QUERIES, range_end=QUERIES_END)
-        revision, (answer,) = await read_ranges(self._node, [wanted])
-        found = readable(self._callers.rights(), answer.kvs) if permitted else answer.kvs
-        told = []
+        range_request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
+        revision, (result,) = await read_ranges(self._node, [range_request])
+        found = readable(self._callers.permissions(), result.kvs) if permitted else result.kvs
+        queries = []
         for kv in found:
             query = stored_query(kv.value)
             if query is not None:
                 indexes = {"CreateIndex": kv.create_revision, "ModifyIndex": kv.mod_revision}
-                told.append({**query, **indexes})
-        return revision, told
+                queries.append({**query, **indexes})
+        return revision, queries
 
-    async def _must_know(self, id_: str) -> tuple[int, Query]:
+    async def _require(self, id_: str) -> tuple[int, Query]:
         _check_id(id_)
         revision, queries = await self._read(permitted=True)
         for query in queries:
@@ -129,60 +129,74 @@ class Queries:
 
     # ---- reading and executing -----------------------------------------------------------
 
-    async def all(self, _ask: Ask) -> Answer:
+    async def all(self, _req: ConsulRequest) -> ConsulResult:
         """Lists all queries."""
         revision, queries = await self._read(permitted=True)
-        return Answer(queries, revision)
+        return ConsulResult(queries, revision)
 
-    async def one(self, ask: Ask) -> Answer:
+    async def one(self, req: ConsulRequest) -> ConsulResult:
         """Gets, executes or explains one query, depending on the path."""
-        asked, _, what = ask.name.rpartition("/")
-        make = {"execute": self._execute, "explain": self._explain}.get(what)
-        if make is None or not asked:
-            revision, query = await self._must_know(ask.name)
-            return Answer([query], revision)
-        return await self._about(ask, asked, make)
+        name_or_id, _, what = req.name.rpartition("/")
+        build = {"execute": self._execute, "explain": self._explain}.get(what)
+        if build is None or not name_or_id:
+            revision, query = await self._require(req.name)
+            return ConsulResult([query], revision)
+        return await self._run(req, name_or_id, build)
 
-    async def _about(
-        self, ask: Ask, asked: str, make: Callable[[Ask, Query], Awaitable[dict[str, Any]]]
-    ) -> Answer:
+    async def _run(
+        self,
+        req: ConsulRequest,
+        name_or_id: str,
+        build: Callable[[ConsulRequest, Query], Awaitable[dict[str, Any]]],
+    ) -> ConsulResult:
         """Executes or explains a query. Executing needs read access only to the service; explaining
         needs read access to the query."""
-        revision, queries = await self._read(permitted=make == self._explain)
-        query = chosen(queries, asked)
+        revision, queries = await self._read(permitted=build == self._explain)
+        query = find_query(queries, name_or_id)
         if query is None:
             raise _not_found()
-        told = {**await make(ask, query), "Index": revision, "LastContact": 0, "KnownLeader": True}
-        return Answer(told, revision)
+        fields = {
+            **await build(req, query),
+            "Index": revision,
+            "LastContact": 0,
+            "KnownLeader": True,
+        }
+        return ConsulResult(fields, revision)
 
-    async def _explain(self, _ask: Ask, query: Query) -> dict[str, Any]:
+    async def _explain(self, _req: ConsulRequest, query: Query) -> dict[str, Any]:
         return {"Query": query}
 
-    async def _execute(self, ask: Ask, query: Query) -> dict[str, Any]:
-        wanted = query["Service"]
-        asked = Wanted(wanted)
-        service = ServiceName(DEFAULT_NAMESPACE, label_of(wanted["Service"]))
-        found = await self._reader.of_service(ask, service)
+    async def _execute(self, req: ConsulRequest, query: Query) -> dict[str, Any]:
+        definition = query["Service"]
+        selector = QuerySelector(definition)
+        service = ServiceName(DEFAULT_NAMESPACE, label_of(definition["Service"]))
+        found = await self._reader.of_service(req, service)
         rows = await routable_rows(
-            found, lambda each: health_row(*each, self._datacenter), lambda row: _suits(row, asked)
+            found,
+            lambda each: health_row(*each, self._datacenter),
+            lambda row: _matches(row, selector),
         )
         datacenter, failovers = self._datacenter, 0
         if not rows:
-            there = self._surroundings.datacenters
-            for remote in successors(wanted, there.remotes, there.nearest) if there else ():
+            datacenters = self._context.datacenters
+            for remote in (
+                failover_order(definition, datacenters.remotes, datacenters.nearest)
+                if datacenters
+                else ()
+            ):
                 failovers += 1
-                rows = await _rows_there(remote, ask, wanted["Service"], asked)
+                rows = await _remote_rows(remote, req, definition["Service"], selector)
                 if rows:
                     datacenter = remote.name
                     break
         random.shuffle(rows)
-        near = ask.text("near") or wanted["Near"]
+        near = req.text("near") or definition["Near"]
         if near:
-            near = agent_of(ask, self._surroundings) if near in THE_CLIENT else near
+            near = agent_of(req, self._context) if near in CLIENT_NODE_ALIASES else near
             rows.sort(key=lambda row: row["Node"]["Node"] != near)
-        count = ask.number("limit", "Invalid limit")
+        count = req.number("limit", "Invalid limit")
         return {
-            "Service": wanted["Service"],
+            "Service": definition["Service"],
             "Nodes": rows[:count] if count else rows,
             "DNS": query["DNS"],
             "Datacenter": datacenter,
@@ -191,56 +205,56 @@ class Queries:
         }
 
 
-async def _rows_there(
-    remote: Remote, ask: Ask, service: str, wanted: Wanted
+async def _remote_rows(
+    remote: RemoteDatacenter, req: ConsulRequest, service: str, selector: QuerySelector
 ) -> list[dict[str, Any]]:
     """Returns the matching instances in a remote datacenter, or none if it is unreachable or denies
     the request."""
-    headers = {"X-Consul-Token": ask.token} if ask.token else {}
+    headers = {"X-Consul-Token": req.token} if req.token else {}
     try:
         name = quote(service, safe="")
-        async with remote.ask(
+        async with remote.request(
             "GET", f"/v1/health/service/{name}?dc={remote.name}", headers
         ) as connection:
             status, _ = await connection.head()
             body = await connection.body(limits.BODY_BYTES_MAX)
-        rows = await parsed(body, json.loads) if status == HTTPStatus.OK else None
-        return [row for row in rows or () if _suits(row, wanted)]
+        rows = await parse_body(body, json.loads) if status == HTTPStatus.OK else None
+        return [row for row in rows or () if _matches(row, selector)]
     except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         _LOG.info("prepared query skipped datacenter %s: %s", remote.name, error)
         return []
 
 
-def _suits(row: dict[str, Any], wanted: Wanted) -> bool:
+def _matches(row: dict[str, Any], selector: QuerySelector) -> bool:
     """Returns whether a `health/service` row matches the query."""
     service, node = row["Service"], row["Node"]
     return (
-        all(wanted.takes_state(each["Status"], each["CheckID"]) for each in row["Checks"])
-        and wanted.takes_tags(service["Tags"] or ())
-        and wanted.takes_meta(service.get("Meta"))
-        and wanted.takes_node_meta(node.get("Meta"))
+        all(selector.accepts_state(each["Status"], each["CheckID"]) for each in row["Checks"])
+        and selector.accepts_tags(service["Tags"] or ())
+        and selector.accepts_meta(service.get("Meta"))
+        and selector.accepts_node_meta(node.get("Meta"))
     )
 
 
-def _told(body: Mapping[str, Any]) -> Query:
-    """Parses and validates a query for storage. Raises `Refusal`."""
+def _validated_query(body: Mapping[str, Any]) -> Query:
+    """Parses and validates a query for storage. Raises `ApiError`."""
     query = read_query(body)
     ttl = query["DNS"]["TTL"]
     if ttl and ttl_s_of(query) is None:
         text = f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': expected a duration such as 10s"
-        raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, text)
+        raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)
     return query
 
 
-def read_query(told: Mapping[str, Any]) -> Query:
-    """Parses a query definition and fills in defaults. Raises `Refusal`."""
+def read_query(fields: Mapping[str, Any]) -> Query:
+    """Parses a query definition and fills in defaults. Raises `ApiError`."""
     try:
-        return model.read_query(told)
-    except model.Malformed as error:
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
-    except Invalid as error:
+        return model.read_query(fields)
+    except model.MalformedQueryError as error:
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
+    except ValidationError as error:
         text = f"Invalid prepared query: {error}"
-        raise Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, text) from None
+        raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text) from None
 
 
 def _check_id(id_: str) -> None:
@@ -248,9 +262,9 @@ def _check_id(id_: str) -> None:
         raise _failed("Invalid prepared query ID: UUID must be 36 characters")
 
 
-def _not_found() -> Refusal:
-    return Refusal(HTTPStatus.NOT_FOUND, "Query not found")
+def _not_found() -> ApiError:
+    return ApiError(HTTPStatus.NOT_FOUND, "Query not found")
 
 
-def _failed(why: str) -> Refusal:
-    return Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, f"raft apply failed: {why}")
+def _failed(reason: str) -> ApiError:
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, f"raft apply failed: {reason}")

@@ -13,36 +13,48 @@ from aiohttp import web
 
 from kvstore.base.values import BadValueError, parse_duration
 from kvstore.doors.consul import limits
-from kvstore.doors.http.bodies import TooLarge, nobody_to_know, parsed, read_body
-from kvstore.doors.http.door import Refusal
+from kvstore.doors.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
+from kvstore.doors.http.door import ApiError
 from kvstore.doors.http.foreign_pages import address_of
-from kvstore.doors.http.headers import whole_number
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.store.node.users import Rights
+from kvstore.doors.http.headers import parse_unsigned
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.store.node.users import UserPermissions
 
-__all__ = ("Ask", "agent_of", "json_of")
+__all__ = ("ConsulRequest", "agent_of", "json_of")
 
 _FALSE: Final = ("false", "0")
 _TRUE: Final = ("", "true", "1")
 
 
-class Ask:
-    """A Consul API request. Invalid parameters raise `Refusal`."""
+class ConsulRequest:
+    """A Consul API request. Invalid parameters raise `ApiError`."""
 
-    __slots__ = ("_body", "_know", "index", "name", "request", "rights", "token", "wait_s")
+    __slots__ = (
+        "_body",
+        "_require_identity",
+        "index",
+        "name",
+        "permissions",
+        "request",
+        "token",
+        "wait_s",
+    )
 
     def __init__(
-        self, request: web.Request, name: str, know: Callable[[], None] = nobody_to_know
+        self,
+        request: web.Request,
+        name: str,
+        require_identity: Callable[[], None] = allow_anonymous,
     ) -> None:
-        """`know` raises unless this member can identify the caller."""
-        self._know = know
+        """`require_identity` raises unless this member can identify the caller."""
+        self._require_identity = require_identity
         self._body: bytes | None = None
         """The body, cached because the request may later be forwarded to another datacenter."""
         self.request = request
         self.name = name
         """The decoded rest of the path after the route. May contain slashes."""
         self.token = _token(request)
-        self.rights: Rights | None = None
+        self.permissions: UserPermissions | None = None
         """The client's permissions; None means unrestricted. Refreshed after blocking."""
         self.index = self.number("index", "Invalid index")
         """The client's `?index`; with 0 the request does not block."""
@@ -59,11 +71,11 @@ class Ask:
 
     # ---- parameters ------------------------------------------------------------------------
 
-    def named(self, what: str) -> str:
-        """Returns the name in the path. If it is empty, raises `Refusal` reporting `what` as
+    def require_name(self, what: str) -> str:
+        """Returns the name in the path. If it is empty, raises `ApiError` reporting `what` as
         missing."""
         if not self.name:
-            raise Refusal(HTTPStatus.BAD_REQUEST, f"Missing {what}")
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Missing {what}")
         return self.name
 
     def has(self, name: str) -> bool:
@@ -73,18 +85,18 @@ class Ask:
     def text(self, name: str, default: str = "") -> str:
         return self.request.query.get(name, default)
 
-    def texts(self, name: str) -> Sequence[str]:
+    def values(self, name: str) -> Sequence[str]:
         """Returns all values of a repeatable parameter."""
         return self.request.query.getall(name, ())
 
-    def number(self, name: str, refusal: str) -> int:
+    def number(self, name: str, error_message: str) -> int:
         """Parses a non-negative integer parameter, which defaults to 0."""
-        number = whole_number(self.text(name) or "0", digits=20)
+        number = parse_unsigned(self.text(name) or "0", digits=20)
         if number is None:
-            raise Refusal(HTTPStatus.BAD_REQUEST, refusal)
+            raise ApiError(HTTPStatus.BAD_REQUEST, error_message)
         return number
 
-    def truth(self, name: str) -> bool:
+    def flag(self, name: str) -> bool:
         """Parses a flag whose value matters, such as `?passing=false`."""
         if not self.has(name):
             return False
@@ -93,55 +105,57 @@ class Ask:
             return False
         if value in _TRUE:
             return True
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
 
     def _wait(self) -> float:
         text = self.text("wait")
         try:
             seconds = parse_duration(text) if text else 0.0
         except BadValueError:
-            raise Refusal(HTTPStatus.BAD_REQUEST, "Invalid wait time") from None
+            raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid wait time") from None
         seconds = min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
-        return seconds * (1 + random.random() / limits.WAIT_SPREAD)
+        return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
 
     # ---- body ----------------------------------------------------------------------------
 
     async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
-        """Returns the request body. Raises `TooLarge`."""
+        """Returns the request body. Raises `BodyTooLargeError`."""
         if self._body is None:
-            self._body = await read_body(self.request, max_bytes, self._know)
+            self._body = await read_body(self.request, max_bytes, self._require_identity)
         if len(self._body) > max_bytes:
-            raise TooLarge(len(self._body), max_bytes)
+            raise BodyTooLargeError(len(self._body), max_bytes)
         return self._body
 
-    async def json(self, failed: str = "Request decode failed") -> Any:
+    async def json(self, error_prefix: str = "Request decode failed") -> Any:
         """Parses the body as JSON, regardless of its Content-Type."""
-        return await parsed(await self.body(), partial(json_of, failed=failed))
+        return await parse_body(await self.body(), partial(json_of, error_prefix=error_prefix))
 
-    async def object(self, failed: str = "Request decode failed") -> Mapping[str, Any]:
+    async def object(self, error_prefix: str = "Request decode failed") -> Mapping[str, Any]:
         """Parses the body, which must be a JSON object."""
-        told = await self.json(failed)
-        if not isinstance(told, dict):
-            raise Refusal(HTTPStatus.BAD_REQUEST, f"{failed}: the body is not a JSON object")
-        return told
+        value = await self.json(error_prefix)
+        if not isinstance(value, dict):
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
+        return value
 
 
-def agent_of(ask: Ask, surroundings: Surroundings) -> str:
+def agent_of(req: ConsulRequest, context: ServerContext) -> str:
     """Returns the name of the client's implicit agent node, which is the client's address."""
-    return ask.client or surroundings.host or "127.0.0.1"
+    return req.client or context.host or "127.0.0.1"
 
 
-def json_of(body: bytes, failed: str = "Request decode failed") -> Any:
-    """Parses a JSON body. Raises `Refusal`."""
+def json_of(body: bytes, error_prefix: str = "Request decode failed") -> Any:
+    """Parses a JSON body. Raises `ApiError`."""
     if not body.strip():
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"{failed}: EOF")
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: EOF")
     try:
         return json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"{failed}: {_why(error)}") from None
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, f"{error_prefix}: {_describe_json_error(error)}"
+        ) from None
 
 
-def _why(error: Exception) -> str:
+def _describe_json_error(error: Exception) -> str:
     """Describes a JSON parse error."""
     if not isinstance(error, json.JSONDecodeError):
         return str(error)

@@ -12,56 +12,58 @@ from typing import Any, Final
 from aiohttp import web
 
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.request import Ask
-from kvstore.doors.http.door import NO_HEADERS, Refusal, packed
-from kvstore.doors.http.headers import takes_gzip
+from kvstore.doors.consul.request import ConsulRequest
+from kvstore.doors.http.door import NO_HEADERS, ApiError, gzip_body
+from kvstore.doors.http.headers import accepts_gzip
 from kvstore.errors import INVALID_AUTH_TOKEN, USER_EMPTY, Code, EtcdError
 
 __all__ = (
     "DENIED",
     "EMPTY",
-    "Answer",
-    "Packed",
+    "ConsulResult",
+    "SharedBody",
     "bytes_of",
     "json_body",
     "json_text",
-    "refusal_of",
+    "to_api_error",
     "respond",
-    "respond_refusal",
+    "error_response",
 )
 
 DENIED: Final = (
     "Permission denied: the token is missing or lacks the required permission. Send a token in "
     "X-Consul-Token"
 )
-_ALWAYS: Final = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": "allow"}
+_COMMON_HEADERS: Final = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": "allow"}
 
 
-class Packed:
+class SharedBody:
     """A body shared by many responses, serialized and compressed only once."""
 
-    __slots__ = ("_packing", "_zipped", "plain")
+    __slots__ = ("_compression", "_zipped", "raw")
 
-    def __init__(self, plain: bytes) -> None:
-        self.plain = plain
+    def __init__(self, raw: bytes) -> None:
+        self.raw = raw
         self._zipped = b""
-        self._packing: asyncio.Future[bytes] | None = None
+        self._compression: asyncio.Future[bytes] | None = None
 
     async def zipped(self) -> bytes:
         """Returns the gzip-compressed body. A large body is compressed in a thread to avoid
         blocking the event loop."""
         if not self._zipped:
-            if len(self.plain) <= limits.ZIPPED_INLINE_BYTES_MAX:
-                self._zipped = packed(self.plain)
+            if len(self.raw) <= limits.ZIPPED_INLINE_BYTES_MAX:
+                self._zipped = gzip_body(self.raw)
             else:
-                if self._packing is None:
-                    self._packing = asyncio.ensure_future(asyncio.to_thread(packed, self.plain))
-                self._zipped = await asyncio.shield(self._packing)
+                if self._compression is None:
+                    self._compression = asyncio.ensure_future(
+                        asyncio.to_thread(gzip_body, self.raw)
+                    )
+                self._zipped = await asyncio.shield(self._compression)
         return self._zipped
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class ConsulResult:
     """The result of a handler."""
 
     value: Any = None
@@ -69,12 +71,12 @@ class Answer:
     index: int | None = None
     """The value of X-Consul-Index, or None if the endpoint has no index."""
     status: int = HTTPStatus.OK
-    body: bytes | Packed | None = None
+    body: bytes | SharedBody | None = None
     content_type: str = "application/json"
     headers: Mapping[str, str] = field(default_factory=lambda: NO_HEADERS)
 
 
-EMPTY: Final = Answer(body=b"", content_type="application/json; charset=utf-8")
+EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
 """The response to a successful agent write."""
 
 
@@ -88,29 +90,29 @@ class _Response(web.Response):
         self.body = None
 
 
-async def respond(ask: Ask, answer: Answer, *, has_leader: bool) -> web.Response:
+async def respond(req: ConsulRequest, result: ConsulResult, *, has_leader: bool) -> web.Response:
     """Builds the HTTP response. Without a leader, the data may be stale."""
-    headers = {**_ALWAYS, **answer.headers}
-    if answer.content_type:
-        headers["Content-Type"] = answer.content_type
-    if answer.index is not None:
-        headers["X-Consul-Index"] = str(max(answer.index, 1))
+    headers = {**_COMMON_HEADERS, **result.headers}
+    if result.content_type:
+        headers["Content-Type"] = result.content_type
+    if result.index is not None:
+        headers["X-Consul-Index"] = str(max(result.index, 1))
         headers["X-Consul-Knownleader"] = "true" if has_leader else "false"
         headers["X-Consul-Lastcontact"] = "0"
-        consistency = "stale" if ask.has("stale") else "leader"
+        consistency = "stale" if req.has("stale") else "leader"
         headers["X-Consul-Effective-Consistency"] = (
-            "consistent" if ask.has("consistent") else consistency
+            "consistent" if req.has("consistent") else consistency
         )
         headers["X-Consul-Query-Backend"] = "blocking-query"
-    told = answer.body
-    if told is None:
-        told = json_body(answer.value, pretty=ask.has("pretty"))
-    shared = told if isinstance(told, Packed) else Packed(told)
-    body = shared.plain
-    if len(body) >= limits.GZIP_BYTES_MIN and takes_gzip(ask.request):
+    content = result.body
+    if content is None:
+        content = json_body(result.value, pretty=req.has("pretty"))
+    shared = content if isinstance(content, SharedBody) else SharedBody(content)
+    body = shared.raw
+    if len(body) >= limits.GZIP_BYTES_MIN and accepts_gzip(req.request):
         body = await shared.zipped()
         headers["Content-Encoding"] = "gzip"
-    return _Response(status=answer.status, body=body, headers=headers)
+    return _Response(status=result.status, body=body, headers=headers)
 
 
 def json_text(value: Any, *, pretty: bool) -> str:
@@ -130,21 +132,25 @@ def bytes_of(text: str) -> bytes:
     return text.encode("utf-8", "replace")
 
 
-def respond_refusal(refusal: Refusal) -> web.Response:
+def error_response(api_error: ApiError) -> web.Response:
     """Builds a plain-text error response."""
     return web.Response(
-        status=refusal.status,
-        body=bytes_of(refusal.text),
-        headers={**_ALWAYS, "Content-Type": "text/plain; charset=utf-8", **refusal.headers},
+        status=api_error.status,
+        body=bytes_of(api_error.text),
+        headers={
+            **_COMMON_HEADERS,
+            "Content-Type": "text/plain; charset=utf-8",
+            **api_error.headers,
+        },
     )
 
 
-def refusal_of(error: EtcdError) -> Refusal:
+def to_api_error(error: EtcdError) -> ApiError:
     """Translates a store error into a Consul API error."""
     if error == INVALID_AUTH_TOKEN:
-        return Refusal(HTTPStatus.FORBIDDEN, "ACL not found")
+        return ApiError(HTTPStatus.FORBIDDEN, "ACL not found")
     if error.message.endswith(USER_EMPTY.message):
-        return Refusal(HTTPStatus.FORBIDDEN, DENIED)
+        return ApiError(HTTPStatus.FORBIDDEN, DENIED)
     status = {
         Code.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
         Code.UNAUTHENTICATED: HTTPStatus.FORBIDDEN,
@@ -153,5 +159,5 @@ def refusal_of(error: EtcdError) -> Refusal:
         Code.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
     }.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     if status is HTTPStatus.FORBIDDEN:
-        return Refusal(status, f"Permission denied: {error.message}")
-    return Refusal(status, error.message)
+        return ApiError(status, f"Permission denied: {error.message}")
+    return ApiError(status, error.message)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from kvstore.doors.consul.check_states import Standing, checks_of
-from kvstore.doors.consul.nodes import Node, node_id
+from kvstore.doors.consul.check_states import CheckState, checks_of
+from kvstore.doors.consul.nodes import ConsulNode, node_id
 from kvstore.model.consul import service_id_of, service_name_of, service_of
 from kvstore.model.instances import Instance
-from kvstore.registry.catalog import Entry
+from kvstore.registry.catalog import CatalogEntry
 
 __all__ = (
     "agent_service",
@@ -28,7 +28,7 @@ Row = dict[str, Any]
 _PROXY: Final = {"Mode": "", "MeshGateway": {}, "Expose": {}}
 
 
-def node_row(node: Node, datacenter: str) -> Row:
+def node_row(node: ConsulNode, datacenter: str) -> Row:
     """Returns a node in the format of `catalog/nodes`."""
     family = "ipv6" if ":" in node.address else "ipv4"
     derived = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
@@ -49,17 +49,17 @@ def agent_service(instance: Instance, datacenter: str) -> Row:
     return {**service_of(instance), "Datacenter": datacenter}
 
 
-def service_row(entry: Entry, node: Node, datacenter: str) -> Row:
+def service_row(entry: CatalogEntry, node: ConsulNode, datacenter: str) -> Row:
     """Returns a service merged with its node, in the format of `catalog/service`."""
-    service = service_of(entry.known)
-    shown = node_row(node, datacenter)
+    service = service_of(entry.valid_instance)
+    node_fields = node_row(node, datacenter)
     return {
-        "ID": shown["ID"],
-        "Node": shown["Node"],
-        "Address": shown["Address"],
+        "ID": node_fields["ID"],
+        "Node": node_fields["ConsulNode"],
+        "Address": node_fields["Address"],
         "Datacenter": datacenter,
-        "TaggedAddresses": shown["TaggedAddresses"],
-        "NodeMeta": shown["Meta"],
+        "TaggedAddresses": node_fields["TaggedAddresses"],
+        "NodeMeta": node_fields["Meta"],
         "ServiceKind": service.get("Kind", ""),
         "ServiceID": service["ID"],
         "ServiceName": service["Service"],
@@ -80,7 +80,7 @@ def service_row(entry: Entry, node: Node, datacenter: str) -> Row:
     }
 
 
-def health_row(entry: Entry, node: Node, datacenter: str) -> Row:
+def health_row(entry: CatalogEntry, node: ConsulNode, datacenter: str) -> Row:
     """Returns a service, its node and their checks, in the format of `health/service`."""
     return {
         "Node": node_row(node, datacenter),
@@ -89,9 +89,9 @@ def health_row(entry: Entry, node: Node, datacenter: str) -> Row:
     }
 
 
-def node_service(entry: Entry) -> Row:
+def node_service(entry: CatalogEntry) -> Row:
     """Returns a service in the format of `health/service` and `catalog/node`."""
-    service = service_of(entry.known)
+    service = service_of(entry.valid_instance)
     service.setdefault("Proxy", _PROXY)
     service.setdefault("Connect", {})
     return {
@@ -102,15 +102,15 @@ def node_service(entry: Entry) -> Row:
     }
 
 
-def node_checks(node: Node) -> list[Row]:
+def node_checks(node: ConsulNode) -> list[Row]:
     """Returns the checks of a node, without those of its services."""
     indexes = max(node.created, 1), max(node.revision, 1)
-    return [check_row(each, node.name, indexes) for each in node.standings()]
+    return [check_row(each, node.name, indexes) for each in node.check_states()]
 
 
-def service_checks(entry: Entry, node: str) -> list[Row]:
+def service_checks(entry: CatalogEntry, node: str) -> list[Row]:
     """Returns the checks of a service, without those of its node."""
-    instance = entry.known
+    instance = entry.valid_instance
     service = {
         "ServiceID": service_id_of(instance),
         "ServiceName": service_name_of(instance),
@@ -124,20 +124,20 @@ _NO_SERVICE: Final[Mapping[str, Any]] = {"ServiceID": "", "ServiceName": "", "Se
 
 
 def check_row(
-    standing: Standing,
+    state: CheckState,
     node: str,
     indexes: tuple[int, int],
     service: Mapping[str, Any] = _NO_SERVICE,
 ) -> Row:
     """Returns a check in the format of the health endpoints."""
-    check = standing.definition
+    check = state.definition
     return {
         "Node": node,
         "CheckID": check.id,
         "Name": check.name,
-        "Status": standing.status,
+        "Status": state.status,
         "Notes": check.notes,
-        "Output": standing.output,
+        "Output": state.output,
         **service,
         "Type": check.kind,
         "Interval": check.interval or "0s",
@@ -149,12 +149,12 @@ def check_row(
     }
 
 
-_GRAVITY: Final = ("passing", "warning", "critical", "maintenance")
+_SEVERITY: Final = ("passing", "warning", "critical", "maintenance")
 
 
 def worst(statuses: Iterable[str]) -> str:
     """Returns the most severe status, in the order passing, warning, critical, maintenance."""
-    return max(statuses, key=_GRAVITY.index, default="passing")
+    return max(statuses, key=_SEVERITY.index, default="passing")
 
 
 def worst_of(checks: Sequence[Row]) -> str:

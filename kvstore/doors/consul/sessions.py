@@ -9,15 +9,15 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.values import BadValueError, parse_duration
 from kvstore.doors.consul import limits
-from kvstore.doors.consul.key_changes import Changes, Made
-from kvstore.doors.consul.lookups import written
-from kvstore.doors.consul.request import Ask, agent_of
-from kvstore.doors.consul.response import Answer, bytes_of
+from kvstore.doors.consul.key_changes import KeyWatches, RevisionedResult
+from kvstore.doors.consul.lookups import serialize
+from kvstore.doors.consul.request import ConsulRequest, agent_of
+from kvstore.doors.consul.response import ConsulResult, bytes_of
 from kvstore.doors.consul.storage import Leases, Ranges, read_ranges, readable, write
-from kvstore.doors.grpc.keys import putting
-from kvstore.doors.http.door import Refusal
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.grpc.keys import put_op
+from kvstore.doors.http.door import ApiError
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.http.turns import time_sliced
 from kvstore.model.consul_keys import (
     DELETE,
     RELEASE,
@@ -28,28 +28,28 @@ from kvstore.model.consul_keys import (
     prefix_end,
 )
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.rights import ASKER, permit_key
+from kvstore.registry.rights import PRINCIPAL, permit_key
 
-__all__ = ("Sessions", "read_session")
+__all__ = ("SessionEndpoints", "read_session")
 
 _NODE_CHECK: Final = "serfHealth"
-_EVERYWHERE: Final = ((SESSIONS, prefix_end(SESSIONS)),)
+_ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NS_MAX: Final = 1 << 63
 _SECONDS_BELOW: Final = 1000
 """A lock delay below this value is in seconds; any other is in nanoseconds."""
 
 
-class _Listed(NamedTuple):
+class _SessionList(NamedTuple):
     revision: int
     sessions: Sequence[dict[str, Any]]
 
 
-class Sessions:
+class SessionEndpoints:
     """Endpoints under `/v1/session/`."""
 
-    def __init__(self, surroundings: Surroundings, changes: Changes, leases: Leases) -> None:
-        self._surroundings = surroundings
-        self._node = surroundings.node
+    def __init__(self, context: ServerContext, changes: KeyWatches, leases: Leases) -> None:
+        self._context = context
+        self._node = context.node
         self._changes = changes
         self._leases = leases
         self.routes = {
@@ -61,122 +61,126 @@ class Sessions:
             ("GET", "session/list"): self.all,
         }
 
-    async def create(self, ask: Ask) -> Answer:
+    async def create(self, req: ConsulRequest) -> ConsulResult:
         """Grants a lease and attaches a key that describes the session."""
-        told = await _body(ask)
-        session = read_session(told, agent_of(ask, self._surroundings))
-        lasts_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.LASTING_LEASE_S
-        async with self._leases.granted(lasts_s) as lease:
+        fields = await _body(req)
+        session = read_session(fields, agent_of(req, self._context))
+        lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
+        async with self._leases.granted(lease_ttl_s) as lease:
             session = session._replace(id=new_id(lease, secrets.randbits(64)))
-            put = putting(_key(session.id), session.stored(), lease)
+            put = put_op(_key(session.id), session.stored(), lease)
             await write(self._node, TxnRequest(success=[put]))
-        return Answer({"ID": session.id})
+        return ConsulResult({"ID": session.id})
 
-    async def destroy(self, ask: Ask) -> Answer:
+    async def destroy(self, req: ConsulRequest) -> ConsulResult:
         """Destroys a session and releases its locks. Idempotent."""
-        id_ = ask.named("session")
+        id_ = req.require_name("session")
         permit_key(self._node, _key(id_))
         if (await self._find(id_)).sessions:
-            await self._leases.revoke(lease_of(ask.name))
-        return Answer(True)
+            await self._leases.revoke(lease_of(req.name))
+        return ConsulResult(True)
 
-    async def renew(self, ask: Ask) -> Answer:
+    async def renew(self, req: ConsulRequest) -> ConsulResult:
         """Restarts a session's TTL."""
-        id_ = ask.named("session")
+        id_ = req.require_name("session")
         lease = lease_of(id_)
-        with self._node.renewals.keeping_alive((lease,), ASKER.get()):
+        with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
             found = await self._find(id_)
             renewed = found.sessions and await self._leases.renew(lease)
         if not renewed:
-            raise Refusal(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
-        return Answer(found.sessions, found.revision)
+            raise ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
+        return ConsulResult(found.sessions, found.revision)
 
-    async def info(self, ask: Ask) -> Answer:
+    async def info(self, req: ConsulRequest) -> ConsulResult:
         """Returns one session."""
-        return await self._tell(ask, [(_key(ask.named("session")), b"")])
+        return await self._list_sessions(req, [(_key(req.require_name("session")), b"")])
 
-    async def all(self, ask: Ask) -> Answer:
+    async def all(self, req: ConsulRequest) -> ConsulResult:
         """Lists all sessions."""
-        return await self._tell(ask, _EVERYWHERE)
+        return await self._list_sessions(req, _ALL_SESSIONS)
 
-    async def of_node(self, ask: Ask) -> Answer:
+    async def of_node(self, req: ConsulRequest) -> ConsulResult:
         """Lists the sessions that belong to a node."""
-        return await self._tell(ask, _EVERYWHERE, ask.named("node name"))
+        return await self._list_sessions(req, _ALL_SESSIONS, req.require_name("node name"))
 
-    async def _tell(self, ask: Ask, ranges: Ranges, node: str = "") -> Answer:
-        async def make() -> Made:
+    async def _list_sessions(
+        self, req: ConsulRequest, ranges: Ranges, node: str = ""
+    ) -> ConsulResult:
+        async def build() -> RevisionedResult:
             found = await self._read(ranges, node)
-            body = await written(found.sessions, pretty=ask.has("pretty"))
-            return found.revision, Answer(body=body)
+            body = await serialize(found.sessions, pretty=req.has("pretty"))
+            return found.revision, ConsulResult(body=body)
 
-        return await self._changes.answer(ask, ranges, make)
+        return await self._changes.blocking_query(req, ranges, build)
 
     # ---- store access --------------------------------------------------------------------
 
-    async def _find(self, id_: str) -> _Listed:
+    async def _find(self, id_: str) -> _SessionList:
         return await self._read([(_key(id_), b"")])
 
-    async def _read(self, ranges: Ranges, node: str = "") -> _Listed:
+    async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:
         """Returns the sessions visible to the client, optionally only those of one node."""
-        wanted = [RangeRequest(key=key, range_end=end) for key, end in ranges]
-        revision, (answer,) = await read_ranges(self._node, wanted)
-        told = []
-        async for kv in in_turns(readable(self._surroundings.callers.rights(), answer.kvs)):
+        requests = [RangeRequest(key=key, range_end=end) for key, end in ranges]
+        revision, (result,) = await read_ranges(self._node, requests)
+        sessions = []
+        async for kv in time_sliced(
+            readable(self._context.authenticator.permissions(), result.kvs)
+        ):
             session = Session.read(kv.value)
             if session is not None and node in ("", session.node):
-                told.append(session.shown(kv.mod_revision))
-        return _Listed(revision, told)
+                sessions.append(session.to_json(kv.mod_revision))
+        return _SessionList(revision, sessions)
 
 
 def _key(id_: str) -> bytes:
     return SESSIONS + bytes_of(id_)
 
 
-async def _body(ask: Ask) -> Mapping[str, Any]:
+async def _body(req: ConsulRequest) -> Mapping[str, Any]:
     """Returns the fields of the optional request body, keyed by lowercase name."""
-    if not (await ask.body()).strip():
+    if not (await req.body()).strip():
         return {}
-    return {name.lower(): value for name, value in (await ask.object()).items()}
+    return {name.lower(): value for name, value in (await req.object()).items()}
 
 
-def read_session(told: Mapping[str, Any], agent: str) -> Session:
+def read_session(fields: Mapping[str, Any], agent: str) -> Session:
     """Parses a session definition, without assigning an ID. Like Consul, ignores unknown fields."""
-    behavior = _text(told, "Behavior") or RELEASE
+    behavior = _text(fields, "Behavior") or RELEASE
     if behavior not in (RELEASE, DELETE):
-        raise _impossible(f"Invalid Behavior setting '{behavior}'")
-    checks = _list(told, "NodeChecks")
+        raise _server_error(f"Invalid Behavior setting '{behavior}'")
+    checks = _list(fields, "NodeChecks")
     if checks is None:
-        checks = _list(told, "Checks")
-    for check in (*(checks or ()), *(_list(told, "ServiceChecks") or ())):
+        checks = _list(fields, "Checks")
+    for check in (*(checks or ()), *(_list(fields, "ServiceChecks") or ())):
         if check != _NODE_CHECK:
-            raise _impossible(
+            raise _server_error(
                 f"Missing check {check!r:.100} registration: sessions are invalidated only by "
                 "their TTL, not by checks"
             )
-    ttl = _text(told, "TTL")
+    ttl = _text(fields, "TTL")
     _ttl_s(ttl)
     return Session(
         "",
-        _text(told, "Name"),
-        _text(told, "Node") or agent,
-        _lock_delay_ns(told.get("lockdelay")),
+        _text(fields, "Name"),
+        _text(fields, "Node") or agent,
+        _lock_delay_ns(fields.get("lockdelay")),
         behavior,
         ttl,
         (_NODE_CHECK,) if checks is None else tuple(checks),
     )
 
 
-def _text(told: Mapping[str, Any], name: str) -> str:
-    value = told.get(name.lower()) or ""
+def _text(fields: Mapping[str, Any], name: str) -> str:
+    value = fields.get(name.lower()) or ""
     if not isinstance(value, str):
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a string")
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a string")
     return value
 
 
-def _list(told: Mapping[str, Any], name: str) -> list[Any] | None:
-    value = told.get(name.lower())
+def _list(fields: Mapping[str, Any], name: str) -> list[Any] | None:
+    value = fields.get(name.lower())
     if not isinstance(value, (list, type(None))):
-        raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a list")
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a list")
     return value
 
 
@@ -185,9 +189,9 @@ def _ttl_s(ttl: str) -> int:
     try:
         seconds = parse_duration(ttl) if ttl else 0
     except BadValueError as error:
-        raise _impossible(f"Session TTL '{ttl:.100}' invalid: {error}") from None
+        raise _server_error(f"Session TTL '{ttl:.100}' invalid: {error}") from None
     if seconds and not limits.SESSION_TTL_MIN_S <= seconds <= limits.SESSION_TTL_MAX_S:
-        raise _impossible(
+        raise _server_error(
             f"Invalid Session TTL '{round(seconds * 1e9)}', must be between [10s=24h0m0s]"
         )
     return -int(-seconds // 1)
@@ -201,11 +205,13 @@ def _lock_delay_ns(value: Any) -> int:
         try:
             return max(0, round(parse_duration(value) * 1e9))
         except BadValueError as error:
-            raise Refusal(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
     if type(value) not in (int, float) or not -_NS_MAX < value < _NS_MAX:
-        raise Refusal(HTTPStatus.BAD_REQUEST, "Request decode failed: LockDelay must be a duration")
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, "Request decode failed: LockDelay must be a duration"
+        )
     return max(0, int(value * 1e9 if value < _SECONDS_BELOW else value))
 
 
-def _impossible(text: str) -> Refusal:
-    return Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, text)
+def _server_error(text: str) -> ApiError:
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)

@@ -21,11 +21,11 @@ from kvstore.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvstore.registry.errors import not_written
-from kvstore.registry.rights import ASKER, permit_key
-from kvstore.store.node.answers import Answer
+from kvstore.registry.rights import PRINCIPAL, permit_key
+from kvstore.store.node.answers import ReadResult
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.users import Rights
+from kvstore.store.node.users import UserPermissions
 
 __all__ = (
     "Leases",
@@ -46,14 +46,14 @@ Ranges = Sequence[tuple[bytes, bytes]]
 
 
 async def read_ranges(
-    node: Node, wanted: Sequence[RangeRequest], *, stale: bool = False
+    node: Node, requests: Sequence[RangeRequest], *, stale: bool = False
 ) -> tuple[int, list[RangeResponse]]:
     """Returns the revision and a response for each request, without checking permissions. With
     `stale`, reads this member's local state."""
-    request = TxnRequest(success=[RequestOp(request_range=each) for each in wanted])
-    answer: Answer = await awaited(lambda done: node.read_txn(request, stale, done))
-    found = TxnResponse.FromString(answer.body).responses
-    return answer.revision, [each.response_range for each in found]
+    request = TxnRequest(success=[RequestOp(request_range=each) for each in requests])
+    result: ReadResult = await awaited(lambda done: node.read_txn(request, stale, done))
+    found = TxnResponse.FromString(result.body).responses
+    return result.revision, [each.response_range for each in found]
 
 
 def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:
@@ -64,17 +64,17 @@ def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:
     )
 
 
-def readable(rights: Rights | None, kvs: Sequence[Any]) -> Sequence[Any]:
+def readable(permissions: UserPermissions | None, kvs: Sequence[Any]) -> Sequence[Any]:
     """Filters key-value pairs by read permission. None means unrestricted."""
-    if rights is None:
+    if permissions is None:
         return kvs
-    return [kv for kv in kvs if rights.reading.covers(kv.key, b"")]
+    return [kv for kv in kvs if permissions.readable.covers(kv.key, b"")]
 
 
 def responses(stream: Any) -> Iterator[WatchResponse]:
     """Yields the pending responses of a `Node.watches` stream."""
     while stream.pending:
-        for message in stream.take(limits.TAKEN_MESSAGES, limits.TAKEN_BYTES):
+        for message in stream.take(limits.WATCH_BATCH_MESSAGES, limits.WATCH_BATCH_BYTES):
             yield WatchResponse.FromString(message)
 
 
@@ -89,7 +89,7 @@ async def write(node: Node, request: TxnRequest) -> int:
     payload = request.SerializeToString()
     check_size(payload, node.config.max_request_bytes)
     try:
-        result = await node.submit(CommandKind.TXN, payload, ASKER.get())
+        result = await node.submit(CommandKind.TXN, payload, PRINCIPAL.get())
     except EtcdError as error:
         if error == LEASE_NOT_FOUND:  # the session expired in the meantime
             return 0
@@ -101,7 +101,7 @@ async def submit(node: Node, kind: CommandKind, request: Any) -> tuple[int, byte
     """Submits a command as the client and returns the revision and response. Raises client-facing
     errors."""
     try:
-        result = await node.submit(kind, request.SerializeToString(), ASKER.get())
+        result = await node.submit(kind, request.SerializeToString(), PRINCIPAL.get())
     except EtcdError as error:
         raise not_written(error) from None
     return result.revision, result.body
@@ -149,5 +149,5 @@ class Leases:
         if key:
             permit_key(self._node, key)
         elif permitted:
-            await users.permit_leases(ASKER.get(), (lease,), writing=True)
+            await users.permit_leases(PRINCIPAL.get(), (lease,), writing=True)
         return bool(await awaited(lambda done: self._node.lease_keep_alive(lease, done, permitted)))

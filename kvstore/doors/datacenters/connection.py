@@ -5,25 +5,25 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
-from kvstore.doors.datacenters.limits import BUFFER_BYTES, PATIENCE_S, PIECE_S
-from kvstore.doors.datacenters.reply import BadReply, Head, Reply
+from kvstore.doors.datacenters.limits import BUFFER_BYTES, READ_TIMEOUT_S, RESPONSE_TIMEOUT_S
+from kvstore.doors.datacenters.reply import BadResponseError, ResponseHead, ResponseParser
 
 __all__ = ("Connection",)
 
 
 class Connection(asyncio.Protocol):
-    """A client connection. Call `send`, then `head`, then `piece` until it returns b"". All errors
-    are OSErrors."""
+    """A client connection. Call `send`, then `head`, then `read_chunk` until it returns b"". All
+    errors are OSErrors."""
 
-    __slots__ = ("_body", "_error", "_news", "_reply", "_transport", "idle_since", "used")
+    __slots__ = ("_body", "_error", "_reply", "_transport", "_waiter", "idle_since", "reused")
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._reply: Reply | None = None
+        self._reply: ResponseParser | None = None
         self._body = b""
         self._error: ConnectionError | None = None
-        self._news: asyncio.Future[None] | None = None
-        self.used = False
+        self._waiter: asyncio.Future[None] | None = None
+        self.reused = False
         """Whether the connection is being reused, in which case the server may be about to close
         it."""
         self.idle_since = 0.0
@@ -40,7 +40,7 @@ class Connection(asyncio.Protocol):
             return
         try:
             self._body += self._reply.feed(data)
-        except BadReply as error:
+        except BadResponseError as error:
             self._error = error
             self.close()
         if len(self._body) > BUFFER_BYTES and self._transport is not None:
@@ -51,14 +51,14 @@ class Connection(asyncio.Protocol):
         self._transport = None
         if self._reply is not None and self._error is None:
             try:
-                self._reply.end()
-            except BadReply as error:
+                self._reply.feed_eof()
+            except BadResponseError as error:
                 self._error = error
         self._wake()
 
     def _wake(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     # ---- client interface ----------------------------------------------------------------
 
@@ -71,44 +71,44 @@ class Connection(asyncio.Protocol):
 
     def send(self, request: bytes, *, is_head: bool = False) -> None:
         """Sends a complete request."""
-        self.used = self._reply is not None
-        self._reply = Reply(to_head=is_head)
+        self.reused = self._reply is not None
+        self._reply = ResponseParser(to_head=is_head)
         self._body = b""
         if self._transport is None:
             raise ConnectionResetError("connection is closed")
         self._transport.write(request)
 
-    async def head(self, patience_s: float = PATIENCE_S) -> Head:
+    async def head(self, timeout_s: float = RESPONSE_TIMEOUT_S) -> ResponseHead:
         """Waits for the response's status and headers."""
         reply = self._reply
         assert reply is not None, "no request was sent"
         while reply.head is None:
-            await self._more(patience_s)
+            await self._wait_for_data(timeout_s)
         return reply.head
 
-    async def piece(self) -> bytes:
+    async def read_chunk(self) -> bytes:
         """Returns the next chunk of the body, or b"" at the end."""
         reply = self._reply
         assert reply is not None, "no request was sent"
         while not self._body:
             if reply.done:
                 return b""
-            await self._more(PIECE_S)
-        piece, self._body = self._body, b""
+            await self._wait_for_data(READ_TIMEOUT_S)
+        read_chunk, self._body = self._body, b""
         if self._transport is not None and not self._transport.is_reading():
             self._transport.resume_reading()
-        return piece
+        return read_chunk
 
-    async def body(self, most: int) -> bytes:
-        """Returns the whole body. Raises `BadReply` if it exceeds `most` bytes."""
-        pieces: list[bytes] = []
+    async def body(self, max_bytes: int) -> bytes:
+        """Returns the whole body. Raises `BadResponseError` if it exceeds `max_bytes` bytes."""
+        chunks: list[bytes] = []
         size = 0
-        while piece := await self.piece():
-            pieces.append(piece)
-            size += len(piece)
-            if size > most:
-                raise BadReply(f"response is larger than {most} bytes")
-        return b"".join(pieces)
+        while read_chunk := await self.read_chunk():
+            chunks.append(read_chunk)
+            size += len(read_chunk)
+            if size > max_bytes:
+                raise BadResponseError(f"response is larger than {max_bytes} bytes")
+        return b"".join(chunks)
 
     def close(self) -> None:
         """Aborts the connection. Pending reads fail with an error."""
@@ -116,15 +116,15 @@ class Connection(asyncio.Protocol):
             self._transport.abort()  # triggers `connection_lost`
             self._transport = None
 
-    async def _more(self, patience_s: float) -> None:
+    async def _wait_for_data(self, timeout_s: float) -> None:
         """Waits until data is received or the connection closes."""
         if self._error is not None:
             raise self._error
-        self._news = asyncio.get_running_loop().create_future()
+        self._waiter = asyncio.get_running_loop().create_future()
         try:
-            async with asyncio.timeout(patience_s):
-                await self._news
+            async with asyncio.timeout(timeout_s):
+                await self._waiter
         except TimeoutError:
-            raise TimeoutError(f"no response within {patience_s:g} s") from None
+            raise TimeoutError(f"no response within {timeout_s:g} s") from None
         finally:
-            self._news = None
+            self._waiter = None

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.doors.datacenters.limits import MEASURE_EVERY_S
-from kvstore.doors.datacenters.remote import Remote
+from kvstore.doors.datacenters.limits import MEASURE_INTERVAL_S
+from kvstore.doors.datacenters.remote import RemoteDatacenter
 from kvstore.doors.datacenters.settings import NEAREST, DatacentersSettings
-from kvstore.doors.datacenters.trust import Trust
+from kvstore.doors.datacenters.trust import TlsContextLoader
 
 __all__ = ("Datacenters",)
 
@@ -24,12 +24,12 @@ class Datacenters(Collector):
     def __init__(self, settings: DatacentersSettings) -> None:
         self.own = settings.own
         self._failover = settings.failover
-        self._trust = Trust(settings.ca_file)
+        self._trust = TlsContextLoader(settings.ca_file)
         self._uses_tls = any(
             url.startswith("https:") for urls in settings.urls.values() for url in urls
         )
         self.remotes = {
-            name: Remote(name, urls, self._trust, settings.token_files.get(name, ""))
+            name: RemoteDatacenter(name, urls, self._trust, settings.token_files.get(name, ""))
             for name, urls in settings.urls.items()
         }
         """Remote datacenters by name."""
@@ -37,7 +37,7 @@ class Datacenters(Collector):
         self._measuring: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Loads the configured CA and token files. Raises `UnusableFile`."""
+        """Loads the configured CA and token files. Raises `UnusableFileError`."""
         if self._uses_tls:
             await self._trust.context()
         for remote in self.remotes.values():
@@ -60,13 +60,13 @@ class Datacenters(Collector):
         """Whether failover to instances in other datacenters is enabled."""
         return bool(self._failover)
 
-    def failover(self) -> list[Remote]:
+    def failover(self) -> list[RemoteDatacenter]:
         """Returns the failover datacenters in order of preference."""
         if self._failover == (NEAREST,):
             return self.nearest()
         return [self.remotes[name] for name in self._failover]
 
-    def nearest(self) -> list[Remote]:
+    def nearest(self) -> list[RemoteDatacenter]:
         """Returns the remote datacenters sorted by round-trip time. Unmeasured ones come last, in
         configuration order."""
         self._measure()
@@ -84,7 +84,7 @@ class Datacenters(Collector):
 
     def _measure(self) -> None:
         loop = asyncio.get_running_loop()
-        if self._measuring is None and loop.time() > self._measured_at + MEASURE_EVERY_S:
+        if self._measuring is None and loop.time() > self._measured_at + MEASURE_INTERVAL_S:
             self._measuring = loop.create_task(self._measure_all())
 
     async def _measure_all(self) -> None:
@@ -112,7 +112,7 @@ class Datacenters(Collector):
             labels=["datacenter"],
         )
         for name, remote in self.remotes.items():
-            requests.add_metric([name, "answered"], remote.answered)
+            requests.add_metric([name, "answered"], remote.succeeded)
             requests.add_metric([name, "failed"], remote.failed)
             if remote.round_trip_s is not None:
                 distance.add_metric([name], remote.round_trip_s)

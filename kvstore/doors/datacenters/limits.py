@@ -5,26 +5,26 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "AWAY_S",
+    "PROBE_INTERVAL_S",
     "BUFFER_BYTES",
-    "CONNECT_S",
+    "CONNECT_TIMEOUT_S",
     "HEAD_BYTES_MAX",
     "IDLE_CONNECTIONS_MAX",
     "IDLE_S",
-    "MEASURE_EVERY_S",
-    "MEASURE_S",
-    "PATIENCE_S",
-    "PIECE_S",
+    "MEASURE_INTERVAL_S",
+    "MEASURE_TIMEOUT_S",
+    "RESPONSE_TIMEOUT_S",
+    "READ_TIMEOUT_S",
     "REQUESTS_MAX",
 )
 
-CONNECT_S: Final = 1.5
+CONNECT_TIMEOUT_S: Final = 1.5
 """Connect timeout, including the TLS handshake."""
-PATIENCE_S: Final = 30.0
+RESPONSE_TIMEOUT_S: Final = 30.0
 """Timeout for the response headers, in addition to a blocking query's wait time."""
-PIECE_S: Final = 30.0
+READ_TIMEOUT_S: Final = 30.0
 """Timeout between two chunks of a response body."""
-AWAY_S: Final = 5.0
+PROBE_INTERVAL_S: Final = 5.0
 """Interval at which DNS queries trigger a probe of an unreachable datacenter."""
 
 HEAD_BYTES_MAX: Final = 64 * 1024
@@ -39,7 +39,7 @@ IDLE_CONNECTIONS_MAX: Final = 8
 IDLE_S: Final = 20.0
 """How long an idle connection may be reused. Servers close theirs after a minute or more."""
 
-MEASURE_EVERY_S: Final = 60.0
+MEASURE_INTERVAL_S: Final = 60.0
 """Minimum interval between round-trip time measurements, which run on demand."""
-MEASURE_S: Final = 1.0
+MEASURE_TIMEOUT_S: Final = 1.0
 """Timeout of a measurement. The first request waits for it."""

@@ -14,7 +14,7 @@ from kvstore.doors.datacenters.limits import HEAD_BYTES_MAX
 if TYPE_CHECKING:
     import h11
 
-__all__ = ("BadReply", "Head", "Reply")
+__all__ = ("BadResponseError", "ResponseHead", "ResponseParser")
 
 _HTTP_PREFIX: Final = b"HTTP/1."
 _NO_BODY: Final = (204, 304)
@@ -22,11 +22,11 @@ _LINE_BYTES_MAX: Final = 1024
 """Maximum number of bytes buffered for an unterminated line of a chunked body."""
 
 
-class BadReply(ConnectionError):  # noqa: N818
+class BadResponseError(ConnectionError):
     """The response is malformed, too large or truncated."""
 
 
-class Head(NamedTuple):
+class ResponseHead(NamedTuple):
     """Status and headers of a response."""
 
     status: int
@@ -34,7 +34,7 @@ class Head(NamedTuple):
     """Headers by lowercase name. The values of a repeated header are joined with commas."""
 
 
-class Reply:
+class ResponseParser:
     """Parser for a single response. Pass received bytes to `feed`."""
 
     __slots__ = ("_head_bytes", "_parser", "_prefix", "_to_head", "done", "head", "keeps_alive")
@@ -46,7 +46,7 @@ class Reply:
         self._prefix = b""
         self._head_bytes = 0
         self._to_head = to_head
-        self.head: Head | None = None
+        self.head: ResponseHead | None = None
         """None until the status line and all headers have been parsed."""
         self.done = False
         """Whether the response is complete."""
@@ -54,7 +54,7 @@ class Reply:
         """Whether the response is complete and the connection can be reused."""
 
     def feed(self, data: bytes) -> bytes:
-        """Parses received bytes and returns the body bytes among them. Raises BadReply."""
+        """Parses received bytes and returns the body bytes among them. Raises BadResponseError."""
         if not data:  # h11 would treat this as EOF
             return b""
         if self.done:
@@ -65,20 +65,21 @@ class Reply:
             # waits for.
             self._prefix = (self._prefix + data[:40])[:40]
             if not _HTTP_PREFIX.startswith(self._prefix[: len(_HTTP_PREFIX)]):
-                raise BadReply(f"response is not HTTP: {self._prefix!r}")
+                raise BadResponseError(f"response is not HTTP: {self._prefix!r}")
             self._head_bytes += len(data)
         return self._parse(data)
 
-    def end(self) -> None:
-        """Signals that the connection was closed. Raises BadReply if the response is truncated."""
+    def feed_eof(self) -> None:
+        """Signals that the connection was closed. Raises BadResponseError if the response is
+        truncated."""
         if self.head is not None and not self.done:
             try:
                 self._parse(b"")
-            except BadReply:
+            except BadResponseError:
                 pass
         self.keeps_alive = False
         if not self.done:
-            raise BadReply("connection closed before the response was complete")
+            raise BadResponseError("connection closed before the response was complete")
 
     def _parse(self, data: bytes) -> bytes:
         import h11
@@ -109,21 +110,21 @@ class Reply:
                     self._parser = None
                     return b"".join(body)
         except h11.RemoteProtocolError as error:
-            raise BadReply(f"invalid HTTP response: {error!s:.100}") from None
+            raise BadResponseError(f"invalid HTTP response: {error!s:.100}") from None
         if self.head is not None:
             unterminated_line = parser.trailing_data[0].rpartition(b"\n")[2]
             if len(unterminated_line) > _LINE_BYTES_MAX:
-                raise BadReply("line in chunked response is too long")
+                raise BadResponseError("line in chunked response is too long")
         return b"".join(body)
 
     def _check_head_size(self, parser: h11.Connection) -> None:
         """Limits the header block just parsed. h11 limits only blocks that are incomplete."""
         unparsed = len(parser.trailing_data[0])
         if self._head_bytes - unparsed > HEAD_BYTES_MAX:
-            raise BadReply("response headers are too long")
+            raise BadResponseError("response headers are too long")
         self._head_bytes = unparsed
 
-    def _build_head(self, response: h11.Response) -> Head:
+    def _build_head(self, response: h11.Response) -> ResponseHead:
         headers: dict[str, str] = {}
         for raw_name, raw_value in response.headers:
             name, value = raw_name.decode("ascii"), raw_value.decode("utf-8", "replace")
@@ -131,5 +132,5 @@ class Reply:
         has_body = not self._to_head and response.status_code not in _NO_BODY
         # h11 would ignore Content-Length, but the combination can indicate response splitting.
         if has_body and "transfer-encoding" in headers and "content-length" in headers:
-            raise BadReply("response has both Transfer-Encoding and Content-Length")
-        return Head(response.status_code, headers)
+            raise BadResponseError("response has both Transfer-Encoding and Content-Length")
+        return ResponseHead(response.status_code, headers)

@@ -8,14 +8,14 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from time import perf_counter
 
-from kvstore.doors.dns.limits import BUDGET_BURST_S, BUDGET_SHARE, TURN_S
+from kvstore.doors.dns.limits import BUDGET_BURST_S, BUDGET_SHARE, TIME_SLICE_S
 
-__all__ = ("Budget", "Worker")
+__all__ = ("TimeBudget", "BackgroundWorker")
 
 _LOG = logging.getLogger(__name__)
 
 
-class Budget:
+class TimeBudget:
     """Token bucket of event loop time. It refills at a fixed rate, and work is charged for its
     duration."""
 
@@ -52,39 +52,39 @@ class Budget:
         self._at = now
 
 
-class Worker:
+class BackgroundWorker:
     """Runs long jobs sequentially, a few steps per event loop iteration, charged to the budget."""
 
-    def __init__(self, budget: Budget) -> None:
+    def __init__(self, budget: TimeBudget) -> None:
         self._budget = budget
-        self._works: deque[Iterator[None]] = deque()
+        self._jobs: deque[Iterator[None]] = deque()
         self._timer: asyncio.TimerHandle | asyncio.Handle | None = None
 
-    def run(self, work: Iterator[None]) -> None:
+    def run(self, job: Iterator[None]) -> None:
         """Queues a job. Each step of the iterator is one unit of work."""
-        self._works.append(work)
+        self._jobs.append(job)
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_soon(self._turn)
+            self._timer = asyncio.get_running_loop().call_soon(self._run_slice)
 
     def stop(self) -> None:
         """Discards all unfinished jobs."""
-        self._works.clear()
+        self._jobs.clear()
         if self._timer is not None:
             self._timer.cancel()
 
-    def _turn(self) -> None:
-        began = perf_counter()
-        while self._works and perf_counter() - began < TURN_S:
+    def _run_slice(self) -> None:
+        started = perf_counter()
+        while self._jobs and perf_counter() - started < TIME_SLICE_S:
             try:
-                next(self._works[0])
+                next(self._jobs[0])
             except StopIteration:
-                self._works.popleft()
+                self._jobs.popleft()
             except Exception:
-                self._works.popleft()
+                self._jobs.popleft()
                 _LOG.exception("DNS background job failed; please report this bug")
-        self._budget.spend(perf_counter() - began)
+        self._budget.spend(perf_counter() - started)
         self._timer = None
-        if self._works:
+        if self._jobs:
             # Use a timer even if budget is left, so that other callbacks run first.
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(max(self._budget.wait_s(), TURN_S), self._turn)
+            self._timer = loop.call_later(max(self._budget.wait_s(), TIME_SLICE_S), self._run_slice)

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from kvstore.doors.dns.limits import CACHE_BYTES_MAX, CACHE_NAMES_MAX
-from kvstore.doors.dns.wire import Finished
+from kvstore.doors.dns.wire import EncodedAnswer
 from kvstore.model.names import ServiceName
 
 if TYPE_CHECKING:
-    from kvstore.doors.dns.answers import ByQuery
-    from kvstore.doors.dns.mirrors import Basis
+    from kvstore.doors.dns.answers import PreparedQueryDependency
+    from kvstore.doors.dns.mirrors import RemoteDependency
 
-__all__ = ("Cache", "Kept", "Revision")
+__all__ = ("ResponseCache", "CacheEntry", "Revision")
 
 OVERHEAD_BYTES = 1_000
 """Approximate memory overhead of a cache entry."""
@@ -24,50 +24,50 @@ Revision = int | tuple[int, ...]
 
 
 @dataclass(slots=True)
-class Kept:
+class CacheEntry:
     """A cached response and the revision at which it is valid."""
 
-    finished: Finished
-    basis: ServiceName | Basis | ByQuery | None
+    encoded: EncodedAnswer
+    basis: ServiceName | RemoteDependency | PreparedQueryDependency | None
     """The local or remote services that the response depends on. None means the store's
     revision."""
     revision: Revision
 
 
-class Cache:
+class ResponseCache:
     """Responses keyed by question section. The caller checks whether an entry is still valid."""
 
     def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._names_max = names_max
         self._bytes_max = bytes_max
-        self._kept: dict[bytes, Kept] = {}
+        self._entries: dict[bytes, CacheEntry] = {}
         self.bytes = 0
-        self.get = self._kept.get
+        self.get = self._entries.get
         """Returns the entry for a key, or None."""
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
-    def put(self, key: bytes, kept: Kept) -> None:
+    def put(self, key: bytes, entry: CacheEntry) -> None:
         """Adds or replaces an entry, and evicts the oldest entries beyond the limits."""
         self.drop(key)
-        self._kept[key] = kept
-        self.bytes += _size(kept)
-        while len(self._kept) > self._names_max or self.bytes > self._bytes_max:
-            self.drop(next(iter(self._kept)))
+        self._entries[key] = entry
+        self.bytes += _size(entry)
+        while len(self._entries) > self._names_max or self.bytes > self._bytes_max:
+            self.drop(next(iter(self._entries)))
 
     def drop(self, key: bytes) -> None:
         """Removes an entry if it exists."""
-        kept = self._kept.pop(key, None)
-        if kept is not None:
-            self.bytes -= _size(kept)
+        entry = self._entries.pop(key, None)
+        if entry is not None:
+            self.bytes -= _size(entry)
 
-    def emptied(self) -> Iterator[None]:
+    def drain(self) -> Iterator[None]:
         """Frees the entries incrementally. Use only on a cache that is no longer read."""
-        while self._kept:
-            self._kept.popitem()
+        while self._entries:
+            self._entries.popitem()
             yield
 
 
-def _size(kept: Kept) -> int:
-    return OVERHEAD_BYTES + 2 * kept.finished.bytes
+def _size(entry: CacheEntry) -> int:
+    return OVERHEAD_BYTES + 2 * entry.encoded.bytes

@@ -17,11 +17,11 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from kvstore.base.metrics import Durations, exponential
+from kvstore.base.metrics import FastHistogram, exponential
 
-__all__ = ("Counts", "DnsCollector", "kernel_drops")
+__all__ = ("DnsCounters", "DnsCollector", "kernel_drops")
 
-BOUNDS_S = exponential(0.000_01, 2, 14)
+LATENCY_BUCKETS_S = exponential(0.000_01, 2, 14)
 """Histogram buckets from 10 µs to 82 ms."""
 _NAMED_TYPES = frozenset(
     (
@@ -33,7 +33,7 @@ _NAMED_TYPES = frozenset(
 """All other types share one label value, because clients can query any of 65,536 types."""
 
 
-class Counts:
+class DnsCounters:
     """Plain counters, which add less than a microsecond to a query."""
 
     def __init__(self) -> None:
@@ -45,8 +45,8 @@ class Counts:
         """Responses that omitted records for lack of space."""
         self.drops: Counter[str] = Counter()
         """Queries dropped without a response, by reason."""
-        self.latencies = Durations(BOUNDS_S)
-        self.took = self.latencies.add
+        self.latencies = FastHistogram(LATENCY_BUCKETS_S)
+        self.observe_latency = self.latencies.add
         """Records the time taken to build and send a response."""
 
 
@@ -55,7 +55,7 @@ class DnsCollector(Collector):
 
     def __init__(
         self,
-        counts: Counts,
+        counts: DnsCounters,
         cached: Callable[[], int],
         spent_s: Callable[[], float],
         connections: Callable[[], int],

@@ -5,22 +5,22 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "AFAR_BRIEF_MAX",
-    "AFAR_BRIEF_S",
-    "AFAR_BYTES_MAX",
-    "AFAR_COST_S",
-    "AFAR_FIRST_S",
-    "AFAR_FOLLOWED_INSTANCES_MAX",
-    "AFAR_FOLLOWED_MAX",
-    "AFAR_INSTANCES_MAX",
-    "AFAR_KNOWN_S",
-    "AFAR_PATIENCE_S",
-    "AFAR_PAUSE_S",
-    "AFAR_QUIET_S",
-    "AFAR_RETRY_S",
-    "AFAR_TTL_S",
-    "AFAR_WAITING_MAX",
-    "AFAR_WAIT_S",
+    "REMOTE_UNWATCHED_MAX",
+    "REMOTE_UNWATCHED_S",
+    "REMOTE_BYTES_MAX",
+    "REMOTE_LOOKUP_COST_S",
+    "REMOTE_FIRST_WAIT_S",
+    "REMOTE_WATCHED_INSTANCES_MAX",
+    "REMOTE_WATCHED_MAX",
+    "REMOTE_INSTANCES_MAX",
+    "REMOTE_MAX_STALE_S",
+    "REMOTE_TIMEOUT_S",
+    "REMOTE_POLL_DELAY_S",
+    "REMOTE_IDLE_S",
+    "REMOTE_RETRY_S",
+    "REMOTE_STALE_TTL_S",
+    "REMOTE_WAITING_MAX",
+    "REMOTE_BLOCKING_WAIT_S",
     "ANSWER_INSTANCES_MAX",
     "BUDGET_BURST_S",
     "BUDGET_SHARE",
@@ -33,10 +33,10 @@ __all__ = (
     "TCP_BYTES_MAX",
     "TCP_CONNECTIONS_MAX",
     "TCP_IDLE_S",
-    "TURN_S",
+    "TIME_SLICE_S",
     "UDP_BYTES_MAX",
     "UDP_BYTES_PLAIN",
-    "UNREAD_MAX",
+    "UNPARSED_MAX",
     "WAITING_MAX",
     "ZONE_BYTES_MAX",
 )
@@ -70,10 +70,10 @@ BUDGET_SHARE: Final = 0.19
 """Share of the event loop's time that DNS may use."""
 BUDGET_BURST_S: Final = 0.01
 """Burst allowance. Together with the share, it caps DNS at a fifth of any second."""
-TURN_S: Final = 0.002
+TIME_SLICE_S: Final = 0.002
 """Maximum time that DNS runs before yielding to the event loop."""
 
-UNREAD_MAX: Final = 100
+UNPARSED_MAX: Final = 100
 """If a service has more unparsed instances than this, they are parsed in the background first. Each
 takes about 40 µs."""
 WAITING_MAX: Final = 1_000
@@ -85,40 +85,40 @@ TCP_CONNECTIONS_MAX: Final = 512
 TCP_IDLE_S: Final = 10.0
 """A connection is closed after this long without a query."""
 
-AFAR_FIRST_S: Final = 3.0
+REMOTE_FIRST_WAIT_S: Final = 3.0
 """How long a query waits for the first response from a remote datacenter. Resolvers retry after 5
 s."""
-AFAR_PATIENCE_S: Final = 10.0
+REMOTE_TIMEOUT_S: Final = 10.0
 """Timeout of a request to a remote datacenter. A late response still serves subsequent queries."""
-AFAR_WAITING_MAX: Final = 1_000
+REMOTE_WAITING_MAX: Final = 1_000
 """Maximum number of queries waiting for remote datacenters. Further ones get SERVFAIL
 immediately."""
-AFAR_WAIT_S: Final = 60
+REMOTE_BLOCKING_WAIT_S: Final = 60
 """Wait time of each blocking query."""
-AFAR_PAUSE_S: Final = 0.25
+REMOTE_POLL_DELAY_S: Final = 0.25
 """Delay between blocking queries, which limits the cost of a service that changes constantly."""
-AFAR_QUIET_S: Final = 120.0
+REMOTE_IDLE_S: Final = 120.0
 """A remote service is evicted after this long without a query."""
-AFAR_RETRY_S: Final = 2.0
+REMOTE_RETRY_S: Final = 2.0
 """Delay before retrying an unreachable datacenter."""
-AFAR_KNOWN_S: Final = 300.0
+REMOTE_MAX_STALE_S: Final = 300.0
 """How long stale data is served while a datacenter is unreachable."""
-AFAR_TTL_S: Final = 1
+REMOTE_STALE_TTL_S: Final = 1
 """TTL of answers built from stale data."""
-AFAR_BRIEF_S: Final = 5.0
+REMOTE_UNWATCHED_S: Final = 5.0
 """Cache lifetime of a remote service without instances, which is not watched. Also the polling
 interval of remote prepared queries."""
-AFAR_BRIEF_MAX: Final = 1_000
+REMOTE_UNWATCHED_MAX: Final = 1_000
 """Maximum number of cached remote services that are not watched."""
-AFAR_FOLLOWED_MAX: Final = 100
+REMOTE_WATCHED_MAX: Final = 100
 """Maximum number of watched services per datacenter, each with its own connection. Consul servers
 accept 200 connections per client address."""
-AFAR_FOLLOWED_INSTANCES_MAX: Final = 20_000
+REMOTE_WATCHED_INSTANCES_MAX: Final = 20_000
 """Maximum total number of instances in watched services. Each takes about 1 KB."""
-AFAR_INSTANCES_MAX: Final = 1_000
+REMOTE_INSTANCES_MAX: Final = 1_000
 """Maximum number of cached instances per service."""
-AFAR_BYTES_MAX: Final = 4 * 1024**2
+REMOTE_BYTES_MAX: Final = 4 * 1024**2
 """Maximum size of the JSON response for one service."""
-AFAR_COST_S: Final = 0.000_5
+REMOTE_LOOKUP_COST_S: Final = 0.000_5
 """Time charged to the DNS budget for each new remote lookup, so that a client that keeps querying
 new names cannot exceed the budget."""

@@ -34,9 +34,9 @@ from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote
 
-from kvstore.doors.datacenters.remote import Remote
+from kvstore.doors.datacenters.remote import RemoteDatacenter
 from kvstore.doors.dns import limits
-from kvstore.doors.dns.limits import AFAR_INSTANCES_MAX
+from kvstore.doors.dns.limits import REMOTE_INSTANCES_MAX
 from kvstore.doors.dns.query_execution import NODE_META
 from kvstore.doors.dns.reverse import Run
 from kvstore.model.instances import Instance, Status
@@ -44,14 +44,21 @@ from kvstore.model.limits import WEIGHT_MAX
 from kvstore.model.names import ServiceName
 from kvstore.model.prepared_queries import ttl_s_of
 
-__all__ = ("Basis", "Found", "Mirror", "Mirrors", "read_found", "read_instances")
+__all__ = (
+    "RemoteDependency",
+    "RemoteQueryResult",
+    "RemoteService",
+    "RemoteCache",
+    "read_query_result",
+    "read_instances",
+)
 
 T = TypeVar("T")
 _LOG = logging.getLogger(__name__)
 _versions: Final = count(1)
 
 
-class _Refused(ValueError):  # noqa: N818
+class _RemoteStatusError(ValueError):
     """A remote datacenter returned an error status."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -59,7 +66,7 @@ class _Refused(ValueError):  # noqa: N818
         self.status = status
 
 
-class Found(NamedTuple):
+class RemoteQueryResult(NamedTuple):
     """The result of a remote prepared query, without its instances."""
 
     service: str = ""
@@ -68,22 +75,24 @@ class Found(NamedTuple):
     """The query's DNS TTL, or None if it sets none."""
 
 
-class Mirror:
+class RemoteService:
     """Cache entry for a remote service or prepared query."""
 
     __slots__ = (
-        "asked_at",
         "found",
         "instances",
         "is_fresh",
         "name",
         "remote",
         "task",
+        "used_at",
         "version",
-        "waits",
+        "waiters",
     )
 
-    def __init__(self, remote: Remote, name: ServiceName, found: Found | None = None) -> None:
+    def __init__(
+        self, remote: RemoteDatacenter, name: ServiceName, found: RemoteQueryResult | None = None
+    ) -> None:
         self.remote = remote
         self.name = name
         """Name of the service or prepared query."""
@@ -93,95 +102,97 @@ class Mirror:
         """The routable instances, or None if unknown."""
         self.is_fresh = True
         """False if the data is stale because the datacenter is unreachable."""
-        self.waits: list[Callable[[], None]] | None = []
+        self.waiters: list[Callable[[], None]] | None = []
         """Callbacks of queries waiting for the first fetch. None once it has completed or the wait
         has timed out."""
         self.version = next(_versions)
         """Changes whenever answers built from this entry may change."""
-        self.asked_at = 0.0
+        self.used_at = 0.0
         self.task: asyncio.Task[None] | None = None
 
-    def tell(
+    def update(
         self,
         instances: Sequence[Instance] | None,
-        found: Found | None = None,
+        found: RemoteQueryResult | None = None,
         *,
         is_fresh: bool = True,
     ) -> None:
         """Updates the entry, and its version if anything changed."""
-        news = instances, found or self.found, is_fresh
-        if news != (self.instances, self.found, self.is_fresh):
-            self.instances, self.found, self.is_fresh = news
+        state = instances, found or self.found, is_fresh
+        if state != (self.instances, self.found, self.is_fresh):
+            self.instances, self.found, self.is_fresh = state
             self.version = next(_versions)
 
 
 @dataclass(frozen=True, slots=True)
-class Basis:
+class RemoteDependency:
     """The cached state on which an answer from other datacenters depends."""
 
-    mirrors: Sequence[Mirror]
+    mirrors: Sequence[RemoteService]
     service: ServiceName | None = None
     """The local service, if the answer is valid only while it has no healthy instance."""
 
 
-class Mirrors:
-    """One member's cache of remote services. Look up entries with `ask`, and call `stop` at
+class RemoteCache:
+    """One member's cache of remote services. Look up entries with `lookup`, and call `stop` at
     shutdown."""
 
     def __init__(
-        self, remotes: Mapping[str, Remote], run: Run, spend: Callable[[float], None]
+        self, remotes: Mapping[str, RemoteDatacenter], run: Run, spend: Callable[[float], None]
     ) -> None:
         """`run` executes a long job in steps, and `spend` charges time to the DNS budget."""
         self.remotes = {name.lower(): remote for name, remote in remotes.items()}
         """Remote datacenters by DNS label."""
         self._run = run
         self._spend = spend
-        self._mirrors: dict[tuple[str, ServiceName, bool], Mirror] = {}
-        self._followed: Counter[str] = Counter()
-        self._followed_instances = 0
+        self._mirrors: dict[tuple[str, ServiceName, bool], RemoteService] = {}
+        self._watched: Counter[str] = Counter()
+        self._watched_instances = 0
         self._waiting = 0
-        self._complaints: dict[str, str] = {}
+        self._last_errors: dict[str, str] = {}
 
     @property
-    def followed(self) -> Mapping[str, int]:
+    def watched(self) -> Mapping[str, int]:
         """Number of watched services by datacenter."""
-        return {each.name: self._followed[each.name] for each in self.remotes.values()}
+        return {each.name: self._watched[each.name] for each in self.remotes.values()}
 
-    def ask(self, remote: Remote, name: ServiceName, *, is_query: bool = False) -> Mirror:
+    def lookup(
+        self, remote: RemoteDatacenter, name: ServiceName, *, is_query: bool = False
+    ) -> RemoteService:
         """Returns the entry for a service or prepared query, and starts fetching it if it is
         new."""
         key = remote.name, name, is_query
         mirror = self._mirrors.get(key)
         if mirror is None:
-            mirror = Mirror(remote, name, Found() if is_query else None)
-            brief = len(self._mirrors) - self._followed.total()
-            if remote.is_away or brief >= limits.AFAR_BRIEF_MAX:
-                if remote.is_away:
-                    remote.look_again()
-                mirror.waits = None
+            mirror = RemoteService(remote, name, RemoteQueryResult() if is_query else None)
+            unwatched = len(self._mirrors) - self._watched.total()
+            if remote.is_unreachable or unwatched >= limits.REMOTE_UNWATCHED_MAX:
+                if remote.is_unreachable:
+                    remote.probe_soon()
+                mirror.waiters = None
                 return mirror
             self._mirrors[key] = mirror
-            self._spend(limits.AFAR_COST_S)
+            self._spend(limits.REMOTE_LOOKUP_COST_S)
             loop = asyncio.get_running_loop()
-            mirror.task = loop.create_task(self._follow(mirror))
-            loop.call_later(limits.AFAR_FIRST_S, self._wake, mirror)
+            mirror.task = loop.create_task(self._watch(mirror))
+            loop.call_later(limits.REMOTE_FIRST_WAIT_S, self._wake, mirror)
         return self.touch(mirror)
 
-    def touch(self, mirror: Mirror) -> Mirror:
+    def touch(self, mirror: RemoteService) -> RemoteService:
         """Marks the entry as recently used."""
-        mirror.asked_at = asyncio.get_running_loop().time()
+        mirror.used_at = asyncio.get_running_loop().time()
         return mirror
 
-    def wait(self, mirror: Mirror, then: Callable[[], None]) -> None:
-        """Calls `then` when the first fetch completes or the wait times out."""
-        assert mirror.waits is not None
+    def wait(self, mirror: RemoteService, callback: Callable[[], None]) -> None:
+        """Calls `callback` when the first fetch completes or the wait times out."""
+        assert mirror.waiters is not None
         self._waiting += 1
-        mirror.waits.append(then)
+        mirror.waiters.append(callback)
 
     @property
     def is_full(self) -> bool:
         """Whether the limit on waiting queries has been reached."""
-        return self._waiting >= limits.AFAR_WAITING_MAX
+        return self._waiting >= limits.REMOTE_WAITING_MAX
 
     def stop(self) -> None:
         """Cancels all watches and clears the cache."""
@@ -192,68 +203,72 @@ class Mirrors:
 
     # ---- watching a service --------------------------------------------------------------
 
-    async def _follow(self, mirror: Mirror) -> None:
+    async def _watch(self, mirror: RemoteService) -> None:
         """Keeps an entry up to date for as long as it is in use."""
         loop = asyncio.get_running_loop()
         index = 0
-        heard_at = loop.time()
+        fetched_at = loop.time()
         counted = -1
         """This entry's contribution to the total of watched instances, or -1 if it is not
         watched."""
         try:
-            while loop.time() - mirror.asked_at < limits.AFAR_QUIET_S:
+            while loop.time() - mirror.used_at < limits.REMOTE_IDLE_S:
                 try:
                     index, instances, found = await self._fetch(mirror, index)
                 except (OSError, ValueError) as error:
-                    if not mirror.remote.is_away:
-                        self._complain(mirror, str(error))
+                    if not mirror.remote.is_unreachable:
+                        self._log_error(mirror, str(error))
                     index = 0
-                    if mirror.instances is None or (loop.time() - heard_at > limits.AFAR_KNOWN_S):
-                        mirror.tell(None)
+                    if mirror.instances is None or (
+                        loop.time() - fetched_at > limits.REMOTE_MAX_STALE_S
+                    ):
+                        mirror.update(None)
                         break
-                    mirror.tell(mirror.instances, is_fresh=False)
+                    mirror.update(mirror.instances, is_fresh=False)
                     self._wake(mirror)
-                    await asyncio.sleep(limits.AFAR_RETRY_S)
+                    await asyncio.sleep(limits.REMOTE_RETRY_S)
                     continue
-                heard_at = loop.time()
-                self._complaints.pop(mirror.remote.name, None)
-                mirror.tell(instances, found)
+                fetched_at = loop.time()
+                self._last_errors.pop(mirror.remote.name, None)
+                mirror.update(instances, found)
                 self._wake(mirror)
                 if counted < 0:
-                    can_follow = index or mirror.found is not None
-                    if not can_follow or not self._has_room(mirror, instances):
+                    can_watch = index or mirror.found is not None
+                    if not can_watch or not self._has_capacity(mirror, instances):
                         break
-                    self._followed[mirror.remote.name] += 1
+                    self._watched[mirror.remote.name] += 1
                     counted = 0
-                self._followed_instances += len(instances) - counted
+                self._watched_instances += len(instances) - counted
                 counted = len(instances)
                 await asyncio.sleep(
-                    limits.AFAR_PAUSE_S if mirror.found is None else limits.AFAR_BRIEF_S
+                    limits.REMOTE_POLL_DELAY_S
+                    if mirror.found is None
+                    else limits.REMOTE_UNWATCHED_S
                 )
             else:
                 return
             self._wake(mirror)
-            await asyncio.sleep(limits.AFAR_BRIEF_S)
+            await asyncio.sleep(limits.REMOTE_UNWATCHED_S)
         finally:
             if counted >= 0:
-                self._followed[mirror.remote.name] -= 1
-                self._followed_instances -= counted
+                self._watched[mirror.remote.name] -= 1
+                self._watched_instances -= counted
             self._mirrors.pop((mirror.remote.name, mirror.name, mirror.found is not None), None)
             # Cached responses still refer to the entry. Invalidate them and release the instances.
             mirror.instances = None
             mirror.version = next(_versions)
 
-    def _has_room(self, mirror: Mirror, instances: Sequence[Instance]) -> bool:
+    def _has_capacity(self, mirror: RemoteService, instances: Sequence[Instance]) -> bool:
         """Returns whether the service has instances and can be watched within the limits."""
         return (
             bool(instances)
-            and self._followed[mirror.remote.name] < limits.AFAR_FOLLOWED_MAX
-            and self._followed_instances + len(instances) <= limits.AFAR_FOLLOWED_INSTANCES_MAX
+            and self._watched[mirror.remote.name] < limits.REMOTE_WATCHED_MAX
+            and self._watched_instances + len(instances) <= limits.REMOTE_WATCHED_INSTANCES_MAX
         )
 
     async def _fetch(
-        self, mirror: Mirror, index: int
-    ) -> tuple[int, Sequence[Instance], Found | None]:
+        self, mirror: RemoteService, index: int
+    ) -> tuple[int, Sequence[Instance], RemoteQueryResult | None]:
         """Blocks until the index changes, then returns it with the instances. Prepared queries
         return immediately with index 0.
 
@@ -261,40 +276,41 @@ class Mirrors:
         """
         name = quote(mirror.name.service, safe="")
         if mirror.found is not None:
-            path = f"query/{name}/execute?limit={limits.AFAR_INSTANCES_MAX}&"
+            path = f"query/{name}/execute?limit={limits.REMOTE_INSTANCES_MAX}&"
             try:
-                _, body = await self._ask(mirror.remote, path, limits.AFAR_PATIENCE_S)
-            except _Refused as error:
+                _, body = await self._get(mirror.remote, path, limits.REMOTE_TIMEOUT_S)
+            except _RemoteStatusError as error:
                 if error.status != HTTPStatus.NOT_FOUND:
                     raise
-                return 0, (), Found()
-            found, instances = await self._last(read_found(body, mirror.name))
+                return 0, (), RemoteQueryResult()
+            found, instances = await self._run_to_end(read_query_result(body, mirror.name))
             return 0, _in_order(instances), found
-        path, patience_s = f"health/service/{name}?", limits.AFAR_PATIENCE_S
+        path, timeout_s = f"health/service/{name}?", limits.REMOTE_TIMEOUT_S
         if index:
-            path += f"index={index}&wait={limits.AFAR_WAIT_S}s&"
-            patience_s = limits.AFAR_WAIT_S * 1.1 + limits.AFAR_FIRST_S
-        told, body = await self._ask(mirror.remote, path, patience_s)
-        instances = await self._last(read_instances(body, mirror.name))
-        text = told.get("x-consul-index", "")
+            path += f"index={index}&wait={limits.REMOTE_BLOCKING_WAIT_S}s&"
+            timeout_s = limits.REMOTE_BLOCKING_WAIT_S * 1.1 + limits.REMOTE_FIRST_WAIT_S
+        response_headers, body = await self._get(mirror.remote, path, timeout_s)
+        instances = await self._run_to_end(read_instances(body, mirror.name))
+        text = response_headers.get("x-consul-index", "")
         newest = int(text) if text.isascii() and text.isdigit() and len(text) <= 20 else 0
         return newest if newest >= index else 0, _in_order(instances), None
 
-    async def _ask(
-        self, remote: Remote, path: str, patience_s: float
+    async def _get(
+        self, remote: RemoteDatacenter, path: str, timeout_s: float
     ) -> tuple[Mapping[str, str], bytes]:
-        """Sends a GET and returns the response headers and body. Raises OSError or `_Refused`."""
+        """Sends a GET and returns the response headers and body. Raises OSError or
+        `_RemoteStatusError`."""
         token = await remote.token()
         headers = {"X-Consul-Token": token} if token else {}
         target = f"/v1/{path}dc={remote.name}&stale="
-        async with remote.ask("GET", target, headers, patience_s=patience_s) as connection:
-            status, told = await connection.head()
-            body = await connection.body(limits.AFAR_BYTES_MAX)
+        async with remote.request("GET", target, headers, timeout_s=timeout_s) as connection:
+            status, response_headers = await connection.head()
+            body = await connection.body(limits.REMOTE_BYTES_MAX)
         if status != HTTPStatus.OK:
-            raise _Refused(status, body[:200].decode("utf-8", "replace"))
-        return told, body
+            raise _RemoteStatusError(status, body[:200].decode("utf-8", "replace"))
+        return response_headers, body
 
-    async def _last(self, reading: Iterator[T]) -> T:
+    async def _run_to_end(self, reading: Iterator[T]) -> T:
         """Runs an iterator as a background job and returns the last value that it yields."""
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
@@ -312,23 +328,23 @@ class Mirrors:
         self._run(steps())
         return await done
 
-    def _complain(self, mirror: Mirror, text: str) -> None:
+    def _log_error(self, mirror: RemoteService, text: str) -> None:
         """Logs an error unless it repeats the previous one for this datacenter."""
         remote = mirror.remote
-        if self._complaints.get(remote.name) != text:
-            self._complaints[remote.name] = text
+        if self._last_errors.get(remote.name) != text:
+            self._last_errors[remote.name] = text
             _LOG.warning("DNS lookup in datacenter %s failed: %s", remote.name, text)
 
-    def _wake(self, mirror: Mirror) -> None:
+    def _wake(self, mirror: RemoteService) -> None:
         """Resumes the queries that are waiting for this entry."""
-        waits, mirror.waits = mirror.waits, None
-        if waits:
-            self._run(self._answer(waits))
+        waiters, mirror.waiters = mirror.waiters, None
+        if waiters:
+            self._run(self._resume_waiters(waiters))
 
-    def _answer(self, waits: Sequence[Callable[[], None]]) -> Iterator[None]:
-        for then in waits:
+    def _resume_waiters(self, waiters: Sequence[Callable[[], None]]) -> Iterator[None]:
+        for callback in waiters:
             self._waiting -= 1
-            then()
+            callback()
             yield
 
 
@@ -354,14 +370,16 @@ def read_instances(body: bytes, service: ServiceName) -> Iterator[list[Instance]
     yield found
 
 
-def read_found(body: bytes, query: ServiceName) -> Iterator[tuple[Found, list[Instance]]]:
+def read_query_result(
+    body: bytes, query: ServiceName
+) -> Iterator[tuple[RemoteQueryResult, list[Instance]]]:
     """Parses a prepared query's result in steps. The last value yielded is complete.
 
     Raises ValueError if the body is not a JSON object.
     """
     text = body.decode("utf-8", "replace")
     instances: list[Instance] = []
-    told: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     at = _after(text, 0, "{")
     while not text.startswith("}", at):
         name, at = _value(text, at)
@@ -369,13 +387,16 @@ def read_found(body: bytes, query: ServiceName) -> Iterator[tuple[Found, list[In
         if name == "Nodes" and text.startswith("[", at):
             reading = _read_list(text, at, instances, lambda each: _instance(each, query, True))
             for at in reading:  # noqa: B007 - the last value is the end of the list
-                yield Found(), instances
+                yield RemoteQueryResult(), instances
         else:
             value, at = _value(text, at)
-            told[_text(name)] = value
+            fields[_text(name)] = value
         at = _next(text, at, "}")
-    ttl = _text(_object(told.get("DNS")).get("TTL"))
-    yield Found(_text(told.get("Service")), ttl_s_of({"DNS": {"TTL": ttl}})), instances
+    ttl = _text(_object(fields.get("DNS")).get("TTL"))
+    yield (
+        RemoteQueryResult(_text(fields.get("Service")), ttl_s_of({"DNS": {"TTL": ttl}})),
+        instances,
+    )
 
 
 def _read_list(
@@ -387,7 +408,7 @@ def _read_list(
     while not text.startswith("]", at):
         element, at = _value(text, at)
         instance = read(element)
-        if instance is not None and len(found) < AFAR_INSTANCES_MAX:
+        if instance is not None and len(found) < REMOTE_INSTANCES_MAX:
             found.append(instance)
         at = _next(text, at, "]")
         yield at
@@ -426,31 +447,31 @@ def _in_order(instances: list[Instance]) -> list[Instance]:
     return sorted(instances, key=lambda each: (each.address, each.id))
 
 
-def _instance(element: Any, service: ServiceName, suits: bool = False) -> Instance | None:
+def _instance(element: Any, service: ServiceName, always_routable: bool = False) -> Instance | None:
     """Parses one instance. Returns None if it is invalid or not routable.
 
-    With `suits`, the instance is routable regardless of its checks.
+    With `always_routable`, the instance is routable regardless of its checks.
     """
-    told = _object(_object(element).get("Service"))
+    fields = _object(_object(element).get("Service"))
     node = _object(_object(element).get("Node"))
-    status = _status(_object(element).get("Checks")) or (Status.UP if suits else None)
-    address = _text(told.get("Address")) or _text(node.get("Address"))
+    status = _status(_object(element).get("Checks")) or (Status.UP if always_routable else None)
+    address = _text(fields.get("Address")) or _text(node.get("Address"))
     if status is None or not address:
         return None
-    weights = _object(told.get("Weights"))
+    weights = _object(fields.get("Weights"))
     weight = weights.get("Passing" if status is Status.UP else "Warning", 1)
-    port = told.get("Port")
-    tags = told.get("Tags")
-    node_meta = _texts(node.get("Meta"))
+    port = fields.get("Port")
+    tags = fields.get("Tags")
+    node_meta = _string_map(node.get("Meta"))
     return Instance(
         namespace=service.namespace,
         service=service.service,
-        id=_text(told.get("ID")),
+        id=_text(fields.get("ID")),
         address=address,
         ports={"main": port if type(port) is int and 0 < port <= _PORT_MAX else 0},
         weight=min(max(weight, 0), WEIGHT_MAX) if type(weight) is int else 1,
         tags=tuple(map(_text, tags)) if isinstance(tags, list) else (),
-        metadata=_texts(told.get("Meta")),
+        metadata=_string_map(fields.get("Meta")),
         reported=status,
         extra={NODE_META: node_meta} if node_meta else {},
     )
@@ -460,7 +481,7 @@ def _object(value: Any) -> Mapping[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _texts(value: Any) -> dict[str, str]:
+def _string_map(value: Any) -> dict[str, str]:
     return {name: _text(each) for name, each in _object(value).items()}
 
 

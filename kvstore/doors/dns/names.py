@@ -28,11 +28,11 @@ from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.written import label_of
 
 if TYPE_CHECKING:
-    from kvstore.doors.dns.query_execution import Prepared
+    from kvstore.doors.dns.query_execution import QueryExecution
 
 __all__ = (
-    "Asked",
-    "What",
+    "ParsedName",
+    "NameKind",
     "Zone",
     "ZoneKind",
     "address_label",
@@ -77,12 +77,12 @@ class Zone(NamedTuple):
     others: frozenset[str] = frozenset()
     """The remote datacenters. Set only for the Consul domain."""
 
-    def leads_to(self, datacenter: str) -> bool:
+    def has_datacenter(self, datacenter: str) -> bool:
         """Returns whether names in this zone may specify `datacenter`."""
         return datacenter == self.datacenter or datacenter in self.others
 
 
-class What(Enum):
+class NameKind(Enum):
     """The kind of object that a name refers to."""
 
     APEX = auto()
@@ -119,14 +119,14 @@ class What(Enum):
     NOTHING = auto()
 
 
-_FRONTS: Final = {"mesh": What.SIDECAR, "lb": What.BALANCED}
+_PROXY_KINDS: Final = {"mesh": NameKind.SIDECAR, "lb": NameKind.BALANCED}
 
 
-class Asked(NamedTuple):
+class ParsedName(NamedTuple):
     """A parsed query name."""
 
     zone: Zone
-    what: What
+    target: NameKind
     service: ServiceName | None = None
     domain: bytes = b""
     """The parent domain of the instances' names, in wire format."""
@@ -135,12 +135,12 @@ class Asked(NamedTuple):
     """The address in binary form."""
     datacenter: str = ""
     """The remote datacenter that the name specifies, or "" for the local one."""
-    written: str = ""
+    original_name: str = ""
     """The service name as queried, if it differs from the label. Consul allows `my_service`."""
-    query: Prepared | None = None
+    query: QueryExecution | None = None
     """The prepared query that selects the service."""
 
-    def in_datacenter(self, datacenter: str) -> Asked:
+    def in_datacenter(self, datacenter: str) -> ParsedName:
         """Returns a copy whose address names are in another datacenter's domain."""
         if self.zone.kind is not ZoneKind.CONSUL:
             return self
@@ -203,93 +203,93 @@ def instance_label(instance_id: str) -> str:
     return label if len(label) <= LABEL_BYTES_MAX else ""
 
 
-def read_name(zone: Zone, labels: Sequence[bytes], wire: bytes) -> Asked:
+def read_name(zone: Zone, labels: Sequence[bytes], wire: bytes) -> ParsedName:
     """Parses a name. `labels` are those that precede the zone, and `wire` is the full name."""
     if zone.kind is ZoneKind.REVERSE_V4 or zone.kind is ZoneKind.REVERSE_V6:
         return _reverse(zone, labels)
     try:
-        texts = [label.decode("ascii") for label in labels]
+        parts = [label.decode("ascii") for label in labels]
     except UnicodeDecodeError:
-        return Asked(zone, What.NOTHING)
-    if not texts:
-        return Asked(zone, What.APEX)
-    if texts == ["ns"]:
-        return Asked(zone, What.NAME_SERVER)
+        return ParsedName(zone, NameKind.NOTHING)
+    if not parts:
+        return ParsedName(zone, NameKind.APEX)
+    if parts == ["ns"]:
+        return ParsedName(zone, NameKind.NAME_SERVER)
     if zone.kind is ZoneKind.CONSUL:
-        return _consul(zone, texts)
-    return _service(zone, texts, wire)
+        return _consul(zone, parts)
+    return _service(zone, parts, wire)
 
 
-def _service(zone: Zone, texts: list[str], wire: bytes) -> Asked:
-    if texts == ["dns-version"]:
-        return Asked(zone, What.VERSION)
-    branch = texts.pop()
-    if branch in _FRONTS:
-        return _front(zone, _FRONTS[branch], texts)
-    if branch != "svc" or len(texts) > 4:
-        return Asked(zone, What.NOTHING)
-    if not texts:
-        return Asked(zone, What.BRANCH)
-    if len(texts) == 1:
-        return Asked(zone, What.NAMESPACE, detail=texts[0])
-    service = ServiceName(texts.pop(), texts.pop())
+def _service(zone: Zone, parts: list[str], wire: bytes) -> ParsedName:
+    if parts == ["dns-version"]:
+        return ParsedName(zone, NameKind.VERSION)
+    branch = parts.pop()
+    if branch in _PROXY_KINDS:
+        return _proxy_name(zone, _PROXY_KINDS[branch], parts)
+    if branch != "svc" or len(parts) > 4:
+        return ParsedName(zone, NameKind.NOTHING)
+    if not parts:
+        return ParsedName(zone, NameKind.BRANCH)
+    if len(parts) == 1:
+        return ParsedName(zone, NameKind.NAMESPACE, detail=parts[0])
+    service = ServiceName(parts.pop(), parts.pop())
     # Skip the remaining labels, each with its length byte, to get the service's domain.
-    domain = wire[sum(len(text) + 1 for text in texts) :]
-    match texts:
+    domain = wire[sum(len(text) + 1 for text in parts) :]
+    match parts:
         case []:
-            return Asked(zone, What.SERVICE, service, domain)
+            return ParsedName(zone, NameKind.SERVICE, service, domain)
         case [protocol] if protocol in _PROTOCOLS:
-            return Asked(zone, What.PROTOCOL, service, domain)
+            return ParsedName(zone, NameKind.PROTOCOL, service, domain)
         case [label]:
-            return Asked(zone, What.INSTANCE, service, domain, label)
+            return ParsedName(zone, NameKind.INSTANCE, service, domain, label)
         case [port, protocol] if port.startswith("_") and protocol in _PROTOCOLS:
-            return Asked(zone, What.PORT, service, domain, port[1:])
-    return Asked(zone, What.NOTHING)
+            return ParsedName(zone, NameKind.PORT, service, domain, port[1:])
+    return ParsedName(zone, NameKind.NOTHING)
 
 
-def _front(zone: Zone, what: What, texts: list[str]) -> Asked:
+def _proxy_name(zone: Zone, target: NameKind, parts: list[str]) -> ParsedName:
     """Parses a name that resolves to a service's sidecar or gateways."""
-    match texts:
+    match parts:
         case []:
-            return Asked(zone, What.BRANCH)
+            return ParsedName(zone, NameKind.BRANCH)
         case [service]:
-            return Asked(zone, what, detail=f"{DEFAULT_NAMESPACE}/{service}")
+            return ParsedName(zone, target, detail=f"{DEFAULT_NAMESPACE}/{service}")
         case [service, namespace]:
-            return Asked(zone, what, detail=f"{namespace}/{service}")
-    return Asked(zone, What.NOTHING)
+            return ParsedName(zone, target, detail=f"{namespace}/{service}")
+    return ParsedName(zone, NameKind.NOTHING)
 
 
-def _consul(zone: Zone, texts: list[str]) -> Asked:
-    match texts:
+def _consul(zone: Zone, parts: list[str]) -> ParsedName:
+    match parts:
         case ["dc"]:
-            return Asked(zone, What.BRANCH)
-        case ["ns", dc] | ["ns", dc, "dc"] if zone.leads_to(dc):
-            return Asked(zone, What.BRANCH)
-    kinds = [at for at, text in enumerate(texts) if text in _KINDS]
+            return ParsedName(zone, NameKind.BRANCH)
+        case ["ns", dc] | ["ns", dc, "dc"] if zone.has_datacenter(dc):
+            return ParsedName(zone, NameKind.BRANCH)
+    kinds = [at for at, text in enumerate(parts) if text in _KINDS]
     if kinds:
-        before, kind, after = texts[: kinds[-1]], texts[kinds[-1]], texts[kinds[-1] + 1 :]
+        before, kind, after = parts[: kinds[-1]], parts[kinds[-1]], parts[kinds[-1] + 1 :]
     else:
         # Either the RFC 2782 form without `.service`, or just a namespace or datacenter.
-        marked = next((at for at, text in enumerate(texts) if text[:1] != "_"), len(texts))
-        before, kind, after = texts[:marked], "service", texts[marked:]
-    place = _consul_place(after, zone)
-    if place is None:
-        return Asked(zone, What.NOTHING)
-    namespace, datacenter = place
+        marked = next((at for at, text in enumerate(parts) if text[:1] != "_"), len(parts))
+        before, kind, after = parts[:marked], "service", parts[marked:]
+    scope = _consul_scope(after, zone)
+    if scope is None:
+        return ParsedName(zone, NameKind.NOTHING)
+    namespace, datacenter = scope
     if not before or (kind == "service" and len(before) == 1 and before[0].startswith("_")):
         # An ancestor of service names, such as `default.ns`, `service` or `_tcp.service`.
-        return Asked(zone, What.NAMESPACE, detail=namespace)
+        return ParsedName(zone, NameKind.NAMESPACE, detail=namespace)
     if kind == "addr":
         return _consul_address(zone, before)
     if kind == "node":
         # Nodes in other datacenters are not resolved.
-        what = What.NODE if datacenter == zone.datacenter else What.NOTHING
-        return Asked(zone, what, detail=".".join(before))
+        target = NameKind.NODE if datacenter == zone.datacenter else NameKind.NOTHING
+        return ParsedName(zone, target, detail=".".join(before))
     if kind == "query":
         # Prepared queries exist only in the default namespace.
-        return Asked(
+        return ParsedName(
             zone,
-            What.QUERY if namespace == DEFAULT_NAMESPACE else What.NOTHING,
+            NameKind.QUERY if namespace == DEFAULT_NAMESPACE else NameKind.NOTHING,
             None,
             _addresses_domain(zone, datacenter),
             _query_name(before),
@@ -299,18 +299,18 @@ def _consul(zone: Zone, texts: list[str]) -> Asked:
         name, tag = before[0][1:], before[1][1:]
         tag = "" if tag in _ANY_TAG else tag
     elif not kinds:
-        return Asked(zone, What.NOTHING)
+        return ParsedName(zone, NameKind.NOTHING)
     else:
         name, tag = before[-1], ".".join(before[:-1])
     label = label_of(name)
-    return Asked(
+    return ParsedName(
         zone,
-        What.SERVICE,
+        NameKind.SERVICE,
         ServiceName(namespace, label),
         _addresses_domain(zone, datacenter),
         tag,
         datacenter="" if datacenter == zone.datacenter else datacenter,
-        written="" if label == name else name,
+        original_name="" if label == name else name,
     )
 
 
@@ -328,15 +328,15 @@ def _addresses_domain(zone: Zone, datacenter: str) -> bytes:
     return b"\x04addr" + wire_name([datacenter.encode()])[:-1] + zone.wire
 
 
-def _consul_place(texts: list[str], zone: Zone) -> tuple[str, str] | None:
+def _consul_scope(parts: list[str], zone: Zone) -> tuple[str, str] | None:
     """Returns the namespace and datacenter that a name specifies, or None if they are invalid.
 
     Remote datacenters have only the default namespace, because the Consul API supports no others.
     """
-    match texts:
+    match parts:
         case []:
             return DEFAULT_NAMESPACE, zone.datacenter
-        case [dc] | [dc, "dc"] if zone.leads_to(dc):
+        case [dc] | [dc, "dc"] if zone.has_datacenter(dc):
             return DEFAULT_NAMESPACE, dc
         case [namespace, "ns"]:
             return namespace, zone.datacenter
@@ -347,25 +347,25 @@ def _consul_place(texts: list[str], zone: Zone) -> tuple[str, str] | None:
     return None
 
 
-def _consul_address(zone: Zone, before: list[str]) -> Asked:
+def _consul_address(zone: Zone, before: list[str]) -> ParsedName:
     if len(before) == 1 and re.fullmatch(r"[0-9a-f]{8}|[0-9a-f]{32}", before[0]):
-        return Asked(zone, What.ADDRESS, address=bytes.fromhex(before[0]))
-    return Asked(zone, What.NOTHING)
+        return ParsedName(zone, NameKind.ADDRESS, address=bytes.fromhex(before[0]))
+    return ParsedName(zone, NameKind.NOTHING)
 
 
-def _reverse(zone: Zone, labels: Sequence[bytes]) -> Asked:
+def _reverse(zone: Zone, labels: Sequence[bytes]) -> ParsedName:
     if not labels:
-        return Asked(zone, What.APEX)
+        return ParsedName(zone, NameKind.APEX)
     is_v4 = zone.kind is ZoneKind.REVERSE_V4
-    digits, base, most, whole = (3, 10, 255, 4) if is_v4 else (1, 16, 15, 32)
+    digits, base, maximum, label_count = (3, 10, 255, 4) if is_v4 else (1, 16, 15, 32)
     numbers = [_number(label, digits, base) for label in labels]
-    if len(numbers) > whole or not all(0 <= number <= most for number in numbers):
-        return Asked(zone, What.NOTHING)
-    if len(numbers) < whole:
-        return Asked(zone, What.BRANCH)
+    if len(numbers) > label_count or not all(0 <= number <= maximum for number in numbers):
+        return ParsedName(zone, NameKind.NOTHING)
+    if len(numbers) < label_count:
+        return ParsedName(zone, NameKind.BRANCH)
     numbers.reverse()
     packed = bytes(numbers) if is_v4 else bytes.fromhex("".join(f"{each:x}" for each in numbers))
-    return Asked(zone, What.REVERSE, address=packed)
+    return ParsedName(zone, NameKind.REVERSE, address=packed)
 
 
 def _number(label: bytes, digits: int, base: int) -> int:

@@ -18,23 +18,23 @@ from kvstore.model.names import (
     ServiceName,
     namespace_key,
 )
-from kvstore.registry.catalog import Catalog, Entry, Service
+from kvstore.registry.catalog import Catalog, CatalogEntry, Service
 from kvstore.registry.rights import may_read
-from kvstore.store.node.users import Asker, AuthState, Proof, Rights
+from kvstore.store.node.users import AuthMethod, AuthState, Principal, UserPermissions
 
-__all__ = ("Permitted", "UsersHere")
+__all__ = ("AuthorizedCatalog", "UserSource")
 
 _LOG = logging.getLogger(__name__)
 
 
-class UsersHere(Protocol):
-    """The subset of `kvstore.doors.grpc.identities.Identities` that DNS uses."""
+class UserSource(Protocol):
+    """The subset of `kvstore.doors.grpc.identities.Authenticator` that DNS uses."""
 
     auth: AuthState
-    followers: list[Callable[[], None]]
+    subscribers: list[Callable[[], None]]
 
 
-class Permitted:
+class AuthorizedCatalog:
     """A view of the catalog filtered by the DNS user's permissions."""
 
     def __init__(self, catalog: Catalog, user: str) -> None:
@@ -42,32 +42,32 @@ class Permitted:
         self._catalog = catalog
         self._user = user
         self._enabled = False
-        self._rights: Rights | None = None
+        self._permissions: UserPermissions | None = None
         """The user's permissions; None means unrestricted."""
         self.closed = False
         """Whether all queries are rejected because the user does not exist."""
 
-    def judge(self, auth: AuthState) -> bool:
+    def update_permissions(self, auth: AuthState) -> bool:
         """Recomputes the permissions from `auth`. Returns whether answers may have changed."""
-        before = self.closed, self._rights
+        before = self.closed, self._permissions
         if auth.enabled and not self._enabled and not self._user:
             _LOG.warning(
                 "authentication is enabled, but DNS exposes all services to every client; set "
                 "--dns-user to restrict it to one user's permissions"
             )
         self._enabled = auth.enabled
-        self._rights, closed = None, False
+        self._permissions, closed = None, False
         if auth.enabled and self._user:
             closed = self._user not in auth.users
-            self._rights = auth.rights(Asker(Proof.CERTIFICATE, self._user))
+            self._permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, self._user))
         if closed and not self.closed:
             _LOG.warning("DNS rejects all queries: --dns-user %r does not exist", self._user)
         self.closed = closed
-        return before != (closed, self._rights)
+        return before != (closed, self._permissions)
 
     def may_read(self, name: ServiceName) -> bool:
         """Returns whether DNS may expose the service."""
-        return may_read(self._rights, name)
+        return may_read(self._permissions, name)
 
     # ---- catalog interface ---------------------------------------------------------------
 
@@ -79,7 +79,7 @@ class Permitted:
     def service(self, name: ServiceName) -> Service | None:
         return self._catalog.service(name) if self.may_read(name) else None
 
-    def entry(self, name: InstanceName) -> Entry | None:
+    def entry(self, name: InstanceName) -> CatalogEntry | None:
         return self._catalog.entry(name) if self.may_read(name.of) else None
 
     def sidecar_address(self, name: ServiceName) -> str:
@@ -102,16 +102,16 @@ class Permitted:
     def node(self, name: str) -> Mapping[str, Any]:
         """Returns the Consul record of a node, given its lowercase name."""
         key, value = self._catalog.nodes.get(name, (b"", b"{}"))
-        if self._rights is not None and not self._rights.reading.covers(key, b""):
+        if self._permissions is not None and not self._permissions.readable.covers(key, b""):
             return {}
         return json_object(value)
 
     def knows_namespace(self, namespace: str) -> bool:
         """Returns whether a namespace is declared or contains a service."""
-        catalog, rights = self._catalog, self._rights
-        if rights is None or namespace == DEFAULT_NAMESPACE:
+        catalog, permissions = self._catalog, self._permissions
+        if permissions is None or namespace == DEFAULT_NAMESPACE:
             return catalog.knows_namespace(namespace)
-        if catalog.has_namespace(namespace) and rights.reading.covers(
+        if catalog.has_namespace(namespace) and permissions.readable.covers(
             namespace_key(namespace), b""
         ):
             return True

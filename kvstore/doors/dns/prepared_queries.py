@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvstore.doors.dns.names import Asked
-from kvstore.doors.dns.query_execution import Checks, Prepared
-from kvstore.doors.http.followed_keys import follow_keys
+from kvstore.doors.dns.names import ParsedName
+from kvstore.doors.dns.query_execution import Checks, QueryExecution
+from kvstore.doors.http.followed_keys import sync_keys
 from kvstore.doors.http.foreign_pages import address_of
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.http.turns import time_sliced
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.prepared_queries import (
+    CLIENT_NODE_ALIASES,
     QUERIES,
     QUERIES_END,
-    THE_CLIENT,
     Query,
-    chosen,
+    find_query,
     stored_query,
 )
 from kvstore.model.written import label_of
@@ -46,11 +46,11 @@ class PreparedQueries:
 
     async def run(self) -> None:
         """Watches the store until canceled."""
-        await follow_keys(self._node, QUERIES, QUERIES_END, self._loaded, self._changed)
+        await sync_keys(self._node, QUERIES, QUERIES_END, self._loaded, self._changed)
 
     async def _loaded(self, kvs: Sequence[Any], _revision: int) -> None:
         found: dict[bytes, Query] = {}
-        async for kv in in_turns(kvs):
+        async for kv in time_sliced(kvs):
             query = stored_query(kv.value)
             if query is not None:
                 found[kv.key] = query
@@ -67,23 +67,23 @@ class PreparedQueries:
 
     # ---- resolution ----------------------------------------------------------------------
 
-    def meant(self, asked: Asked, client: str) -> Asked:
-        """Returns `asked` with the service that its prepared query selects, or unchanged if the
+    def resolve(self, parsed: ParsedName, client: str) -> ParsedName:
+        """Returns `parsed` with the service that its prepared query selects, or unchanged if the
         query does not exist.
 
         `client` is the client's address.
         """
-        query = chosen(self._queries.values(), asked.detail)
+        query = find_query(self._queries.values(), parsed.detail)
         if query is None:
-            return asked
-        wanted = query["Service"]
-        near = wanted["Near"]
-        if near in THE_CLIENT:
+            return parsed
+        definition = query["Service"]
+        near = definition["Near"]
+        if near in CLIENT_NODE_ALIASES:
             address = address_of(client)
             near = self._host if address is None or address.is_loopback else str(address)
-        written = wanted["Service"]
-        return asked._replace(
-            service=ServiceName(DEFAULT_NAMESPACE, label_of(written)),
-            written=written,
-            query=Prepared(query, near, self._catalog.nodes, self._checks),
+        service_name = definition["Service"]
+        return parsed._replace(
+            service=ServiceName(DEFAULT_NAMESPACE, label_of(service_name)),
+            original_name=service_name,
+            query=QueryExecution(query, near, self._catalog.nodes, self._checks),
         )

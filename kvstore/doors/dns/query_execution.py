@@ -7,18 +7,18 @@ from typing import Final
 
 from kvstore.base.values import json_object
 from kvstore.doors.datacenters.datacenters import Datacenters
-from kvstore.doors.datacenters.remote import Remote
-from kvstore.model.consul import kept, node_of, service_of
+from kvstore.doors.datacenters.remote import RemoteDatacenter
+from kvstore.model.consul import consul_data, node_of, service_of
 from kvstore.model.instances import Instance, consul_status
 from kvstore.model.prepared_queries import (
-    THE_CLIENT,
+    CLIENT_NODE_ALIASES,
     Query,
-    Wanted,
-    successors,
+    QuerySelector,
+    failover_order,
     ttl_s_of,
 )
 
-__all__ = ("NODE_META", "Checks", "Prepared")
+__all__ = ("NODE_META", "Checks", "QueryExecution")
 
 NODE_META: Final = "node_meta"
 """The key in a remote instance's `extra` that holds the metadata of its node."""
@@ -28,7 +28,7 @@ Checks = Callable[[Instance, bytes], Iterable[tuple[str, str]]]
 record."""
 
 
-class Prepared:
+class QueryExecution:
     """A prepared query being executed."""
 
     def __init__(
@@ -39,49 +39,49 @@ class Prepared:
         checks: Checks,
     ) -> None:
         service = self._service = query["Service"]
-        wanted = self._wanted = Wanted(service)
+        selector = self._selector = QuerySelector(service)
         self.near = near
         """The node whose instances come first, or ""."""
         self.ttl_s = ttl_s_of(query)
         """The query's DNS TTL, or None if it sets none."""
-        self.is_for_client = service["Near"] in THE_CLIENT
+        self.is_for_client = service["Near"] in CLIENT_NODE_ALIASES
         """Whether the answer depends on the client's address."""
-        self.asks_nodes = bool(wanted.node_meta or wanted.ignored)
+        self.depends_on_nodes = bool(selector.node_meta or selector.ignored)
         """Whether the answer depends on node records."""
         self._nodes = nodes
         self._metas: dict[str, Mapping[str, str]] = {}
         self._checks = checks
 
-    def takes(self, instance: Instance) -> bool:
+    def matches(self, instance: Instance) -> bool:
         """Returns whether the query selects this instance. Expensive conditions are evaluated
         last."""
-        wanted = self._wanted
-        if wanted.ignored:
+        selector = self._selector
+        if selector.ignored:
             checks = self._checks(instance, self._node(instance))
-            if not all(wanted.takes_state(state, id_) for id_, state in checks):
+            if not all(selector.accepts_state(state, id_) for id_, state in checks):
                 return False
-        elif not wanted.takes_state(consul_status(instance.status)):
+        elif not selector.accepts_state(consul_status(instance.status)):
             return False
         return (
-            wanted.takes_tags(_tags(instance))
+            selector.accepts_tags(_tags(instance))
             and (
-                wanted.takes_meta(instance.metadata)
-                or wanted.takes_meta(service_of(instance)["Meta"])
+                selector.accepts_meta(instance.metadata)
+                or selector.accepts_meta(service_of(instance)["Meta"])
             )
-            and (not wanted.node_meta or wanted.takes_node_meta(self._node_meta(instance)))
+            and (not selector.node_meta or selector.accepts_node_meta(self._node_meta(instance)))
         )
 
-    def successors(self, datacenters: Datacenters) -> list[Remote]:
+    def failover_targets(self, datacenters: Datacenters) -> list[RemoteDatacenter]:
         """Returns the datacenters to fail over to, in order, when no local instance matches."""
-        return successors(self._service, datacenters.remotes, datacenters.nearest)
+        return failover_order(self._service, datacenters.remotes, datacenters.nearest)
 
     def _node(self, instance: Instance) -> bytes:
         return self._nodes.get(node_of(instance).lower(), (b"", b"{}"))[1]
 
     def _node_meta(self, instance: Instance) -> Mapping[str, str]:
-        told = instance.extra.get(NODE_META)
-        if isinstance(told, dict):
-            return told
+        stored = instance.extra.get(NODE_META)
+        if isinstance(stored, dict):
+            return stored
         name = node_of(instance)
         meta = self._metas.get(name)
         if meta is None:
@@ -92,7 +92,7 @@ class Prepared:
 
 def _tags(instance: Instance) -> Iterable[str]:
     """Returns all tags, including Consul tags that exceed the instance's limits."""
-    return service_of(instance)["Tags"] if "tags" in kept(instance) else instance.tags
+    return service_of(instance)["Tags"] if "tags" in consul_data(instance) else instance.tags
 
 
 def _meta_in(node: bytes) -> Mapping[str, str]:

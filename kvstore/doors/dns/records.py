@@ -48,16 +48,16 @@ def name_record(owner: bytes, kind: RdataType, ttl_s: int, target: bytes) -> Rec
 
 def txt(owner: bytes, ttl_s: int, strings: Sequence[str]) -> Record:
     """Builds a TXT record, splitting strings that are too long."""
-    pieces = [
-        whole[at : at + _STRING_BYTES_MAX]
-        for whole in (string.encode("utf-8", "replace") for string in strings)
-        for at in range(0, len(whole) or 1, _STRING_BYTES_MAX)
+    chunks = [
+        encoded[at : at + _STRING_BYTES_MAX]
+        for encoded in (string.encode("utf-8", "replace") for string in strings)
+        for at in range(0, len(encoded) or 1, _STRING_BYTES_MAX)
     ]
-    data = b"".join(bytes((len(piece),)) + piece for piece in pieces)
+    data = b"".join(bytes((len(chunk),)) + chunk for chunk in chunks)
     return Record(owner, RdataType.TXT, ttl_s, data)
 
 
-def soa(zone: bytes, server: bytes, people: bytes, serial: int, ttl_s: int) -> Record:
+def soa(zone: bytes, server: bytes, hostmaster: bytes, serial: int, ttl_s: int) -> Record:
     """Builds an SOA record. `ttl_s` is also the negative caching TTL."""
     times = _SOA.pack(serial % 2**32, _HOUR_S, _HOUR_S // 6, 24 * _HOUR_S, ttl_s)
-    return Record(zone, RdataType.SOA, ttl_s, server + people + times)
+    return Record(zone, RdataType.SOA, ttl_s, server + hostmaster + times)

@@ -10,53 +10,55 @@ from dns.rdataclass import RdataClass
 from dns.rdatatype import RdataType
 
 from kvstore.doors.datacenters.datacenters import Datacenters
-from kvstore.doors.dns.answers import Answer, Answers, ByQuery
-from kvstore.doors.dns.cache import Cache, Kept, Revision
-from kvstore.doors.dns.counts import Counts
+from kvstore.doors.dns.answers import AnswerBuilder, DnsAnswer, PreparedQueryDependency
+from kvstore.doors.dns.cache import CacheEntry, ResponseCache, Revision
+from kvstore.doors.dns.counts import DnsCounters
 from kvstore.doors.dns.limits import (
     TCP_BYTES_MAX,
     UDP_BYTES_MAX,
     UDP_BYTES_PLAIN,
-    UNREAD_MAX,
+    UNPARSED_MAX,
     WAITING_MAX,
 )
-from kvstore.doors.dns.mirrors import Basis, Mirror, Mirrors
-from kvstore.doors.dns.names import Asked, What, read_name
-from kvstore.doors.dns.other_datacenters import Elsewhere
-from kvstore.doors.dns.permitted import Permitted
+from kvstore.doors.dns.mirrors import RemoteCache, RemoteDependency, RemoteService
+from kvstore.doors.dns.names import NameKind, ParsedName, read_name
+from kvstore.doors.dns.other_datacenters import RemoteAnswerBuilder
+from kvstore.doors.dns.permitted import AuthorizedCatalog
 from kvstore.doors.dns.prepared_queries import PreparedQueries
 from kvstore.doors.dns.reverse import ReverseIndex, Run
 from kvstore.doors.dns.settings import DnsSettings
-from kvstore.doors.dns.told import Told
+from kvstore.doors.dns.told import TtlTracker
 from kvstore.doors.dns.wire import (
-    Finished,
-    Malformed,
+    EncodedAnswer,
+    MalformedQuery,
     Query,
-    error_answer,
-    read_plain,
+    error_response,
+    malformed_response,
     read_query,
-    refuse,
+    read_simple,
 )
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import AuthState
 
-__all__ = ("Later", "Responder")
+__all__ = ("Deferred", "Responder")
 
-_NOT_DONE_HERE = frozenset((RdataType.AXFR, RdataType.IXFR, RdataType.MAILA, RdataType.MAILB))
-_FIXED = frozenset((What.NOTHING, What.BRANCH, What.VERSION, What.ADDRESS, What.NAME_SERVER))
+_UNSUPPORTED_TYPES = frozenset((RdataType.AXFR, RdataType.IXFR, RdataType.MAILA, RdataType.MAILB))
+_FIXED = frozenset(
+    (NameKind.NOTHING, NameKind.BRANCH, NameKind.VERSION, NameKind.ADDRESS, NameKind.NAME_SERVER)
+)
 """Name kinds whose answers never change. Resolvers that append search domains query them
 constantly."""
-_BY_PLACE = (What.REVERSE, What.NODE)
+_REVERSE_KINDS = (NameKind.REVERSE, NameKind.NODE)
 _ALWAYS = -1
 """Revision of a cache entry that is always valid."""
 
 
-class Later(NamedTuple):
+class Deferred(NamedTuple):
     """Indicates that the query must be retried once the service has been loaded."""
 
     service: ServiceName
-    mirror: Mirror | None = None
+    mirror: RemoteService | None = None
     """The remote service to wait for, if any."""
 
 
@@ -68,7 +70,7 @@ class Responder:
         settings: DnsSettings,
         catalog: Catalog,
         run: Run,
-        counts: Counts,
+        counts: DnsCounters,
         queries: PreparedQueries | None = None,
     ) -> None:
         self._settings = settings
@@ -76,25 +78,25 @@ class Responder:
         self._run = run
         self._counts = counts
         self._reverse = ReverseIndex(catalog, run)
-        self._permitted = Permitted(catalog, settings.user)
-        self._answers = Answers(settings, self._permitted, self._reverse.find)
-        self._cache = Cache()
-        self._refusals = Cache()
+        self._permitted = AuthorizedCatalog(catalog, settings.user)
+        self._answers = AnswerBuilder(settings, self._permitted, self._reverse.find)
+        self._cache = ResponseCache()
+        self._negative_cache = ResponseCache()
         """Separate cache for negative responses, so that a flood of nonexistent names cannot evict
         positive ones."""
-        self._turn = 0
+        self._rotation = 0
         self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
         self._waiters = 0
-        self._mirrors: Mirrors | None = None
-        self._elsewhere: Elsewhere | None = None
+        self._mirrors: RemoteCache | None = None
+        self._remote: RemoteAnswerBuilder | None = None
         self._queries = queries
-        self.told = Told()
+        self.ttl_tracker = TtlTracker()
 
-    def know(self, datacenters: Datacenters, mirrors: Mirrors) -> None:
+    def enable_remote(self, datacenters: Datacenters, mirrors: RemoteCache) -> None:
         """Enables lookups in other datacenters."""
         self._mirrors = mirrors
         may_read = self._permitted.may_read
-        self._elsewhere = Elsewhere(self._settings, datacenters, mirrors, may_read)
+        self._remote = RemoteAnswerBuilder(self._settings, datacenters, mirrors, may_read)
 
     def start(self) -> None:
         """Subscribes to the catalog."""
@@ -105,153 +107,159 @@ class Responder:
         self._reverse.stop()
         self._waiting.clear()
 
-    def judge(self, auth: AuthState) -> None:
+    def update_permissions(self, auth: AuthState) -> None:
         """Recomputes the DNS user's permissions, and clears the caches if they changed."""
-        if self._permitted.judge(auth):
-            for cache in (self._cache, self._refusals):
-                self._run(cache.emptied())
-            self._cache, self._refusals = Cache(), Cache()
+        if self._permitted.update_permissions(auth):
+            for cache in (self._cache, self._negative_cache):
+                self._run(cache.drain())
+            self._cache, self._negative_cache = ResponseCache(), ResponseCache()
 
     @property
     def cached(self) -> int:
         """The number of cached responses."""
-        return len(self._cache) + len(self._refusals)
+        return len(self._cache) + len(self._negative_cache)
 
     def respond(
         self, message: bytes, *, udp: bool, may_wait: bool = True, client: str = ""
-    ) -> bytes | Later | None:
+    ) -> bytes | Deferred | None:
         """Returns the response to a message from the address `client`, or None to drop the message.
 
-        Returns `Later` if a local service must be parsed first or, with `may_wait`, if a remote
+        Returns `Deferred` if a local service must be parsed first or, with `may_wait`, if a remote
         datacenter has not responded yet.
         """
-        query = read_plain(message)
+        query = read_simple(message)
         if query is None:
             read = read_query(message)
             if read is None:
                 self._counts.drops["no question"] += 1
                 return None
-            if isinstance(read, Malformed):
+            if isinstance(read, MalformedQuery):
                 self._counts.rcodes[read.rcode] += 1
-                return error_answer(read)
+                return malformed_response(read)
             if read.bad_version:
-                return self._refused(read, Rcode.BADVERS)
+                return self._error_response(read, Rcode.BADVERS)
             query = read
         question = query.question.lower()
-        kept = self._cache.get(question) or self._refusals.get(question)
-        if kept is not None and kept.revision in (_ALWAYS, self._revision(kept.basis)):
+        entry = self._cache.get(question) or self._negative_cache.get(question)
+        if entry is not None and entry.revision in (_ALWAYS, self._revision(entry.basis)):
             self._counts.hits += 1
-            finished = kept.finished
+            encoded = entry.encoded
         else:
-            made = self._make(query, question, client, may_wait=may_wait)
-            if not isinstance(made, Finished):
-                return made
-            finished = made
-        if finished.shows is not None:
-            self.told.note(finished)
-        return self._send(query, finished, udp=udp)
+            built = self._make(query, question, client, may_wait=may_wait)
+            if not isinstance(built, EncodedAnswer):
+                return built
+            encoded = built
+        if encoded.service is not None:
+            self.ttl_tracker.record(encoded)
+        return self._send(query, encoded, udp=udp)
 
-    def _send(self, query: Query, finished: Finished, *, udp: bool) -> bytes:
+    def _send(self, query: Query, encoded: EncodedAnswer, *, udp: bool) -> bytes:
         question = query.question
         counts = self._counts
         counts.types[question[-4] << 8 | question[-3]] += 1
-        counts.rcodes[finished.rcode] += 1
+        counts.rcodes[encoded.rcode] += 1
         if not udp:
             limit = TCP_BYTES_MAX
         elif query.edns:
             limit = min(query.edns, UDP_BYTES_MAX)
         else:
             limit = UDP_BYTES_PLAIN
-        marked = not udp or self._settings.marks_cut
-        answer = finished.message(query, limit, marked=marked)
-        if answer[6] << 8 | answer[7] < finished.count:
+        marked = not udp or self._settings.sets_tc
+        response = encoded.message(query, limit, set_tc=marked)
+        if response[6] << 8 | response[7] < encoded.count:
             counts.truncated += 1
-        return answer
+        return response
 
-    def _revision(self, basis: ServiceName | Basis | ByQuery | None) -> Revision:
+    def _revision(
+        self, basis: ServiceName | RemoteDependency | PreparedQueryDependency | None
+    ) -> Revision:
         if basis is None:
             return self._catalog.revision
-        if isinstance(basis, ByQuery):
+        if isinstance(basis, PreparedQueryDependency):
             revisions = [self._queries.version if self._queries is not None else 0]
             for each in basis.rest:
                 revision = self._revision(each)
                 revisions += revision if isinstance(revision, tuple) else (revision,)
             return tuple(revisions)
-        if isinstance(basis, Basis):
+        if isinstance(basis, RemoteDependency):
             assert self._mirrors is not None
-            here = self._catalog.service_revision(basis.service) if basis.service else 0
-            return here, *(self._mirrors.touch(each).version for each in basis.mirrors)
+            local = self._catalog.service_revision(basis.service) if basis.service else 0
+            return local, *(self._mirrors.touch(each).version for each in basis.mirrors)
         return self._catalog.service_revision(basis)
 
     # ---- cache misses --------------------------------------------------------------------
 
     def _make(
         self, query: Query, question: bytes, client: str, *, may_wait: bool
-    ) -> Finished | Later | bytes:
+    ) -> EncodedAnswer | Deferred | bytes:
         """Builds and caches a response. A bytes result is an error response, which is not
         cached."""
         name = question[: query.name_bytes]
         kind, of_class = question[-4] << 8 | question[-3], question[-2] << 8 | question[-1]
-        if kind in _NOT_DONE_HERE:
-            return self._refused(query, Rcode.NOTIMP)
+        if kind in _UNSUPPORTED_TYPES:
+            return self._error_response(query, Rcode.NOTIMP)
         if kind == RdataType.OPT:
-            return self._refused(query, Rcode.FORMERR)
-        asked = None if self._permitted.closed else self._read(name)
-        if asked is None or of_class not in (RdataClass.IN, RdataClass.ANY):
-            return self._refused(query, Rcode.REFUSED)
-        if not self._catalog.ready or (asked.what in _BY_PLACE and not self._reverse.complete):
-            return self._refused(query, Rcode.SERVFAIL)
-        our_query = asked.what is What.QUERY and not asked.datacenter
+            return self._error_response(query, Rcode.FORMERR)
+        parsed = None if self._permitted.closed else self._read(name)
+        if parsed is None or of_class not in (RdataClass.IN, RdataClass.ANY):
+            return self._error_response(query, Rcode.REFUSED)
+        if not self._catalog.ready or (
+            parsed.target in _REVERSE_KINDS and not self._reverse.complete
+        ):
+            return self._error_response(query, Rcode.SERVFAIL)
+        our_query = parsed.target is NameKind.QUERY and not parsed.datacenter
         if our_query and self._queries is not None:
             if not self._queries.version:
-                return self._refused(query, Rcode.SERVFAIL)
-            asked = self._queries.meant(asked, client)
-        service = None if asked.datacenter else asked.service
-        if service is not None and self._unread(service) > UNREAD_MAX:
-            return Later(service)
-        self._turn += 1
-        answer = self._answer(asked, name, kind)
-        if isinstance(answer, Mirror):
+                return self._error_response(query, Rcode.SERVFAIL)
+            parsed = self._queries.resolve(parsed, client)
+        service = None if parsed.datacenter else parsed.service
+        if service is not None and self._unparsed_count(service) > UNPARSED_MAX:
+            return Deferred(service)
+        self._rotation += 1
+        answer = self._answer(parsed, name, kind)
+        if isinstance(answer, RemoteService):
             if may_wait and self._mirrors is not None and not self._mirrors.is_full:
-                return Later(answer.name, answer)
+                return Deferred(answer.name, answer)
             answer = None
         if answer is None:
-            return self._refused(query, Rcode.SERVFAIL)
+            return self._error_response(query, Rcode.SERVFAIL)
         if our_query:
-            _depend_on_query(answer, asked)
-        finished = Finished(answer, name)
-        if not answer.once:
-            revision = _ALWAYS if asked.what in _FIXED else self._revision(answer.basis)
-            cache, other = self._cache, self._refusals
+            _depend_on_query(answer, parsed)
+        encoded = EncodedAnswer(answer, name)
+        if not answer.uncacheable:
+            revision = _ALWAYS if parsed.target in _FIXED else self._revision(answer.basis)
+            cache, other = self._cache, self._negative_cache
             if not answer.groups:
                 cache, other = other, cache
             other.drop(question)
-            cache.put(question, Kept(finished, answer.basis, revision))
-        return finished
+            cache.put(question, CacheEntry(encoded, answer.basis, revision))
+        return encoded
 
-    def _answer(self, asked: Asked, name: bytes, kind: int) -> Answer | Mirror | None:
+    def _answer(
+        self, parsed: ParsedName, name: bytes, kind: int
+    ) -> DnsAnswer | RemoteService | None:
         """Returns a local or remote answer, the remote cache entry to wait for, or None if no data
         is available."""
-        elsewhere, turn = self._elsewhere, self._turn
-        service = asked.service
-        if elsewhere is not None and asked.datacenter and asked.what is What.QUERY:
-            return elsewhere.answer(asked, name, kind, turn)
-        if elsewhere is None or service is None or not self._permitted.may_read(service):
-            return self._answers.answer(asked, name, kind, turn)
-        if asked.datacenter:
-            return elsewhere.answer(asked, name, kind, turn)
-        here = self._answers.answer(asked, name, kind, turn)
-        if here.rcode is not Rcode.NXDOMAIN:
-            return here
-        remotes = elsewhere.helpers(asked, self._catalog.service(service))
-        return elsewhere.instead(here, remotes, asked, name, kind, turn) if remotes else here
+        remote, rotation = self._remote, self._rotation
+        service = parsed.service
+        if remote is not None and parsed.datacenter and parsed.target is NameKind.QUERY:
+            return remote.answer(parsed, name, kind, rotation)
+        if remote is None or service is None or not self._permitted.may_read(service):
+            return self._answers.answer(parsed, name, kind, rotation)
+        if parsed.datacenter:
+            return remote.answer(parsed, name, kind, rotation)
+        local = self._answers.answer(parsed, name, kind, rotation)
+        if local.rcode is not Rcode.NXDOMAIN:
+            return local
+        remotes = remote.failover_targets(parsed, self._catalog.service(service))
+        return remote.fail_over(local, remotes, parsed, name, kind, rotation) if remotes else local
 
-    def _refused(self, query: Query, rcode: Rcode) -> bytes:
+    def _error_response(self, query: Query, rcode: Rcode) -> bytes:
         self._counts.types[query.question[-4] << 8 | query.question[-3]] += 1
         self._counts.rcodes[rcode] += 1
-        return refuse(query, rcode)
+        return error_response(query, rcode)
 
-    def _read(self, name: bytes) -> Asked | None:
+    def _read(self, name: bytes) -> ParsedName | None:
         """Parses a name. Returns None if it is outside this server's zones."""
         labels: list[bytes] = []
         at = 0
@@ -268,46 +276,50 @@ class Responder:
 
     # ---- parsing large services in the background ----------------------------------------
 
-    def _unread(self, name: ServiceName) -> int:
+    def _unparsed_count(self, name: ServiceName) -> int:
         service = self._permitted.service(name)
-        if service is None or len(service.entries) <= UNREAD_MAX:
+        if service is None or len(service.entries) <= UNPARSED_MAX:
             return 0
-        return sum(not entry.is_read for entry in service.entries.values())
+        return sum(not entry.is_parsed for entry in service.entries.values())
 
-    def when_read(self, later: Later, then: Callable[[], None]) -> bool:
-        """Calls `then` once the service is loaded. Returns False if too many queries are
+    def when_loaded(self, deferred: Deferred, callback: Callable[[], None]) -> bool:
+        """Calls `callback` once the service is loaded. Returns False if too many queries are
         waiting."""
-        if later.mirror is not None and self._mirrors is not None:
-            self._mirrors.wait(later.mirror, then)
+        if deferred.mirror is not None and self._mirrors is not None:
+            self._mirrors.wait(deferred.mirror, callback)
             return True
         if self._waiters >= WAITING_MAX:
             self._counts.drops["waiting"] += 1
             return False
         self._waiters += 1
-        waiting = self._waiting.get(later.service)
+        waiting = self._waiting.get(deferred.service)
         if waiting is not None:
-            waiting.append(then)
+            waiting.append(callback)
             return True
-        self._waiting[later.service] = [then]
-        self._run(self._read_service(later.service))
+        self._waiting[deferred.service] = [callback]
+        self._run(self._read_service(deferred.service))
         return True
 
     def _read_service(self, name: ServiceName) -> Iterator[None]:
         for entry in self._catalog.entries(name):
-            if not entry.is_read:
+            if not entry.is_parsed:
                 _ = entry.instance
                 yield
-        for then in self._waiting.pop(name, ()):
+        for callback in self._waiting.pop(name, ()):
             self._waiters -= 1
-            then()
+            callback()
             yield
 
 
-def _depend_on_query(answer: Answer, asked: Asked) -> None:
+def _depend_on_query(answer: DnsAnswer, parsed: ParsedName) -> None:
     """Sets the cache dependencies of an answer to a prepared query."""
-    assert not isinstance(answer.basis, ByQuery)
-    if asked.query is None:
-        answer.basis = ByQuery()
+    assert not isinstance(answer.basis, PreparedQueryDependency)
+    if parsed.query is None:
+        answer.basis = PreparedQueryDependency()
         return
-    answer.basis = ByQuery(answer.basis, None) if asked.query.asks_nodes else ByQuery(answer.basis)
-    answer.once = answer.once or asked.query.is_for_client
+    answer.basis = (
+        PreparedQueryDependency(answer.basis, None)
+        if parsed.query.depends_on_nodes
+        else PreparedQueryDependency(answer.basis)
+    )
+    answer.uncacheable = answer.uncacheable or parsed.query.is_for_client

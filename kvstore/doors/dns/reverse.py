@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from kvstore.doors.dns.limits import INDEX_SLICE
 from kvstore.doors.dns.names import packed_address
 from kvstore.model.names import InstanceName
-from kvstore.registry.catalog import Catalog, Delta, Entry, Subscription
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
 
-__all__ = ("Place", "ReverseIndex", "Run")
+__all__ = ("IndexKey", "ReverseIndex", "Run")
 
 _ADDRESS = re.compile(rb'"address"\s*:\s*"([^"\\]{2,45})"')
 _NODE = re.compile(rb'"node"\s*:\s*"([^"\\]{1,255})"')
 _OF_CONSUL = b'"consul"'
 
-Place = bytes | str
+IndexKey = bytes | str
 """A binary address or a lowercase node name."""
 
 Run = Callable[[Iterator[None]], None]
@@ -34,76 +34,76 @@ class ReverseIndex:
     def __init__(self, catalog: Catalog, run: Run) -> None:
         self._catalog = catalog
         self._run = run
-        self._names: dict[Place, set[InstanceName]] = {}
+        self._names: dict[IndexKey, set[InstanceName]] = {}
         self._subscription: Subscription | None = None
-        self._made = 0
+        self._generation = 0
         self.complete = False
 
     def start(self) -> None:
         """Subscribes to the catalog."""
-        self._subscription = self._catalog.subscribe(self._told)
+        self._subscription = self._catalog.subscribe(self._on_catalog_change)
         if self._catalog.ready:
-            self._make_anew()
+            self._rebuild()
 
     def stop(self) -> None:
         """Unsubscribes from the catalog. Idempotent."""
-        self._made += 1
+        self._generation += 1
         if self._subscription is not None:
             self._subscription.close()
 
-    def find(self, place: Place) -> Iterable[InstanceName]:
+    def find(self, key: IndexKey) -> Iterable[InstanceName]:
         """Returns candidate instances, which the caller must verify against the catalog."""
-        return self._names.get(place, ())
+        return self._names.get(key, ())
 
-    def _told(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
         if deltas is None:
-            self._make_anew()
+            self._rebuild()
             return
         for delta in deltas:
-            before = _places(delta.before)
-            after = _places(delta.after)
+            before = _index_keys(delta.before)
+            after = _index_keys(delta.after)
             if before != after:
                 self._discard(delta.name, before)
                 self._add(delta.name, after)
 
-    def _add(self, name: InstanceName, places: Iterable[Place]) -> None:
-        for place in places:
-            self._names.setdefault(place, set()).add(name)
+    def _add(self, name: InstanceName, keys: Iterable[IndexKey]) -> None:
+        for key in keys:
+            self._names.setdefault(key, set()).add(name)
 
-    def _discard(self, name: InstanceName, places: Iterable[Place]) -> None:
-        for place in places:
-            names = self._names.get(place)
+    def _discard(self, name: InstanceName, keys: Iterable[IndexKey]) -> None:
+        for key in keys:
+            names = self._names.get(key)
             if names is not None:
                 names.discard(name)
                 if not names:
-                    del self._names[place]
+                    del self._names[key]
 
-    def _make_anew(self) -> None:
-        self._made += 1
+    def _rebuild(self) -> None:
+        self._generation += 1
         self._names = {}
         self.complete = False
-        self._run(self._steps(self._made))
+        self._run(self._steps(self._generation))
 
-    def _steps(self, made: int) -> Iterator[None]:
+    def _steps(self, generation: int) -> Iterator[None]:
         for service in list(self._catalog.services):
             entries = self._catalog.entries(service)
             for begin in range(0, len(entries), INDEX_SLICE):
-                if made != self._made:
+                if generation != self._generation:
                     return  # superseded by another rebuild, or stopped
                 for entry in entries[begin : begin + INDEX_SLICE]:
-                    self._add(entry.name, _places(entry))
+                    self._add(entry.name, _index_keys(entry))
                 yield
-        self.complete = self.complete or made == self._made
+        self.complete = self.complete or generation == self._generation
 
 
-def _places(entry: Entry | None) -> set[Place]:
+def _index_keys(entry: CatalogEntry | None) -> set[IndexKey]:
     if entry is None:
         return set()
     value = entry.value
     found = (packed_address(each.decode("latin-1")) for each in _ADDRESS.findall(value))
-    places: set[Place] = {packed for packed in found if packed is not None}
+    keys: set[IndexKey] = {packed for packed in found if packed is not None}
     if _OF_CONSUL in value:
         for each in _NODE.findall(value):
             node = each.decode("utf-8", "replace").lower()
-            places.add(packed_address(node) or node)
-    return places
+            keys.add(packed_address(node) or node)
+    return keys

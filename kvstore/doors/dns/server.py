@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from prometheus_client.registry import Collector
 
 from kvstore.doors.datacenters.datacenters import Datacenters
-from kvstore.doors.dns.budget import Budget, Worker
-from kvstore.doors.dns.counts import Counts, DnsCollector
-from kvstore.doors.dns.mirrors import Mirrors
-from kvstore.doors.dns.permitted import UsersHere
+from kvstore.doors.dns.budget import BackgroundWorker, TimeBudget
+from kvstore.doors.dns.counts import DnsCollector, DnsCounters
+from kvstore.doors.dns.mirrors import RemoteCache
+from kvstore.doors.dns.permitted import UserSource
 from kvstore.doors.dns.prepared_queries import PreparedQueries
 from kvstore.doors.dns.responder import Responder
 from kvstore.doors.dns.settings import DnsSettings
@@ -34,34 +34,34 @@ class DnsServer:
         datacenters: Datacenters | None = None,
         queries: PreparedQueries | None = None,
     ) -> None:
-        self.counts = Counts()
-        self.budget = Budget()
-        self._worker = Worker(self.budget)
+        self.counts = DnsCounters()
+        self.budget = TimeBudget()
+        self._worker = BackgroundWorker(self.budget)
         self.responder = Responder(settings, catalog, self._worker.run, self.counts, queries)
         self._tcp = TcpEndpoint(self.responder, self.budget, self.counts)
         self._udp: list[UdpEndpoint] = []
-        self._mirrors: Mirrors | None = None
+        self._mirrors: RemoteCache | None = None
         if datacenters is not None:
-            self._mirrors = Mirrors(datacenters.remotes, self._worker.run, self.budget.spend)
-            self.responder.know(datacenters, self._mirrors)
+            self._mirrors = RemoteCache(datacenters.remotes, self._worker.run, self.budget.spend)
+            self.responder.enable_remote(datacenters, self._mirrors)
         self._queries = queries
-        self._following: asyncio.Task[None] | None = None
+        self._queries_task: asyncio.Task[None] | None = None
 
-    def follow(self, users: UsersHere) -> None:
+    def watch_users(self, users: UserSource) -> None:
         """Applies the DNS user's permissions now and whenever the users change."""
 
         def changed() -> None:
-            self.responder.judge(users.auth)
+            self.responder.update_permissions(users.auth)
 
         changed()
-        users.followers.append(changed)
+        users.subscribers.append(changed)
 
     async def start(self, udp: Sequence[socket.socket], tcp: Sequence[socket.socket]) -> None:
         """Starts serving on the given bound sockets and takes ownership of them."""
         self.responder.start()
         if self._queries is not None:
             loop = asyncio.get_running_loop()
-            self._following = loop.create_task(self._queries.run(), name="prepared queries")
+            self._queries_task = loop.create_task(self._queries.run(), name="prepared queries")
         for each in udp:
             endpoint = UdpEndpoint(each, self.responder, self.budget, self.counts)
             self._udp.append(endpoint)
@@ -74,9 +74,9 @@ class DnsServer:
             endpoint.stop()
         self._udp.clear()
         await self._tcp.stop()
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.wait((self._following,))
+        if self._queries_task is not None:
+            self._queries_task.cancel()
+            await asyncio.wait((self._queries_task,))
         if self._mirrors is not None:
             self._mirrors.stop()
         self._worker.stop()
@@ -90,5 +90,5 @@ class DnsServer:
             lambda: self.budget.spent_s,
             lambda: len(self._tcp.connections),
             lambda: [each.socket.fileno() for each in self._udp],
-            lambda: self._mirrors.followed if self._mirrors is not None else {},
+            lambda: self._mirrors.watched if self._mirrors is not None else {},
         )

@@ -45,7 +45,7 @@ class DnsSettings:
     user: str = ""
     """The user whose permissions apply when authentication is enabled. If empty, nothing is
     filtered."""
-    marks_cut: bool = True
+    sets_tc: bool = True
     """Whether to set TC on UDP responses that omit records. Some clients then retry over TCP, while
     others discard the response."""
 
@@ -60,7 +60,7 @@ def make_settings(
     own_zone: str = "",
     own_addresses: tuple[bytes, ...] = (),
     user: str = "",
-    marks_cut: bool = True,
+    sets_tc: bool = True,
 ) -> DnsSettings:
     """Validates the DNS flags. Raises `BadZoneError`.
 
@@ -73,10 +73,10 @@ def make_settings(
         own = datacenter.lower()
         if not _DATACENTER.fullmatch(own):
             raise BadZoneError(f"invalid datacenter {datacenter!r}: must be a single DNS label")
-        there = frozenset(each.lower() for each in others)
-        if own in there:
+        remotes = frozenset(each.lower() for each in others)
+        if own in remotes:
             raise BadZoneError(f"datacenter {datacenter!r} is configured as both local and remote")
-        consul = Zone(_zone_wire(consul_domain), ZoneKind.CONSUL, own, there)
+        consul = Zone(_zone_wire(consul_domain), ZoneKind.CONSUL, own, remotes)
         if consul.wire in zones:
             raise BadZoneError(
                 f"the zone and the Consul domain are both {zone!r}; choose another Consul domain, "
@@ -85,7 +85,7 @@ def make_settings(
         zones[consul.wire] = consul
     if not 0 <= ttl_s <= TTL_S_MAX:
         raise BadZoneError(f"invalid TTL {ttl_s} s: must be between 0 s and {TTL_S_MAX} s")
-    return DnsSettings(zones, main, consul, ttl_s, own_zone, own_addresses, user, marks_cut)
+    return DnsSettings(zones, main, consul, ttl_s, own_zone, own_addresses, user, sets_tc)
 
 
 def _zone_wire(zone: str) -> bytes:

@@ -9,22 +9,22 @@ from collections.abc import Callable, Sequence
 from time import perf_counter
 from typing import cast
 
-from kvstore.base.arriving import Part
-from kvstore.base.entrances import Entrance
-from kvstore.doors.dns.budget import Budget
-from kvstore.doors.dns.counts import Counts
-from kvstore.doors.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S, TURN_S
+from kvstore.base.arriving import BufferReservation
+from kvstore.base.entrances import ConnectionListener
+from kvstore.doors.dns.budget import TimeBudget
+from kvstore.doors.dns.counts import DnsCounters
+from kvstore.doors.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S, TIME_SLICE_S
 from kvstore.doors.dns.responder import Responder
 from kvstore.errors import EtcdError
 
 __all__ = ("TcpConnection", "TcpEndpoint")
 
 _LOG = logging.getLogger(__name__)
-LEAST_QUESTION_BYTES = 12
+QUERY_BYTES_MIN = 12
 """Size of the DNS header. A shorter message is invalid, and the rest of the stream cannot be
 trusted."""
 SWEEP_S = 1.0
-LATER_MAX = 16
+DEFERRED_MAX = 16
 """Maximum number of queries per connection waiting for a service to load. At the limit, reading
 pauses."""
 
@@ -35,8 +35,8 @@ class TcpEndpoint:
     def __init__(
         self,
         responder: Responder,
-        budget: Budget,
-        counts: Counts,
+        budget: TimeBudget,
+        counts: DnsCounters,
         *,
         idle_s: float = TCP_IDLE_S,
         connections_max: int = TCP_CONNECTIONS_MAX,
@@ -48,13 +48,13 @@ class TcpEndpoint:
         """Open connections, ordered from least to most recently active."""
         self._idle_s = idle_s
         self._connections_max = connections_max
-        self._entrance: Entrance | None = None
+        self._listener: ConnectionListener | None = None
         self._sweep: asyncio.TimerHandle | None = None
 
     async def start(self, sockets: Sequence[socket.socket]) -> None:
         """Starts accepting connections."""
         loop = asyncio.get_running_loop()
-        self._entrance = Entrance("dns", self.connect, sockets)
+        self._listener = ConnectionListener("dns", self.connect, sockets)
         self._sweep = loop.call_later(min(SWEEP_S, self._idle_s), self._close_idle)
 
     def connect(self) -> TcpConnection:
@@ -66,14 +66,14 @@ class TcpEndpoint:
         member."""
         if self._sweep is not None:
             self._sweep.cancel()
-        if self._entrance is not None:
-            self._entrance.close()
+        if self._listener is not None:
+            self._listener.close()
         for connection in list(self.connections):
             connection.abort()
         # The transports need one event loop iteration to finish closing.
         await asyncio.sleep(0)
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Returns whether another connection can be accepted."""
         return len(self.connections) < self._connections_max
 
@@ -94,14 +94,14 @@ class TcpConnection(asyncio.Protocol):
     def __init__(self, endpoint: TcpEndpoint) -> None:
         self._endpoint = endpoint
         self._buffer = bytearray()
-        self._part = Part()
+        self._part = BufferReservation()
         self._transport: asyncio.Transport | None = None
         self._full = False
         self._reading = True
-        self._turn: asyncio.Handle | None = None
-        self._later = 0
+        self._scheduled: asyncio.Handle | None = None
+        self._deferred = 0
         self._client = ""
-        self._ended = False
+        self._eof = False
         self.active_at = 0.0
         """Event loop time of the last complete query."""
 
@@ -110,7 +110,7 @@ class TcpConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         name = transport.get_extra_info("peername")
         self._client = str(name[0]) if name else ""
-        if not self._endpoint.has_room():
+        if not self._endpoint.has_capacity():
             self._endpoint.counts.drops["connections"] += 1
             self._transport.abort()
             return
@@ -120,9 +120,9 @@ class TcpConnection(asyncio.Protocol):
         self._endpoint.connections.pop(self, None)
         self._transport = None
         self._buffer.clear()
-        self._part.free()
-        if self._turn is not None:
-            self._turn.cancel()
+        self._part.release()
+        if self._scheduled is not None:
+            self._scheduled.cancel()
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -137,19 +137,19 @@ class TcpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        if self._turn is None:
+        if self._scheduled is None:
             self._work()
         if self._transport is not None and (self._buffer or self._part.bytes):
             try:
-                self._part.hold(len(self._buffer))
+                self._part.resize(len(self._buffer))
             except EtcdError:
                 self._endpoint.counts.drops["connections"] += 1
                 self.abort()
 
     def eof_received(self) -> bool:
         # A client that half-closes still gets its responses.
-        self._ended = True
-        if self._turn is None:
+        self._eof = True
+        if self._scheduled is None:
             self._work()
         return True
 
@@ -162,94 +162,94 @@ class TcpConnection(asyncio.Protocol):
 
     def _work(self) -> None:
         """Processes buffered queries for one time slice."""
-        self._turn = None
+        self._scheduled = None
         transport = self._transport
         if transport is None:
             return
         endpoint = self._endpoint
-        began = now = perf_counter()
+        started = now = perf_counter()
         wait_s = endpoint.budget.wait_s()
-        answered = 0
-        while not wait_s and not self._full and now - began < TURN_S:
-            if transport.is_closing() or self._later >= LATER_MAX or not self._one():
+        processed = 0
+        while not wait_s and not self._full and now - started < TIME_SLICE_S:
+            if transport.is_closing() or self._deferred >= DEFERRED_MAX or not self._process_one():
                 break
-            answered += 1
-            then, now = now, perf_counter()
-            endpoint.counts.took(now - then)
-        if answered:
-            endpoint.budget.spend(now - began)
+            processed += 1
+            previous, now = now, perf_counter()
+            endpoint.counts.observe_latency(now - previous)
+        if processed:
+            endpoint.budget.spend(now - started)
             self._touch()
-        self._go_on(wait_s)
+        self._continue(wait_s)
 
-    def _go_on(self, wait_s: float) -> None:
+    def _continue(self, wait_s: float) -> None:
         """Resumes reading if no complete query is buffered, and otherwise schedules another time
         slice."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        rest = self._whole()
-        if rest == self._reading and not self._ended:
+        rest = self._has_query()
+        if rest == self._reading and not self._eof:
             self._reading = not rest
             (transport.pause_reading if rest else transport.resume_reading)()
-        if rest and not self._full and self._later < LATER_MAX:
+        if rest and not self._full and self._deferred < DEFERRED_MAX:
             self._schedule(wait_s)
-        elif self._ended and not rest and not self._later:
+        elif self._eof and not rest and not self._deferred:
             transport.close()
 
-    def _whole(self) -> bool:
+    def _has_query(self) -> bool:
         """Returns whether a complete query is buffered."""
         buffer = self._buffer
         return len(buffer) >= 2 and len(buffer) >= 2 + (buffer[0] << 8 | buffer[1])
 
     def _schedule(self, wait_s: float) -> None:
-        if self._turn is None and self._transport is not None:
+        if self._scheduled is None and self._transport is not None:
             loop = asyncio.get_running_loop()
-            self._turn = (
+            self._scheduled = (
                 loop.call_later(wait_s, self._work) if wait_s else loop.call_soon(self._work)
             )
 
-    def _one(self) -> bool:
+    def _process_one(self) -> bool:
         """Processes one query. Returns False if none is complete."""
-        if not self._whole():
+        if not self._has_query():
             return False
         buffer = self._buffer
         end = 2 + (buffer[0] << 8 | buffer[1])
         message = bytes(buffer[2:end])
         del buffer[:end]
-        if len(message) < LEAST_QUESTION_BYTES:
+        if len(message) < QUERY_BYTES_MIN:
             self._endpoint.counts.drops["no question"] += 1
             self.abort()
             return False
         try:
-            self._answer(message)
+            self._respond(message)
         except Exception:
             self._endpoint.counts.drops["error"] += 1
             _LOG.exception("cannot process DNS query; please report this bug")
             self.abort()
         return True
 
-    def _answer(self, message: bytes) -> None:
+    def _respond(self, message: bytes) -> None:
         # Reserve half of the waiting slots for local services.
-        may_wait = self._later < LATER_MAX // 2
-        answer = self._endpoint.responder.respond(
+        may_wait = self._deferred < DEFERRED_MAX // 2
+        response = self._endpoint.responder.respond(
             message, udp=False, may_wait=may_wait, client=self._client
         )
-        if isinstance(answer, bytes):
-            self._write(answer)
-        elif answer is not None and self._endpoint.responder.when_read(
-            answer, self._again(message)
+        if isinstance(response, bytes):
+            self._write(response)
+        elif response is not None and self._endpoint.responder.when_loaded(
+            response, self._retry_callback(message)
         ):
-            self._later += 1
+            self._deferred += 1
 
-    def _again(self, message: bytes) -> Callable[[], None]:
-        def again() -> None:
-            self._later -= 1
+    def _retry_callback(self, message: bytes) -> Callable[[], None]:
+        def retry() -> None:
+            self._deferred -= 1
             if self._transport is not None:
-                self._answer(message)
+                self._respond(message)
                 self._schedule(0.0)
 
-        return again
+        return retry
 
-    def _write(self, answer: bytes) -> None:
+    def _write(self, response: bytes) -> None:
         if self._transport is not None:
-            self._transport.write(len(answer).to_bytes(2, "big") + answer)
+            self._transport.write(len(response).to_bytes(2, "big") + response)

@@ -15,24 +15,24 @@ from functools import partial
 from time import perf_counter
 from typing import Any
 
-from kvstore.doors.dns.budget import Budget
-from kvstore.doors.dns.counts import Counts
-from kvstore.doors.dns.limits import QUERY_BYTES_MAX, TURN_S
-from kvstore.doors.dns.responder import Later, Responder
+from kvstore.doors.dns.budget import TimeBudget
+from kvstore.doors.dns.counts import DnsCounters
+from kvstore.doors.dns.limits import QUERY_BYTES_MAX, TIME_SLICE_S
+from kvstore.doors.dns.responder import Deferred, Responder
 
 __all__ = ("UdpEndpoint",)
 
 _LOG = logging.getLogger(__name__)
 _ANCILLARY_BYTES = 128
 _IP_PKTINFO = 8  # Linux value; the socket module lacks this constant in Python 3.11
-_ANYWHERE = ("0.0.0.0", "::")
+_WILDCARDS = ("0.0.0.0", "::")
 
 
 class UdpEndpoint:
     """Serves DNS on a bound socket, which it owns."""
 
     def __init__(
-        self, bound: socket.socket, responder: Responder, budget: Budget, counts: Counts
+        self, bound: socket.socket, responder: Responder, budget: TimeBudget, counts: DnsCounters
     ) -> None:
         self.socket = bound
         self._responder = responder
@@ -40,12 +40,12 @@ class UdpEndpoint:
         self._counts = counts
         self._pause: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-        self._everywhere = bound.getsockname()[0] in _ANYWHERE
+        self._is_wildcard = bound.getsockname()[0] in _WILDCARDS
 
     def start(self) -> None:
         self.socket.setblocking(False)
-        if self._everywhere:
-            _tell_destinations(self.socket)
+        if self._is_wildcard:
+            _enable_pktinfo(self.socket)
         self._loop.add_reader(self.socket, self._readable)
 
     def stop(self) -> None:
@@ -56,24 +56,24 @@ class UdpEndpoint:
         self.socket.close()
 
     def _readable(self) -> None:
-        if self._pauses():
+        if self._throttle():
             return
-        began = now = perf_counter()
-        took = self._counts.took
-        one = self._one_from_anywhere if self._everywhere else self._one
-        while now - began < TURN_S:
+        started = now = perf_counter()
+        observe = self._counts.observe_latency
+        one = self._process_one_wildcard if self._is_wildcard else self._process_one
+        while now - started < TIME_SLICE_S:
             try:
                 if not one():
                     break
             except Exception:
                 self._counts.drops["error"] += 1
                 _LOG.exception("cannot process DNS query; please report this bug")
-            then, now = now, perf_counter()
-            took(now - then)
-        self._budget.spend(perf_counter() - began)
-        self._pauses()
+            previous, now = now, perf_counter()
+            observe(now - previous)
+        self._budget.spend(perf_counter() - started)
+        self._throttle()
 
-    def _pauses(self) -> bool:
+    def _throttle(self) -> bool:
         """Pauses reading if the budget is exhausted, and returns whether it did."""
         wait_s = self._budget.wait_s()
         if wait_s:
@@ -85,58 +85,58 @@ class UdpEndpoint:
         self._pause = None
         self._loop.add_reader(self.socket, self._readable)
 
-    def _one(self) -> bool:
+    def _process_one(self) -> bool:
         """Processes one datagram. Returns False if there is none."""
         try:
             message, sender = self.socket.recvfrom(QUERY_BYTES_MAX)
         except OSError:
             return False
-        answer = self._responder.respond(message, udp=True, client=sender[0])
-        if type(answer) is bytes:
+        response = self._responder.respond(message, udp=True, client=sender[0])
+        if type(response) is bytes:
             try:
-                self.socket.sendto(answer, sender)
+                self.socket.sendto(response, sender)
             except OSError:
                 self._counts.drops["send"] += 1
-        elif answer is not None:
-            self._later(answer, message, [], sender)
+        elif response is not None:
+            self._defer(response, message, [], sender)
         return True
 
-    def _one_from_anywhere(self) -> bool:
-        """Like `_one` for a wildcard socket. Sends the response from the address that received the
-        query."""
+    def _process_one_wildcard(self) -> bool:
+        """Like `_process_one` for a wildcard socket. Sends the response from the address that
+        received the query."""
         try:
             message, ancillary, _, sender = self.socket.recvmsg(QUERY_BYTES_MAX, _ANCILLARY_BYTES)
         except OSError:
             return False
-        answer = self._responder.respond(message, udp=True, client=sender[0])
-        if type(answer) is bytes:
-            self._send(answer, ancillary, sender)
-        elif answer is not None:
-            self._later(answer, message, ancillary, sender)
+        response = self._responder.respond(message, udp=True, client=sender[0])
+        if type(response) is bytes:
+            self._send(response, ancillary, sender)
+        elif response is not None:
+            self._defer(response, message, ancillary, sender)
         return True
 
-    def _send(self, answer: bytes, ancillary: list[Any], sender: Any) -> None:
+    def _send(self, response: bytes, ancillary: list[Any], sender: Any) -> None:
         try:
-            self.socket.sendmsg([answer], ancillary, 0, sender)
+            self.socket.sendmsg([response], ancillary, 0, sender)
         except OSError:
             self._counts.drops["send"] += 1
 
-    def _later(self, later: object, message: bytes, ancillary: list[Any], sender: Any) -> None:
-        assert isinstance(later, Later)
-        again = partial(self._again, message, ancillary, sender)
-        self._responder.when_read(later, again)
+    def _defer(self, deferred: object, message: bytes, ancillary: list[Any], sender: Any) -> None:
+        assert isinstance(deferred, Deferred)
+        retry = partial(self._retry, message, ancillary, sender)
+        self._responder.when_loaded(deferred, retry)
 
-    def _again(self, message: bytes, ancillary: list[Any], sender: Any) -> None:
+    def _retry(self, message: bytes, ancillary: list[Any], sender: Any) -> None:
         if self.socket.fileno() < 0:
             return
-        answer = self._responder.respond(message, udp=True, client=sender[0])
-        if isinstance(answer, bytes):
-            self._send(answer, ancillary, sender)
-        elif answer is not None:
-            self._later(answer, message, ancillary, sender)
+        response = self._responder.respond(message, udp=True, client=sender[0])
+        if isinstance(response, bytes):
+            self._send(response, ancillary, sender)
+        elif response is not None:
+            self._defer(response, message, ancillary, sender)
 
 
-def _tell_destinations(bound: socket.socket) -> None:
+def _enable_pktinfo(bound: socket.socket) -> None:
     """Enables packet info, so that each datagram's destination address can be passed to
     `sendmsg`."""
     with contextlib.suppress(OSError):

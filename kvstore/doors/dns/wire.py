@@ -22,17 +22,25 @@ from dns.rcode import Rcode
 from dns.rdataclass import RdataClass
 from dns.rdatatype import RdataType
 
-from kvstore.doors.dns.answers import Answer
+from kvstore.doors.dns.answers import DnsAnswer
 from kvstore.doors.dns.limits import QUERY_BYTES_MAX, UDP_BYTES_PLAIN
 from kvstore.doors.dns.records import Record
 
-__all__ = ("Finished", "Malformed", "Query", "error_answer", "read_plain", "read_query", "refuse")
+__all__ = (
+    "EncodedAnswer",
+    "MalformedQuery",
+    "Query",
+    "malformed_response",
+    "read_simple",
+    "read_query",
+    "error_response",
+)
 
 _HEAD = struct.Struct(">HHHHHH")
 _FIXED = struct.Struct(">HHLH")
 _QR, _AA, _TC, _RD, _CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0010
 _OPCODE_SHIFT = 11
-_KEPT = _RD | _CD
+_ECHOED_FLAGS = _RD | _CD
 """Flags copied from the query to the response."""
 _HEAD_BYTES: Final = 12
 _EDNS_BYTES: Final = 11
@@ -58,14 +66,14 @@ class Query(NamedTuple):
     """Whether the query uses an unsupported EDNS version."""
 
 
-class Malformed(NamedTuple):
+class MalformedQuery(NamedTuple):
     """A message that gets only an error response. `message` contains at least its header."""
 
     message: bytes
     rcode: Rcode
 
 
-def read_plain(message: bytes) -> Query | None:
+def read_simple(message: bytes) -> Query | None:
     """Parses a simple query on the fast path. Returns None for anything else."""
     if message[4:12] not in _PLAIN_COUNTS:
         return None
@@ -90,7 +98,7 @@ def read_plain(message: bytes) -> Query | None:
         # options.
         if message[end : end + 3] != b"\0\0\x29" or message[end + 5 : end + 7] != b"\0\0":
             return None
-        if not _options_are_whole(message, end + _EDNS_BYTES):
+        if not _options_are_valid(message, end + _EDNS_BYTES):
             return None
         edns = max(message[end + 3] << 8 | message[end + 4], UDP_BYTES_PLAIN)
         wants_dnssec = message[end + 7] >= 0x80
@@ -99,10 +107,10 @@ def read_plain(message: bytes) -> Query | None:
     question = message[_HEAD_BYTES:end]
     name_bytes = at - _HEAD_BYTES
     query_id = message[0] << 8 | message[1]
-    return Query(query_id, flags & _KEPT, question, name_bytes, edns, wants_dnssec)
+    return Query(query_id, flags & _ECHOED_FLAGS, question, name_bytes, edns, wants_dnssec)
 
 
-def _options_are_whole(message: bytes, at: int) -> bool:
+def _options_are_valid(message: bytes, at: int) -> bool:
     """Returns whether the EDNS options starting at `at` end exactly at the end of the message.
 
     Their content is ignored.
@@ -114,40 +122,40 @@ def _options_are_whole(message: bytes, at: int) -> bool:
     return at == len(message)
 
 
-def read_query(message: bytes) -> Query | Malformed | None:
+def read_query(message: bytes) -> Query | MalformedQuery | None:
     """Parses any message with dnspython. Returns None if it should be dropped."""
     if len(message) < _HEAD_BYTES or message[2] & 0x80:
         return None
     opcode = message[2] >> 3 & 15
     if opcode != Opcode.QUERY:
-        return Malformed(message, Rcode.NOTIMP)
+        return MalformedQuery(message, Rcode.NOTIMP)
     try:
         read = dns.message.from_wire(message)
     except dns.message.UnknownTSIGKey:
-        return Malformed(message, Rcode.NOTAUTH)
+        return MalformedQuery(message, Rcode.NOTAUTH)
     except (dns.exception.DNSException, ValueError, IndexError, struct.error):
-        return Malformed(message, Rcode.FORMERR)
+        return MalformedQuery(message, Rcode.FORMERR)
     if len(read.question) != 1:
-        return Malformed(message, Rcode.FORMERR)
-    asked = read.question[0]
-    name = asked.name.to_wire()
+        return MalformedQuery(message, Rcode.FORMERR)
+    rrset = read.question[0]
+    name = rrset.name.to_wire()
     assert name is not None
-    question = name + struct.pack(">HH", asked.rdtype, asked.rdclass)
+    question = name + struct.pack(">HH", rrset.rdtype, rrset.rdclass)
     edns = max(read.payload, UDP_BYTES_PLAIN) if read.edns >= 0 else 0
     dnssec = bool(read.ednsflags & 0x8000)
-    flags = int(read.flags) & _KEPT
+    flags = int(read.flags) & _ECHOED_FLAGS
     return Query(read.id, flags, question, len(name), edns, dnssec, read.edns > 0)
 
 
-def error_answer(wrong: Malformed) -> bytes:
+def malformed_response(malformed: MalformedQuery) -> bytes:
     """Builds a header-only error response to a malformed or unsupported query."""
-    flags = wrong.message[2] << 8 | wrong.message[3]
-    kept = flags & (_RD | 0xF << _OPCODE_SHIFT)
-    query_id = wrong.message[0] << 8 | wrong.message[1]
-    return _HEAD.pack(query_id, _QR | kept | wrong.rcode, 0, 0, 0, 0)
+    flags = malformed.message[2] << 8 | malformed.message[3]
+    echoed = flags & (_RD | 0xF << _OPCODE_SHIFT)
+    query_id = malformed.message[0] << 8 | malformed.message[1]
+    return _HEAD.pack(query_id, _QR | echoed | malformed.rcode, 0, 0, 0, 0)
 
 
-def refuse(query: Query, rcode: Rcode) -> bytes:
+def error_response(query: Query, rcode: Rcode) -> bytes:
     """Builds a non-authoritative error response without records."""
     flags = _QR | query.flags | rcode & 15
     head = _HEAD.pack(query.id, flags, 1, 0, 0, int(query.edns > 0))
@@ -165,117 +173,121 @@ _EDNS = _edns(0, wants_dnssec=False)
 _EDNS_DNSSEC = _edns(0, wants_dnssec=True)
 
 
-class Finished:
+class EncodedAnswer:
     """An encoded answer shared by all clients with the same query. Its records rotate on each
     use."""
 
-    def __init__(self, answer: Answer, name: bytes) -> None:
+    def __init__(self, answer: DnsAnswer, name: bytes) -> None:
         """`name` is the query name in wire format, in any case."""
         self.rcode = answer.rcode
-        self.shows = answer.shows if answer.groups else None
+        self.service = answer.service if answer.groups else None
         """The local service whose instances are in the answer, if any."""
         self.ttl_s = max((each.ttl_s for group in answer.groups for each in group), default=0)
         suffixes = {name[at:]: _HEAD_BYTES + at for at in _labels(name)}
-        self._groups = [[_piece(each, suffixes) for each in group] for group in answer.groups]
-        self._authority = [_piece(each, suffixes) for each in answer.authority]
+        self._groups = [
+            [_encode_record(each, suffixes) for each in group] for group in answer.groups
+        ]
+        self._authority = [_encode_record(each, suffixes) for each in answer.authority]
         self._extras = _extras(answer, suffixes)
         self._lengths = prod(map(len, self._groups))
         self.count = sum(map(len, self._groups))
         """The number of records in the full answer section."""
         # Assembled once, in arbitrary order: it gives the total size, and these sections never
         # rotate.
-        extra = [piece for pieces in self._additional_of(self._extras) for piece in pieces]
+        extra = [chunk for chunks in self._additional_of(self._extras) for chunk in chunks]
         self._extra_count = len(extra)
         self._tail = b"".join([*self._authority, *extra])
         self.bytes = len(self._tail) + sum(len(each) for group in self._groups for each in group)
-        self._turn = 0
+        self._rotation = 0
 
-    def message(self, query: Query, limit: int, *, marked: bool = True) -> bytes:
+    def message(self, query: Query, limit: int, *, set_tc: bool = True) -> bytes:
         """Returns a complete response of at most `limit` bytes.
 
-        If records are omitted, TC is set. With `marked` false it is not: the client uses the
+        If records are omitted, TC is set. With `set_tc` false it is not: the client uses the
         partial answer and gets other records next time.
         """
-        turn = self._turn
-        self._turn = turn + 1
-        pieces: list[bytes] = []
+        rotation = self._rotation
+        self._rotation = rotation + 1
+        chunks: list[bytes] = []
         for group in self._groups:
-            begin = turn % len(group)
-            pieces += group[begin:]
+            begin = rotation % len(group)
+            chunks += group[begin:]
             if begin:
-                pieces += group[:begin]
-        room = limit - _HEAD_BYTES - len(query.question)
+                chunks += group[:begin]
+        remaining = limit - _HEAD_BYTES - len(query.question)
         if query.edns:
-            room -= _EDNS_BYTES
-        if self.bytes > room:
-            return self._cut(query, pieces, room, marked=marked)
+            remaining -= _EDNS_BYTES
+        if self.bytes > remaining:
+            return self._truncated(query, chunks, remaining, set_tc=set_tc)
         flags = _QR | _AA | query.flags | self.rcode
         counts = self.count, len(self._authority), self._extra_count
-        pieces.append(self._tail)
-        return _join(query, flags, counts, pieces)
+        chunks.append(self._tail)
+        return _join(query, flags, counts, chunks)
 
-    def _cut(self, query: Query, pieces: list[bytes], room: int, *, marked: bool) -> bytes:
-        """Includes as many records as fit. Sets TC if `marked` and an answer record is omitted;
+    def _truncated(
+        self, query: Query, chunks: list[bytes], remaining: int, *, set_tc: bool
+    ) -> bytes:
+        """Includes as many records as fit. Sets TC if `set_tc` and an answer record is omitted;
         records in other sections are optional.
 
         TC is always set if no answer record fits, because an empty answer would mean that there is
         no data.
         """
         flags = _QR | _AA | query.flags | self.rcode
-        kept: list[bytes] = []
-        for piece in pieces:
-            if len(piece) > room:
-                if marked or not kept:
+        included: list[bytes] = []
+        for chunk in chunks:
+            if len(chunk) > remaining:
+                if set_tc or not included:
                     flags |= _TC
-                self._turn += self._step(len(kept)) - 1
+                self._rotation += self._step(len(included)) - 1
                 break
-            room -= len(piece)
-            kept.append(piece)
+            remaining -= len(chunk)
+            included.append(chunk)
         authority = 0
-        for piece in self._authority:
-            if len(piece) <= room:
-                room -= len(piece)
-                kept.append(piece)
+        for chunk in self._authority:
+            if len(chunk) <= remaining:
+                remaining -= len(chunk)
+                included.append(chunk)
                 authority += 1
-        answers = len(kept) - authority
+        answers = len(included) - authority
         additional = 0
-        for extra in self._additional_of(kept[:answers]) if not flags & _TC else ():
+        for extra in self._additional_of(included[:answers]) if not flags & _TC else ():
             size = sum(map(len, extra))
-            if size > room:
+            if size > remaining:
                 break
-            room -= size
-            kept += extra
+            remaining -= size
+            included += extra
             additional += len(extra)
-        return _join(query, flags, (answers, authority, additional), kept)
+        return _join(query, flags, (answers, authority, additional), included)
 
-    def _step(self, shown: int) -> int:
-        """Returns the rotation step after a truncated response with `shown` records.
+    def _step(self, included: int) -> int:
+        """Returns the rotation step after a truncated response with `included` records.
 
         The next response starts at the truncation point, or slightly earlier if that is needed for
         every record to come first equally often.
         """
         for group in self._groups:
-            if shown < len(group):
+            if included < len(group):
                 break
-            shown -= len(group)
-        step = max(shown, 1)
+            included -= len(group)
+        step = max(included, 1)
         while gcd(step, self._lengths) != 1:
             step -= 1
         return step
 
-    def _additional_of(self, pieces: list[bytes] | dict[bytes, list[bytes]]) -> list[list[bytes]]:
+    def _additional_of(self, chunks: list[bytes] | dict[bytes, list[bytes]]) -> list[list[bytes]]:
         """Returns the distinct additional records for the given answer records."""
-        found = {id(extra): extra for each in pieces if (extra := self._extras.get(each))}
+        found = {id(extra): extra for each in chunks if (extra := self._extras.get(each))}
         return list(found.values())
 
 
-def _join(query: Query, flags: int, counts: tuple[int, int, int], pieces: list[bytes]) -> bytes:
+def _join(query: Query, flags: int, counts: tuple[int, int, int], chunks: list[bytes]) -> bytes:
     answers, authority, additional = counts
     if query.edns:
-        pieces.append(_EDNS_DNSSEC if query.wants_dnssec else _EDNS)
+        chunks.append(_EDNS_DNSSEC if query.wants_dnssec else _EDNS)
         additional += 1
     head = _HEAD.pack(query.id, flags, 1, answers, authority, additional)
-    return b"".join((head, query.question, *pieces))
+    return b"".join((head, query.question, *chunks))
 
 
 def _labels(name: bytes) -> Iterator[int]:
@@ -286,7 +298,7 @@ def _labels(name: bytes) -> Iterator[int]:
         at += name[at] + 1
 
 
-def _piece(record: Record, suffixes: dict[bytes, int]) -> bytes:
+def _encode_record(record: Record, suffixes: dict[bytes, int]) -> bytes:
     """Encodes a record, compressing any suffix that its owner shares with the query name."""
     owner = record.owner
     for at in _labels(owner):
@@ -298,18 +310,18 @@ def _piece(record: Record, suffixes: dict[bytes, int]) -> bytes:
     return owner + fixed + record.data
 
 
-def _extras(answer: Answer, suffixes: dict[bytes, int]) -> dict[bytes, list[bytes]]:
+def _extras(answer: DnsAnswer, suffixes: dict[bytes, int]) -> dict[bytes, list[bytes]]:
     """Maps each encoded answer record to its additional records."""
     if not answer.additional:
         return {}
-    made = {
-        target: [_piece(each, suffixes) for each in found]
+    encoded = {
+        target: [_encode_record(each, suffixes) for each in found]
         for target, found in answer.additional.items()
     }
     extras: dict[bytes, list[bytes]] = {}
     for group in answer.groups:
         for record in group:
             target = record.data[6:] if record.type == RdataType.SRV else record.data
-            if target in made:
-                extras[_piece(record, suffixes)] = made[target]
+            if target in encoded:
+                extras[_encode_record(record, suffixes)] = encoded[target]
     return extras

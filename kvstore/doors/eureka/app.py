@@ -15,20 +15,20 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
-from kvstore.doors.eureka.lists import Lists
-from kvstore.doors.eureka.page import Page
-from kvstore.doors.eureka.readings import Readings
-from kvstore.doors.eureka.registration import Changes
-from kvstore.doors.eureka.request import Ask
-from kvstore.doors.eureka.response import WholeText, refusal_of, respond_refusal
-from kvstore.doors.eureka.shown import Follower
-from kvstore.doors.http.bodies import TooLarge
-from kvstore.doors.http.callers import Logins
-from kvstore.doors.http.door import Door, Refusal
-from kvstore.doors.http.foreign_pages import ForeignPages, host_check
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.eureka.lists import ListCache
+from kvstore.doors.eureka.page import StatusPage
+from kvstore.doors.eureka.readings import ReadEndpoints
+from kvstore.doors.eureka.registration import WriteEndpoints
+from kvstore.doors.eureka.request import EurekaRequest
+from kvstore.doors.eureka.response import RawBodyError, error_response, to_api_error
+from kvstore.doors.eureka.shown import ChangeTracker
+from kvstore.doors.http.bodies import BodyTooLargeError
+from kvstore.doors.http.callers import LoginCache
+from kvstore.doors.http.door import ApiError, HttpApi
+from kvstore.doors.http.foreign_pages import OriginPolicy, host_check
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.errors import EtcdError
-from kvstore.model.instances import Invalid
+from kvstore.model.instances import ValidationError
 from kvstore.model.times import rfc3339
 
 __all__ = ("make_app",)
@@ -40,39 +40,39 @@ Routes = Mapping[tuple[str, ...], Mapping[str, Handler]]
 _ANY: Final = "*"
 
 
-def make_app(surroundings: Surroundings) -> web.Application:
+def make_app(context: ServerContext) -> web.Application:
     """Creates the aiohttp application for the Eureka listeners."""
-    catalog, clock = surroundings.registry.catalog, surroundings.node.clock
-    follower = Follower(catalog, clock)
-    lists = Lists(catalog, follower, clock)
-    router = _Router(surroundings, lists)
+    catalog, clock = context.registry.catalog, context.node.clock
+    tracker = ChangeTracker(catalog, clock)
+    lists = ListCache(catalog, tracker, clock)
+    router = _Router(context, lists)
 
-    async def begin_and_end(_app: web.Application) -> AsyncIterator[None]:
-        beginning = asyncio.create_task(lists.begin(), name="eureka lists")
+    async def lifespan(_app: web.Application) -> AsyncIterator[None]:
+        initial_load = asyncio.create_task(lists.begin(), name="eureka lists")
         yield
-        beginning.cancel()
-        await asyncio.wait((beginning,))
-        follower.close()
+        initial_load.cancel()
+        await asyncio.wait((initial_load,))
+        tracker.close()
 
-    app = web.Application(middlewares=[host_check(surroundings.hosts)])
+    app = web.Application(middlewares=[host_check(context.hosts)])
     app.router.add_route("*", "/{path:.*}", router.handle)
-    app.cleanup_ctx.append(begin_and_end)
+    app.cleanup_ctx.append(lifespan)
     return app
 
 
-class _Router(Door):
+class _Router(HttpApi):
     """Dispatches requests to handlers."""
 
-    def __init__(self, surroundings: Surroundings, lists: Lists) -> None:
-        self._clock = surroundings.node.wall_ms
-        self._logins = Logins(surroundings.callers, surroundings.calls)
-        self._callers = surroundings.callers
-        self._pages = ForeignPages(surroundings)
-        self._page = {"GET": Page(surroundings, lists).show}
-        read = Readings(surroundings.registry.catalog, lists)
-        change = Changes(surroundings)
+    def __init__(self, context: ServerContext, lists: ListCache) -> None:
+        self._clock = context.node.wall_ms
+        self._logins = LoginCache(context.authenticator, context.calls)
+        self._callers = context.authenticator
+        self._cross_origin = OriginPolicy(context)
+        self._page = {"GET": StatusPage(context, lists).show}
+        read = ReadEndpoints(context.registry.catalog, lists)
+        change = WriteEndpoints(context)
         self._routes: Routes = {
-            ("apps",): {"GET": read.every},
+            ("apps",): {"GET": read.all_applications},
             ("apps", "delta"): {"GET": read.delta},
             ("apps", _ANY): {"GET": read.application, "POST": change.register},
             ("apps", _ANY, _ANY): {
@@ -82,46 +82,46 @@ class _Router(Door):
             },
             ("apps", _ANY, _ANY, "status"): {"PUT": change.override, "DELETE": change.release},
             ("apps", _ANY, _ANY, "metadata"): {"PUT": change.annotate},
-            ("instances", _ANY): {"GET": read.instance_alone},
+            ("instances", _ANY): {"GET": read.instance_by_id},
             ("vips", _ANY): {"GET": read.at_vip},
             ("svips", _ANY): {"GET": partial(read.at_vip, secure=True)},
         }
 
-    def _refuse(self, request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
         match error:
-            case Refusal():
-                refusal = error
-            case Invalid():
-                refusal = WholeText(HTTPStatus.BAD_REQUEST, str(error))
-            case TooLarge():
-                refusal = Refusal(
+            case ApiError():
+                api_error = error
+            case ValidationError():
+                api_error = RawBodyError(HTTPStatus.BAD_REQUEST, str(error))
+            case BodyTooLargeError():
+                api_error = ApiError(
                     HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-                    f"instance is too large (limit {error.most} bytes)",
+                    f"instance is too large (limit {error.max_bytes} bytes)",
                 )
             case TimeoutError():
-                refusal = Refusal(
+                api_error = ApiError(
                     HTTPStatus.SERVICE_UNAVAILABLE,
                     "this member is starting and has not loaded the registry yet",
                 )
             case EtcdError():
-                refusal = refusal_of(error)
+                api_error = to_api_error(error)
             case _:
                 return None
-        return respond_refusal(request, refusal, rfc3339(self._clock()))
+        return error_response(request, api_error, rfc3339(self._clock()))
 
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
         methods, names = self._find(request.raw_path.partition("?")[0])
         if not methods:
-            raise Refusal(HTTPStatus.NOT_FOUND)
+            raise ApiError(HTTPStatus.NOT_FOUND)
         allowed = {"Allow": ",".join([*methods, "OPTIONS"])}
         if request.method == "OPTIONS":
             return web.Response(headers=allowed)
         handler = methods.get("GET" if request.method == "HEAD" else request.method)
         if handler is None:
-            raise Refusal(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)
-        self._pages.check(request)
-        rights = await self._logins.enter(request)
-        return await handler(Ask(request, rights, self._callers), *names)
+            raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)
+        self._cross_origin.check(request)
+        permissions = await self._logins.authenticate(request)
+        return await handler(EurekaRequest(request, permissions, self._callers), *names)
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], Sequence[str]]:
         """Returns the path's handlers by method, and the names in the path."""
@@ -133,5 +133,5 @@ class _Router(Door):
         parts = parts[2:] if parts[1:2] == ["v2"] else parts[1:]
         if parts == ["apps", "delta"]:
             return self._routes["apps", "delta"], ()
-        shape = tuple(_ANY if place in (1, 2) else part for place, part in enumerate(parts))
-        return self._routes.get(shape, {}), parts[1:3]
+        route = tuple(_ANY if position in (1, 2) else part for position, part in enumerate(parts))
+        return self._routes.get(route, {}), parts[1:3]

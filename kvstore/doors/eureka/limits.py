@@ -8,12 +8,12 @@ __all__ = (
     "BODY_BYTES_MAX",
     "CHANGES_MAX",
     "INLINE_BYTES_MAX",
-    "KEPT_MAX",
+    "CACHED_LISTS_MAX",
     "PAGE_IDS_MAX",
-    "PIECE_BYTES",
+    "CHUNK_BYTES",
     "READY_WAIT_S",
-    "REST_MAX_S",
-    "REST_TIMES",
+    "THROTTLE_MAX_S",
+    "THROTTLE_FACTOR",
     "WINDOW_S",
     "XML_DEPTH_MAX",
     "XML_ELEMENTS_MAX",
@@ -28,16 +28,16 @@ WINDOW_S: Final = 180.0
 """How long a change stays in the delta. Clients poll every 30 s."""
 CHANGES_MAX: Final = 10_000
 """Maximum number of changes in a delta. Beyond that, the delta contains the full list."""
-REST_TIMES: Final = 19
-REST_MAX_S: Final = 1.0
+THROTTLE_FACTOR: Final = 19
+THROTTLE_MAX_S: Final = 1.0
 """Building lists is limited to a twentieth of the time, so the delay is 19 times the work. A
 rebuild waits at most one second, and not at all after a second without work."""
-KEPT_MAX: Final = 64
+CACHED_LISTS_MAX: Final = 64
 """Maximum number of cached lists. They vary by format, compression, full or delta, and user."""
 
 INLINE_BYTES_MAX: Final = 32 * 1024
 """Larger responses are compressed in a thread."""
-PIECE_BYTES: Final = 256 * 1024
+CHUNK_BYTES: Final = 256 * 1024
 """Size of each write to a connection."""
 READY_WAIT_S: Final = 3.0
 """How long a request waits for a starting member to load the registry."""

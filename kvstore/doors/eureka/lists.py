@@ -13,44 +13,53 @@ from time import perf_counter, thread_time
 from typing import NamedTuple, TypeVar
 
 from kvstore.doors.eureka import limits
-from kvstore.doors.eureka.forms import Form
-from kvstore.doors.eureka.shown import EMPTY, Application, Change, Follower, Shown, State
-from kvstore.doors.http.door import packed
-from kvstore.doors.http.turns import Turn
+from kvstore.doors.eureka.forms import OutputFormat
+from kvstore.doors.eureka.shown import (
+    EMPTY,
+    Application,
+    ChangeTracker,
+    InstanceChange,
+    ListedInstance,
+    RegistrySnapshot,
+)
+from kvstore.doors.http.door import gzip_body
+from kvstore.doors.http.turns import TimeSlice
 from kvstore.model.eureka import service_of, to_eureka
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.rights import may_read
-from kvstore.store.node.users import Rights
+from kvstore.store.node.users import UserPermissions
 
-__all__ = ("Lists", "Pace", "Wanted", "packed")
+__all__ = ("ListCache", "Throttle", "ListVariant", "gzip_body")
 
 Body = bytes | bytearray
-Part = tuple[str, Iterable[Shown | Change]]
+Part = tuple[str, Iterable[ListedInstance | InstanceChange]]
 """An application's name and its entries in a list."""
 
 
-class Wanted(NamedTuple):
+class ListVariant(NamedTuple):
     """The variant of a list that a client requests."""
 
-    form: Form
+    form: OutputFormat
     gzip: bool
-    rights: Rights | None
+    permissions: UserPermissions | None
     """The client's permissions; None means unrestricted. Clients of the same user share one
     object."""
 
 
-class Lists:
+class ListCache:
     """One member's list cache."""
 
-    def __init__(self, catalog: Catalog, follower: Follower, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, catalog: Catalog, tracker: ChangeTracker, clock: Callable[[], float]
+    ) -> None:
         self._catalog = catalog
-        self._follower = follower
+        self._tracker = tracker
         self._clock = clock
-        self._pace = Pace()
+        self._throttle = Throttle()
         self._lock = asyncio.Lock()
         self._state = EMPTY
-        self._kept: dict[tuple[bool, Wanted], Body] = {}
+        self._cache: dict[tuple[bool, ListVariant], Body] = {}
         """Lists built from `_state`, keyed by whether they are deltas and by variant."""
 
     async def begin(self) -> None:
@@ -58,150 +67,152 @@ class Lists:
         await self._catalog.wait_ready()
         await self.newest()
 
-    async def newest(self) -> State:
+    async def newest(self) -> RegistrySnapshot:
         """Returns the current snapshot. Raises TimeoutError if the catalog does not load in
         time."""
         if not self._catalog.ready:
             async with asyncio.timeout(limits.READY_WAIT_S):
                 await self._catalog.wait_ready()
-        heard = self._follower.heard
-        if self._is_as_of(heard):
+        change_count = self._tracker.change_count
+        if self._is_as_of(change_count):
             return self._state
         async with self._lock:
-            return await self._newest(heard)
+            return await self._newest(change_count)
 
-    def _is_as_of(self, heard: int) -> bool:
-        return self._state.heard >= heard and self._clock() < self._state.best_before
+    def _is_as_of(self, change_count: int) -> bool:
+        return self._state.change_count >= change_count and self._clock() < self._state.expires_at
 
-    async def _newest(self, heard: int) -> State:
-        if not self._is_as_of(heard):
-            await self._pace.rest()
-            with self._pace:
-                self._state = await self._follower.renewed(self._pace)
-            self._kept.clear()
+    async def _newest(self, change_count: int) -> RegistrySnapshot:
+        if not self._is_as_of(change_count):
+            await self._throttle.rest()
+            with self._throttle:
+                self._state = await self._tracker.snapshot(self._throttle)
+            self._cache.clear()
         return self._state
 
-    async def every(self, wanted: Wanted) -> Body:
+    async def all_applications(self, variant: ListVariant) -> Body:
         """Returns all applications."""
-        return await self._list(wanted, is_delta=False)
+        return await self._list(variant, is_delta=False)
 
-    async def delta(self, wanted: Wanted) -> Body:
+    async def delta(self, variant: ListVariant) -> Body:
         """Returns the recent changes and the status counts of all instances."""
-        return await self._list(wanted, is_delta=True)
+        return await self._list(variant, is_delta=True)
 
-    async def _list(self, wanted: Wanted, *, is_delta: bool) -> Body:
+    async def _list(self, variant: ListVariant, *, is_delta: bool) -> Body:
         await self.newest()
-        key = is_delta, wanted
-        kept = self._kept.get(key)
-        if kept is not None:
-            return kept
+        key = is_delta, variant
+        cached = self._cache.get(key)
+        if cached is not None:
+            return cached
         async with self._lock:
             # Another request may have built the list while this one waited for the lock.
-            kept = self._kept.get(key)
-            if kept is not None:
-                return kept
-            plain_key = is_delta, wanted._replace(gzip=False)
-            body = self._kept.get(plain_key)
-            with self._pace:
+            cached = self._cache.get(key)
+            if cached is not None:
+                return cached
+            plain_key = is_delta, variant._replace(gzip=False)
+            body = self._cache.get(plain_key)
+            with self._throttle:
                 if body is None:
-                    body = await self._written(wanted, is_delta=is_delta)
-                    self._keep(plain_key, body)
-                if wanted.gzip:
-                    body = await self._packed(body)
-                    self._keep(key, body)
+                    body = await self._build(variant, is_delta=is_delta)
+                    self._store(plain_key, body)
+                if variant.gzip:
+                    body = await self._compress(body)
+                    self._store(key, body)
             return body
 
-    def _keep(self, key: tuple[bool, Wanted], body: Body) -> None:
-        if len(self._kept) >= limits.KEPT_MAX:
-            self._kept.clear()
-        self._kept[key] = body
+    def _store(self, key: tuple[bool, ListVariant], body: Body) -> None:
+        if len(self._cache) >= limits.CACHED_LISTS_MAX:
+            self._cache.clear()
+        self._cache[key] = body
 
-    async def _written(self, wanted: Wanted, *, is_delta: bool) -> Body:
+    async def _build(self, variant: ListVariant, *, is_delta: bool) -> Body:
         state = self._state
         readable = []
         counts: Counter[str] = Counter()
         for application in state.applications.values():
-            if may_read(wanted.rights, application.service):
+            if may_read(variant.permissions, application.service):
                 readable.append(application)
                 counts.update(application.statuses)
-            if self._pace.due:
-                await self._pace.pause()
+            if self._throttle.expired:
+                await self._throttle.yield_to_loop()
         version = str(state.revision) if is_delta else "1"
-        parts = _changed(state, readable, wanted.rights) if is_delta else _all(readable)
-        around = wanted.form.applications(version, _statuses(counts))
-        return await self._joined(wanted.form, parts, around)
+        parts = _changed(state, readable, variant.permissions) if is_delta else _all(readable)
+        envelope = variant.form.applications(version, _statuses(counts))
+        return await self._assemble(variant.form, parts, envelope)
 
     # ---- rarely requested lists, which are not cached ------------------------------------
 
-    async def application(self, name: str, wanted: Wanted) -> Body | None:
+    async def application(self, name: str, variant: ListVariant) -> Body | None:
         """Returns all instances of an application, or None if there are none."""
         state = await self.newest()
         service = ServiceName(DEFAULT_NAMESPACE, service_of(name))
-        if not may_read(wanted.rights, service):
+        if not may_read(variant.permissions, service):
             return None
         found = [each for each in state.applications.values() if each.service == service]
         if not found:
             return None
         # Names that differ only in characters invalid in a DNS label map to the same service.
-        shown_as = found[0].name if len(found) == 1 else name.upper()
-        instances = [shown for each in found for shown in each.instances.values()]
+        display_name = found[0].name if len(found) == 1 else name.upper()
+        instances = [listed for each in found for listed in each.instances.values()]
         async with self._lock:
-            with self._pace:
-                around = wanted.form.around_application
-                body = await self._joined(wanted.form, [(shown_as, instances)], around)
-                return await self._packed(body) if wanted.gzip else body
+            with self._throttle:
+                envelope = variant.form.application_envelope
+                body = await self._assemble(variant.form, [(display_name, instances)], envelope)
+                return await self._compress(body) if variant.gzip else body
 
-    async def at_address(self, vip: str, wanted: Wanted, *, secure: bool) -> Body:
+    async def at_address(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
         """Returns the instances that serve a VIP address."""
         state = await self.newest()
         async with self._lock:
-            with self._pace:
+            with self._throttle:
                 found: list[Part] = []
                 counts: Counter[str] = Counter()
                 for each in state.applications.values():
-                    if may_read(wanted.rights, each.service):
+                    if may_read(variant.permissions, each.service):
                         serving = await self._serving(each, vip.lower(), secure=secure)
                         if serving:
                             found.append((each.name, serving))
-                            counts.update(shown.status for shown in serving)
-                around = wanted.form.applications("-1", _statuses(counts))
-                body = await self._joined(wanted.form, found, around)
-                return await self._packed(body) if wanted.gzip else body
+                            counts.update(listed.status for listed in serving)
+                envelope = variant.form.applications("-1", _statuses(counts))
+                body = await self._assemble(variant.form, found, envelope)
+                return await self._compress(body) if variant.gzip else body
 
-    async def _serving(self, application: Application, vip: str, *, secure: bool) -> list[Shown]:
+    async def _serving(
+        self, application: Application, vip: str, *, secure: bool
+    ) -> list[ListedInstance]:
         found = []
-        for shown in application.instances.values():
-            if vip in _vips(shown)[secure]:
-                found.append(shown)
-            if self._pace.due:
-                await self._pace.pause()
+        for listed in application.instances.values():
+            if vip in _vips(listed)[secure]:
+                found.append(listed)
+            if self._throttle.expired:
+                await self._throttle.yield_to_loop()
         return found
 
-    async def _joined(
-        self, form: Form, parts: Iterable[Part], around: tuple[bytes, bytes]
+    async def _assemble(
+        self, form: OutputFormat, parts: Iterable[Part], envelope: tuple[bytes, bytes]
     ) -> bytearray:
         """Assembles a list, yielding to the event loop periodically."""
-        body = bytearray(around[0])
-        between = b""
+        body = bytearray(envelope[0])
+        separator = b""
         for name, members in parts:
             start, end = form.application(name)
-            body += between + start
-            between = b""
+            body += separator + start
+            separator = b""
             for member in members:
-                body += between
+                body += separator
                 body += member.text(form)
-                between = form.between
-                if self._pace.due:
-                    await self._pace.pause()
+                separator = form.separator
+                if self._throttle.expired:
+                    await self._throttle.yield_to_loop()
             body += end
-            between = form.between
-        body += around[1]
+            separator = form.separator
+        body += envelope[1]
         return body
 
-    async def _packed(self, body: Body) -> bytes:
+    async def _compress(self, body: Body) -> bytes:
         if len(body) <= limits.INLINE_BYTES_MAX:
-            return packed(body)
-        return await self._pace.in_thread(lambda: packed(body))
+            return gzip_body(body)
+        return await self._throttle.in_thread(lambda: gzip_body(body))
 
 
 def _statuses(counts: Counter[str]) -> str:
@@ -215,31 +226,33 @@ def _all(applications: Iterable[Application]) -> Iterable[Part]:
 
 
 def _changed(
-    state: State, readable: Iterable[Application], rights: Rights | None
+    state: RegistrySnapshot, readable: Iterable[Application], permissions: UserPermissions | None
 ) -> Iterable[Part]:
     """Returns the entries of a delta. If the change log is incomplete, includes every current
     instance."""
-    changed: dict[str, list[Shown | Change]] = {}
+    changed: dict[str, list[ListedInstance | InstanceChange]] = {}
     if not state.is_complete:
         for application in readable:
             changed.setdefault(application.name, []).extend(application.instances.values())
     for change in state.changes:
-        if (change.gone or state.is_complete) and may_read(rights, change.shown.entry.name.of):
-            changed.setdefault(change.shown.app, []).append(change)
+        if (change.removed or state.is_complete) and may_read(
+            permissions, change.listed.entry.name.of
+        ):
+            changed.setdefault(change.listed.app, []).append(change)
     return changed.items()
 
 
-def _vips(shown: Shown) -> tuple[frozenset[str], frozenset[str]]:
+def _vips(listed: ListedInstance) -> tuple[frozenset[str], frozenset[str]]:
     """Returns an instance's VIP addresses and secure VIP addresses. Each field is a comma-separated
     list."""
-    if shown.vips is None:
-        record = to_eureka(shown.entry.known)
+    if listed.vips is None:
+        record = to_eureka(listed.entry.valid_instance)
         plain, secure = (
             frozenset(each.strip() for each in record[name].lower().split(","))
             for name in ("vipAddress", "secureVipAddress")
         )
-        shown.vips = plain, secure
-    return shown.vips
+        listed.vips = plain, secure
+    return listed.vips
 
 
 # ---- throttling ----------------------------------------------------------------------------------
@@ -248,7 +261,7 @@ def _vips(shown: Shown) -> tuple[frozenset[str], frozenset[str]]:
 T = TypeVar("T")
 
 
-class Pace(Turn):
+class Throttle(TimeSlice):
     """Throttles list building. Call `await rest()`, then work inside `with pace:`, regularly
     running `if pace.due: await pace.pause()`.
 
@@ -267,7 +280,7 @@ class Pace(Turn):
             await asyncio.sleep(pause_s)
 
     def __enter__(self) -> None:
-        self.begin()
+        self.restart()
         self._cpu_s = thread_time()
 
     def __exit__(self, *_: object) -> None:
@@ -276,13 +289,13 @@ class Pace(Turn):
     def _count(self, cpu_s: float) -> None:
         now = perf_counter()
         # Idle time earns a limited amount of credit.
-        until = max(self._rest_until, now - limits.REST_MAX_S) + limits.REST_TIMES * cpu_s
-        self._rest_until = min(until, now + limits.REST_MAX_S)
+        until = max(self._rest_until, now - limits.THROTTLE_MAX_S) + limits.THROTTLE_FACTOR * cpu_s
+        self._rest_until = min(until, now + limits.THROTTLE_MAX_S)
 
-    async def pause(self) -> None:
+    async def yield_to_loop(self) -> None:
         """Yields to the event loop. Time used by other tasks is not counted."""
         self.__exit__()
-        await super().pause()
+        await super().yield_to_loop()
         self.__enter__()
 
     async def in_thread(self, work: Callable[[], T]) -> T:

@@ -9,16 +9,16 @@ from typing import Final
 from aiohttp import web
 
 from kvstore.doors.eureka import limits
-from kvstore.doors.eureka.lists import Lists
-from kvstore.doors.eureka.request import Ask
-from kvstore.doors.eureka.shown import Application, Shown
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.eureka.lists import ListCache
+from kvstore.doors.eureka.request import EurekaRequest
+from kvstore.doors.eureka.shown import Application, ListedInstance
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.http.turns import time_sliced
 from kvstore.model.eureka import to_eureka
 from kvstore.model.names import DEFAULT_NAMESPACE
 from kvstore.registry.rights import may_read
 
-__all__ = ("Page",)
+__all__ = ("StatusPage",)
 
 _HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -33,27 +33,27 @@ _STYLE: Final = (
 )
 
 
-class Page:
+class StatusPage:
     """One member's status page."""
 
-    def __init__(self, surroundings: Surroundings, lists: Lists) -> None:
-        self._node = surroundings.node
-        self._registry = surroundings.registry
+    def __init__(self, context: ServerContext, lists: ListCache) -> None:
+        self._node = context.node
+        self._registry = context.registry
         self._lists = lists
 
-    async def show(self, ask: Ask) -> web.StreamResponse:
+    async def show(self, req: EurekaRequest) -> web.StreamResponse:
         """GET /"""
         state = await self._lists.newest()
         readable = [
-            each for each in state.applications.values() if may_read(ask.rights, each.service)
+            each for each in state.applications.values() if may_read(req.permissions, each.service)
         ]
-        parts = [*self._head(ask), "<table><tr><th>Application<th>Instances"]
-        async for application in in_turns(sorted(readable, key=lambda each: each.name)):
+        parts = [*self._head(req), "<table><tr><th>Application<th>Instances"]
+        async for application in time_sliced(sorted(readable, key=lambda each: each.name)):
             parts += _row(application)
         parts.append("</table>" if readable else "</table><p>No applications are registered.")
         return web.Response(text="\n".join(parts), headers=_HEADERS)
 
-    def _head(self, ask: Ask) -> Iterator[str]:
+    def _head(self, req: EurekaRequest) -> Iterator[str]:
         name = escape(self._node.config.name)
         yield f"<!doctype html><html lang=en><meta charset=utf-8><title>{name}: services</title>"
         yield f"<style>{_STYLE}</style><h1>Services</h1>"
@@ -64,12 +64,12 @@ class Page:
         )
         yield f"<p>Member <b>{name}</b>.{leader}"
         for service, note in sorted(self._registry.catalog.guards.items()):
-            if service.namespace == DEFAULT_NAMESPACE and may_read(ask.rights, service):
-                yield _guard(service.service, note.told)
+            if service.namespace == DEFAULT_NAMESPACE and may_read(req.permissions, service):
+                yield _self_preservation_notice(service.service, note.fields)
 
 
-def _guard(service: str, told: Mapping[str, object]) -> str:
-    silent, of, until = (escape(str(told.get(name, "?"))) for name in ("silent", "of", "until"))
+def _self_preservation_notice(service: str, fields: Mapping[str, object]) -> str:
+    silent, of, until = (escape(str(fields.get(name, "?"))) for name in ("silent", "of", "until"))
     return (
         f"<p class=held>Self-preservation is active: {silent} of {of} instances of "
         f"<b>{escape(service)}</b> missed their heartbeats together. This suggests a network "
@@ -79,20 +79,20 @@ def _guard(service: str, told: Mapping[str, object]) -> str:
 
 def _row(application: Application) -> Iterator[str]:
     yield f"<tr><td>{escape(application.name)}<td>"
-    by_status: dict[str, list[Shown]] = {}
-    for shown in application.instances.values():
-        by_status.setdefault(shown.status, []).append(shown)
-    for status, some in sorted(by_status.items(), reverse=True):
-        named = ", ".join(map(_link, some[: limits.PAGE_IDS_MAX]))
-        more = f", and {len(some) - limits.PAGE_IDS_MAX} more"
-        more = more if len(some) > limits.PAGE_IDS_MAX else ""
+    by_status: dict[str, list[ListedInstance]] = {}
+    for listed in application.instances.values():
+        by_status.setdefault(listed.status, []).append(listed)
+    for status, group in sorted(by_status.items(), reverse=True):
+        named = ", ".join(map(_link, group[: limits.PAGE_IDS_MAX]))
+        more = f", and {len(group) - limits.PAGE_IDS_MAX} more"
+        more = more if len(group) > limits.PAGE_IDS_MAX else ""
         kind = "up" if status == "UP" else "other"
-        yield f"<div><b class={kind}>{escape(status)} ({len(some)})</b> {named}{more}</div>"
+        yield f"<div><b class={kind}>{escape(status)} ({len(group)})</b> {named}{more}</div>"
 
 
-def _link(shown: Shown) -> str:
+def _link(listed: ListedInstance) -> str:
     """Returns an instance's ID, linked to its status page if it has one."""
-    record = to_eureka(shown.entry.known)
+    record = to_eureka(listed.entry.valid_instance)
     id_ = escape(record["instanceId"])
     url = record.get("statusPageUrl", "")
     if not url.startswith(("http://", "https://")):

@@ -10,21 +10,21 @@ from typing import Any, Final, NamedTuple
 from aiohttp import web
 
 from kvstore.doors.eureka import limits
-from kvstore.doors.eureka.forms import JSON, XML, Form, chosen_form
-from kvstore.doors.eureka.lists import Wanted
-from kvstore.doors.eureka.response import unread
+from kvstore.doors.eureka.forms import JSON, XML, OutputFormat, negotiate_format
+from kvstore.doors.eureka.lists import ListVariant
+from kvstore.doors.eureka.response import parse_error
 from kvstore.doors.eureka.xmltext import read_xml
-from kvstore.doors.http.bodies import parsed, read_body
-from kvstore.doors.http.callers import Callers
-from kvstore.doors.http.door import Refusal
-from kvstore.doors.http.headers import content_type, is_json, takes_gzip, whole_number
-from kvstore.model.eureka import STATUSES, Malformed, from_eureka, service_of
+from kvstore.doors.http.bodies import parse_body, read_body
+from kvstore.doors.http.callers import HttpAuthenticator
+from kvstore.doors.http.door import ApiError
+from kvstore.doors.http.headers import accepts_gzip, content_type, is_json, parse_unsigned
+from kvstore.model.eureka import STATUSES, MalformedRecordError, from_eureka, service_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
 from kvstore.model.written import id_of
-from kvstore.store.node.users import Rights
+from kvstore.store.node.users import UserPermissions
 
-__all__ = ("Ask", "instance_name", "read_json")
+__all__ = ("EurekaRequest", "instance_name", "read_json")
 
 _REPLICATION: Final = "x-netflix-discovery-replication"
 
@@ -35,32 +35,32 @@ def instance_name(app: str, id_: str) -> InstanceName:
 
 
 def read_json(body: bytes) -> Mapping[str, Any]:
-    """Extracts the record from {"instance": …}. Raises `Malformed`."""
+    """Extracts the record from {"instance": …}. Raises `MalformedRecordError`."""
     try:
-        told = json.loads(body)
+        payload = json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise Malformed(f"invalid JSON: {error}") from None
-    record = told.get("instance") if isinstance(told, dict) else None
+        raise MalformedRecordError(f"invalid JSON: {error}") from None
+    record = payload.get("instance") if isinstance(payload, dict) else None
     if not isinstance(record, dict):
-        raise Malformed('expected an object of the form {"instance": {…}}')
+        raise MalformedRecordError('expected an object of the form {"instance": {…}}')
     return record
 
 
-class Ask(NamedTuple):
+class EurekaRequest(NamedTuple):
     """A request with its client's permissions."""
 
     request: web.Request
-    rights: Rights | None
-    callers: Callers
+    permissions: UserPermissions | None
+    callers: HttpAuthenticator
 
     @property
-    def wanted(self) -> Wanted:
-        """The requested format and encoding. Raises `Refusal` if the client accepts neither JSON
+    def variant(self) -> ListVariant:
+        """The requested format and encoding. Raises `ApiError` if the client accepts neither JSON
         nor XML."""
-        form = chosen_form(",".join(self.request.headers.getall("Accept", ())))
+        form = negotiate_format(",".join(self.request.headers.getall("Accept", ())))
         if form is None:
-            raise Refusal(HTTPStatus.NOT_ACCEPTABLE, "responses are available only as JSON or XML")
-        return Wanted(form, takes_gzip(self.request), self.rights)
+            raise ApiError(HTTPStatus.NOT_ACCEPTABLE, "responses are available only as JSON or XML")
+        return ListVariant(form, accepts_gzip(self.request), self.permissions)
 
     @property
     def is_replication(self) -> bool:
@@ -73,9 +73,9 @@ class Ask(NamedTuple):
         text = self.request.query.get("lastDirtyTimestamp")
         if not text or text == "null":
             return None
-        found = whole_number(text)
+        found = parse_unsigned(text)
         if found is None:
-            raise Refusal(HTTPStatus.BAD_REQUEST, "lastDirtyTimestamp must be a number")
+            raise ApiError(HTTPStatus.BAD_REQUEST, "lastDirtyTimestamp must be a number")
         return found
 
     def status(self) -> Status | None:
@@ -83,30 +83,31 @@ class Ask(NamedTuple):
         text = self.request.query.get("value")
         if text is None:
             return None
-        word = text.strip().upper()
-        if word not in STATUSES:
-            known = ", ".join(STATUSES)
-            raise Refusal(
-                HTTPStatus.BAD_REQUEST, f"invalid value {text[:40]!r}: expected one of {known}"
+        status_name = text.strip().upper()
+        if status_name not in STATUSES:
+            choices = ", ".join(STATUSES)
+            raise ApiError(
+                HTTPStatus.BAD_REQUEST, f"invalid value {text[:40]!r}: expected one of {choices}"
             )
-        return Status(word)
+        return Status(status_name)
 
     async def instance(self) -> Instance:
-        """Parses the instance in the body. Raises `Refusal`, `TooLarge` or `Invalid`."""
+        """Parses the instance in the body. Raises `ApiError`, `BodyTooLargeError` or
+        `ValidationError`."""
         form = self._body_form()
-        body = await read_body(self.request, limits.BODY_BYTES_MAX, self.callers.know)
+        body = await read_body(self.request, limits.BODY_BYTES_MAX, self.callers.require_user)
         try:
-            return from_eureka(await parsed(body, read_json if form is JSON else read_xml))
-        except Malformed as error:
-            raise unread(form, str(error)) from None
+            return from_eureka(await parse_body(body, read_json if form is JSON else read_xml))
+        except MalformedRecordError as error:
+            raise parse_error(form, str(error)) from None
 
-    def _body_form(self) -> Form:
+    def _body_form(self) -> OutputFormat:
         kind = content_type(self.request)
         if is_json(kind):
             return JSON
         if kind in ("application/xml", "text/xml"):
             return XML
-        raise Refusal(
+        raise ApiError(
             HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
             "Content-Type must be application/json or application/xml",
         )

@@ -11,22 +11,24 @@ from typing import Final
 from aiohttp import web
 
 from kvstore.doors.eureka import limits
-from kvstore.doors.eureka.forms import JSON, Form
+from kvstore.doors.eureka.forms import JSON, OutputFormat
 from kvstore.doors.eureka.xmltext import text_xml
-from kvstore.doors.http.door import NO_HEADERS, Refusal
+from kvstore.doors.http.door import NO_HEADERS, ApiError
 from kvstore.errors import AUTH_FAILED, INVALID_AUTH_TOKEN, Code, EtcdError
 
 __all__ = (
     "NO_CONTENT",
-    "WholeText",
+    "RawBodyError",
     "empty",
-    "refusal_of",
+    "to_api_error",
     "respond",
-    "respond_refusal",
-    "unread",
+    "error_response",
+    "parse_error",
 )
 
-_ASKS_WHO: Final = MappingProxyType({"WWW-Authenticate": 'Basic realm="kvstore", charset="UTF-8"'})
+_AUTH_CHALLENGE: Final = MappingProxyType(
+    {"WWW-Authenticate": 'Basic realm="kvstore", charset="UTF-8"'}
+)
 _PLAIN: Final = "text/plain; charset=utf-8"
 NO_CONTENT: Final = HTTPStatus.NO_CONTENT
 _STATUSES: Final = {
@@ -38,7 +40,7 @@ _STATUSES: Final = {
 }
 
 
-class WholeText(Refusal):
+class RawBodyError(ApiError):
     """An error whose message is the entire body instead of a field in Eureka's JSON error
     object."""
 
@@ -47,46 +49,46 @@ class WholeText(Refusal):
         self.content_type = content_type
 
 
-def unread(form: Form, reason: str) -> Refusal:
+def parse_error(form: OutputFormat, reason: str) -> ApiError:
     """Returns the error for a request body that is not a valid instance."""
     what = "cannot parse request body"
     if form is JSON:
         text = json.dumps({"error": what, "reason": reason})
     else:
         text = f"<error><message>{what}</message><reason>{text_xml(reason)}</reason></error>"
-    return WholeText(HTTPStatus.BAD_REQUEST, text, form.content_type)
+    return RawBodyError(HTTPStatus.BAD_REQUEST, text, form.content_type)
 
 
-def refusal_of(error: EtcdError) -> Refusal:
+def to_api_error(error: EtcdError) -> ApiError:
     """Translates a store error into a Eureka API error.
 
     A 503 makes the client retry, on this member or another.
     """
     if error in (AUTH_FAILED, INVALID_AUTH_TOKEN):
-        return Refusal(HTTPStatus.UNAUTHORIZED, error.message, _ASKS_WHO)
+        return ApiError(HTTPStatus.UNAUTHORIZED, error.message, _AUTH_CHALLENGE)
     status = _STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE)
-    headers = _ASKS_WHO if status is HTTPStatus.UNAUTHORIZED else NO_HEADERS
-    return Refusal(status, error.message, headers)
+    headers = _AUTH_CHALLENGE if status is HTTPStatus.UNAUTHORIZED else NO_HEADERS
+    return ApiError(status, error.message, headers)
 
 
-def respond_refusal(request: web.Request, refusal: Refusal, time: str) -> web.Response:
+def error_response(request: web.Request, api_error: ApiError, time: str) -> web.Response:
     """Builds an error response."""
-    if isinstance(refusal, WholeText):
-        text, content_type = refusal.text, refusal.content_type
+    if isinstance(api_error, RawBodyError):
+        text, content_type = api_error.text, api_error.content_type
     else:
         content_type = JSON.content_type
-        told = {
+        fields = {
             "timestamp": time,
-            "status": int(refusal.status),
-            "error": HTTPStatus(refusal.status).phrase,
-            "message": refusal.text,
+            "status": int(api_error.status),
+            "error": HTTPStatus(api_error.status).phrase,
+            "message": api_error.text,
             "path": request.raw_path.partition("?")[0],
         }
-        text = json.dumps({name: value for name, value in told.items() if value != ""})
+        text = json.dumps({name: value for name, value in fields.items() if value != ""})
     return web.Response(
-        status=refusal.status,
+        status=api_error.status,
         body=text.encode("utf-8", "replace"),
-        headers={**refusal.headers, "Content-Type": content_type},
+        headers={**api_error.headers, "Content-Type": content_type},
     )
 
 
@@ -96,19 +98,19 @@ def empty(status: HTTPStatus = HTTPStatus.OK) -> web.Response:
 
 
 async def respond(
-    request: web.Request, form: Form, body: bytes | bytearray, *, gzip: bool = False
+    request: web.Request, form: OutputFormat, body: bytes | bytearray, *, gzip: bool = False
 ) -> web.StreamResponse:
     """Builds a response, streaming a large body in chunks."""
     headers = {"Content-Type": form.content_type, "Vary": "Accept, Accept-Encoding"}
     if gzip:
         headers["Content-Encoding"] = "gzip"
-    if len(body) <= limits.PIECE_BYTES or request.method == "HEAD":
+    if len(body) <= limits.CHUNK_BYTES or request.method == "HEAD":
         return web.Response(body=body, headers=headers)
     response = web.StreamResponse(headers=headers)
     response.content_length = len(body)
     await response.prepare(request)
-    whole = memoryview(body)
-    for start in range(0, len(body), limits.PIECE_BYTES):
-        await response.write(whole[start : start + limits.PIECE_BYTES])
+    view = memoryview(body)
+    for start in range(0, len(body), limits.CHUNK_BYTES):
+        await response.write(view[start : start + limits.CHUNK_BYTES])
     await response.write_eof()
     return response

@@ -1,6 +1,6 @@
 """Immutable snapshots of the registry, with recent changes, for Eureka clients.
 
-    catalog ─changed names─► `Follower` ─► `State` (immutable) ─► lists
+    catalog ─changed names─► `ChangeTracker` ─► `RegistrySnapshot` (immutable) ─► lists
 
 Clients hold the full list, apply deltas and count instances by status. If their counts differ from
 the server's, they all refetch the full list at the same time. To avoid that:
@@ -21,16 +21,23 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.doors.eureka import limits
-from kvstore.doors.eureka.forms import Form
-from kvstore.doors.http.turns import Turn
+from kvstore.doors.eureka.forms import OutputFormat
+from kvstore.doors.http.turns import TimeSlice
 from kvstore.model.eureka import app_of, to_eureka
 from kvstore.model.instances import Instance, eureka_status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
-from kvstore.registry.catalog import Catalog, Delta, Entry
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.selection import HEALTHY
 
-__all__ = ("EMPTY", "Application", "Change", "Follower", "Shown", "State")
+__all__ = (
+    "EMPTY",
+    "Application",
+    "InstanceChange",
+    "ChangeTracker",
+    "ListedInstance",
+    "RegistrySnapshot",
+)
 
 
 def _status(instance: Instance, rule: StandbyRule | None) -> str:
@@ -40,48 +47,50 @@ def _status(instance: Instance, rule: StandbyRule | None) -> str:
     return eureka_status(instance.status)
 
 
-class Shown:
+class ListedInstance:
     """An instance as it appears in lists. Its serialized form is cached."""
 
-    __slots__ = ("_texts", "app", "entry", "status", "vips")
+    __slots__ = ("_serialized", "app", "entry", "status", "vips")
 
-    def __init__(self, entry: Entry, instance: Instance, rule: StandbyRule | None = None) -> None:
+    def __init__(
+        self, entry: CatalogEntry, instance: Instance, rule: StandbyRule | None = None
+    ) -> None:
         self.entry = entry
         self.app = app_of(instance)
         self.status = _status(instance, rule)
         self.vips: tuple[frozenset[str], frozenset[str]] | None = None
         """The instance's VIP addresses and secure VIP addresses, computed on first use."""
-        self._texts: dict[Form, bytes] = {}
+        self._serialized: dict[OutputFormat, bytes] = {}
 
-    def text(self, form: Form) -> bytes:
+    def text(self, form: OutputFormat) -> bytes:
         """Returns the serialized record."""
-        text = self._texts.get(form)
+        text = self._serialized.get(form)
         if text is None:
-            text = self._texts[form] = form.instance(
-                {**to_eureka(self.entry.known), "status": self.status}
+            text = self._serialized[form] = form.instance(
+                {**to_eureka(self.entry.valid_instance), "status": self.status}
             )
         return text
 
 
-class Change:
+class InstanceChange:
     """The most recent change to an instance."""
 
-    __slots__ = ("_texts", "at", "gone", "shown")
+    __slots__ = ("_serialized", "at", "listed", "removed")
 
-    def __init__(self, shown: Shown, at: float, *, gone: bool) -> None:
-        self.shown = shown
+    def __init__(self, listed: ListedInstance, at: float, *, removed: bool) -> None:
+        self.listed = listed
         self.at = at
-        self.gone = gone
-        self._texts: dict[Form, bytes] = {}
+        self.removed = removed
+        self._serialized: dict[OutputFormat, bytes] = {}
 
-    def text(self, form: Form) -> bytes:
+    def text(self, form: OutputFormat) -> bytes:
         """Returns the serialized record, marked as DELETED if the instance was removed."""
-        if not self.gone:
-            return self.shown.text(form)
-        text = self._texts.get(form)
+        if not self.removed:
+            return self.listed.text(form)
+        text = self._serialized.get(form)
         if text is None:
-            record = to_eureka(self.shown.entry.known)
-            text = self._texts[form] = form.instance({**record, "actionType": "DELETED"})
+            record = to_eureka(self.listed.entry.valid_instance)
+            text = self._serialized[form] = form.instance({**record, "actionType": "DELETED"})
         return text
 
 
@@ -91,18 +100,18 @@ class Application:
     __slots__ = ("instances", "name", "service", "statuses")
 
     def __init__(
-        self, service: ServiceName, name: str, instances: Mapping[InstanceName, Shown]
+        self, service: ServiceName, name: str, instances: Mapping[InstanceName, ListedInstance]
     ) -> None:
         self.service = service
         self.name = name
         self.instances = dict(instances)
-        self.statuses = Counter(shown.status for shown in self.instances.values())
+        self.statuses = Counter(listed.status for listed in self.instances.values())
 
-    def put(self, shown: Shown) -> None:
+    def put(self, listed: ListedInstance) -> None:
         """Adds an instance. Allowed only until the application is published in a snapshot."""
-        self.remove(shown.entry.name)
-        self.instances[shown.entry.name] = shown
-        self.statuses[shown.status] += 1
+        self.remove(listed.entry.name)
+        self.instances[listed.entry.name] = listed
+        self.statuses[listed.status] += 1
 
     def remove(self, name: InstanceName) -> None:
         """Removes an instance. Allowed only until the application is published in a snapshot."""
@@ -114,97 +123,99 @@ class Application:
 _Key = tuple[ServiceName, str]
 
 
-class State(NamedTuple):
+class RegistrySnapshot(NamedTuple):
     """A snapshot of the registry at one revision."""
 
     revision: int
     applications: Mapping[_Key, Application]
-    changes: Sequence[Change]
+    changes: Sequence[InstanceChange]
     """Recent changes, oldest first."""
     is_complete: bool
     """Whether `changes` covers the whole of the last `WINDOW_S`."""
-    best_before: float
+    expires_at: float
     """When the snapshot must be rebuilt to expire old changes, even if nothing else changes."""
-    heard: int
+    change_count: int
     """The tracker's change counter when the snapshot was taken."""
 
 
-EMPTY: Final = State(0, MappingProxyType({}), (), is_complete=False, best_before=0.0, heard=-1)
+EMPTY: Final = RegistrySnapshot(
+    0, MappingProxyType({}), (), is_complete=False, expires_at=0.0, change_count=-1
+)
 
 
-class Follower:
+class ChangeTracker:
     """Records the names of changed instances, and processes them when a client requests a list."""
 
     def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
         self._catalog = catalog
         self._clock = clock
-        self.heard = 0
+        self.change_count = 0
         """Incremented on every relevant catalog change."""
-        self._anew = True
-        self._named: dict[InstanceName, Entry | None] = {}
+        self._needs_rebuild = True
+        self._pending: dict[InstanceName, CatalogEntry | None] = {}
         """Instances to process, with the last entry of those that were removed. A client that fails
         over from another member may hold an instance that this member never listed."""
-        self._shown: dict[InstanceName, Shown] = {}
+        self._listed: dict[InstanceName, ListedInstance] = {}
         self._rules: dict[ServiceName, StandbyRule] = {}
         """The standby rules of the services that have instances on standby."""
         self._touched: set[ServiceName] = set()
         """Services whose rule may have changed."""
         self._applications: dict[_Key, Application] = {}
-        self._untold: set[_Key] = set()
+        self._unpublished: set[_Key] = set()
         """Applications not yet published in a snapshot, which may still be modified."""
-        self._changes: dict[tuple[InstanceName, str], Change] = {}
-        self._known_since = 0.0
+        self._changes: dict[tuple[InstanceName, str], InstanceChange] = {}
+        self._complete_since = 0.0
         """The change log is complete from this time on."""
-        self._subscription = catalog.subscribe(self._told)
+        self._subscription = catalog.subscribe(self._on_catalog_change)
 
     def close(self) -> None:
         """Unsubscribes from the catalog."""
         self._subscription.close()
 
-    def _told(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
         if deltas is None:
-            self._anew = True
+            self._needs_rebuild = True
         else:
             ours = [delta for delta in deltas if delta.name.namespace == DEFAULT_NAMESPACE]
             if not ours:
                 return
-            if not self._anew:
+            if not self._needs_rebuild:
                 for delta in ours:
-                    self._named[delta.name] = delta.before if delta.after is None else None
+                    self._pending[delta.name] = delta.before if delta.after is None else None
                 # Bound the backlog, because a list may never be requested.
-                self._anew = len(self._named) > limits.CHANGES_MAX
-        if self._anew:
-            self._named.clear()
-        self.heard += 1
+                self._needs_rebuild = len(self._pending) > limits.CHANGES_MAX
+        if self._needs_rebuild:
+            self._pending.clear()
+        self.change_count += 1
 
-    async def renewed(self, turn: Turn) -> State:
+    async def snapshot(self, time_slice: TimeSlice) -> RegistrySnapshot:
         """Returns an up-to-date snapshot. Not safe for concurrent calls. If canceled, the next call
         resumes the work."""
         now = self._clock()
-        while self._anew or self._named or self._touched:
-            if self._anew:
-                self._anew = False
-                self._known_since = now
-                self._named = dict.fromkeys([*self._shown, *self._all_names()])
-            while self._named:
-                self._look_at(*self._named.popitem(), now)
-                if turn.due:
-                    await turn.pause()
+        while self._needs_rebuild or self._pending or self._touched:
+            if self._needs_rebuild:
+                self._needs_rebuild = False
+                self._complete_since = now
+                self._pending = dict.fromkeys([*self._listed, *self._all_names()])
+            while self._pending:
+                self._process(*self._pending.popitem(), now)
+                if time_slice.expired:
+                    await time_slice.yield_to_loop()
             while self._touched:
                 self._update_rule(self._touched.pop())
-                if turn.due:
-                    await turn.pause()
-        self._forget(now)
-        self._untold.clear()
-        is_complete = now - self._known_since >= limits.WINDOW_S
-        lasting = is_complete and not self._changes
-        return State(
+                if time_slice.expired:
+                    await time_slice.yield_to_loop()
+        self._prune(now)
+        self._unpublished.clear()
+        is_complete = now - self._complete_since >= limits.WINDOW_S
+        never_expires = is_complete and not self._changes
+        return RegistrySnapshot(
             self._catalog.revision,
             dict(self._applications),
             list(self._changes.values()),
             is_complete,
-            float("inf") if lasting else now + limits.WINDOW_S / 4,
-            self.heard,
+            float("inf") if never_expires else now + limits.WINDOW_S / 4,
+            self.change_count,
         )
 
     def _update_rule(self, service: ServiceName) -> None:
@@ -213,7 +224,7 @@ class Follower:
         rule = HEALTHY.standby_rule(found.instances() if found is not None else ())
         if rule != self._rules.pop(service, StandbyRule()):
             for entry in found.entries.values() if found is not None else ():
-                self._named.setdefault(entry.name, None)
+                self._pending.setdefault(entry.name, None)
         if any(rule):
             self._rules[service] = rule
 
@@ -223,55 +234,57 @@ class Follower:
                 for entry in service.entries.values():
                     yield entry.name
 
-    def _look_at(self, name: InstanceName, gone: Entry | None, now: float) -> None:
+    def _process(self, name: InstanceName, removed: CatalogEntry | None, now: float) -> None:
         """Updates the listed state of an instance from the catalog."""
         entry = self._catalog.entry(name)
-        before = self._shown.get(name)
+        before = self._listed.get(name)
         rule = self._rules.get(name.of)
         if before is None or before.entry is not entry:
             self._touched.add(name.of)
-        elif before.status == _status(before.entry.known, rule):
+        elif before.status == _status(before.entry.valid_instance, rule):
             return
         instance = entry.instance if entry is not None else None
-        after = None if entry is None or instance is None else Shown(entry, instance, rule)
+        after = None if entry is None or instance is None else ListedInstance(entry, instance, rule)
         if before is not None and (after is None or after.app != before.app):
-            del self._shown[name]
+            del self._listed[name]
             self._application(before).remove(name)
-            self._note(Change(before, now, gone=True))
+            self._record(InstanceChange(before, now, removed=True))
         if after is not None:
-            self._shown[name] = after
+            self._listed[name] = after
             self._application(after).put(after)
-            self._note(Change(after, now, gone=False))
-        elif before is None and gone is not None and gone.instance is not None:
-            self._note(Change(Shown(gone, gone.instance), now, gone=True))
+            self._record(InstanceChange(after, now, removed=False))
+        elif before is None and removed is not None and removed.instance is not None:
+            self._record(
+                InstanceChange(ListedInstance(removed, removed.instance), now, removed=True)
+            )
 
-    def _application(self, shown: Shown) -> Application:
+    def _application(self, listed: ListedInstance) -> Application:
         """Returns a mutable version of the instance's application (copy on write)."""
-        key = shown.entry.name.of, shown.app
+        key = listed.entry.name.of, listed.app
         found = self._applications.get(key)
-        if found is None or key not in self._untold:
+        if found is None or key not in self._unpublished:
             found = Application(*key, found.instances if found is not None else {})
             self._applications[key] = found
-            self._untold.add(key)
+            self._unpublished.add(key)
         return found
 
-    def _note(self, change: Change) -> None:
-        key = change.shown.entry.name, change.shown.app
+    def _record(self, change: InstanceChange) -> None:
+        key = change.listed.entry.name, change.listed.app
         self._changes.pop(key, None)
         self._changes[key] = change
 
-    def _forget(self, now: float) -> None:
+    def _prune(self, now: float) -> None:
         """Drops expired and excess changes, and empty applications."""
         too_many = len(self._changes) - limits.CHANGES_MAX
         old = []
         for number, (key, change) in enumerate(self._changes.items()):
             if number < too_many:
-                self._known_since = change.at
+                self._complete_since = change.at
             elif change.at >= now - limits.WINDOW_S:
                 break
             old.append(key)
         for key in old:
             del self._changes[key]
-        for application in self._untold:
+        for application in self._unpublished:
             if not self._applications[application].instances:
                 del self._applications[application]

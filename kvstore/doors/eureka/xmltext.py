@@ -13,11 +13,11 @@ from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
 from kvstore.doors.eureka import limits
-from kvstore.model.eureka import AMAZON_CLASS, USUAL_CLASS, Malformed
+from kvstore.model.eureka import AMAZON_CLASS, DEFAULT_CLASS, MalformedRecordError
 
 __all__ = ("instance_xml", "read_xml", "text_xml")
 
-_TEXTS: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\r": "&#13;"}
+_ENTITIES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\r": "&#13;"}
 _NOT_TEXT: Final = re.compile('[&<>"\r\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]')
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9.-]*")
 _NOT_IN_NAMES: Final = re.compile(r"^[^A-Za-z]|[^A-Za-z0-9.-]")
@@ -28,10 +28,10 @@ _ESCAPED: Final = re.compile(r"__|_-|(?:_\.[0-9a-fA-F]{4})+")
 
 
 def read_xml(body: bytes) -> dict[str, Any]:
-    """Parses an <instance> into the equivalent JSON record. Raises `Malformed`."""
+    """Parses an <instance> into the equivalent JSON record. Raises `MalformedRecordError`."""
     root = _parse(body)
     if root.tag != "instance":
-        raise Malformed("expected an <instance> element")
+        raise MalformedRecordError("expected an <instance> element")
     record: dict[str, Any] = {}
     for field in root:
         match field.tag:
@@ -56,7 +56,7 @@ def read_xml(body: bytes) -> dict[str, Any]:
 def _data_center(field: Element) -> dict[str, Any]:
     """Parses `dataCenterInfo`. In XML the class is optional, because the name implies it."""
     is_amazon = field.findtext("name", "").strip().lower() == "amazon"
-    center: dict[str, Any] = {"@class": AMAZON_CLASS if is_amazon else USUAL_CLASS}
+    center: dict[str, Any] = {"@class": AMAZON_CLASS if is_amazon else DEFAULT_CLASS}
     center |= {f"@{name}": value for name, value in field.items()}
     for each in field:
         center[each.tag] = _metadata(each) if each.tag == "metadata" else each.text
@@ -77,7 +77,7 @@ def _parse(body: bytes) -> Element:
         depth += 1
         elements += 1
         if depth > limits.XML_DEPTH_MAX or elements > limits.XML_ELEMENTS_MAX:
-            raise Malformed("XML has too many elements")
+            raise MalformedRecordError("XML has too many elements")
         builder.start(tag, attributes)
 
     def end(tag: str) -> None:
@@ -85,21 +85,21 @@ def _parse(body: bytes) -> Element:
         depth -= 1
         builder.end(tag)
 
-    def refuse(*_: object) -> None:
-        raise Malformed("XML with a DOCTYPE declaration is not supported")
+    def reject_doctype(*_: object) -> None:
+        raise MalformedRecordError("XML with a DOCTYPE declaration is not supported")
 
     parser.StartElementHandler = start
     parser.EndElementHandler = end
     parser.CharacterDataHandler = builder.data
-    parser.StartDoctypeDeclHandler = refuse
+    parser.StartDoctypeDeclHandler = reject_doctype
     try:
         parser.Parse(body, True)
-    except Malformed:
+    except MalformedRecordError:
         raise
     except expat.ExpatError as error:
-        raise Malformed(f"invalid XML: {error}") from None
+        raise MalformedRecordError(f"invalid XML: {error}") from None
     except (LookupError, ValueError):
-        raise Malformed("XML uses an unknown encoding") from None
+        raise MalformedRecordError("XML uses an unknown encoding") from None
     return builder.close()
 
 
@@ -144,7 +144,7 @@ def _entries(metadata: Mapping[str, str]) -> str:
 def text_xml(text: str) -> str:
     """Escapes element text or an attribute value, replacing characters that XML cannot
     represent."""
-    return _NOT_TEXT.sub(lambda found: _TEXTS.get(found[0], "\ufffd"), text)
+    return _NOT_TEXT.sub(lambda found: _ENTITIES.get(found[0], "\ufffd"), text)
 
 
 def _escaped(name: str) -> str:

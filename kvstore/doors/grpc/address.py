@@ -31,7 +31,7 @@ def _join(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _trial(family: int, host: str, port: int) -> int:
+def _test_bind(family: int, host: str, port: int) -> int:
     """Briefly binds and listens on the address. Returns the port, which the OS assigns if `port` is
     0."""
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -51,14 +51,14 @@ async def resolve(target: str) -> list[str]:
     host, port = _split(target)
     loop = asyncio.get_running_loop()
     try:
-        found = await loop.getaddrinfo(
+        address_infos = await loop.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except socket.gaierror as error:
         raise ListenError(
             f"cannot listen on {target}: cannot resolve {host!r} ({error.strerror})"
         ) from error
-    hosts = {str(address[0]): family for family, _, _, _, address in found}
+    hosts = {str(address[0]): family for family, _, _, _, address in address_infos}
     if not host:
         # An empty host means all interfaces. Where IPv6 is available, one dual-stack socket also
         # accepts IPv4.
@@ -69,19 +69,19 @@ async def resolve(target: str) -> list[str]:
     missing: OSError | None = None
     for address, family in ordered:
         try:
-            port = _trial(family, address, port)
+            port = _test_bind(family, address, port)
         except OSError as error:
             if error.errno in _MISSING and len(ordered) > 1:
                 missing = error
                 continue
-            raise ListenError(_reason(_join(address, port), error)) from error
+            raise ListenError(_bind_error_message(_join(address, port), error)) from error
         bound.append(_join(address, port))
     if not bound:
         raise ListenError(f"cannot listen on {target}: {missing}")
     return bound
 
 
-def _reason(address: str, error: OSError) -> str:
+def _bind_error_message(address: str, error: OSError) -> str:
     advice = {
         errno.EADDRINUSE: "address already in use; stop the other process or choose another port",
         errno.EACCES: "ports below 1024 require privileges; choose another port",

@@ -27,34 +27,34 @@ from typing import Any, ClassVar, Final, Protocol
 
 from mypy_extensions import mypyc_attr
 
-from kvstore.base.metrics import Durations
+from kvstore.base.metrics import FastHistogram
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.answers import Response
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.users import Asker
+from kvstore.store.node.users import Principal
 
 __all__ = (
     "BidiMethod",
     "Call",
     "Method",
     "MethodTable",
-    "Outlet",
+    "StreamWriter",
     "Session",
     "SessionHandler",
     "StreamHandler",
     "StreamMethod",
-    "UnaryAnswer",
+    "UnaryResult",
     "UnaryHandler",
     "UnaryMethod",
-    "crashed",
+    "internal_error",
     "detach",
-    "replying",
+    "reply_callback",
 )
 
-UnaryAnswer = bytes | Coroutine[Any, Any, bytes] | None
-UnaryHandler = Callable[["Call"], UnaryAnswer]
+UnaryResult = bytes | Coroutine[Any, Any, bytes] | None
+UnaryHandler = Callable[["Call"], UnaryResult]
 StreamHandler = Callable[["Call"], AsyncIterator[bytes]]
-SessionHandler = Callable[["Outlet"], "Session"]
+SessionHandler = Callable[["StreamWriter"], "Session"]
 
 _CODES: Final = len(Code)
 _DURATION_BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -67,12 +67,12 @@ class Call(ABC):
 
     __slots__ = (
         "_metadata",
-        "asker",
         "cancelled",
         "deadline",
         "finished",
         "payload",
         "peer",
+        "principal",
     )
     via_gateway: ClassVar[bool] = False
     """Whether the call was translated from another protocol. If so, the client certificate does not
@@ -87,7 +87,7 @@ class Call(ABC):
     ) -> None:
         self.payload = payload
         self._metadata = metadata
-        self.asker: Asker | None = None
+        self.principal: Principal | None = None
         """The authenticated principal, set by the interceptor. None if the caller is anonymous."""
         self.peer = peer
         self.deadline = deadline
@@ -120,7 +120,7 @@ class Call(ABC):
         return False
 
     @property
-    def waits(self) -> bool:
+    def deliverable(self) -> bool:
         """Whether a response could still be delivered to the client."""
         return not (self.finished or self.congested)
 
@@ -147,7 +147,7 @@ class Call(ABC):
         """Passes the call's only result, a body or an error, to the transport."""
 
 
-class Outlet(Protocol):
+class StreamWriter(Protocol):
     """The transport's interface to a session on a bidirectional stream."""
 
     @property
@@ -228,7 +228,7 @@ class Method:
         self.sent = 0
         self.handled = [0] * _CODES
         """Number of completed calls, indexed by status code."""
-        self.durations: Durations | None = None
+        self.durations: FastHistogram | None = None
         """Latency histogram, if enabled."""
 
 
@@ -265,7 +265,7 @@ class BidiMethod(Method):
         self.handler = handler
 
 
-def _anybody(_source: object) -> None:
+def _allow_all(_source: object) -> None:
     """Accepts every caller."""
 
 
@@ -283,16 +283,16 @@ class MethodTable:
         self.writers: list[Callable[[], None]] = []
         """Flush callbacks of transports that batch responses until the end of the event loop
         iteration."""
-        self.know: Callable[[Any], None] = _anybody
+        self.authenticate: Callable[[Any], None] = _allow_all
         """Raises if the caller must be authenticated and is not. Called before a large request is
         read."""
 
-    def measure(self) -> None:
+    def enable_histograms(self) -> None:
         """Enables latency histograms for all methods."""
         for method in self:
-            method.durations = Durations(_DURATION_BOUNDS_S)
+            method.durations = FastHistogram(_DURATION_BOUNDS_S)
 
-    def write_answers(self) -> None:
+    def flush_responses(self) -> None:
         """Flushes the responses batched so far, for use during a long event loop iteration."""
         for write in self.writers:
             write()
@@ -327,20 +327,20 @@ class MethodTable:
         return len(self._methods)
 
 
-def replying(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
+def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
     """Returns a callback that completes `call` with the node's result. `header` encodes the
     response header for a revision."""
 
-    def done(answer: Response | None, error: EtcdError | None) -> None:
-        if answer is not None:
-            call.reply(header(answer.revision) + answer.body)
+    def done(result: Response | None, error: EtcdError | None) -> None:
+        if result is not None:
+            call.reply(header(result.revision) + result.body)
         elif error is not None:
             call.fail(error)
 
     return done
 
 
-def crashed(method: Method, error: BaseException) -> EtcdError:
+def internal_error(method: Method, error: BaseException) -> EtcdError:
     """Returns the error to send to the client when a handler raises anything other than an
     EtcdError."""
     return EtcdError(

@@ -7,8 +7,8 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Final
 
-from kvstore.doors.grpc.call import Call, StreamHandler, UnaryAnswer, UnaryHandler
-from kvstore.doors.grpc.rules import Rule
+from kvstore.doors.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
+from kvstore.doors.grpc.rules import AccessRule
 from kvstore.errors import (
     AUTH_OLD_REVISION,
     INVALID_AUTH_TOKEN,
@@ -20,10 +20,17 @@ from kvstore.errors import (
 )
 from kvstore.store.node.node import Node
 
-__all__ = ("AwaitedCall", "after_alarm", "entered", "forwarded", "refused_as_full", "told")
+__all__ = (
+    "AwaitableCall",
+    "after_alarm",
+    "authorized_stream",
+    "await_handler",
+    "raise_no_space",
+    "client_error",
+)
 
 
-class AwaitedCall(Call):
+class AwaitableCall(Call):
     """A call whose result can be awaited."""
 
     def __init__(
@@ -34,79 +41,81 @@ class AwaitedCall(Call):
         deadline: float | None,
     ) -> None:
         super().__init__(payload, metadata, peer, deadline)
-        self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     async def result(self, handler: UnaryHandler) -> bytes:
         """Runs `handler` and returns its response, whether it responds directly, by coroutine or by
         callback."""
         try:
-            answer = handler(self)
-            if isinstance(answer, bytes):
-                return answer
-            return await (self.answer if answer is None else answer)
+            response = handler(self)
+            if isinstance(response, bytes):
+                return response
+            return await (self.future if response is None else response)
         except asyncio.CancelledError:
             self.cancel()
             raise
 
     def _send(self, body: bytes, error: EtcdError | None) -> None:
-        if self.answer.done():
+        if self.future.done():
             return
         if error is None:
-            self.answer.set_result(body)
+            self.future.set_result(body)
         else:
             # Copy the error, because raising it attaches a traceback.
-            known = error.outcome_known
-            self.answer.set_exception(EtcdError(error.code, error.message, outcome_known=known))
+            outcome_known = error.outcome_known
+            self.future.set_exception(
+                EtcdError(error.code, error.message, outcome_known=outcome_known)
+            )
 
 
-class _Forwarded(AwaitedCall):
+class _ProxyCall(AwaitableCall):
     """An awaitable proxy for another call."""
 
     def __init__(self, call: Call) -> None:
         super().__init__(call.payload, call.metadata, call.peer, call.deadline)
         self._call = call
-        self.asker = call.asker
+        self.principal = call.principal
 
     @property
     def congested(self) -> bool:
         return self._call.congested
 
 
-async def forwarded(handler: UnaryHandler, call: Call) -> bytes:
+async def await_handler(handler: UnaryHandler, call: Call) -> bytes:
     """Runs `handler` for `call` and returns the response, however the handler delivers it."""
-    return await _Forwarded(call).result(handler)
+    return await _ProxyCall(call).result(handler)
 
 
 def after_alarm(node: Node, handler: UnaryHandler) -> UnaryHandler:
     """Wraps `handler` so that the NOSPACE alarm is active before a client receives a NO_SPACE
     error."""
 
-    def handle(call: Call) -> UnaryAnswer:
+    def handle(call: Call) -> UnaryResult:
         try:
             return handler(call)
         except EtcdError as error:
             if error != NO_SPACE:
                 raise
-        return refused_as_full(node)
+        return raise_no_space(node)
 
     return handle
 
 
-async def refused_as_full(node: Node) -> bytes:
+async def raise_no_space(node: Node) -> bytes:
     """Waits until the alarm is active, then raises NO_SPACE."""
-    await node.duties.alarmed()
+    await node.background_tasks.wait_for_alarm()
     raise NO_SPACE
 
 
-async def entered(
-    enter: Callable[[Rule, Call], Awaitable[None]],
-    rule: Rule,
+async def authorized_stream(
+    authorize: Callable[[AccessRule, Call], Awaitable[None]],
+    rule: AccessRule,
     handler: StreamHandler,
     call: Call,
 ) -> AsyncIterator[bytes]:
     """Authorizes the caller, then yields the messages of the stream."""
     try:
-        await enter(rule, call)
+        await authorize(rule, call)
         messages = handler(call)
         try:
             async for message in messages:
@@ -115,21 +124,21 @@ async def entered(
             if isinstance(messages, AsyncGenerator):
                 await messages.aclose()
     except EtcdError as error:
-        raise told(rule, error) from None
+        raise client_error(rule, error) from None
 
 
-_OF_USERS: Final = (INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, AUTH_OLD_REVISION)
+_AUTH_ERRORS: Final = (INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, AUTH_OLD_REVISION)
 
 
-def told(rule: Rule, error: EtcdError) -> EtcdError:
+def client_error(rule: AccessRule, error: EtcdError) -> EtcdError:
     """Converts an error to the form that clients of this kind of method expect.
 
     etcd implements its lock and election services as clients of itself, so they lose the status
     code of authentication errors. API gateways use one token for all members, and a member that has
     just started may not recognize it yet.
     """
-    if rule is Rule.FAILOVER and error == INVALID_AUTH_TOKEN:
+    if rule is AccessRule.FAILOVER and error == INVALID_AUTH_TOKEN:
         return EtcdError(Code.UNAVAILABLE, error.message)
-    if rule is not Rule.RECIPE or error not in _OF_USERS:
+    if rule is not AccessRule.RECIPE or error not in _AUTH_ERRORS:
         return error
     return EtcdError(Code.UNKNOWN, error.message, outcome_known=error.outcome_known)

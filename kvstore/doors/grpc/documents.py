@@ -15,18 +15,18 @@ from kvstore.mesh.names import DOMAIN, Scope
 from kvstore.registry.catalog import Catalog
 
 if TYPE_CHECKING:
-    from kvstore.mesh.book import Book, Edition
+    from kvstore.mesh.book import ConfigCache, ConfigSnapshot
 
-__all__ = ("Documents",)
+__all__ = ("MeshConfigSource",)
 
-_READ_AT_ONCE: Final = 3
+_PARSE_BATCH_SIZE: Final = 3
 """Number of resources parsed per event loop iteration. Each takes about a millisecond."""
-_BOUND_AT_ONCE: Final = 200
+_LINK_INLINE_MAX: Final = 200
 """Maximum number of resources linked on the event loop (3 ms). Larger sets are linked in a
 thread."""
 
 
-class Documents:
+class MeshConfigSource:
     """Lazily parsed mesh configuration of one member."""
 
     def __init__(self, catalog: Catalog, domain: str = DOMAIN) -> None:
@@ -34,41 +34,41 @@ class Documents:
         """The suffix of fully qualified service names, which is also the trust domain of their
         identities."""
         self._catalog = catalog
-        self._book: Book | None = None
-        self._edition: Edition | None = None
-        self._reading: asyncio.Task[None] | None = None
+        self._cache: ConfigCache | None = None
+        self._snapshot: ConfigSnapshot | None = None
+        self._load_task: asyncio.Task[None] | None = None
 
-    def follow(self, told: Callable[[], None]) -> None:
-        """Registers `told` to be called whenever the configuration may have changed. It must only
-        schedule work."""
-        self._catalog.document_followers.append(told)
+    def subscribe(self, callback: Callable[[], None]) -> None:
+        """Registers `callback` to be called whenever the configuration may have changed. It must
+        only schedule work."""
+        self._catalog.resource_callbacks.append(callback)
 
-    async def edition(self) -> Edition:
+    async def snapshot(self) -> ConfigSnapshot:
         """Returns the current configuration snapshot. The same object is returned until something
         changes."""
         await self._catalog.wait_ready()
-        wanted = self._catalog.documents.revision
-        while self._edition is None or self._edition.revision < wanted:
-            if self._reading is None:
-                self._reading = asyncio.create_task(self._read())
+        min_revision = self._catalog.documents.revision
+        while self._snapshot is None or self._snapshot.revision < min_revision:
+            if self._load_task is None:
+                self._load_task = asyncio.create_task(self._load())
             # Shielded because other callers await the same task.
-            await asyncio.shield(self._reading)
-        return self._edition
+            await asyncio.shield(self._load_task)
+        return self._snapshot
 
-    async def _read(self) -> None:
+    async def _load(self) -> None:
         try:
             await load("kvstore.mesh.book")
-            from kvstore.mesh.book import Book
+            from kvstore.mesh.book import ConfigCache
 
-            self._book = book = self._book or Book(Scope(domain=self.domain))
+            self._cache = cache = self._cache or ConfigCache(Scope(domain=self.domain))
             stored = self._catalog.documents
             revision = stored.revision
-            for count, _ in enumerate(book.read(dict(stored.by_key)), 1):
-                if count % _READ_AT_ONCE == 0:
+            for count, _ in enumerate(cache.read(dict(stored.by_key)), 1):
+                if count % _PARSE_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
-            if len(book) > _BOUND_AT_ONCE:
-                self._edition = await asyncio.to_thread(book.edition, revision)
+            if len(cache) > _LINK_INLINE_MAX:
+                self._snapshot = await asyncio.to_thread(cache.snapshot, revision)
             else:
-                self._edition = book.edition(revision)
+                self._snapshot = cache.snapshot(revision)
         finally:
-            self._reading = None
+            self._load_task = None

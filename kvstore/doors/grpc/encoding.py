@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from google.protobuf.message import Message
 
-__all__ = ("encoded", "length_delimited", "prefix")
+__all__ = ("serialize", "length_delimited", "prefix")
 
 
-def encoded(message: Message, header: bytes = b"") -> bytes:
+def serialize(message: Message, header: bytes = b"") -> bytes:
     """Serializes a response, prepending `header`, the already encoded header field."""
     body: bytes = message.SerializeToString()
     return header + body

@@ -26,7 +26,7 @@ class AckCollector:
         self.local: Callable[[], Sequence[GatewayAck]] = tuple
         """Returns the ACKs of gateways connected to this member. Set by the xDS server when it
         starts."""
-        node.answer(_METHOD, self._respond)
+        node.register_rpc(_METHOD, self._respond)
 
     async def collect(self) -> GatewayAcks:
         """Returns the acknowledgments of all connected gateways."""
@@ -38,7 +38,7 @@ class AckCollector:
 
     async def _query(self, member: int) -> Sequence[GatewayAck] | None:
         try:
-            reply = await self._node.calls.ask(member, _METHOD, [], _TIMEOUT_S)
+            reply = await self._node.calls.call(member, _METHOD, [], _TIMEOUT_S)
             return [GatewayAck.parse(each) for each in reply]
         except EtcdError as error:
             detach(error)

@@ -23,16 +23,16 @@ from kvstore.doors.grpc.call import (
     Session,
     StreamMethod,
     UnaryMethod,
-    crashed,
+    internal_error,
 )
-from kvstore.doors.grpc.delayed_calls import AwaitedCall
-from kvstore.doors.grpc.encoding import encoded
+from kvstore.doors.grpc.delayed_calls import AwaitableCall
+from kvstore.doors.grpc.encoding import serialize
 from kvstore.doors.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.doors.grpc.service import message_types
-from kvstore.doors.grpc.streaming import draw
+from kvstore.doors.grpc.streaming import send_all
 from kvstore.errors import STOPPED, Code, EtcdError, detach
 
-__all__ = ("Caller", "Calls", "Send")
+__all__ = ("CallerInfo", "InProcessCalls", "Send")
 
 _LOG = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ Send = Callable[[bytes], Awaitable[None]]
 """Delivers an encoded response, and returns when the receiver is ready for the next one."""
 
 
-class Caller:
+class CallerInfo:
     """A client's request metadata, address (in gRPC's format) and timeout.
 
     `certificate_user` is the name in the client certificate, if the front end accepts it as a user
@@ -62,20 +62,20 @@ class Caller:
         self.certificate_user = certificate_user
 
 
-class _Call(AwaitedCall):
+class _Call(AwaitableCall):
     via_gateway = True
 
-    def __init__(self, payload: bytes, caller: Caller) -> None:
+    def __init__(self, payload: bytes, caller: CallerInfo) -> None:
         super().__init__(payload, caller.metadata, caller.peer, caller.timeout_s)
 
 
-class _CertifiedCall(_Call):
+class _CertificateCall(_Call):
     """A call authenticated by a client certificate."""
 
     __slots__ = ("_user",)
     via_gateway = False
 
-    def __init__(self, payload: bytes, caller: Caller) -> None:
+    def __init__(self, payload: bytes, caller: CallerInfo) -> None:
         super().__init__(payload, caller)
         self._user = caller.certificate_user
 
@@ -84,21 +84,21 @@ class _CertifiedCall(_Call):
         return self._user
 
 
-def _call(payload: bytes, caller: Caller) -> _Call:
-    kind = _Call if caller.certificate_user is None else _CertifiedCall
+def _call(payload: bytes, caller: CallerInfo) -> _Call:
+    kind = _Call if caller.certificate_user is None else _CertificateCall
     return kind(payload, caller)
 
 
-class _Outlet:
+class _InProcessWriter:
     """The transport side of an in-process stream. It records the session's signals as asyncio
     events."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: CallerInfo) -> None:
         self.certificate_user = caller.certificate_user
         self.via_gateway = caller.certificate_user is None
         self.metadata = caller.metadata
         self.peer = caller.peer
-        self.ended = False
+        self.closed = False
         self.error: EtcdError | None = None
         self.output = asyncio.Event()
         """Set when output may be available or the stream has closed."""
@@ -113,20 +113,20 @@ class _Outlet:
         return False
 
     def finish(self, error: EtcdError | None) -> None:
-        if not self.ended:
+        if not self.closed:
             if error is not None:
                 detach(error)
-            self.ended, self.error = True, error
+            self.closed, self.error = True, error
             self.wake()
 
 
-class Calls:
+class InProcessCalls:
     """Runs the in-process calls of one front end. Methods raise the EtcdError to return to the
     client."""
 
     def __init__(self, table: MethodTable) -> None:
         self._table = table
-        self._limits: set[asyncio.Timeout] = set()
+        self._timeouts: set[asyncio.Timeout] = set()
         self._stopped = False
 
     @property
@@ -137,103 +137,103 @@ class Calls:
         """Cancels in-flight calls and rejects new ones."""
         self._stopped = True
         now = asyncio.get_running_loop().time()
-        for limit in self._limits:
-            if not limit.expired():
-                limit.reschedule(now)
+        for timeout in self._timeouts:
+            if not timeout.expired():
+                timeout.reschedule(now)
 
-    async def ask(self, path: str, payload: bytes, caller: Caller) -> bytes:
+    async def call_raw(self, path: str, payload: bytes, caller: CallerInfo) -> bytes:
         """Calls the unary method at the given gRPC path."""
         method = self._table.get(path)
         assert isinstance(method, UnaryMethod), path
         return await self.unary(method, payload, caller)
 
-    async def call(self, path: str, request: Message, caller: Caller) -> Any:
+    async def call(self, path: str, request: Message, caller: CallerInfo) -> Any:
         """Calls a unary method with a protobuf request and returns the decoded response."""
-        answer = await self.ask(path, encoded(request), caller)
-        return message_types(path)[1].FromString(answer)
+        response = await self.call_raw(path, serialize(request), caller)
+        return message_types(path)[1].FromString(response)
 
-    async def unary(self, method: UnaryMethod, payload: bytes, caller: Caller) -> bytes:
+    async def unary(self, method: UnaryMethod, payload: bytes, caller: CallerInfo) -> bytes:
         """Runs a unary method."""
-        async with self._counted(method, caller):
+        async with self._tracked(method, caller):
             self._received(method, payload)
-            answer = await _call(payload, caller).result(method.handler)
-            self._sent(method, answer)
-        return answer
+            response = await _call(payload, caller).result(method.handler)
+            self._sent(method, response)
+        return response
 
     async def stream(
-        self, method: StreamMethod, payload: bytes, caller: Caller, send: Send
+        self, method: StreamMethod, payload: bytes, caller: CallerInfo, send: Send
     ) -> None:
         """Runs a server-streaming method."""
 
-        async def pass_on(message: bytes) -> None:
+        async def forward(message: bytes) -> None:
             self._sent(method, message)
             await send(message)
 
-        async with self._counted(method, caller):
+        async with self._tracked(method, caller):
             self._received(method, payload)
             call = _call(payload, caller)
             try:
-                await draw(method.handler(call), pass_on)
+                await send_all(method.handler(call), forward)
             except (asyncio.CancelledError, ConnectionError):
                 call.cancel()
                 raise
 
     async def session(
-        self, method: BidiMethod, requests: AsyncIterator[bytes], caller: Caller, send: Send
+        self, method: BidiMethod, requests: AsyncIterator[bytes], caller: CallerInfo, send: Send
     ) -> None:
         """Runs a bidirectional method, forwarding requests and responses as they become
         available."""
-        async with self._counted(method, caller):
-            outlet = _Outlet(caller)
-            session = method.handler(outlet)
-            reading = asyncio.create_task(self._read(method, session, outlet, requests))
+        async with self._tracked(method, caller):
+            writer = _InProcessWriter(caller)
+            session = method.handler(writer)
+            reader = asyncio.create_task(self._read(method, session, writer, requests))
             try:
-                await self._write(method, session, outlet, send)
+                await self._write(method, session, writer, send)
             finally:
-                reading.cancel()
-                await asyncio.wait((reading,))
+                reader.cancel()
+                await asyncio.wait((reader,))
                 session.closed()
 
     async def _read(
         self,
         method: BidiMethod,
         session: Session,
-        outlet: _Outlet,
+        writer: _InProcessWriter,
         requests: AsyncIterator[bytes],
     ) -> None:
         try:
             async for payload in requests:
                 self._received(method, payload)
                 while not session.accepting:
-                    outlet.input.clear()
-                    await outlet.input.wait()
-                if outlet.ended:
+                    writer.input.clear()
+                    await writer.input.wait()
+                if writer.closed:
                     return
                 session.received(payload)
             session.half_closed()
         except EtcdError as error:
-            outlet.finish(error)
+            writer.finish(error)
         except Exception as error:
             _LOG.exception("%s failed", method.path)
-            outlet.finish(crashed(method, error))
+            writer.finish(internal_error(method, error))
 
     async def _write(
-        self, method: BidiMethod, session: Session, outlet: _Outlet, send: Send
+        self, method: BidiMethod, session: Session, writer: _InProcessWriter, send: Send
     ) -> None:
         while True:
-            outlet.output.clear()
+            writer.output.clear()
             messages = session.take(limits.TAKE_MESSAGES, limits.GATEWAY_TAKE_BYTES)
-            outlet.input.set()
+            writer.input.set()
             for message in messages:
                 self._sent(method, message)
                 await send(message)
             if messages:
                 continue
-            if outlet.ended:
+            if writer.closed:
                 break
-            await outlet.output.wait()
-        if outlet.error is not None:
-            raise outlet.error
+            await writer.output.wait()
+        if writer.error is not None:
+            raise writer.error
 
     def _received(self, method: Method, payload: bytes) -> None:
         method.received += 1
@@ -244,21 +244,21 @@ class Calls:
         self._table.sent_bytes += len(payload)
 
     @contextlib.asynccontextmanager
-    async def _counted(self, method: Method, caller: Caller) -> AsyncIterator[None]:
+    async def _tracked(self, method: Method, caller: CallerInfo) -> AsyncIterator[None]:
         """Records metrics for a call and enforces its deadline."""
         method.started += 1
-        began = monotonic()
+        start = monotonic()
         code = Code.CANCELLED
-        limit = asyncio.timeout(caller.timeout_s)
+        timeout = asyncio.timeout(caller.timeout_s)
         try:
             if self._stopped:
                 raise STOPPED
             try:
-                async with limit:
-                    self._limits.add(limit)
+                async with timeout:
+                    self._timeouts.add(timeout)
                     yield
             except TimeoutError:
-                if not limit.expired():
+                if not timeout.expired():
                     raise
                 raise (STOPPED if self._stopped else DEADLINE_EXCEEDED) from None
             code = Code.OK
@@ -270,9 +270,9 @@ class Calls:
         except Exception as error:
             _LOG.exception("%s failed", method.path)
             code = Code.INTERNAL
-            raise crashed(method, error) from None
+            raise internal_error(method, error) from None
         finally:
-            self._limits.discard(limit)
+            self._timeouts.discard(timeout)
             method.handled[code] += 1
             if method.durations is not None:
-                method.durations.add(monotonic() - began)
+                method.durations.add(monotonic() - start)

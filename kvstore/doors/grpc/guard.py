@@ -6,7 +6,7 @@
    is closed after three consecutive checks find no leader.
 4. A member that is unavailable because its disk is full rejects bidirectional streams, because they
    would never receive anything. The same applies to a learner whose authentication data is stale.
-5. When authentication is enabled, the caller is identified (`identities`) and must satisfy the
+5. When authentication is enabled, the caller is identified (`authenticator`) and must satisfy the
    method's rule (`rules`). Key-level permissions are checked by the operation itself, against the
    state in which it executes.
 """
@@ -20,17 +20,17 @@ from kvstore.doors.grpc import limits
 from kvstore.doors.grpc.call import (
     Call,
     MethodTable,
-    Outlet,
     Session,
     SessionHandler,
     StreamHandler,
-    UnaryAnswer,
+    StreamWriter,
     UnaryHandler,
+    UnaryResult,
 )
-from kvstore.doors.grpc.delayed_calls import entered, forwarded, told
-from kvstore.doors.grpc.identities import Ahead, Identities, carries_token
+from kvstore.doors.grpc.delayed_calls import authorized_stream, await_handler, client_error
+from kvstore.doors.grpc.identities import Authenticator, LoginNotAppliedError, carries_token
 from kvstore.doors.grpc.leadership import LeaderMonitor, until_lost
-from kvstore.doors.grpc.rules import RULES, Rule
+from kvstore.doors.grpc.rules import RULES, AccessRule
 from kvstore.errors import (
     INVALID_CLIENT_API_VERSION,
     NO_LEADER,
@@ -39,28 +39,28 @@ from kvstore.errors import (
 )
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.node import Node
-from kvstore.store.node.users import Asker
+from kvstore.store.node.users import Principal
 
-__all__ = ("Guard", "refuses_clients")
+__all__ = ("Interceptors", "is_restricted_learner")
 
 _NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {}, ("", ""))
 
 
-def refuses_clients(node: Node) -> bool:
+def is_restricted_learner(node: Node) -> bool:
     """Returns whether the member is a learner restricted to the requests that etcd's learners
     serve."""
     return node.is_learner and not node.config.learner_serves
 
 
-class Guard:
+class Interceptors:
     """Wraps handlers with the interceptors and counts calls by client version."""
 
     def __init__(self, node: Node, config: LoginConfig | None = None) -> None:
-        """`config` configures authentication. Raises BadKey if the token signing key is
+        """`config` configures authentication. Raises BadKeyError if the token signing key is
         unusable."""
         self._node = node
         self._monitor = LeaderMonitor(node)
-        self.identities = Identities(node, config or LoginConfig())
+        self.authenticator = Authenticator(node, config or LoginConfig())
         self.clients: dict[tuple[str, str], int] = {}
         """Call counts, keyed by (unary or stream, client-api-version)."""
         self._last: tuple[str, Mapping[str, str | bytes], tuple[str, str]] = _NO_CALL
@@ -69,7 +69,7 @@ class Guard:
         The server shares one metadata mapping among calls with identical headers, and most calls
         resemble the previous one.
         """
-        self._named = False
+        self._has_token = False
         """Whether the previous call carried a token. `_last` describes either that call or none."""
 
     def admit(self, kind: str, metadata: Mapping[str, str | bytes]) -> bool:
@@ -87,7 +87,7 @@ class Guard:
         if label not in clients and len(clients) >= limits.MAX_CLIENT_VERSIONS:
             label = (kind, "other")
         clients[label] = clients.get(label, 0) + 1
-        self._named = carries_token(metadata)
+        self._has_token = carries_token(metadata)
         if metadata.get("hasleader") != "true":
             self._last = (kind, metadata, label)
             return False
@@ -96,9 +96,9 @@ class Guard:
             raise NO_LEADER
         return True
 
-    def refuse_learner(self) -> None:
+    def reject_if_learner(self) -> None:
         """Performs check 1."""
-        if refuses_clients(self._node):
+        if is_restricted_learner(self._node):
             raise NOT_SUPPORTED_FOR_LEARNER
 
     def unary(
@@ -106,77 +106,87 @@ class Guard:
     ) -> None:
         """Registers a unary method with the interceptors. If `learner` is true, learners also serve
         it."""
-        node, identities = self._node, self.identities
+        node, authenticator = self._node, self.authenticator
         rule = RULES[path]
-        careful = rule is Rule.ADMIN  # this member may not know yet that authentication is enabled
+        admin_only = (
+            rule is AccessRule.ADMIN
+        )  # this member may not know yet that authentication is enabled
 
-        def guarded(call: Call) -> UnaryAnswer:
-            if not learner and refuses_clients(node):
+        def intercepted(call: Call) -> UnaryResult:
+            if not learner and is_restricted_learner(node):
                 raise NOT_SUPPORTED_FOR_LEARNER
             self.admit("unary", call.metadata)
-            if self._named or identities.auth.enabled or (careful and identities.auth.revision > 1):
-                return self._known(rule, handler, call)
+            if (
+                self._has_token
+                or authenticator.auth.enabled
+                or (admin_only and authenticator.auth.revision > 1)
+            ):
+                return self._authenticated(rule, handler, call)
             return handler(call)
 
-        table.unary(path, guarded)
+        table.unary(path, intercepted)
 
-    def _known(self, rule: Rule, handler: UnaryHandler, call: Call) -> UnaryAnswer:
+    def _authenticated(self, rule: AccessRule, handler: UnaryHandler, call: Call) -> UnaryResult:
         """Authenticates the call, then runs the handler if `rule` allows the caller."""
-        if rule is Rule.OPEN:
+        if rule is AccessRule.OPEN:
             return handler(call)
-        if rule is Rule.CHECKED or rule is Rule.FAILOVER:
+        if rule is AccessRule.CHECKED or rule is AccessRule.FAILOVER:
             try:
-                call.asker = self.identities.find(call)
-            except Ahead:
-                return self._later(rule, handler, call)
+                call.principal = self.authenticator.find(call)
+            except LoginNotAppliedError:
+                return self._authorize_and_run(rule, handler, call)
             except EtcdError as error:
-                raise told(rule, error) from None
+                raise client_error(rule, error) from None
             return handler(call)
-        return self._later(rule, handler, call)
+        return self._authorize_and_run(rule, handler, call)
 
-    async def _later(self, rule: Rule, handler: UnaryHandler, call: Call) -> bytes:
+    async def _authorize_and_run(
+        self, rule: AccessRule, handler: UnaryHandler, call: Call
+    ) -> bytes:
         try:
-            await self.enter(rule, call)
-            return await forwarded(handler, call)
+            await self.authorize(rule, call)
+            return await await_handler(handler, call)
         except EtcdError as error:
-            raise told(rule, error) from None
+            raise client_error(rule, error) from None
 
-    async def enter(self, rule: Rule, call: Call) -> None:
+    async def authorize(self, rule: AccessRule, call: Call) -> None:
         """Identifies the caller and raises if `rule` denies access."""
-        if rule is Rule.OPEN:
+        if rule is AccessRule.OPEN:
             return
-        call.asker = await self.identities.wait(call)
-        if rule is Rule.ADMIN:
-            await self.administer(call.asker)
-        elif rule is Rule.AUTHENTICATED or (rule is Rule.OPTIONAL_AUTH and call.asker is not None):
-            self.identify(call.asker)
+        call.principal = await self.authenticator.wait(call)
+        if rule is AccessRule.ADMIN:
+            await self.require_admin(call.principal)
+        elif rule is AccessRule.AUTHENTICATED or (
+            rule is AccessRule.OPTIONAL_AUTH and call.principal is not None
+        ):
+            self.require_user(call.principal)
 
-    def identify(self, asker: Asker | None) -> None:
+    def require_user(self, principal: Principal | None) -> None:
         """Raises if the caller is unauthenticated or its credentials are no longer valid."""
-        auth = self.identities.auth
+        auth = self.authenticator.auth
         if auth.enabled:
-            rights = auth.rights(asker)
-            if rights is not None:
-                rights.identify()
+            permissions = auth.permissions(principal)
+            if permissions is not None:
+                permissions.require_authenticated()
 
-    async def administer(self, asker: Asker | None) -> None:
+    async def require_admin(self, principal: Principal | None) -> None:
         """Raises unless the caller is an administrator according to the cluster's current
         authentication state.
 
         A partitioned member that has not learned that authentication is enabled allows all callers.
         """
-        auth = self.identities.auth
+        auth = self.authenticator.auth
         if auth.enabled or (auth.revision > 1 and self._node.leader_id):
             try:
                 await self._node.linearize()
             except EtcdError:
-                if self.identities.auth.enabled:
+                if self.authenticator.auth.enabled:
                     raise
-        auth = self.identities.auth
+        auth = self.authenticator.auth
         if auth.enabled:
-            rights = auth.rights(asker)
-            if rights is not None:
-                rights.administer()
+            permissions = auth.permissions(principal)
+            if permissions is not None:
+                permissions.require_admin()
 
     def stream(
         self, table: MethodTable, path: str, handler: StreamHandler, *, learner: bool = False
@@ -184,41 +194,49 @@ class Guard:
         """Registers a server-streaming method with the interceptors."""
         rule = RULES[path]
 
-        def guarded(call: Call) -> AsyncIterator[bytes]:
+        def intercepted(call: Call) -> AsyncIterator[bytes]:
             if not learner:
-                self.refuse_learner()
-            wants_leader = self.admit("stream", call.metadata)
-            auth = self.identities.auth
-            known = self._named or auth.enabled or (rule is Rule.ADMIN and auth.revision > 1)
-            messages = entered(self.enter, rule, handler, call) if known else handler(call)
-            if wants_leader or (auth.enabled and self._node.is_learner):
-                return until_lost(messages, self._monitor, wants_leader=wants_leader)
+                self.reject_if_learner()
+            requires_leader = self.admit("stream", call.metadata)
+            auth = self.authenticator.auth
+            needs_auth = (
+                self._has_token or auth.enabled or (rule is AccessRule.ADMIN and auth.revision > 1)
+            )
+            messages = (
+                authorized_stream(self.authorize, rule, handler, call)
+                if needs_auth
+                else handler(call)
+            )
+            if requires_leader or (auth.enabled and self._node.is_learner):
+                return until_lost(messages, self._monitor, requires_leader=requires_leader)
             return messages
 
-        table.stream(path, guarded)
+        table.stream(path, intercepted)
 
     def session(self, table: MethodTable, path: str, handler: SessionHandler) -> None:
         """Registers a bidirectional method with the interceptors. The handler must authenticate the
         caller itself."""
 
-        def guarded(outlet: Outlet) -> Session:
-            self.refuse_learner()
-            wants_leader = self.admit("stream", outlet.metadata)
-            if (error := self._node.aside_for or self._node.duties.staleness.error) is not None:
+        def intercepted(writer: StreamWriter) -> Session:
+            self.reject_if_learner()
+            requires_leader = self.admit("stream", writer.metadata)
+            if (
+                error := self._node.fenced_error or self._node.background_tasks.staleness.error
+            ) is not None:
                 raise error
-            session = handler(outlet)
-            ticket = self._monitor.add(outlet.finish, wants_leader=wants_leader)
-            return _Monitored(session, lambda: self._monitor.remove(ticket))
+            session = handler(writer)
+            ticket = self._monitor.add(writer.finish, requires_leader=requires_leader)
+            return _MonitoredSession(session, lambda: self._monitor.remove(ticket))
 
-        table.session(path, guarded)
+        table.session(path, intercepted)
 
 
-class _Monitored:
+class _MonitoredSession:
     """A session that unregisters from the leader monitor when it closes."""
 
-    def __init__(self, session: Session, leave: Callable[[], None]) -> None:
+    def __init__(self, session: Session, unregister: Callable[[], None]) -> None:
         self._session = session
-        self._leave = leave
+        self._unregister = unregister
         self.received = session.received
         self.half_closed = session.half_closed
         self.take = session.take
@@ -228,5 +246,5 @@ class _Monitored:
         return self._session.accepting
 
     def closed(self) -> None:
-        self._leave()
+        self._unregister()
         self._session.closed()

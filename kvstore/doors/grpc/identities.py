@@ -13,18 +13,18 @@ from typing import Final, Protocol
 from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError, detach
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import signed_tokens
-from kvstore.security.tokens import Kept, Tokens, digest_of, index_of
+from kvstore.security.tokens import TokenRecord, Tokens, digest_of, index_of
 from kvstore.store.node.node import Node
-from kvstore.store.node.users import Asker, AuthState, Login, Proof
+from kvstore.store.node.users import AuthMethod, AuthState, Login, Principal
 
-__all__ = ("Ahead", "Identities", "Source", "carries_token")
+__all__ = ("LoginNotAppliedError", "Authenticator", "CredentialSource", "carries_token")
 
 _BEARER: Final = "Bearer "
-_KEPT_MAX: Final = 10_000
+_CACHE_SIZE: Final = 10_000
 """Capacity of the caches of certificate names and of signed tokens."""
 
 
-class Source(Protocol):
+class CredentialSource(Protocol):
     """A call or stream that carries credentials. Transports that support client certificates also
     provide `certificate_user`."""
 
@@ -33,15 +33,15 @@ class Source(Protocol):
         """The request metadata."""
 
 
-class Ahead(Exception):  # noqa: N818 - no error: it is to be waited for
+class LoginNotAppliedError(Exception):
     """The token belongs to a login that this member has not applied yet."""
 
 
 def _token_in(metadata: Mapping[str, str | bytes]) -> str | None:
-    found = metadata.get("token")
-    if found is None:
-        found = metadata.get("authorization")
-    return found.removeprefix(_BEARER) if isinstance(found, str) else None
+    value = metadata.get("token")
+    if value is None:
+        value = metadata.get("authorization")
+    return value.removeprefix(_BEARER) if isinstance(value, str) else None
 
 
 def carries_token(metadata: Mapping[str, str | bytes]) -> bool:
@@ -49,34 +49,34 @@ def carries_token(metadata: Mapping[str, str | bytes]) -> bool:
     return "token" in metadata or "authorization" in metadata
 
 
-class Identities:
+class Authenticator:
     """Authenticates the callers of one member."""
 
     def __init__(self, node: Node, config: LoginConfig) -> None:
         self._node = node
         self._users = node.users
-        self._staleness = node.duties.staleness
+        self._staleness = node.background_tasks.staleness
         self.auth: AuthState = node.users.state
         """The authentication state as of the last applied entry."""
-        self.followers: list[Callable[[], None]] = []
+        self.subscribers: list[Callable[[], None]] = []
         """Callbacks that run when `auth` is replaced, before any later change is delivered to
         clients."""
         self.signed = signed_tokens(config)
-        self._tokens: Tokens[Asker] = Tokens(config.token_ttl_s or 300.0, node.clock)
-        self._from_before = self._users.last_index
+        self._tokens: Tokens[Principal] = Tokens(config.token_ttl_s or 300.0, node.clock)
+        self._stale_index = self._users.last_index
         """Logins up to this index predate this member's start, so their tokens are invalid."""
-        self._last: tuple[Mapping[str, str | bytes], Kept[Asker]] | None = None
+        self._last: tuple[Mapping[str, str | bytes], TokenRecord[Principal]] | None = None
         """The metadata and token of the previous call.
 
         The server shares one metadata mapping among calls with identical headers, and most calls
         resemble the previous one.
         """
-        self._certificates: dict[str, Asker] = {}
-        self._read: dict[str, tuple[Asker, float]] = {}
+        self._certificates: dict[str, Principal] = {}
+        self._verified: dict[str, tuple[Principal, float]] = {}
         """Verified signed tokens, with their principals and expiry times."""
-        self._users.follow(self._told)
+        self._users.subscribe(self._on_auth_change)
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Invalidates logins that the cluster applied while this member was down. Called once,
         before serving clients.
 
@@ -89,20 +89,20 @@ class Identities:
         except EtcdError as error:
             detach(error)
         else:
-            self._from_before = self._users.applied_index
+            self._stale_index = self._users.applied_index
             self._tokens.clear()
 
-    def _told(self, auth: AuthState, logins: Sequence[Login]) -> None:
+    def _on_auth_change(self, auth: AuthState, logins: Sequence[Login]) -> None:
         for login in logins:
-            if login.index > self._from_before:
-                holder = Asker(Proof.LOGIN, login.user, login.at)
+            if login.index > self._stale_index:
+                holder = Principal(AuthMethod.LOGIN, login.user, login.at)
                 self._tokens.add(login.user, login.digest, login.index, holder)
         if auth is not self.auth:
             self.auth = auth
-            for follower in self.followers:
-                follower()
+            for subscriber in self.subscribers:
+                subscriber()
 
-    def find(self, source: Source) -> Asker | None:
+    def find(self, source: CredentialSource) -> Principal | None:
         """Returns the caller's principal, or None if the call has no credentials.
 
         Raises INVALID_AUTH_TOKEN, Ahead, or UNAVAILABLE on a learner whose authentication data is
@@ -112,68 +112,68 @@ class Identities:
             raise stale
         metadata = source.metadata
         last = self._last
-        if last is not None and last[0] is metadata and self._tokens.use(last[1]):
+        if last is not None and last[0] is metadata and self._tokens.refresh(last[1]):
             return last[1].holder
         if not carries_token(metadata):
-            return self._certified(source)
+            return self._from_certificate(source)
         token = _token_in(metadata)
         index = index_of(token or "")
         if index is not None and token is not None:
-            kept = self._tokens.find(token)
-            if kept is not None:
-                self._last = metadata, kept
-                return kept.holder
+            entry = self._tokens.find(token)
+            if entry is not None:
+                self._last = metadata, entry
+                return entry.holder
             if index > self._users.applied_index:
-                raise Ahead
+                raise LoginNotAppliedError
         if not self.auth.enabled:
             return None
         if index is not None or not token:
             raise INVALID_AUTH_TOKEN
-        return self._lasting(token)
+        return self._from_long_lived_token(token)
 
-    def know(self, source: Source) -> None:
+    def authenticate(self, source: CredentialSource) -> None:
         """Raises if authentication is required and the caller has no valid credentials."""
         if not self.auth.enabled:
             return
         try:
-            asker = self.find(source)
-        except Ahead:  # the call itself waits for the login to be applied
+            principal = self.find(source)
+        except LoginNotAppliedError:  # the call itself waits for the login to be applied
             return
-        rights = self.auth.rights(asker)
-        if rights is not None:
-            rights.identify()
+        permissions = self.auth.permissions(principal)
+        if permissions is not None:
+            permissions.require_authenticated()
 
-    def _certified(self, source: Source) -> Asker | None:
+    def _from_certificate(self, source: CredentialSource) -> Principal | None:
         # A gateway's certificate identifies the gateway, not its clients.
         if getattr(source, "via_gateway", False):
             return None
         name = getattr(source, "certificate_user", None)
         if name is None:
             return None
-        found = self._certificates.get(name)
-        if found is None:
-            if len(self._certificates) >= _KEPT_MAX:
+        principal = self._certificates.get(name)
+        if principal is None:
+            if len(self._certificates) >= _CACHE_SIZE:
                 self._certificates.clear()
-            found = self._certificates[name] = Asker(Proof.CERTIFICATE, name)
-        return found
+            principal = self._certificates[name] = Principal(AuthMethod.CERTIFICATE, name)
+        return principal
 
-    def _lasting(self, token: str) -> Asker:
+    def _from_long_lived_token(self, token: str) -> Principal:
         """Returns the principal of a long-lived or signed token."""
-        known = self.auth.token_of(digest_of(token))
-        if known is not None:
-            return Asker(Proof.TOKEN, known.user, known.mark)
+        record = self.auth.token_of(digest_of(token))
+        if record is not None:
+            return Principal(AuthMethod.TOKEN, record.user, record.fingerprint)
         if self.signed is None:
             raise INVALID_AUTH_TOKEN
-        read = self._read.get(token)
-        if read is None or read[1] <= time.time():
+        verified = self._verified.get(token)
+        if verified is None or verified[1] <= time.time():
             claims = self.signed.read(token)
-            if len(self._read) >= _KEPT_MAX:
-                self._read.clear()
-            read = Asker(Proof.SIGNED, claims.user, claims.revision), claims.expires_s
-            self._read[token] = read
-        return read[0]
+            if len(self._verified) >= _CACHE_SIZE:
+                self._verified.clear()
+            verified = Principal(AuthMethod.SIGNED, claims.user, claims.revision), claims.expires_s
+            self._verified[token] = verified
+        return verified[0]
 
-    async def wait(self, source: Source) -> Asker | None:
+    async def wait(self, source: CredentialSource) -> Principal | None:
         """Like `find`, but waits for a login that this member has not applied yet.
 
         A token is issued only after its login has been applied on some member. After a linearizable
@@ -181,11 +181,11 @@ class Identities:
         """
         try:
             return self.find(source)
-        except Ahead:
+        except LoginNotAppliedError:
             await self._node.linearize()
         try:
             return self.find(source)
-        except Ahead:
+        except LoginNotAppliedError:
             if self.auth.enabled:
                 raise INVALID_AUTH_TOKEN from None
             return None

@@ -9,7 +9,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from kvstore.doors.grpc import limits
-from kvstore.doors.grpc.encoding import encoded
+from kvstore.doors.grpc.encoding import serialize
 from kvstore.doors.grpc.validation import check_quota, put_cost
 from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -21,11 +21,11 @@ from kvstore.store.node.users import MEMBER
 
 __all__ = (
     "SESSION_TTL_S",
-    "Keys",
-    "deleting",
+    "AsyncKV",
+    "delete_op",
     "exists",
     "prefix_end",
-    "putting",
+    "put_op",
     "unchanged",
 )
 
@@ -41,7 +41,7 @@ def prefix_end(prefix: bytes) -> bytes:
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
-def putting(
+def put_op(
     key: bytes, value: bytes, lease: int = 0, *, ignore_lease: bool = False
 ) -> rpc_pb2.RequestOp:
     """Returns a transaction operation that puts a key. With `ignore_lease`, the key keeps its
@@ -50,7 +50,7 @@ def putting(
     return rpc_pb2.RequestOp(request_put=put)
 
 
-def deleting(key: bytes) -> rpc_pb2.RequestOp:
+def delete_op(key: bytes) -> rpc_pb2.RequestOp:
     """Returns a transaction operation that deletes a key if it exists."""
     return rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key))
 
@@ -67,7 +67,7 @@ def exists(key: bytes) -> rpc_pb2.Compare:
     return rpc_pb2.Compare(key=key, target=target, result=result, create_revision=0)
 
 
-class Keys:
+class AsyncKV:
     """Awaitable transactions, ranges, deletes and watches that return parsed responses, including
     headers.
 
@@ -78,18 +78,18 @@ class Keys:
         self._node = node
         self._call = call
 
-    async def _ask(
+    async def _request(
         self,
         begin: Callable[[Done[Response]], None],
         response: M,
         abandoned: Callable[[M], None] | None = None,
     ) -> M:
-        def filled(answer: Response) -> M:
-            response.ParseFromString(self._node.header(answer.revision) + answer.body)
+        def parse(result: Response) -> M:
+            response.ParseFromString(self._node.header(result.revision) + result.body)
             return response
 
-        late = None if abandoned is None else lambda answer: abandoned(filled(answer))
-        return filled(await awaited(begin, late))
+        late = None if abandoned is None else lambda result: abandoned(parse(result))
+        return parse(await awaited(begin, late))
 
     async def txn(
         self,
@@ -124,49 +124,49 @@ class Keys:
         response: M,
         abandoned: Callable[[M], None] | None = None,
     ) -> M:
-        payload = encoded(request)
-        return await self._ask(
-            lambda done: self._node.write(kind, payload, done, self._call.asker),
+        payload = serialize(request)
+        return await self._request(
+            lambda done: self._node.write(kind, payload, done, self._call.principal),
             response,
             abandoned,
         )
 
     async def range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         """Performs a linearizable range read."""
-        return await self._ask(
+        return await self._request(
             lambda done: self._node.range(request, done, self._call), rpc_pb2.RangeResponse()
         )
 
     async def get(self, key: bytes) -> kv_pb2.KeyValue | None:
         """Returns one key, read linearizably, or None if it does not exist."""
-        found = (await self.range(rpc_pb2.RangeRequest(key=key))).kvs
-        return found[0] if found else None
+        kvs = (await self.range(rpc_pb2.RangeRequest(key=key))).kvs
+        return kvs[0] if kvs else None
 
-    async def below(self, prefix: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
+    async def scan_prefix(self, prefix: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
         """Yields all keys under a prefix, reading `page` keys at a time. Each page is read at its
         own revision."""
         request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=page)
         while True:
-            found = await self.range(request)
-            for each in found.kvs:
+            response = await self.range(request)
+            for each in response.kvs:
                 yield each
-            if not found.more:
+            if not response.more:
                 return
-            request.key = found.kvs[-1].key + b"\0"
+            request.key = response.kvs[-1].key + b"\0"
 
     async def delete(self, key: bytes) -> rpc_pb2.DeleteRangeResponse:
         """Deletes a key if it exists."""
         request, response = rpc_pb2.DeleteRangeRequest(key=key), rpc_pb2.DeleteRangeResponse()
         return await self._write(CommandKind.DELETE_RANGE, request, response)
 
-    def forget(self, request: rpc_pb2.TxnRequest) -> None:
+    def submit_undo(self, request: rpc_pb2.TxnRequest) -> None:
         """Submits a transaction without waiting for the result, so it also works in a canceled
         task.
 
         Used to undo the call's effects. It runs as the member, because the calling user may no
         longer exist.
         """
-        self._node.write(CommandKind.TXN, encoded(request), lambda _answer, _error: None, MEMBER)
+        self._node.write(CommandKind.TXN, serialize(request), lambda _result, _error: None, MEMBER)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
@@ -186,7 +186,7 @@ class Keys:
         the client currently has read permission.
         """
         users = self._node.users
-        permitted = None
+        checked_state = None
         woken = asyncio.Event()
         stream = self._node.watches.open(woken.set)
         try:
@@ -198,9 +198,9 @@ class Keys:
             while True:
                 woken.clear()
                 messages = stream.take(limits.TAKE_MESSAGES, limits.TAKE_BYTES)
-                if permitted is not users.state:
-                    permitted = users.state
-                    users.permit_watch(self._call.asker, key, range_end)
+                if checked_state is not users.state:
+                    checked_state = users.state
+                    users.permit_watch(self._call.principal, key, range_end)
                 for message in messages:
                     response = rpc_pb2.WatchResponse.FromString(message)
                     if response.canceled:

@@ -25,14 +25,14 @@ class LeaderMonitor:
         self._node = node
         self._period_s = node.config.election_ms / 1000
         self._misses = 0
-        self._watching: dict[int, tuple[Callable[[EtcdError], None], bool]] = {}
+        self._streams: dict[int, tuple[Callable[[EtcdError], None], bool]] = {}
         self._last_ticket = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, lost: Callable[[EtcdError], None], *, wants_leader: bool = True) -> int:
-        """Registers `lost` to be called once with the error. Returns a ticket for `remove`."""
+    def add(self, on_lost: Callable[[EtcdError], None], *, requires_leader: bool = True) -> int:
+        """Registers `on_lost` to be called once with the error. Returns a ticket for `remove`."""
         self._last_ticket += 1
-        self._watching[self._last_ticket] = (lost, wants_leader)
+        self._streams[self._last_ticket] = (on_lost, requires_leader)
         if self._timer is None:
             self._misses = 0
             self._schedule()
@@ -40,8 +40,8 @@ class LeaderMonitor:
 
     def remove(self, ticket: int) -> None:
         """Unregisters a stream, and stops the timer if none remain."""
-        self._watching.pop(ticket, None)
-        if not self._watching and self._timer is not None:
+        self._streams.pop(ticket, None)
+        if not self._streams and self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
@@ -51,24 +51,24 @@ class LeaderMonitor:
     def _check(self) -> None:
         self._timer = None
         self._misses = 0 if self._node.leader_id else self._misses + 1
-        aside_for = self._node.aside_for or self._node.duties.staleness.error
-        if aside_for or self._misses >= limits.LEADER_CHECKS:
+        unavailable = self._node.fenced_error or self._node.background_tasks.staleness.error
+        if unavailable or self._misses >= limits.LEADER_CHECKS:
             self._misses = 0
-            reason = aside_for or NO_LEADER
-            for ticket, (lost, wants_leader) in list(self._watching.items()):
+            reason = unavailable or NO_LEADER
+            for ticket, (on_lost, requires_leader) in list(self._streams.items()):
                 # A callback may close other streams as well.
-                if (aside_for or wants_leader) and self._watching.pop(ticket, None) is not None:
-                    lost(reason)
-        if self._watching:
+                if (unavailable or requires_leader) and self._streams.pop(ticket, None) is not None:
+                    on_lost(reason)
+        if self._streams:
             self._schedule()
 
 
 async def until_lost(
-    messages: AsyncIterator[bytes], monitor: LeaderMonitor, *, wants_leader: bool = True
+    messages: AsyncIterator[bytes], monitor: LeaderMonitor, *, requires_leader: bool = True
 ) -> AsyncIterator[bytes]:
     """Yields messages until the monitor closes the stream, then raises the monitor's error."""
     loss: asyncio.Future[EtcdError] = asyncio.get_running_loop().create_future()
-    ticket = monitor.add(loss.set_result, wants_leader=wants_leader)
+    ticket = monitor.add(loss.set_result, requires_leader=requires_leader)
     pending: asyncio.Task[bytes] | None = None
     try:
         while True:

@@ -9,10 +9,10 @@ __all__ = (
     "MAX_CLIENT_VERSIONS",
     "REQUEST_OVERHEAD_BYTES",
     "SNAPSHOT_CHUNK_BYTES",
-    "CHECKED_AT_ONCE",
+    "TXN_CHECK_BATCH_SIZE",
     "TAKE_BYTES",
     "TAKE_MESSAGES",
-    "TXN_AT_ONCE_BYTES",
+    "TXN_INLINE_BYTES",
     "TXN_LEVELS_MAX",
 )
 
@@ -46,8 +46,8 @@ TXN_LEVELS_MAX = 48
 """Maximum transaction nesting depth. It keeps the response below the protobuf decoders' limit of
 100 nested messages."""
 
-TXN_AT_ONCE_BYTES = 32 * 1024
+TXN_INLINE_BYTES = 32 * 1024
 """Transactions above this size may hold very many operations, so they are validated in batches."""
 
-CHECKED_AT_ONCE = 1024
+TXN_CHECK_BATCH_SIZE = 1024
 """Operations of a large transaction validated per event loop iteration (3 ms)."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from kvstore.doors.grpc.identities import Identities
+from kvstore.doors.grpc.identities import Authenticator
 from kvstore.errors import (
     AUTH_FAILED,
     AUTH_NOT_ENABLED,
@@ -18,21 +18,21 @@ from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import digest_of, new_letters
 from kvstore.store.node.node import Node
 
-__all__ = ("Logins",)
+__all__ = ("PasswordLogin",)
 
 _LOG = logging.getLogger(__name__)
 _ATTEMPTS: Final = 5
 """Maximum verification attempts when the password changes concurrently."""
-_LOG_PAUSE_S: Final = 1.0
+_LOG_INTERVAL_S: Final = 1.0
 """Minimum interval between log messages about failed logins."""
 
 
-class Logins:
+class PasswordLogin:
     """Handles the password logins of one member."""
 
-    def __init__(self, node: Node, identities: Identities, config: LoginConfig) -> None:
+    def __init__(self, node: Node, authenticator: Authenticator, config: LoginConfig) -> None:
         self._node = node
-        self._identities = identities
+        self._authenticator = authenticator
         self._by_password = bool(config.tokens)
         self.passwords = Passwords(config.bcrypt_cost)
         self._logged_s = float("-inf")
@@ -50,12 +50,12 @@ class Logins:
             user = auth.users.get(name)
             if user is not None and user.no_password:
                 raise NO_PASSWORD_USER
-            known = None if user is None or not self._by_password else user.password
-            if not await self.passwords.matches(name, password, known, source):
-                self._note(source, name if user is not None else "")
+            stored_hash = None if user is None or not self._by_password else user.password
+            if not await self.passwords.matches(name, password, stored_hash, source):
+                self._log_failure(source, name if user is not None else "")
                 raise AUTH_FAILED
-            if self._identities.signed is not None:
-                return self._identities.signed.sign(name, auth.revision)
+            if self._authenticator.signed is not None:
+                return self._authenticator.signed.sign(name, auth.revision)
             letters = new_letters()
             try:
                 index = await users.log_in(name, digest_of(letters), auth.revision)
@@ -66,11 +66,11 @@ class Logins:
                 return f"{letters}.{index}"
         raise AUTH_OLD_REVISION
 
-    def _note(self, source: str, name: str) -> None:
+    def _log_failure(self, source: str, name: str) -> None:
         """Logs a failed login. An unknown user name is omitted, because it may be a mistyped
         password."""
         now_s = self._node.clock()
-        if now_s - self._logged_s >= _LOG_PAUSE_S:
+        if now_s - self._logged_s >= _LOG_INTERVAL_S:
             self._logged_s = now_s
-            who = f"user {name!r}" if name else "an unknown user"
-            _LOG.warning("failed login from %s as %s", source or "a local socket", who)
+            subject = f"user {name!r}" if name else "an unknown user"
+            _LOG.warning("failed login from %s as %s", source or "a local socket", subject)

@@ -10,7 +10,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from kvstore.doors.grpc.call import Method, MethodTable
-from kvstore.doors.grpc.guard import Guard
+from kvstore.doors.grpc.guard import Interceptors
 from kvstore.errors import Code
 
 __all__ = ("GrpcCollector",)
@@ -26,13 +26,13 @@ class GrpcCollector(Collector):
     """Exports `grpc_server_*` and the client counters, including methods that have not been called
     yet."""
 
-    def __init__(self, table: MethodTable, guard: Guard) -> None:
+    def __init__(self, table: MethodTable, interceptors: Interceptors) -> None:
         self._table = table
-        self._guard = guard
+        self._interceptors = interceptors
         self._labels: list[dict[str, str]] = []
         self._with_codes: list[list[dict[str, str]]] = []
 
-    def _name_methods(self) -> None:
+    def _build_labels(self) -> None:
         """Precomputes the label sets of all methods, which make up most lines of a scrape."""
         self._labels = [
             {"grpc_type": each.kind, "grpc_service": each.service, "grpc_method": each.name}
@@ -45,7 +45,7 @@ class GrpcCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         if len(self._labels) != len(self._table):
-            self._name_methods()
+            self._build_labels()
         labels = ["grpc_type", "grpc_service", "grpc_method"]
         # Per-method metric families.
         started = CounterMetricFamily(
@@ -66,12 +66,16 @@ class GrpcCollector(Collector):
             "Total number of gRPC stream messages sent by the server.",
             labels=labels,
         )
-        for method, own, with_codes in zip(
+        for method, method_labels, with_codes in zip(
             self._table, self._labels, self._with_codes, strict=True
         ):
-            started.samples.append(Sample("grpc_server_started_total", own, method.started))
-            received.samples.append(Sample("grpc_server_msg_received_total", own, method.received))
-            sent.samples.append(Sample("grpc_server_msg_sent_total", own, method.sent))
+            started.samples.append(
+                Sample("grpc_server_started_total", method_labels, method.started)
+            )
+            received.samples.append(
+                Sample("grpc_server_msg_received_total", method_labels, method.received)
+            )
+            sent.samples.append(Sample("grpc_server_msg_sent_total", method_labels, method.sent))
             handled.samples += [
                 Sample("grpc_server_handled_total", code, count)
                 for code, count in zip(with_codes, method.handled, strict=True)
@@ -95,7 +99,7 @@ class GrpcCollector(Collector):
             "The total number of client requests per client version.",
             labels=["type", "client_api_version"],
         )
-        for (kind, version), count in self._guard.clients.items():
+        for (kind, version), count in self._interceptors.clients.items():
             clients.add_metric([kind, version], count)
         yield clients
 

@@ -5,7 +5,7 @@ The decoder fails at 100 nested messages, and some versions do not report that a
 
 from __future__ import annotations
 
-__all__ = ("levels",)
+__all__ = ("nesting_depth",)
 
 _SUCCESS, _FAILURE = 2 << 3 | 2, 3 << 3 | 2
 """Field tags of the two operation lists in a TxnRequest."""
@@ -14,7 +14,7 @@ _REQUEST_TXN = 4 << 3 | 2
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 
-def levels(payload: bytes) -> int:
+def nesting_depth(payload: bytes) -> int:
     """Returns the transaction nesting depth, not counting the outermost transaction.
 
     A malformed field is skipped together with the rest of its message.
@@ -23,38 +23,38 @@ def levels(payload: bytes) -> int:
     # Items are (start, end, depth). Even depths are transactions and odd depths are operations.
     pending = [(0, len(payload), 0)]
     while pending:
-        at, end, depth = pending.pop()
+        offset, end, depth = pending.pop()
         deepest = max(deepest, depth)
-        while at < end:
-            tag, at = _varint(payload, at, end)
+        while offset < end:
+            tag, offset = _varint(payload, offset, end)
             kind = tag & 7
             if kind == _VARINT:
-                _, at = _varint(payload, at, end)
+                _, offset = _varint(payload, offset, end)
             elif kind == _FIXED64:
-                at += 8
+                offset += 8
             elif kind == _FIXED32:
-                at += 4
+                offset += 4
             elif kind == _BYTES:
-                length, at = _varint(payload, at, end)
-                if length > end - at:
+                length, offset = _varint(payload, offset, end)
+                if length > end - offset:
                     break
                 if tag in ((_REQUEST_TXN,) if depth % 2 else (_SUCCESS, _FAILURE)):
-                    pending.append((at, at + length, depth + 1))
-                at += length
+                    pending.append((offset, offset + length, depth + 1))
+                offset += length
             else:
                 break
     return deepest // 2
 
 
-def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
+def _varint(data: bytes, offset: int, end: int) -> tuple[int, int]:
     """Decodes a varint. Returns the value and the next offset, which is `end` if the varint is
     truncated."""
     value = shift = 0
-    while at < end and shift < 70:
-        byte = data[at]
-        at += 1
+    while offset < end and shift < 70:
+        byte = data[offset]
+        offset += 1
         value |= (byte & 0x7F) << shift
         shift += 7
         if byte < 0x80:
-            return value, at
+            return value, offset
     return value, end

@@ -8,15 +8,15 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvstore.doors.grpc import limits
-from kvstore.doors.grpc.call import Outlet
-from kvstore.doors.grpc.identities import Identities, carries_token
+from kvstore.doors.grpc.call import StreamWriter
+from kvstore.doors.grpc.identities import Authenticator, carries_token
 from kvstore.errors import EtcdError
-from kvstore.store.node.users import Asker
+from kvstore.store.node.users import Principal
 
-__all__ = ("Answer", "OrderedSession")
+__all__ = ("ResponseSlot", "OrderedSession")
 
 
-class Answer:
+class ResponseSlot:
     """A slot in the response queue. `response` is None until the request completes."""
 
     __slots__ = ("response",)
@@ -29,81 +29,81 @@ class OrderedSession:
     """Base class of ordered streams. Subclasses implement `received`, which queues one slot per
     request."""
 
-    def __init__(self, identities: Identities, outlet: Outlet) -> None:
-        self._identities = identities
-        self._outlet = outlet
-        self._named = carries_token(outlet.metadata)
+    def __init__(self, authenticator: Authenticator, writer: StreamWriter) -> None:
+        self._authenticator = authenticator
+        self._writer = writer
+        self._has_token = carries_token(writer.metadata)
         """Whether the client sent a token. If so, or if authentication is enabled, each request
-        goes through `enter`."""
-        self._entering: dict[asyncio.Task[None], None] = {}
+        goes through `authorize`."""
+        self._auth_tasks: dict[asyncio.Task[None], None] = {}
         """Tasks that are authenticating and authorizing requests."""
-        self._line: deque[Answer] = deque()
+        self._queue: deque[ResponseSlot] = deque()
         self._half_closed = False
         self._failed = False
 
     @property
     def accepting(self) -> bool:
-        return len(self._line) < limits.KEEP_ALIVES_IN_FLIGHT
+        return len(self._queue) < limits.KEEP_ALIVES_IN_FLIGHT
 
-    def enter(
+    def authorize(
         self,
-        permit: Callable[[Asker | None], Coroutine[Any, Any, None]],
-        begin: Callable[[bool], None],
+        permit: Callable[[Principal | None], Coroutine[Any, Any, None]],
+        start: Callable[[bool], None],
     ) -> None:
         """Authorizes a request in the background and then starts it.
 
-        `permit` raises if the user lacks permission. `begin` receives whether `permit` was called.
+        `permit` raises if the user lacks permission. `start` receives whether `permit` was called.
         """
-        task = asyncio.get_running_loop().create_task(self._enter(permit, begin))
-        self._entering[task] = None
-        task.add_done_callback(lambda done: self._entering.pop(done, None))
+        task = asyncio.get_running_loop().create_task(self._admit_caller(permit, start))
+        self._auth_tasks[task] = None
+        task.add_done_callback(lambda done: self._auth_tasks.pop(done, None))
 
-    async def _enter(
+    async def _admit_caller(
         self,
-        permit: Callable[[Asker | None], Coroutine[Any, Any, None]],
-        begin: Callable[[bool], None],
+        permit: Callable[[Principal | None], Coroutine[Any, Any, None]],
+        start: Callable[[bool], None],
     ) -> None:
         try:
-            asker = await self._identities.wait(self._outlet)
-            permitted = self._identities.auth.enabled
+            principal = await self._authenticator.wait(self._writer)
+            permitted = self._authenticator.auth.enabled
             if permitted:
-                await permit(asker)
+                await permit(principal)
         except EtcdError as error:
             self.fail(error)
         else:
-            begin(permitted)
+            start(permitted)
 
-    def answered(self, answer: Answer) -> None:
+    def complete(self, slot: ResponseSlot) -> None:
         """Schedules a completed response for sending once all earlier ones have been sent."""
-        if self._line and self._line[0] is answer:
-            self._outlet.wake()
+        if self._queue and self._queue[0] is slot:
+            self._writer.wake()
 
     def fail(self, error: EtcdError) -> None:
         """Closes the stream with an error."""
         self._failed = True
-        self._outlet.finish(error)
+        self._writer.finish(error)
 
     def half_closed(self) -> None:
         self._half_closed = True
-        if not self._line:
-            self._outlet.finish(None)
+        if not self._queue:
+            self._writer.finish(None)
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
-        taken: list[bytes] = []
+        responses: list[bytes] = []
         size = 0
-        line = self._line
-        while line and len(taken) < max_messages and size < max_bytes:
-            response = line[0].response
+        queue = self._queue
+        while queue and len(responses) < max_messages and size < max_bytes:
+            response = queue[0].response
             if response is None:
                 break
-            line.popleft()
-            taken.append(response)
+            queue.popleft()
+            responses.append(response)
             size += len(response)
-        if self._half_closed and not line and not self._failed:
-            self._outlet.finish(None)
-        return taken
+        if self._half_closed and not queue and not self._failed:
+            self._writer.finish(None)
+        return responses
 
     def closed(self) -> None:
-        self._line.clear()
-        for task in list(self._entering):
+        self._queue.clear()
+        for task in list(self._auth_tasks):
             task.cancel()

@@ -14,16 +14,16 @@ from kvstore.model.names import ServiceName
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Fleet", "Proxies")
+__all__ = ("ProxyList", "ProxyCollector")
 
 _METHOD: Final = "mesh_proxies"
-_ANSWER_S: Final = 1.0
+_RESPONSE_TIMEOUT_S: Final = 1.0
 """Timeout for another member's response."""
 
-Here: TypeAlias = Callable[[ServiceName | None], Sequence[Proxy]]
+LocalProxies: TypeAlias = Callable[[ServiceName | None], Sequence[Proxy]]
 
 
-class Fleet(NamedTuple):
+class ProxyList(NamedTuple):
     """All connected proxies in the cluster."""
 
     proxies: list[Proxy]
@@ -32,43 +32,45 @@ class Fleet(NamedTuple):
     """Members that did not respond, so their proxies are missing."""
 
 
-class Proxies:
+class ProxyCollector:
     """Queries the other members for their proxies and serves their queries."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.here: Here = lambda _service: ()
+        self.local: LocalProxies = lambda _service: ()
         """Returns the proxies connected to this member. Set by the xDS server."""
         self.gateway_acks: Final = AckCollector(node)
-        node.answer(_METHOD, self._answer)
+        node.register_rpc(_METHOD, self._respond)
 
-    async def everywhere(self, service: ServiceName | None = None) -> Fleet:
+    async def collect(self, service: ServiceName | None = None) -> ProxyList:
         """Returns the proxies that call `service`, with the state of its resources. If it is None,
         returns all proxies with their NACKs."""
         members = [self._node.member_id, *self._node.remote_members]
-        answers = await asyncio.gather(*(self._ask(member, service) for member in members))
-        silent = [member for member, each in zip(members, answers, strict=True) if each is None]
-        return Fleet(sorted(proxy for each in answers for proxy in each or ()), silent)
+        responses = await asyncio.gather(*(self._query(member, service) for member in members))
+        unresponsive = [
+            member for member, each in zip(members, responses, strict=True) if each is None
+        ]
+        return ProxyList(sorted(proxy for each in responses for proxy in each or ()), unresponsive)
 
-    async def _ask(self, member: int, service: ServiceName | None) -> Sequence[Proxy] | None:
+    async def _query(self, member: int, service: ServiceName | None) -> Sequence[Proxy] | None:
         if member == self._node.member_id:
-            return self.here(service)
-        question = list(service or ())
+            return self.local(service)
+        request = list(service or ())
         try:
-            answer = await self._node.calls.ask(member, _METHOD, question, _ANSWER_S)
-            return [Proxy.of_packed(each) for each in answer]
+            response = await self._node.calls.call(member, _METHOD, request, _RESPONSE_TIMEOUT_S)
+            return [Proxy.of_packed(each) for each in response]
         except EtcdError as error:
             detach(error)
         except (TypeError, ValueError):
             pass  # the response is from an incompatible version
         return None
 
-    async def _answer(self, question: Any) -> Any:
-        match question:
+    async def _respond(self, request: Any) -> Any:
+        match request:
             case []:
                 service = None
             case [str(namespace), str(name)]:
                 service = ServiceName(namespace, name)
             case _:
                 raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
-        return [proxy.packed() for proxy in self.here(service)]
+        return [proxy.packed() for proxy in self.local(service)]

@@ -8,10 +8,10 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final
 
-__all__ = ("RULES", "Rule")
+__all__ = ("RULES", "AccessRule")
 
 
-class Rule(Enum):
+class AccessRule(Enum):
     """The requirement that a caller must meet."""
 
     OPEN = "any caller; tokens are ignored"
@@ -23,35 +23,35 @@ class Rule(Enum):
     FAILOVER = "like CHECKED, but an unknown token makes the client try another member"
 
 
-def _of(service: str, **rules: str) -> dict[str, Rule]:
+def _service_rules(service: str, **rules: str) -> dict[str, AccessRule]:
     """Returns the rules of a service. Each keyword names a rule and lists its methods."""
     return {
-        f"/{service}/{name}": Rule[rule.upper()]
+        f"/{service}/{name}": AccessRule[rule.upper()]
         for rule, names in rules.items()
         for name in names.split()
     }
 
 
-RULES: Final[dict[str, Rule]] = {
-    **_of("etcdserverpb.KV", checked="Range RangeStream Put DeleteRange Txn Compact"),
-    **_of("etcdserverpb.Watch", checked="Watch"),
-    **_of(
+RULES: Final[dict[str, AccessRule]] = {
+    **_service_rules("etcdserverpb.KV", checked="Range RangeStream Put DeleteRange Txn Compact"),
+    **_service_rules("etcdserverpb.Watch", checked="Watch"),
+    **_service_rules(
         "etcdserverpb.Lease",
         checked="LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive LeaseLeases",
     ),
-    **_of(
+    **_service_rules(
         "etcdserverpb.Cluster",
         admin="MemberRemove MemberUpdate MemberPromote",
         checked="MemberAdd",  # validates the URLs before checking permissions
         authenticated="MemberList",
     ),
-    **_of(
+    **_service_rules(
         "etcdserverpb.Maintenance",
         admin="Defragment Hash HashKV Snapshot MoveLeader Downgrade",
         checked="Alarm",
         authenticated="Status",
     ),
-    **_of(
+    **_service_rules(
         "etcdserverpb.Auth",
         open="Authenticate",
         optional_auth="AuthStatus",
@@ -59,30 +59,30 @@ RULES: Final[dict[str, Rule]] = {
         " UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission"
         " RoleRevokePermission",
     ),
-    **_of("kvstore.auth.v1.Tokens", checked="Create Revoke", admin="List"),
-    **_of("kvstore.secrets.v1.Secrets", checked="Put Get List Reseal"),
-    **_of(
+    **_service_rules("kvstore.auth.v1.Tokens", checked="Create Revoke", admin="List"),
+    **_service_rules("kvstore.secrets.v1.Secrets", checked="Put Get List Reseal"),
+    **_service_rules(
         "kvstore.identity.v1.Identity", checked="Sign", authenticated="Authorities", admin="Rotate"
     ),
-    **_of("v3lockpb.Lock", recipe="Lock Unlock"),
-    **_of("v3electionpb.Election", recipe="Campaign Proclaim Leader Observe Resign"),
-    **_of("grpc.health.v1.Health", open="Check Watch"),
-    **_of("grpc.reflection.v1.ServerReflection", open="ServerReflectionInfo"),
-    **_of("grpc.reflection.v1alpha.ServerReflection", open="ServerReflectionInfo"),
-    **_of(
+    **_service_rules("v3lockpb.Lock", recipe="Lock Unlock"),
+    **_service_rules("v3electionpb.Election", recipe="Campaign Proclaim Leader Observe Resign"),
+    **_service_rules("grpc.health.v1.Health", open="Check Watch"),
+    **_service_rules("grpc.reflection.v1.ServerReflection", open="ServerReflectionInfo"),
+    **_service_rules("grpc.reflection.v1alpha.ServerReflection", open="ServerReflectionInfo"),
+    **_service_rules(
         "kvstore.registry.v1.Registry",
         checked="Register Heartbeat HeartbeatStream Deregister SetStatus Drain GetInstances"
         " ListServices Watch Ack Explain History EndGuard SetSettings GetSettings CreateNamespace"
         " DeleteNamespace ListNamespaces",
     ),
-    **_of("kvstore.mesh.v1.Mesh", checked="Apply Get Delete Lint Explain Follow"),
-    **_of(
+    **_service_rules("kvstore.mesh.v1.Mesh", checked="Apply Get Delete Lint Explain Follow"),
+    **_service_rules(
         "kvstore.gateway.v1.Gateway",
         checked="SetPlan PutPlan ListPlans DeletePlan CreateKey ImportKey ListKeys ChangePlan"
         " RotateKey RevokeKey Apply GetUsage",
     ),
-    **_of("envoy.service.auth.v3.Authorization", failover="Check"),
-    **_of(
+    **_service_rules("envoy.service.auth.v3.Authorization", failover="Check"),
+    **_service_rules(
         "envoy.service.discovery.v3.AggregatedDiscoveryService",
         checked="StreamAggregatedResources DeltaAggregatedResources",
     ),

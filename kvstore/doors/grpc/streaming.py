@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-__all__ = ("draw",)
+__all__ = ("send_all",)
 
 
-async def draw(messages: AsyncIterator[bytes], send: Callable[[bytes], Awaitable[None]]) -> None:
+async def send_all(
+    messages: AsyncIterator[bytes], send: Callable[[bytes], Awaitable[None]]
+) -> None:
     """Sends each message in order, and always closes the iterator afterwards."""
     async with contextlib.AsyncExitStack() as stack:
         if hasattr(messages, "aclose"):

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 from google.protobuf.message import DecodeError, Message
 
-from kvstore.doors.grpc.limits import CHECKED_AT_ONCE, TXN_LEVELS_MAX
-from kvstore.doors.grpc.nesting import levels
+from kvstore.doors.grpc.limits import TXN_CHECK_BATCH_SIZE, TXN_LEVELS_MAX
+from kvstore.doors.grpc.nesting import nesting_depth
 from kvstore.errors import (
     DUPLICATE_KEY,
     EMPTY_KEY,
@@ -35,7 +35,7 @@ __all__ = (
     "TXN_TOO_DEEP",
     "check_delete",
     "check_peer_urls",
-    "check_plain_txn",
+    "check_simple_txn",
     "check_put",
     "check_quota",
     "check_range",
@@ -88,7 +88,7 @@ def parse_txn(payload: bytes) -> rpc_pb2.TxnRequest:
     try:
         return parse(rpc_pb2.TxnRequest, payload)
     except EtcdError:
-        if levels(payload) > TXN_LEVELS_MAX:
+        if nesting_depth(payload) > TXN_LEVELS_MAX:
             raise TXN_TOO_DEEP from None
         raise
 
@@ -158,24 +158,24 @@ def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
         raise EMPTY_KEY
 
 
-class _Pace:
+class _YieldCounter:
     """Counts operations between yields. A 1 MB request can hold 100,000 nested operations."""
 
-    __slots__ = ("_left",)
+    __slots__ = ("_remaining",)
 
     def __init__(self) -> None:
-        self._left = CHECKED_AT_ONCE
+        self._remaining = TXN_CHECK_BATCH_SIZE
 
-    def full(self) -> bool:
+    def tick(self) -> bool:
         """Counts one operation. Returns whether it is time to yield."""
-        self._left -= 1
-        if self._left:
+        self._remaining -= 1
+        if self._remaining:
             return False
-        self._left = CHECKED_AT_ONCE
+        self._remaining = TXN_CHECK_BATCH_SIZE
         return True
 
 
-def check_plain_txn(node: Node, request: rpc_pb2.TxnRequest, max_ops: int) -> bool:
+def check_simple_txn(node: Node, request: rpc_pb2.TxnRequest, max_ops: int) -> bool:
     """Fast path: validates a transaction with at most one operation per branch and checks the
     quota.
 
@@ -220,14 +220,16 @@ def _check_op(op: rpc_pb2.RequestOp, which: str | None) -> None:
 
 def check_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> Steps[None]:
     """Validates a transaction: the operation count, then each operation, then duplicate keys."""
-    pace = _Pace()
-    yield from _check_ops(request, max_ops, 0, pace)
+    counter = _YieldCounter()
+    yield from _check_ops(request, max_ops, 0, counter)
     for branch in (request.success, request.failure):
         if _changes_twice_possible(branch):
-            yield from _changes(branch, pace)
+            yield from _changes(branch, counter)
 
 
-def _check_ops(request: rpc_pb2.TxnRequest, budget: int, level: int, pace: _Pace) -> Steps[None]:
+def _check_ops(
+    request: rpc_pb2.TxnRequest, budget: int, level: int, counter: _YieldCounter
+) -> Steps[None]:
     """Validates operations recursively. A nested transaction's budget is its parent's minus the
     parent's longest list."""
     if level > TXN_LEVELS_MAX:
@@ -240,16 +242,16 @@ def _check_ops(request: rpc_pb2.TxnRequest, budget: int, level: int, pace: _Pace
             raise EMPTY_KEY
     for branch in (request.success, request.failure):
         for op in branch:
-            if pace.full():
+            if counter.tick():
                 yield
             which = op.WhichOneof("request")
             if which == "request_txn":
-                yield from _check_ops(op.request_txn, budget - used, level + 1, pace)
+                yield from _check_ops(op.request_txn, budget - used, level + 1, counter)
             else:
                 _check_op(op, which)
 
 
-class _Spans:
+class _IntervalSet:
     """A set of keys, stored as sorted, disjoint half-open intervals."""
 
     __slots__ = ("_ends", "_starts")
@@ -271,13 +273,13 @@ class _Spans:
         self._starts[first:last] = [start]
         self._ends[first:last] = [end]
 
-    def update(self, other: _Spans, pace: _Pace) -> Steps[None]:
+    def update(self, other: _IntervalSet, counter: _YieldCounter) -> Steps[None]:
         """Adds all intervals of `other`, which must not be used afterwards."""
         if len(other._starts) > len(self._starts):
             self._starts, other._starts = other._starts, self._starts
             self._ends, other._ends = other._ends, self._ends
         for start, end in zip(other._starts, other._ends, strict=True):
-            if pace.full():
+            if counter.tick():
                 yield
             self.add(start, end)
 
@@ -285,8 +287,8 @@ class _Spans:
         return bool(self._starts)
 
     def __contains__(self, key: bytes) -> bool:
-        place = bisect_right(self._starts, key) - 1
-        return place >= 0 and key < self._ends[place]
+        index = bisect_right(self._starts, key) - 1
+        return index >= 0 and key < self._ends[index]
 
 
 def _changes_twice_possible(ops: Sequence[rpc_pb2.RequestOp]) -> bool:
@@ -295,7 +297,9 @@ def _changes_twice_possible(ops: Sequence[rpc_pb2.RequestOp]) -> bool:
     return len(ops) > 1 or any(op.HasField("request_txn") for op in ops)
 
 
-def _changes(ops: Iterable[rpc_pb2.RequestOp], pace: _Pace) -> Steps[tuple[set[bytes], _Spans]]:
+def _changes(
+    ops: Iterable[rpc_pb2.RequestOp], counter: _YieldCounter
+) -> Steps[tuple[set[bytes], _IntervalSet]]:
     """Returns the keys that a branch puts and the ranges that it deletes. Raises if a key is
     modified twice.
 
@@ -304,11 +308,11 @@ def _changes(ops: Iterable[rpc_pb2.RequestOp], pace: _Pace) -> Steps[tuple[set[b
     against the deletes of its own level and of earlier nested siblings, but not later ones; this
     reproduces a quirk of etcd.
     """
-    deletes = _Spans()
+    deletes = _IntervalSet()
     nested: list[rpc_pb2.TxnRequest] = []
     own: list[bytes] = []
     for op in ops:
-        if pace.full():
+        if counter.tick():
             yield
         which = op.WhichOneof("request")
         if which == "request_delete_range":
@@ -320,20 +324,20 @@ def _changes(ops: Iterable[rpc_pb2.RequestOp], pace: _Pace) -> Steps[tuple[set[b
             own.append(op.request_put.key)
     puts: set[bytes] = set()
     for txn in nested:
-        inner, success_deletes = yield from _changes(txn.success, pace)
-        failure_puts, failure_deletes = yield from _changes(txn.failure, pace)
-        inner = _united(inner, failure_puts)
+        inner, success_deletes = yield from _changes(txn.success, counter)
+        failure_puts, failure_deletes = yield from _changes(txn.failure, counter)
+        inner = _merged(inner, failure_puts)
         if not puts.isdisjoint(inner):
             raise DUPLICATE_KEY
         if deletes:
             for key in inner:
-                if pace.full():
+                if counter.tick():
                     yield
                 if key in deletes:
                     raise DUPLICATE_KEY
-        puts = _united(puts, inner)
-        yield from deletes.update(success_deletes, pace)
-        yield from deletes.update(failure_deletes, pace)
+        puts = _merged(puts, inner)
+        yield from deletes.update(success_deletes, counter)
+        yield from deletes.update(failure_deletes, counter)
     for key in own:
         if key in puts or key in deletes:
             raise DUPLICATE_KEY
@@ -341,7 +345,7 @@ def _changes(ops: Iterable[rpc_pb2.RequestOp], pace: _Pace) -> Steps[tuple[set[b
     return puts, deletes
 
 
-def _united(one: set[bytes], other: set[bytes]) -> set[bytes]:
+def _merged(one: set[bytes], other: set[bytes]) -> set[bytes]:
     """Merges the smaller set into the larger one, to avoid copying the same keys at every level."""
     if len(one) < len(other):
         one, other = other, one
@@ -373,21 +377,21 @@ def put_cost(request: rpc_pb2.PutRequest) -> int:
 def txn_cost(request: rpc_pb2.TxnRequest) -> Steps[int]:
     """Returns the estimated database growth of the more expensive branch, or 0 if neither has a
     put."""
-    return (yield from _txn_cost(request, _Pace()))
+    return (yield from _txn_cost(request, _YieldCounter()))
 
 
-def _txn_cost(request: rpc_pb2.TxnRequest, pace: _Pace) -> Steps[int]:
+def _txn_cost(request: rpc_pb2.TxnRequest, counter: _YieldCounter) -> Steps[int]:
     costs = []
     for branch in (request.success, request.failure):
         cost = 0
         for op in branch:
-            if pace.full():
+            if counter.tick():
                 yield
             which = op.WhichOneof("request")
             if which == "request_put":
                 cost += put_cost(op.request_put)
             elif which == "request_txn":
-                cost += yield from _txn_cost(op.request_txn, pace)
+                cost += yield from _txn_cost(op.request_txn, counter)
         costs.append(cost)
     return max(costs)
 

@@ -16,7 +16,7 @@ from aiohttp.typedefs import Handler
 from kvstore.base.metric_aliases import with_aliases
 from kvstore.base.metrics import Metrics
 from kvstore.doors.http.door import plain_text
-from kvstore.doors.http.exposition import Exposition, chosen_type
+from kvstore.doors.http.exposition import Exposition, negotiate_type
 from kvstore.doors.http.foreign_pages import host_check
 from kvstore.doors.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.store.node.node import Node
@@ -26,10 +26,10 @@ __all__ = ("host_check", "make_app")
 
 _LOG = logging.getLogger(__name__)
 
-_COUNTING_S = 0.05
+_KEY_COUNT_WAIT_S = 0.05
 _CORS_METHODS = "POST, GET, OPTIONS, PUT, DELETE"
 _CORS_HEADERS = "accept, content-type, authorization"
-_OURS = "/api/"
+_UI_API_PREFIX = "/api/"
 """Path prefix of the web UI's API. Cross-origin access requires an explicitly listed origin."""
 
 
@@ -41,15 +41,15 @@ def make_app(
     hosts: Sequence[str] = ("*",),
     origins: Sequence[str] = ("*",),
     with_version: bool = True,
-    more: Iterable[tuple[str, Handler]] = (),
+    extra_routes: Iterable[tuple[str, Handler]] = (),
 ) -> web.Application:
     """Creates the aiohttp application for one group of listeners.
 
     `hosts` and `origins` are the allowed Host names and CORS origins; an empty list or `*` allows
-    all. `with_version` is False on metrics-only listeners. `more` holds extra (path, handler)
-    pairs, which receive every HTTP method.
+    all. `with_version` is False on metrics-only listeners. `extra_routes` holds extra (path,
+    handler) pairs, which receive every HTTP method.
     """
-    app = web.Application(middlewares=[host_check(hosts), _answer_the_rest])
+    app = web.Application(middlewares=[host_check(hosts), _fallback])
     app.on_response_prepare.append(_cross_origin(origins))
     endpoints = _Endpoints(node, metrics, checks)
     routes: list[tuple[str, Handler]] = [
@@ -68,7 +68,7 @@ def make_app(
     for path, handler in routes:
         # etcd responds with 405 to every method except GET, including HEAD.
         app.router.add_get(path, handler, allow_head=False)
-    for path, handler in more:
+    for path, handler in extra_routes:
         app.router.add_route("*", path, handler)
     return app
 
@@ -131,19 +131,19 @@ class _Endpoints:
 
     async def variables(self, _request: web.Request) -> web.Response:
         """Serves etcd's debug variables, except Go's memory statistics."""
-        found = {
+        debug_vars = {
             "cmdline": sys.argv,
             "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             "raft.status": raft_status(self._node),
         }
-        return web.json_response(found)
+        return web.json_response(debug_vars)
 
     async def metrics(self, request: web.Request) -> web.Response:
         if self._node.key_count is None:
             # The first scrape starts the key count. For a small store it finishes within this
             # delay.
-            await asyncio.sleep(_COUNTING_S)
-        content_type = chosen_type(",".join(request.headers.getall("Accept", ())))
+            await asyncio.sleep(_KEY_COUNT_WAIT_S)
+        content_type = negotiate_type(",".join(request.headers.getall("Accept", ())))
         body = self._exposition.write(with_aliases(self._metrics.registry.collect()), content_type)
         return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
 
@@ -153,7 +153,7 @@ def _json(value: dict[str, str]) -> str:
 
 
 @web.middleware
-async def _answer_the_rest(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _fallback(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Responds to CORS preflight requests and to unknown paths."""
     if request.method == "OPTIONS":
         return web.Response()
@@ -170,9 +170,9 @@ def _cross_origin(
     no_list = not allowed or "*" in allowed
 
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
-        everyone = no_list and not request.path.startswith(_OURS)
-        origin = "*" if everyone else request.headers.get("Origin", "")
-        listed = everyone or origin in allowed
+        allow_all = no_list and not request.path.startswith(_UI_API_PREFIX)
+        origin = "*" if allow_all else request.headers.get("Origin", "")
+        listed = allow_all or origin in allowed
         if listed and response.status != HTTPStatus.MISDIRECTED_REQUEST:
             response.headers.update(
                 {

@@ -18,74 +18,76 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.doors.grpc.gateway_calls import Caller, Calls
+from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
 from kvstore.doors.grpc.http2.peer import peer_name
-from kvstore.doors.grpc.identities import Identities
+from kvstore.doors.grpc.identities import Authenticator
 from kvstore.errors import AUTH_FAILED, INVALID_AUTH_TOKEN, EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.registry.rights import ASKER
+from kvstore.registry.rights import PRINCIPAL
 from kvstore.security.settings import certificate_user
-from kvstore.store.node.users import Rights
+from kvstore.store.node.users import UserPermissions
 
 __all__ = (
-    "Callers",
-    "Logins",
+    "HttpAuthenticator",
+    "LoginCache",
 )
 
 
-class Callers:
+class HttpAuthenticator:
     """Identifies the HTTP clients of one member."""
 
-    def __init__(self, identities: Identities) -> None:
-        self._identities = identities
+    def __init__(self, authenticator: Authenticator) -> None:
+        self._authenticator = authenticator
 
     @property
-    def matter(self) -> bool:
+    def enabled(self) -> bool:
         """Whether authentication is enabled."""
-        return self._identities.auth.enabled
+        return self._authenticator.auth.enabled
 
-    def caller(self, request: web.Request, token: str = "") -> Caller:
+    def caller(self, request: web.Request, token: str = "") -> CallerInfo:
         """Returns the caller info for making in-process gRPC calls on the client's behalf, with an
         optional login `token`."""
         metadata: Mapping[str, str | bytes] = {"authorization": token} if token else {}
         transport = request.transport
         if transport is None:
-            return Caller(metadata, "", None)
-        return Caller(metadata, peer_name(transport), None, certificate_user(transport))
+            return CallerInfo(metadata, "", None)
+        return CallerInfo(metadata, peer_name(transport), None, certificate_user(transport))
 
-    async def enter(self, request: web.Request, token: str = "") -> Rights | None:
+    async def authenticate(self, request: web.Request, token: str = "") -> UserPermissions | None:
         """Authenticates the client and sets it as the principal of the current task.
 
-        Returns its permissions, like `rights`. Raises INVALID_AUTH_TOKEN for an invalid token, or
-        UNAVAILABLE if this member cannot verify it.
+        Returns its permissions, like `permissions`. Raises INVALID_AUTH_TOKEN for an invalid token,
+        or UNAVAILABLE if this member cannot verify it.
         """
-        asker = await self._identities.wait(self.caller(request, token))
-        if asker is not ASKER.get():  # a modified context costs about 500 bytes per waiting request
-            ASKER.set(asker)
-        return self.rights()
+        principal = await self._authenticator.wait(self.caller(request, token))
+        if (
+            principal is not PRINCIPAL.get()
+        ):  # a modified context costs about 500 bytes per waiting request
+            PRINCIPAL.set(principal)
+        return self.permissions()
 
-    def know(self) -> None:
+    def require_user(self) -> None:
         """Raises if authentication is enabled and the client is not authenticated."""
-        rights = self.rights()
-        if rights is not None:
-            rights.identify()
+        permissions = self.permissions()
+        if permissions is not None:
+            permissions.require_authenticated()
 
-    def rights(self) -> Rights | None:
+    def permissions(self) -> UserPermissions | None:
         """Returns the client's current permissions, or None if it is unrestricted.
 
         Permissions can change while a request waits, so call this just before building the
         response.
         """
-        auth = self._identities.auth
-        return auth.rights(ASKER.get()) if auth.enabled else None
+        auth = self._authenticator.auth
+        return auth.permissions(PRINCIPAL.get()) if auth.enabled else None
 
 
 _AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
-_KEPT_MAX: Final = 10_000
+_CACHE_SIZE: Final = 10_000
 """Capacity of the login cache."""
 
 
-class _Login:
+class _CachedLogin:
     """The cached token for one user name and password."""
 
     __slots__ = ("lock", "token")
@@ -95,75 +97,81 @@ class _Login:
         self.token = ""
 
 
-class Logins:
+class LoginCache:
     """Handles the Authorization header and caches password logins."""
 
-    def __init__(self, callers: Callers, calls: Calls) -> None:
+    def __init__(self, authenticator: HttpAuthenticator, calls: InProcessCalls) -> None:
         """`calls` is used to invoke etcd's Authenticate RPC."""
-        self._callers = callers
+        self._authenticator = authenticator
         self._calls = calls
         self._secret = secrets.token_bytes(32)
-        self._known: OrderedDict[bytes, _Login] = OrderedDict()
+        self._cache: OrderedDict[bytes, _CachedLogin] = OrderedDict()
 
-    async def enter(self, request: web.Request) -> Rights | None:
+    async def authenticate(self, request: web.Request) -> UserPermissions | None:
         """Authenticates the request, sets the current task's principal and returns its permissions.
 
         Raises INVALID_AUTH_TOKEN or AUTH_FAILED if valid credentials are required and missing.
         """
         await self.token(request)
-        return self._callers.rights()
+        return self._authenticator.permissions()
 
-    async def token(self, request: web.Request, beside: str = "") -> str:
-        """Authenticates like `enter` and returns the token used, or "" if none was needed.
+    async def token(self, request: web.Request, fallback_token: str = "") -> str:
+        """Authenticates like `authenticate` and returns the token used, or "" if none was needed.
 
-        `beside` is a token from another source, used if the Authorization header has none.
+        `fallback_token` is a token from another source, used if the Authorization header has none.
         """
-        kind, _, told = request.headers.get("Authorization", "").partition(" ")
-        if kind.lower() == "basic" and self._callers.matter:
-            return await self._enter_by_password(request, told)
+        kind, _, credentials = request.headers.get("Authorization", "").partition(" ")
+        if kind.lower() == "basic" and self._authenticator.enabled:
+            return await self._authenticate_basic(request, credentials)
         # Clients of etcd's JSON API send the token without a scheme.
-        token = told.strip() if kind.lower() == "bearer" else "" if told else kind or beside
-        rights = await self._callers.enter(request, token)
-        if rights is not None and not rights.somebody:
+        token = (
+            credentials.strip()
+            if kind.lower() == "bearer"
+            else ""
+            if credentials
+            else kind or fallback_token
+        )
+        permissions = await self._authenticator.authenticate(request, token)
+        if permissions is not None and not permissions.authenticated:
             raise INVALID_AUTH_TOKEN
         return token
 
-    async def _enter_by_password(self, request: web.Request, told: str) -> str:
-        name, password = _name_and_password(told)
+    async def _authenticate_basic(self, request: web.Request, credentials: str) -> str:
+        name, password = _name_and_password(credentials)
         key = blake2b(f"{name}\0{password}".encode(), key=self._secret).digest()
-        login = self._known.setdefault(key, _Login())
-        self._known.move_to_end(key)
-        if len(self._known) > _KEPT_MAX:
-            self._known.popitem(last=False)
+        login = self._cache.setdefault(key, _CachedLogin())
+        self._cache.move_to_end(key)
+        if len(self._cache) > _CACHE_SIZE:
+            self._cache.popitem(last=False)
         try:
-            if not await self._enters(request, login.token):
+            if not await self._try_token(request, login.token):
                 # Concurrent requests with the same credentials share one login.
                 async with login.lock:
-                    if not await self._enters(request, login.token):
+                    if not await self._try_token(request, login.token):
                         login.token = await self._new_token(request, name, password)
         finally:
             if not login.token:
-                self._known.pop(key, None)
+                self._cache.pop(key, None)
         return login.token
 
     async def _new_token(self, request: web.Request, name: str, password: str) -> str:
-        if await self._enters(request, password):
+        if await self._try_token(request, password):
             return password  # the password is a long-lived token
-        token = await self.log_in(name, password, self._callers.caller(request))
-        await self._callers.enter(request, token)
+        token = await self.log_in(name, password, self._authenticator.caller(request))
+        await self._authenticator.authenticate(request, token)
         return token
 
-    async def log_in(self, name: str, password: str, caller: Caller) -> str:
+    async def log_in(self, name: str, password: str, caller: CallerInfo) -> str:
         """Returns a new token for a user. Raises AUTH_FAILED for a wrong password."""
         request = rpc_pb2.AuthenticateRequest(name=name, password=password)
         return str((await self._calls.call(_AUTHENTICATE, request, caller)).token)
 
-    async def _enters(self, request: web.Request, token: str) -> bool:
+    async def _try_token(self, request: web.Request, token: str) -> bool:
         """Authenticates with `token` and returns whether it is valid."""
         if not token:
             return False
         try:
-            await self._callers.enter(request, token)
+            await self._authenticator.authenticate(request, token)
         except EtcdError as error:
             if error != INVALID_AUTH_TOKEN:
                 raise
@@ -172,10 +180,10 @@ class Logins:
         return True
 
 
-def _name_and_password(told: str) -> tuple[str, str]:
+def _name_and_password(credentials: str) -> tuple[str, str]:
     """Decodes the user name and password of `Authorization: Basic`."""
     try:
-        text = base64.b64decode(told.strip(), validate=True).decode()
+        text = base64.b64decode(credentials.strip(), validate=True).decode()
     except (binascii.Error, UnicodeDecodeError):
         raise AUTH_FAILED from None
     name, _, password = text.partition(":")

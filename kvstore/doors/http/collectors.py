@@ -14,7 +14,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from kvstore.base.entrances import visitors
+from kvstore.base.entrances import connection_counts
 from kvstore.base.metrics import Metrics
 from kvstore.errors import DISK_HANGS
 from kvstore.pb.names import alarm_name
@@ -24,9 +24,9 @@ from kvstore.store.node.node import Node
 __all__ = ("HealthCollector", "NodeCollector", "OsCollector", "PortsCollector")
 
 
-Reading = Callable[[Node, NodeStatus], float]
+GaugeReader = Callable[[Node, NodeStatus], float]
 
-_GAUGES: tuple[tuple[str, str, Reading], ...] = (
+_GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "etcd_server_has_leader",
         "Whether or not a leader exists. 1 is existence, 0 is not.",
@@ -119,7 +119,7 @@ _GAUGES: tuple[tuple[str, str, Reading], ...] = (
             "1 if this member has stopped participating in the cluster because its disk is full "
             "or stalled."
         ),
-        lambda node, _: node.stands_aside,
+        lambda node, _: node.fenced,
     ),
     (
         "kvstore_disk_hangs",
@@ -130,14 +130,14 @@ _GAUGES: tuple[tuple[str, str, Reading], ...] = (
 )
 
 
-class _Quiet(Collector):
+class _LazyCollector(Collector):
     """A collector that is not scraped when it is registered."""
 
     def describe(self) -> list[Metric]:
         return []
 
 
-class NodeCollector(_Quiet):
+class NodeCollector(_LazyCollector):
     """Exports the member's state, using etcd's metric names where they exist."""
 
     def __init__(self, node: Node) -> None:
@@ -146,8 +146,8 @@ class NodeCollector(_Quiet):
     def collect(self) -> Iterator[Metric]:
         node = self._node
         status, machine = node.status(), node.machine
-        for name, text, reading in _GAUGES:
-            yield GaugeMetricFamily(name, text, value=reading(node, status))
+        for name, text, read in _GAUGES:
+            yield GaugeMetricFamily(name, text, value=read(node, status))
         for name, text, count in (
             ("etcd_mvcc_put", "Total number of puts seen by this member.", machine.puts),
             ("etcd_mvcc_delete", "Total number of deletes seen by this member.", machine.deletes),
@@ -206,7 +206,7 @@ class NodeCollector(_Quiet):
             yield family
 
 
-class HealthCollector(_Quiet):
+class HealthCollector(_LazyCollector):
     """Exports /health results. etcd's names lack the `_total` suffix that the library adds to
     counters."""
 
@@ -231,7 +231,7 @@ class HealthCollector(_Quiet):
             yield family
 
 
-class OsCollector(_Quiet):
+class OsCollector(_LazyCollector):
     """Exports file descriptor usage and its limit."""
 
     def __init__(self, count_open: Callable[[], int] | None = None) -> None:
@@ -245,7 +245,7 @@ class OsCollector(_Quiet):
         )
 
 
-class PortsCollector(_Quiet):
+class PortsCollector(_LazyCollector):
     """Exports open and rejected client connections by listener type."""
 
     def collect(self) -> Iterator[Metric]:
@@ -254,15 +254,15 @@ class PortsCollector(_Quiet):
             "Open client connections, by listener type.",
             labels=["port"],
         )
-        refused = CounterMetricFamily(
+        rejected = CounterMetricFamily(
             "kvstore_port_refused_connections",
             "Connections rejected because too many files were open, by listener type.",
             labels=["port"],
         )
-        for each in visitors():
+        for each in connection_counts():
             connected.add_metric([each.port], each.connected)
-            refused.add_metric([each.port], each.refused)
-        yield from (connected, refused)
+            rejected.add_metric([each.port], each.refused)
+        yield from (connected, rejected)
 
 
 def _open_files() -> int:

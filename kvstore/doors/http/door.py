@@ -13,13 +13,13 @@ from aiohttp import web
 
 from kvstore.errors import EtcdError, detach
 
-__all__ = ("NO_HEADERS", "Door", "Refusal", "packed", "plain_text")
+__all__ = ("NO_HEADERS", "HttpApi", "ApiError", "gzip_body", "plain_text")
 
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
 
 
-class Refusal(Exception):  # noqa: N818 - what it is to the client
+class ApiError(Exception):
     """A rejected request, with an HTTP status and a human-readable message."""
 
     def __init__(
@@ -31,15 +31,15 @@ class Refusal(Exception):  # noqa: N818 - what it is to the client
         self.headers = headers
 
 
-class Door(ABC):
+class HttpApi(ABC):
     """Base class of an HTTP API. Subclasses handle requests and format their own errors."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Handles a request, converting exceptions to error responses."""
         try:
-            return await self._answer(request)
+            return await self._respond(request)
         except Exception as error:
-            response = self._refuse(request, error)
+            response = self._error_response(request, error)
             if response is None:
                 raise
             if isinstance(error, EtcdError):
@@ -47,11 +47,11 @@ class Door(ABC):
             return response
 
     @abstractmethod
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
-        """Returns the response. Exceptions are passed to `_refuse`."""
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
+        """Returns the response. Exceptions are passed to `_error_response`."""
 
     @abstractmethod
-    def _refuse(self, request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
         """Returns the error response for an exception, or None to let it propagate."""
 
 
@@ -60,6 +60,6 @@ def plain_text(status: HTTPStatus, text: str) -> web.Response:
     return web.Response(status=status, text=text, headers=_PLAIN_HEADERS)
 
 
-def packed(body: bytes | bytearray) -> bytes:
+def gzip_body(body: bytes | bytearray) -> bytes:
     """Compresses a response body with gzip, favoring speed over size."""
     return zlib.compress(body, 1, wbits=31)

@@ -13,9 +13,9 @@ from typing import Final
 from prometheus_client import Metric
 from prometheus_client.samples import Sample
 
-from kvstore.doors.http.headers import liked_types
+from kvstore.doors.http.headers import accepted_types
 
-__all__ = ("OPENMETRICS", "TEXT", "Exposition", "chosen_type")
+__all__ = ("OPENMETRICS", "TEXT", "Exposition", "negotiate_type")
 
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -23,22 +23,26 @@ OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8
 _TEXT_TYPES: Final = {"unknown": "untyped", "info": "gauge", "stateset": "gauge"}
 
 
-def chosen_type(accept: str) -> str:
+def negotiate_type(accept: str) -> str:
     """Returns the content type for an Accept header: OpenMetrics if the scraper prefers it,
     otherwise text."""
-    liking = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
-    for kind, quality in liked_types(accept):
-        if kind in liking:
-            liking[kind] = max(liking[kind], quality)
-    liked = liking["application/openmetrics-text"]
-    return OPENMETRICS if liked and liked >= liking["text/plain"] else TEXT
+    qualities = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
+    for kind, quality in accepted_types(accept):
+        if kind in qualities:
+            qualities[kind] = max(qualities[kind], quality)
+    openmetrics_quality = qualities["application/openmetrics-text"]
+    return (
+        OPENMETRICS
+        if openmetrics_quality and openmetrics_quality >= qualities["text/plain"]
+        else TEXT
+    )
 
 
 class Exposition:
     """Renders the metrics of one registry."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, ...], str] = {}
+        self._prefixes: dict[tuple[str, ...], str] = {}
 
     def write(self, families: Iterable[Metric], content_type: str) -> bytes:
         """Renders all metric families in the format of `content_type`."""
@@ -53,18 +57,20 @@ class Exposition:
                 name += {"counter": "_total", "info": "_info"}.get(kind, "")
                 kind = _TEXT_TYPES.get(kind, kind)
             lines += (f"# HELP {name} {text}", f"# TYPE {name} {kind}")
-            lines += [self._beginning(each) + _number(each.value) for each in family.samples]
+            lines += [self._line_prefix(each) + _number(each.value) for each in family.samples]
         lines.append("# EOF\n" if openmetrics else "")
         return "\n".join(lines).encode()
 
-    def _beginning(self, sample: Sample) -> str:
+    def _line_prefix(self, sample: Sample) -> str:
         key = (sample.name, *sample.labels.values())
-        known = self._known.get(key)
-        if known is None:
+        prefix = self._prefixes.get(key)
+        if prefix is None:
             labels = sorted(sample.labels.items())
             pairs = ",".join(f'{name}="{_escaped(text)}"' for name, text in labels)
-            known = self._known[key] = f"{sample.name}{{{pairs}}} " if pairs else f"{sample.name} "
-        return known
+            prefix = self._prefixes[key] = (
+                f"{sample.name}{{{pairs}}} " if pairs else f"{sample.name} "
+            )
+        return prefix
 
 
 def _escaped(text: str) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from kvstore.doors.grpc.limits import TAKE_BYTES, TAKE_MESSAGES
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.http.turns import time_sliced
 from kvstore.errors import EtcdError
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import (
@@ -18,42 +18,42 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.store.node.answers import Answer
+from kvstore.store.node.answers import ReadResult
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 
-__all__ = ("follow_keys",)
+__all__ = ("sync_keys",)
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
 """Delay before retrying a failed read."""
 
 
-async def follow_keys(
+async def sync_keys(
     node: Node,
     start: bytes,
     end: bytes,
-    loaded: Callable[[Sequence[Any], int], Awaitable[None]],
-    changed: Callable[[Event], None],
+    on_load: Callable[[Sequence[Any], int], Awaitable[None]],
+    on_event: Callable[[Event], None],
 ) -> None:
-    """Calls `loaded` with the range's key-value pairs and revision, then `changed` with each event,
-    until canceled.
+    """Calls `on_load` with the range's key-value pairs and revision, then `on_event` with each
+    event, until canceled.
 
     If the history is compacted before an event is delivered, the range is loaded again.
     """
     request = RangeRequest(key=start, range_end=end, serializable=True)
     while True:
         try:
-            answer: Answer = await awaited(lambda done: node.range(request, done))
-            await loaded(RangeResponse.FromString(answer.body).kvs, answer.revision)
-            await _watch(node, start, end, answer.revision + 1, changed)
+            result: ReadResult = await awaited(lambda done: node.range(request, done))
+            await on_load(RangeResponse.FromString(result.body).kvs, result.revision)
+            await _watch(node, start, end, result.revision + 1, on_event)
         except EtcdError as error:
             _LOG.info("reloading keys from %s after an error: %s", start.decode(), error)
             await asyncio.sleep(_RETRY_S)
 
 
 async def _watch(
-    node: Node, start: bytes, end: bytes, revision: int, changed: Callable[[Event], None]
+    node: Node, start: bytes, end: bytes, revision: int, on_event: Callable[[Event], None]
 ) -> None:
     """Delivers events until the watch is canceled by a compaction."""
     woken = asyncio.Event()
@@ -64,12 +64,12 @@ async def _watch(
         while True:
             woken.clear()
             while stream.pending:
-                async for message in in_turns(stream.take(TAKE_MESSAGES, TAKE_BYTES)):
+                async for message in time_sliced(stream.take(TAKE_MESSAGES, TAKE_BYTES)):
                     response = WatchResponse.FromString(message)
                     if response.canceled:
                         return
                     for event in response.events:
-                        changed(event)
+                        on_event(event)
             await woken.wait()
     finally:
         stream.close()

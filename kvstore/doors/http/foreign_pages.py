@@ -21,15 +21,15 @@ from urllib.parse import urlsplit
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
-from kvstore.doors.http.door import Refusal, plain_text
+from kvstore.doors.http.door import ApiError, plain_text
 
 if TYPE_CHECKING:
-    from kvstore.doors.http.surroundings import Surroundings
+    from kvstore.doors.http.surroundings import ServerContext
 
 __all__ = (
     "LOCAL_NAME",
-    "READING",
-    "ForeignPages",
+    "READ_METHODS",
+    "OriginPolicy",
     "address_of",
     "host_check",
     "name_of",
@@ -38,22 +38,22 @@ __all__ = (
 _LOG = logging.getLogger(__name__)
 
 LOCAL_NAME: Final = "localhost"
-READING: Final = frozenset(("GET", "HEAD", "OPTIONS"))
+READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 """Methods that are read-only in every API."""
 
 
-class ForeignPages:
+class OriginPolicy:
     """Decides which origins may send writes to one member."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._callers = surroundings.callers
-        self._listed = surroundings.writing_origins
-        urls = surroundings.node.config.advertise_client_urls
-        told = (*surroundings.hosts, surroundings.host, *(urlsplit(url).hostname for url in urls))
-        named = {each.lower() for each in told if each and each != "*"}
+    def __init__(self, context: ServerContext) -> None:
+        self._authenticator = context.authenticator
+        self._listed = context.writing_origins
+        urls = context.node.config.advertise_client_urls
+        candidates = (*context.hosts, context.host, *(urlsplit(url).hostname for url in urls))
+        named = {each.lower() for each in candidates if each and each != "*"}
         self._names = named | {socket.gethostname().lower(), LOCAL_NAME}
 
-    def refusal(self, request: web.Request, *, listed: bool = True) -> tuple[str, str] | None:
+    def denial(self, request: web.Request, *, listed: bool = True) -> tuple[str, str] | None:
         """Returns the reason and a remedy if this request may not write, otherwise None.
 
         `listed` is whether origins named in `--cors` may write.
@@ -74,10 +74,10 @@ class ForeignPages:
                     "header."
                 ),
             )
-        if self._callers.matter:
+        if self._authenticator.enabled:
             return None  # browsers send credentials only to the host name that issued them
         name = name_of(host)
-        if not (request.secure or address_of(name) is not None or self._knows(name)):
+        if not (request.secure or address_of(name) is not None or self._is_own_name(name)):
             return (
                 f"write request denied: {name!r:.80} is not a known host name of this member",
                 "Open the web UI by IP address, or add the host name to --host-whitelist.",
@@ -85,23 +85,23 @@ class ForeignPages:
         return None
 
     def check(self, request: web.Request) -> None:
-        """Raises `Refusal` if the request is a write from a disallowed origin."""
-        if request.method not in READING and (why := self.refusal(request)):
-            raise Refusal(HTTPStatus.FORBIDDEN, f"{why[0]}; see --cors")
+        """Raises `ApiError` if the request is a write from a disallowed origin."""
+        if request.method not in READ_METHODS and (denial := self.denial(request)):
+            raise ApiError(HTTPStatus.FORBIDDEN, f"{denial[0]}; see --cors")
 
-    def _knows(self, name: str) -> bool:
+    def _is_own_name(self, name: str) -> bool:
         return name in self._names or name.endswith(f".{LOCAL_NAME}")
 
 
 def host_check(allowed: Collection[str]) -> Middleware:
     """Returns a middleware that responds with 421 to unlisted Host names, which defeats DNS
     rebinding."""
-    everyone = not allowed or "*" in allowed
+    allow_all = not allowed or "*" in allowed
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         # A rebinding attacker has no certificate for its name, so TLS requests need no check.
-        if everyone or request.secure or name_of(request.headers.get("Host", "")) in allowed:
+        if allow_all or request.secure or name_of(request.headers.get("Host", "")) in allowed:
             return await handler(request)
         _LOG.warning("rejected an HTTP request for a host that is not in --host-whitelist")
         return plain_text(
@@ -125,7 +125,7 @@ def name_of(host: str) -> str:
 def address_of(name: str) -> IPv4Address | IPv6Address | None:
     """Returns the IP address if `name` is an address literal, otherwise None."""
     try:
-        found = ipaddress.ip_address(name.partition("%")[0])
+        address = ipaddress.ip_address(name.partition("%")[0])
     except ValueError:
         return None
-    return getattr(found, "ipv4_mapped", None) or found
+    return getattr(address, "ipv4_mapped", None) or address

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 
 from aiohttp import web
 
-__all__ = ("content_type", "is_json", "liked_types", "takes_gzip", "whole_number")
+__all__ = ("content_type", "is_json", "accepted_types", "accepts_gzip", "parse_unsigned")
 
 
-def whole_number(text: str, *, digits: int = 19) -> int | None:
+def parse_unsigned(text: str, *, digits: int = 19) -> int | None:
     """Parses a non-negative integer of at most `digits` digits. Returns None for anything else."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= digits else None
 
@@ -25,12 +25,12 @@ def is_json(kind: str) -> bool:
     return kind == "application/json" or kind.endswith("+json")
 
 
-def takes_gzip(request: web.Request) -> bool:
+def accepts_gzip(request: web.Request) -> bool:
     """Returns whether the client accepts gzip responses."""
     return "gzip" in request.headers.get("Accept-Encoding", "").lower()
 
 
-def liked_types(accept: str) -> Iterator[tuple[str, float]]:
+def accepted_types(accept: str) -> Iterator[tuple[str, float]]:
     """Yields the media types in an Accept header with their quality values, from 0 to 1."""
     for part in accept.lower().split(","):
         kind, *parameters = (each.strip() for each in part.split(";"))

@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.base.entrances import has_room
+from kvstore.base.entrances import can_accept
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.guard import refuses_clients
+from kvstore.doors.grpc.guard import is_restricted_learner
 from kvstore.errors import DISK_HANGS, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 
-__all__ = ("LIVE_CHECKS", "READY_CHECKS", "CheckResult", "Health", "HealthChecks")
+__all__ = ("LIVE_CHECKS", "READY_CHECKS", "CheckResult", "HealthResult", "HealthChecks")
 
 LIVE_CHECKS = ("serializable_read",)
 """Liveness checks. A member that passes them does not need a restart."""
@@ -30,7 +30,7 @@ _PROBE_KEY = b"health"
 
 
 @dataclass(frozen=True, slots=True)
-class Health:
+class HealthResult:
     """The result of /health. `reason` describes the problem, if there is one."""
 
     ok: bool
@@ -68,7 +68,7 @@ class HealthChecks:
             "non_learner": self._non_learner,
         }
 
-    async def health(self, exclude: Collection[str], serializable: bool) -> Health:
+    async def health(self, exclude: Collection[str], serializable: bool) -> HealthResult:
         """Checks the alarms that are not excluded, then the disk and the leader, and then reads a
         key.
 
@@ -81,22 +81,24 @@ class HealthChecks:
             self._metrics.health_failures += 1
         return health
 
-    async def _health(self, exclude: Collection[str], serializable: bool) -> Health:
+    async def _health(self, exclude: Collection[str], serializable: bool) -> HealthResult:
         for _, alarm in self._node.alarms():
             name = _ALARM_NAMES.get(alarm, "UNKNOWN")
             if name not in exclude:
-                return Health(False, f"ALARM {name}")
+                return HealthResult(False, f"ALARM {name}")
         problem = self._node.disk_problem
         if problem and ("NOSPACE" not in exclude or problem == DISK_HANGS.message):
-            return Health(False, problem)
+            return HealthResult(False, problem)
         if not serializable and not self._node.leader_id:
-            return Health(False, "RAFT NO LEADER")
+            return HealthResult(False, "RAFT NO LEADER")
         failure = await self._read(serializable=serializable)
         if failure:
-            return Health(False, f"RANGE ERROR:{failure}")
+            return HealthResult(False, f"RANGE ERROR:{failure}")
         # Still healthy: restarting or avoiding this member would only move its clients to the
         # others.
-        return Health(True, "" if has_room() else "TOO MANY OPEN FILES: new clients are refused")
+        return HealthResult(
+            True, "" if can_accept() else "TOO MANY OPEN FILES: new clients are refused"
+        )
 
     async def run(
         self, kind: str, names: Sequence[str], exclude: Collection[str] = ()
@@ -119,7 +121,7 @@ class HealthChecks:
         return "alarm activated: CORRUPT" if corrupt else ""
 
     async def _non_learner(self) -> str:
-        return "not supported for learner" if refuses_clients(self._node) else ""
+        return "not supported for learner" if is_restricted_learner(self._node) else ""
 
     async def _read(self, *, serializable: bool) -> str:
         """Reads a key, which need not exist. Returns the error message, or "" on success."""

@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from kvstore.base.entrances import Entrance
-from kvstore.doors.http.partial_messages import weighing
+from kvstore.base.entrances import ConnectionListener
+from kvstore.doors.http.partial_messages import limited_protocol_factory
 
 __all__ = ("HttpServer",)
 
-MakeProtocol = Callable[[], asyncio.Protocol]
+ProtocolFactory = Callable[[], asyncio.Protocol]
 
 STOP_GRACE_S = 1.0
 """Time that in-flight requests get to finish during shutdown."""
@@ -27,14 +27,14 @@ LINGER_S = 2.0
 read it."""
 
 
-def _is_our_fault(record: logging.LogRecord) -> bool:
+def _is_server_error(record: logging.LogRecord) -> bool:
     """Filters out log records about malformed HTTP. Such requests get a 400, and logging them would
     let any client flood the log."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
 _LOG = logging.getLogger(__name__)
-_LOG.addFilter(_is_our_fault)
+_LOG.addFilter(_is_server_error)
 
 
 class HttpServer:
@@ -51,15 +51,15 @@ class HttpServer:
             shutdown_timeout=STOP_GRACE_S,
             handler_cancellation=True,  # cancel the handler when the client disconnects
         )
-        self._make: MakeProtocol | None = None
-        self._entrances: list[Entrance] = []
+        self._factory: ProtocolFactory | None = None
+        self._listeners: list[ConnectionListener] = []
 
     async def prepare(self) -> Callable[[], asyncio.Protocol]:
         """Sets up the application and returns the protocol factory for its connections."""
         await self._runner.setup()
         server = self._runner.server
         assert server is not None  # set between the runner's setup and cleanup
-        self._make = weighing(
+        self._factory = limited_protocol_factory(
             server,
             access_log=None,
             logger=_LOG,
@@ -69,20 +69,20 @@ class HttpServer:
             # Handlers decompress on demand with `kvstore.doors.http.bodies`.
             auto_decompress=False,
         )
-        return self._make
+        return self._factory
 
     async def start(
         self,
         sockets: Sequence[socket.socket],
-        before: Callable[[MakeProtocol], MakeProtocol] | None = None,
+        wrap: Callable[[ProtocolFactory], ProtocolFactory] | None = None,
     ) -> None:
-        """Starts serving on additional sockets. `before` wraps the protocol factory, to add TLS."""
-        assert self._make is not None  # see `prepare`
-        make = self._make if before is None else before(self._make)
-        self._entrances.append(Entrance(self._port, make, sockets))
+        """Starts serving on additional sockets. `wrap` wraps the protocol factory, to add TLS."""
+        assert self._factory is not None  # see `prepare`
+        factory = self._factory if wrap is None else wrap(self._factory)
+        self._listeners.append(ConnectionListener(self._port, factory, sockets))
 
     async def stop(self) -> None:
         """Closes the listeners and waits up to one second for in-flight requests."""
-        for entrance in self._entrances:
-            entrance.close()
+        for listener in self._listeners:
+            listener.close()
         await self._runner.cleanup()

@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from kvstore.doors.http.collectors import NodeCollector, OsCollector
-from kvstore.doors.http.exposition import Exposition, chosen_type
+from kvstore.doors.http.exposition import Exposition, negotiate_type
 from kvstore.doors.http.foreign_pages import host_check
 from kvstore.store.node.node import Node
 
@@ -37,7 +37,7 @@ def make_starting_app(
         status = HTTPStatus.SERVICE_UNAVAILABLE
         return web.Response(status=status, text=text, content_type="application/json")
 
-    async def not_yet(_request: web.Request) -> web.Response:
+    async def not_ready(_request: web.Request) -> web.Response:
         return web.Response(
             status=HTTPStatus.SERVICE_UNAVAILABLE, text=f"[-]started failed: {reason()}\n"
         )
@@ -48,7 +48,7 @@ def make_starting_app(
     app.router.add_get("/health", health)
     if node is not None:
         app.router.add_get("/metrics", _metrics_handler(node))
-    app.router.add_route("*", "/{path:.*}", not_yet)
+    app.router.add_route("*", "/{path:.*}", not_ready)
     return app
 
 
@@ -57,7 +57,7 @@ def _metrics_handler(node: Node) -> Handler:
     collectors = (node.metrics.registry, NodeCollector(node), OsCollector())
 
     async def metrics(request: web.Request) -> web.Response:
-        content_type = chosen_type(",".join(request.headers.getall("Accept", ())))
+        content_type = negotiate_type(",".join(request.headers.getall("Accept", ())))
         families = (family for collector in collectors for family in collector.collect())
         body = exposition.write(families, content_type)
         return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})

@@ -6,24 +6,24 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from kvstore.doors.datacenters.datacenters import Datacenters
-from kvstore.doors.grpc.gateway_calls import Calls
-from kvstore.doors.grpc.services.registration import Mesh
-from kvstore.doors.http.callers import Callers
+from kvstore.doors.grpc.gateway_calls import InProcessCalls
+from kvstore.doors.grpc.services.registration import MeshComponents
+from kvstore.doors.http.callers import HttpAuthenticator
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.node import Node
 
-__all__ = ("Surroundings",)
+__all__ = ("ServerContext",)
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class ServerContext:
     """Everything that an HTTP front end needs from its member."""
 
     node: Node
     registry: RegistryService
-    calls: Calls
+    calls: InProcessCalls
     """In-process access to the gRPC methods."""
-    callers: Callers
+    authenticator: HttpAuthenticator
     datacenter: str
     host: str
     """The host name, without a port, by which clients reach this member."""
@@ -34,7 +34,7 @@ class Surroundings:
     """The store prefix under which Consul's keys are stored."""
     datacenters: Datacenters | None = None
     """The federated datacenters, or None if there are none."""
-    mesh: Mesh | None = None
+    mesh: MeshComponents | None = None
     """The mesh configuration and proxies, or None if unavailable."""
     writing_origins: Collection[str] = ()
     """Origins that may send cross-origin writes. `*` allows all."""

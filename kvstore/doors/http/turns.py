@@ -7,41 +7,41 @@ from collections.abc import AsyncIterator, Iterable
 from time import perf_counter
 from typing import Final, TypeVar
 
-__all__ = ("TURN_S", "Turn", "in_turns")
+__all__ = ("TIME_SLICE_S", "TimeSlice", "time_sliced")
 
 T = TypeVar("T")
 
-TURN_S: Final = 0.002
+TIME_SLICE_S: Final = 0.002
 """How long a handler may run before yielding to the event loop."""
 
 
-class Turn:
+class TimeSlice:
     """One time slice of a long computation. At each safe point, write `if turn.due: await
     turn.pause()`."""
 
     def __init__(self) -> None:
-        self._ends = 0.0
-        self.begin()
+        self._deadline = 0.0
+        self.restart()
 
-    def begin(self) -> None:
+    def restart(self) -> None:
         """Starts a new time slice."""
-        self._ends = perf_counter() + TURN_S
+        self._deadline = perf_counter() + TIME_SLICE_S
 
     @property
-    def due(self) -> bool:
+    def expired(self) -> bool:
         """Whether the time slice has expired."""
-        return perf_counter() > self._ends
+        return perf_counter() > self._deadline
 
-    async def pause(self) -> None:
+    async def yield_to_loop(self) -> None:
         """Yields to the event loop and starts a new time slice."""
         await asyncio.sleep(0)
-        self.begin()
+        self.restart()
 
 
-async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
+async def time_sliced(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterates over `items`, yielding to the event loop whenever the time slice expires."""
-    turn = Turn()
+    time_slice = TimeSlice()
     for item in items:
         yield item
-        if turn.due:
-            await turn.pause()
+        if time_slice.expired:
+            await time_slice.yield_to_loop()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 __all__ = (
     "LEVELS_MAX",
-    "PIECE_BYTES",
+    "CHUNK_BYTES",
     "SPLIT_BYTES",
     "TEXT_FACTOR",
 )
@@ -19,6 +19,6 @@ third."""
 LEVELS_MAX = 99
 """Maximum message nesting depth, enough for 48 levels of transactions. Protobuf's limit is 100."""
 
-PIECE_BYTES = 32 * 1024
+CHUNK_BYTES = 32 * 1024
 """Larger messages are converted to JSON in chunks of about this size (1 to 2 ms each), yielding to
 the event loop in between."""

@@ -14,7 +14,7 @@ import kvstore.pb.v3lock_pb2  # noqa: F401
 from kvstore.doors.grpc.call import Method, MethodTable
 from kvstore.doors.grpc.service import message_types
 
-__all__ = ("READING", "Route", "find_routes")
+__all__ = ("READ_ONLY_PATHS", "JsonRoute", "find_routes")
 
 _PATHS: Mapping[str, Mapping[str, str]] = {
     "etcdserverpb.KV": {
@@ -83,7 +83,7 @@ _PATHS: Mapping[str, Mapping[str, str]] = {
 }
 """Method names by service and by path below `/v3/`. As in etcd, RangeStream has no path."""
 
-READING: Final = frozenset(
+READ_ONLY_PATHS: Final = frozenset(
     (
         *("kv/range", "watch", "lease/timetolive", "lease/leases"),
         *("kv/lease/timetolive", "kv/lease/leases"),
@@ -95,20 +95,20 @@ READING: Final = frozenset(
 """Paths that are read-only for every request."""
 
 
-class Route(NamedTuple):
+class JsonRoute(NamedTuple):
     """A method with its request and response types."""
 
     method: Method
     request: type[Message]
-    answer: type[Message]
+    response: type[Message]
 
 
-def find_routes(table: MethodTable) -> dict[str, Route]:
+def find_routes(table: MethodTable) -> dict[str, JsonRoute]:
     """Returns the routes of all methods in the table, keyed by the path below `/v3/`."""
     routes = {}
     for service, paths in _PATHS.items():
         for path, name in paths.items():
-            called = f"/{service}/{name}"
-            if (method := table.get(called)) is not None:
-                routes[path] = Route(method, *message_types(called))
+            grpc_path = f"/{service}/{name}"
+            if (method := table.get(grpc_path)) is not None:
+                routes[path] = JsonRoute(method, *message_types(grpc_path))
     return routes

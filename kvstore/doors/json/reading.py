@@ -27,13 +27,13 @@ __all__ = ("enum_numbers", "is_repeated", "read")
 
 M = TypeVar("M", bound=Message)
 
-_BLANKS = " \t\r\n"
+_WHITESPACE = " \t\r\n"
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _DIGITS_MAX = 20
 """Number of digits in the largest value that a field can hold."""
 
 
-def _bad(text: str) -> EtcdError:
+def _json_error(text: str) -> EtcdError:
     return EtcdError(Code.INVALID_ARGUMENT, f"json: {text}")
 
 
@@ -44,20 +44,20 @@ def read(kind: type[M], data: bytes) -> M:
     """
     message = kind()
     try:
-        text = data.decode().lstrip(_BLANKS)
+        text = data.decode().lstrip(_WHITESPACE)
         if text:
             value, _ = _DECODER.raw_decode(text)
             _fill(message, value, 1)
     except json.JSONDecodeError as error:
-        if error.pos >= len(error.doc.rstrip(_BLANKS)) or error.msg.startswith("Unterminated"):
-            raise _bad("unexpected end of input") from None
-        raise _bad(f"{error.msg} (line {error.lineno}, column {error.colno})") from None
+        if error.pos >= len(error.doc.rstrip(_WHITESPACE)) or error.msg.startswith("Unterminated"):
+            raise _json_error("unexpected end of input") from None
+        raise _json_error(f"{error.msg} (line {error.lineno}, column {error.colno})") from None
     except UnicodeError:
-        raise _bad("the input is not valid UTF-8") from None
+        raise _json_error("the input is not valid UTF-8") from None
     except ValueError:  # a number or its exponent has thousands of digits
-        raise _bad("a number is too long") from None
+        raise _json_error("a number is too long") from None
     except RecursionError:
-        raise _bad("objects or arrays are nested too deeply") from None
+        raise _json_error("objects or arrays are nested too deeply") from None
     return message
 
 
@@ -67,8 +67,8 @@ def _pairs(pairs: list[tuple[str, Any]]) -> tuple[tuple[str, Any], ...]:
     return tuple(pairs)
 
 
-def _no_number(name: str) -> NoReturn:
-    raise _bad(f"unexpected {name}")
+def _reject_constant(name: str) -> NoReturn:
+    raise _json_error(f"unexpected {name}")
 
 
 def _decimal(text: str) -> Decimal:
@@ -80,7 +80,7 @@ def _decimal(text: str) -> Decimal:
 
 
 _DECODER = json.JSONDecoder(
-    object_pairs_hook=_pairs, parse_float=_decimal, parse_constant=_no_number
+    object_pairs_hook=_pairs, parse_float=_decimal, parse_constant=_reject_constant
 )
 
 
@@ -99,7 +99,7 @@ class _Field(NamedTuple):
 
 def _fill(message: Message, value: Any, level: int) -> None:
     if type(value) is not tuple:
-        raise _bad(f"{message.DESCRIPTOR.name} must be an object")
+        raise _json_error(f"{message.DESCRIPTOR.name} must be an object")
     if level > LEVELS_MAX:
         raise TXN_TOO_DEEP
     fields = _fields(message.DESCRIPTOR)
@@ -109,13 +109,13 @@ def _fill(message: Message, value: Any, level: int) -> None:
         if field is None:
             continue
         if field.name in seen:
-            raise _bad(f"duplicate field {name}")
+            raise _json_error(f"duplicate field {name}")
         seen.add(field.name)
         if content is None:
             continue
         if field.group:
             if field.group in seen:
-                raise _bad(f"{name} conflicts with another field of the same oneof")
+                raise _json_error(f"{name} conflicts with another field of the same oneof")
             seen.add(field.group)
         if field.repeated:
             _extend(message, field, content, level)
@@ -129,7 +129,7 @@ def _fill(message: Message, value: Any, level: int) -> None:
 
 def _extend(message: Message, field: _Field, content: Any, level: int) -> None:
     if type(content) is not list:
-        raise _bad(f"{field.name} must be a list")
+        raise _json_error(f"{field.name} must be a list")
     items = getattr(message, field.name)
     for item in content:
         if field.convert is None:
@@ -143,19 +143,19 @@ def _converted(field: _Field, value: Any) -> Any:
     try:
         return field.convert(value)
     except ValueError:
-        raise _bad(f"invalid value for {field.kind} field {field.name}") from None
+        raise _json_error(f"invalid value for {field.kind} field {field.name}") from None
 
 
 @cache
 def _fields(descriptor: Descriptor) -> dict[str, _Field]:
     """Returns a message's fields, keyed by both their proto and JSON names."""
-    found = {}
+    fields = {}
     for each in descriptor.fields:
         kind, convert = _conversion(each)
         group = f"oneof {each.containing_oneof.name}" if each.containing_oneof else ""
         field = _Field(each.name, kind, convert, is_repeated(each), group)
-        found[each.name] = found[each.json_name] = field
-    return found
+        fields[each.name] = fields[each.json_name] = field
+    return fields
 
 
 def _conversion(field: FieldDescriptor) -> tuple[str, Callable[[Any], Any] | None]:
@@ -241,8 +241,8 @@ _SCALARS: dict[int, tuple[str, Callable[[Any], Any]]] = {
 def is_repeated(field: Any) -> bool:
     """Returns whether a field is repeated. Newer protobuf versions replace `label` with
     `is_repeated`."""
-    found = getattr(field, "is_repeated", None)
-    return bool(field.label == field.LABEL_REPEATED if found is None else found)
+    repeated = getattr(field, "is_repeated", None)
+    return bool(field.label == field.LABEL_REPEATED if repeated is None else repeated)
 
 
 def enum_numbers(field: Any) -> dict[str, int]:

@@ -10,22 +10,22 @@ from types import MappingProxyType
 
 from aiohttp import web
 
-from kvstore.base.arriving import SMALL_BYTES, Part, arrival_s
-from kvstore.doors.grpc.gateway_calls import Caller
+from kvstore.base.arriving import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.doors.grpc.gateway_calls import CallerInfo
 from kvstore.doors.grpc.http2.peer import peer_name
 from kvstore.doors.grpc.http2.requests import parse_timeout
-from kvstore.doors.http.bodies import SLOW, pieces, read_body
-from kvstore.doors.http.turns import Turn
+from kvstore.doors.http.bodies import BODY_TIMEOUT, body_chunks, read_body
+from kvstore.doors.http.turns import TimeSlice
 from kvstore.doors.json import limits
 from kvstore.errors import Code, EtcdError, detach
 
-__all__ = ("Bodies", "Splitter", "caller_of")
+__all__ = ("BodyReader", "ObjectSplitter", "caller_of")
 
 _METADATA_PREFIX = "grpc-metadata-"
 _NO_METADATA: Mapping[str, str | bytes] = MappingProxyType({})
 
 
-def caller_of(request: web.Request) -> Caller:
+def caller_of(request: web.Request) -> CallerInfo:
     """Returns the caller info, including metadata and timeout. Raises EtcdError."""
     metadata: dict[str, str | bytes] = {}
     timeout_s = None
@@ -41,87 +41,87 @@ def caller_of(request: web.Request) -> Caller:
                 text = f"invalid grpc-timeout: {value[:20]}"
                 raise EtcdError(Code.INVALID_ARGUMENT, text)
     peer = "" if request.transport is None else peer_name(request.transport)
-    return Caller(metadata or _NO_METADATA, peer, timeout_s)
+    return CallerInfo(metadata or _NO_METADATA, peer, timeout_s)
 
 
-class Bodies:
+class BodyReader:
     """Reads request bodies. `know` raises if the caller is not authenticated."""
 
-    def __init__(self, max_message_bytes: int, know: Callable[[Caller], None]) -> None:
+    def __init__(self, max_message_bytes: int, authenticate: Callable[[CallerInfo], None]) -> None:
         self._max_bytes = limits.TEXT_FACTOR * max_message_bytes
-        self._know = know
+        self._authenticate = authenticate
 
-    def most_from(self, caller: Caller) -> int:
+    def max_bytes_for(self, caller: CallerInfo) -> int:
         """Returns the maximum body size for a caller. Unauthenticated callers get a small limit."""
         try:
-            self._know(caller)
+            self._authenticate(caller)
         except EtcdError as error:
             detach(error)
             return min(SMALL_BYTES, self._max_bytes)
         return self._max_bytes
 
-    async def whole(self, request: web.Request, caller: Caller) -> bytes:
-        """Returns the body of a single-request call. Raises EtcdError or TooLarge."""
-        return await read_body(request, self._max_bytes, partial(self._know, caller))
+    async def read(self, request: web.Request, caller: CallerInfo) -> bytes:
+        """Returns the body of a single-request call. Raises EtcdError or BodyTooLargeError."""
+        return await read_body(request, self._max_bytes, partial(self._authenticate, caller))
 
-    async def objects(self, request: web.Request, caller: Caller) -> AsyncIterator[bytes]:
+    async def objects(self, request: web.Request, caller: CallerInfo) -> AsyncIterator[bytes]:
         """Yields the JSON objects of a streamed body as they are received. Raises EtcdError."""
-        splitter = Splitter(self._max_bytes)
-        part = Part()
-        turn = Turn()
-        arriving = pieces(request)
+        splitter = ObjectSplitter(self._max_bytes)
+        reservation = BufferReservation()
+        time_slice = TimeSlice()
+        chunks = body_chunks(request)
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         try:
             while True:
-                held = splitter.held_bytes
-                ends = began + arrival_s(held) if held else None
-                async with asyncio.timeout_at(ends):
-                    data = await anext(arriving, None)
+                buffered = splitter.buffered_bytes
+                deadline = started_at + read_timeout_s(buffered) if buffered else None
+                async with asyncio.timeout_at(deadline):
+                    data = await anext(chunks, None)
                 if data is None:
                     break
-                turn.begin()
+                time_slice.restart()
                 for start in range(0, len(data), limits.SPLIT_BYTES):
                     for text in splitter.feed(data[start : start + limits.SPLIT_BYTES]):
                         yield text
-                        held = 0
-                    if turn.due:
-                        await turn.pause()
-                if not held:
-                    began = loop.time()
-                if splitter.held_bytes > SMALL_BYTES:
-                    self._know(caller)
-                part.hold(splitter.held_bytes)
+                        buffered = 0
+                    if time_slice.expired:
+                        await time_slice.yield_to_loop()
+                if not buffered:
+                    started_at = loop.time()
+                if splitter.buffered_bytes > SMALL_BYTES:
+                    self._authenticate(caller)
+                reservation.resize(splitter.buffered_bytes)
             splitter.end()
         except TimeoutError:
-            raise SLOW from None
+            raise BODY_TIMEOUT from None
         finally:
-            part.free()
+            reservation.release()
 
 
 # ---- streams of JSON objects ---------------------------------------------------------------------
 
 
-_BLANKS = b" \t\r\n"
+_WHITESPACE = b" \t\r\n"
 _OUTSIDE = re.compile(rb'["{}\[\]]')
 """Characters that are significant outside strings."""
 _INSIDE = re.compile(rb'["\\]')
 """Characters that are significant inside strings."""
 
 
-class Splitter:
+class ObjectSplitter:
     """Splits a byte stream into JSON objects without validating them."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self._buffer = bytearray()
-        self._at = 0
+        self._offset = 0
         """Offset up to which the buffer has been scanned."""
         self._depth = 0
         self._quoted = False
 
     @property
-    def held_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """Buffered bytes of an incomplete object."""
         return len(self._buffer)
 
@@ -144,18 +144,18 @@ class Splitter:
     def _next(self) -> bytes | None:
         buffer = self._buffer
         if not self._depth:
-            del buffer[: len(buffer) - len(buffer.lstrip(_BLANKS))]
+            del buffer[: len(buffer) - len(buffer.lstrip(_WHITESPACE))]
             if buffer and buffer[0] != ord("{"):
                 raise EtcdError(Code.INVALID_ARGUMENT, "json: an object must begin with {")
-        while found := (_INSIDE if self._quoted else _OUTSIDE).search(buffer, self._at):
-            mark = found[0]
+        while match := (_INSIDE if self._quoted else _OUTSIDE).search(buffer, self._offset):
+            mark = match[0]
             if mark == b"\\":
-                if found.end() == len(buffer):
-                    self._at = found.start()
+                if match.end() == len(buffer):
+                    self._offset = match.start()
                     return None
-                self._at = found.end() + 1
+                self._offset = match.end() + 1
                 continue
-            self._at = found.end()
+            self._offset = match.end()
             if mark == b'"':
                 self._quoted = not self._quoted
             elif mark in b"{[":
@@ -163,9 +163,9 @@ class Splitter:
             else:
                 self._depth -= 1
                 if not self._depth:
-                    text = bytes(buffer[: self._at])
-                    del buffer[: self._at]
-                    self._at = 0
+                    text = bytes(buffer[: self._offset])
+                    del buffer[: self._offset]
+                    self._offset = 0
                     return text
-        self._at = len(buffer)
+        self._offset = len(buffer)
         return None

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from kvstore.errors import Code, EtcdError
 
-__all__ = ("OK_HEADERS", "TYPE_HEADERS", "error_text", "refusal", "stream_refusal")
+__all__ = ("OK_HEADERS", "TYPE_HEADERS", "error_text", "error_response", "stream_error_response")
 
 TYPE_HEADERS: Mapping[str, str] = {"Content-Type": "application/json"}
 OK_HEADERS: Mapping[str, str] = {
@@ -46,17 +46,17 @@ def error_text(error: EtcdError) -> str:
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
 
 
-def refusal(error: EtcdError) -> web.Response:
+def error_response(error: EtcdError) -> web.Response:
     """Returns the response for a failed unary call."""
-    return _answer(error, error_text(error))
+    return _response(error, error_text(error))
 
 
-def stream_refusal(error: EtcdError) -> web.Response:
+def stream_error_response(error: EtcdError) -> web.Response:
     """Returns the response for a stream that failed before sending anything."""
-    return _answer(error, f'{{"error":{error_text(error)}}}\n')
+    return _response(error, f'{{"error":{error_text(error)}}}\n')
 
 
-def _answer(error: EtcdError, text: str) -> web.Response:
+def _response(error: EtcdError, text: str) -> web.Response:
     headers = dict(TYPE_HEADERS)
     if error.code is Code.UNAUTHENTICATED:
         headers["WWW-Authenticate"] = error.message

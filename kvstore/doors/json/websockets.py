@@ -6,21 +6,21 @@ from collections.abc import AsyncIterator, Collection
 
 from aiohttp import WSMsgType, web
 
-from kvstore.doors.grpc.gateway_calls import Caller
+from kvstore.doors.grpc.gateway_calls import CallerInfo
 from kvstore.errors import CANCELED, Code, EtcdError
 
-__all__ = ("accept", "authorize", "texts_of")
+__all__ = ("accept", "authorize", "text_messages")
 
 _PROTOCOL = "Bearer"
 _TOKEN_COOKIE = "token"
-_FOREIGN_PAGE = EtcdError(
+_ORIGIN_DENIED = EtcdError(
     Code.PERMISSION_DENIED,
     "kvstore: WebSocket connections from this origin are not allowed; see --cors",
 )
 _NO_TEXT = EtcdError(Code.INVALID_ARGUMENT, "json: WebSocket messages must be text")
 
 
-def authorize(caller: Caller, request: web.Request, origins: Collection[str]) -> Caller:
+def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]) -> CallerInfo:
     """Checks the origin and returns the caller with its token. Raises EtcdError for a disallowed
     origin.
 
@@ -29,13 +29,13 @@ def authorize(caller: Caller, request: web.Request, origins: Collection[str]) ->
     """
     origin = request.headers.get("Origin")
     if origin is not None and origins and "*" not in origins and origin not in origins:
-        raise _FOREIGN_PAGE
+        raise _ORIGIN_DENIED
     scheme, _, token = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
     token = request.cookies.get(_TOKEN_COOKIE) or (token.strip() if scheme == _PROTOCOL else "")
     if not token:
         return caller
     metadata = {**caller.metadata, "authorization": f"{_PROTOCOL} {token}"}
-    return Caller(metadata, caller.peer, caller.timeout_s)
+    return CallerInfo(metadata, caller.peer, caller.timeout_s)
 
 
 async def accept(request: web.Request, max_bytes: int) -> web.WebSocketResponse:
@@ -45,7 +45,7 @@ async def accept(request: web.Request, max_bytes: int) -> web.WebSocketResponse:
     return socket
 
 
-async def texts_of(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:
+async def text_messages(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:
     """Yields the client's messages. Raises EtcdError when the client closes the socket, because it
     stops reading too."""
     async for message in socket:

@@ -18,20 +18,20 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvstore.doors.json.limits import PIECE_BYTES
+from kvstore.doors.json.limits import CHUNK_BYTES
 from kvstore.doors.json.reading import enum_numbers, is_repeated
 
-__all__ = ("pieces", "write")
+__all__ = ("chunks", "write")
 
 
 def write(message: Message) -> str:
     """Returns the message as compact JSON."""
-    return _write(_shape(message.DESCRIPTOR), message)
+    return _write(_schema(message.DESCRIPTOR), message)
 
 
-def pieces(kind: type[Message], payload: bytes) -> Iterator[str]:
+def chunks(kind: type[Message], payload: bytes) -> Iterator[str]:
     """Yields the JSON for an encoded message in chunks, so that no step takes long."""
-    return _pieces(_shape(kind.DESCRIPTOR), payload)
+    return _chunks(_schema(kind.DESCRIPTOR), payload)
 
 
 class _Field(NamedTuple):
@@ -43,11 +43,11 @@ class _Field(NamedTuple):
     repeated: bool
     has_presence: bool
     """Whether the field can be present and have its default value."""
-    shape: _Shape | None
+    schema: _Schema | None
     """The schema of the field's message type, if it has one."""
 
 
-class _Shape:
+class _Schema:
     """The precomputed field information for one message type."""
 
     __slots__ = ("by_number", "fields", "kind")
@@ -58,23 +58,23 @@ class _Shape:
         self.by_number: dict[int, _Field] = {}
 
 
-_SHAPES: dict[str, _Shape] = {}
+_SCHEMAS: dict[str, _Schema] = {}
 
 
-def _shape(descriptor: Any) -> _Shape:
-    shape = _SHAPES.get(descriptor.full_name)
-    if shape is None:
+def _schema(descriptor: Any) -> _Schema:
+    schema = _SCHEMAS.get(descriptor.full_name)
+    if schema is None:
         # Cache the schema before resolving its fields, because transactions are recursive.
-        shape = _SHAPES[descriptor.full_name] = _Shape(GetMessageClass(descriptor))
-        shape.fields = tuple(_field(each) for each in descriptor.fields)
-        shape.by_number = {each.number: each for each in shape.fields}
-    return shape
+        schema = _SCHEMAS[descriptor.full_name] = _Schema(GetMessageClass(descriptor))
+        schema.fields = tuple(_field(each) for each in descriptor.fields)
+        schema.by_number = {each.number: each for each in schema.fields}
+    return schema
 
 
 def _field(field: FieldDescriptor) -> _Field:
     inner = None
     if field.type == FieldDescriptor.TYPE_MESSAGE:
-        inner = _shape(field.message_type)
+        inner = _schema(field.message_type)
         convert: Callable[[Any], str] = partial(_write, inner)
     elif field.type == FieldDescriptor.TYPE_ENUM:
         names = {number: f'"{name}"' for name, number in enum_numbers(field).items()}
@@ -87,9 +87,9 @@ def _field(field: FieldDescriptor) -> _Field:
     )
 
 
-def _write(shape: _Shape, message: Message) -> str:
+def _write(schema: _Schema, message: Message) -> str:
     parts = []
-    for _, name, key, convert, repeated, has_presence, _ in shape.fields:
+    for _, name, key, convert, repeated, has_presence, _ in schema.fields:
         if has_presence and not message.HasField(name):
             continue
         value = getattr(message, name)
@@ -132,18 +132,18 @@ _SCALARS: dict[int, Callable[[Any], str]] = {
 # Large messages
 
 
-def _pieces(shape: _Shape, payload: bytes) -> Iterator[str]:
+def _chunks(schema: _Schema, payload: bytes) -> Iterator[str]:
     """Yields the JSON for one message. An array may span several chunks."""
     before = "{"
     listed: _Field | None = None
     for number, start, inside, end in _runs(payload):
-        field = shape.by_number.get(number)
+        field = schema.by_number.get(number)
         if field is None:
             continue
-        inner = field.shape if end - inside > PIECE_BYTES else None
+        inner = field.schema if end - inside > CHUNK_BYTES else None
         value: Any = None
         if inner is None:
-            value = getattr(shape.kind.FromString(payload[start:end]), field.name)
+            value = getattr(schema.kind.FromString(payload[start:end]), field.name)
             if not (value or field.has_presence):
                 continue
         if field is listed:
@@ -153,7 +153,7 @@ def _pieces(shape: _Shape, payload: bytes) -> Iterator[str]:
             before = ","
             listed = field if field.repeated else None
         if inner is not None:
-            yield from _pieces(inner, payload[inside:end])
+            yield from _chunks(inner, payload[inside:end])
         else:
             yield ",".join(map(field.convert, value)) if field.repeated else field.convert(value)
     yield f"{']' if listed else ''}{'{' if before == '{' else ''}}}"
@@ -165,29 +165,29 @@ def _runs(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
 
     Yields (field number, start, start of the last entry's content, end) for each group.
     """
-    run, start, content, at = 0, 0, 0, 0
-    while at < len(payload):
-        tag, inside = _varint(payload, at)
+    run, start, content, offset = 0, 0, 0, 0
+    while offset < len(payload):
+        tag, inside = _varint(payload, offset)
         if tag & 7 == 2:
             length, inside = _varint(payload, inside)
             end = inside + length
         else:
             _, end = _varint(payload, inside)
-        if at > start and (tag >> 3 != run or end - start > PIECE_BYTES):
-            yield run, start, content, at
-            start = at
-        run, content, at = tag >> 3, inside, end
-    if at > start:
-        yield run, start, content, at
+        if offset > start and (tag >> 3 != run or end - start > CHUNK_BYTES):
+            yield run, start, content, offset
+            start = offset
+        run, content, offset = tag >> 3, inside, end
+    if offset > start:
+        yield run, start, content, offset
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def _varint(data: bytes, offset: int) -> tuple[int, int]:
     """Decodes a varint. Returns the value and the next offset."""
     value = shift = 0
     while True:
-        byte = data[at]
-        at += 1
+        byte = data[offset]
+        offset += 1
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return value, at
+            return value, offset
         shift += 7

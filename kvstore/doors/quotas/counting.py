@@ -15,45 +15,53 @@ from kvstore.mesh.plans.names import USAGE_PREFIX, usage_key
 from kvstore.mesh.plans.records import DAY_MS
 from kvstore.mesh.plans.usage import HOUR_MS, add, day_of
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
-from kvstore.store.machine import ABSENT, MEMBER, BatchAction, BatchFailure, BatchItem, Job, View
+from kvstore.store.machine import (
+    ABSENT,
+    MEMBER,
+    BatchAction,
+    BatchFailure,
+    BatchItem,
+    Job,
+    StateView,
+)
 from kvstore.store.node.node import CommandKind
 
 if TYPE_CHECKING:
     from kvstore.doors.quotas.account import Account
-    from kvstore.doors.quotas.gate import Gate
+    from kvstore.doors.quotas.gate import Authorizer
     from kvstore.store.node.node import Node
 
-__all__ = ("Counting",)
+__all__ = ("UsageRecorder",)
 
 _LOG = logging.getLogger(__name__)
 
 
-class _Due(NamedTuple):
+class _PendingUsage(NamedTuple):
     """One client's usage that has not been persisted yet."""
 
     account: Account
     passed: int
-    refused: int
+    denied: int
 
 
-class _Found(NamedTuple):
+class _StoredUsage(NamedTuple):
     revision: int
     value: bytes
 
 
-class Counting:
+class UsageRecorder:
     """Persists one member's usage counters. All members add to the same keys with
     compare-and-swap."""
 
-    def __init__(self, node: Node, gate: Gate) -> None:
+    def __init__(self, node: Node, authorizer: Authorizer) -> None:
         self._node = node
-        self._gate = gate
-        self._turn = asyncio.Lock()
+        self._authorizer = authorizer
+        self._lock = asyncio.Lock()
         self._swept = ""
         """The day on which this member last deleted expired usage records."""
-        self._task = asyncio.get_running_loop().create_task(self._go_on())
+        self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def _go_on(self) -> None:
+    async def _run(self) -> None:
         while True:
             # Requests are attributed to the hour in which they are persisted.
             to_hour_s = (HOUR_MS - self._node.wall_ms() % HOUR_MS) / 1000
@@ -73,40 +81,46 @@ class Counting:
         await asyncio.shield(self._write_all())
 
     async def _write_all(self) -> None:
-        async with self._turn:
-            due = [found for account in self._gate.accounts.values() if (found := _due(account))]
+        async with self._lock:
+            pending = [
+                usage
+                for account in self._authorizer.accounts.values()
+                if (usage := _pending_usage(account))
+            ]
             now_ms = self._node.wall_ms()
-            for start in range(0, len(due), USAGE_SLICE):
-                await self._write(due[start : start + USAGE_SLICE], now_ms)
-            if due and self._swept != day_of(now_ms):
+            for start in range(0, len(pending), USAGE_SLICE):
+                await self._write(pending[start : start + USAGE_SLICE], now_ms)
+            if pending and self._swept != day_of(now_ms):
                 await self._sweep(now_ms)
-            self._forget_the_gone()
+            self._drop_deleted_clients()
 
-    async def _write(self, due: Sequence[_Due], now_ms: int) -> None:
+    async def _write(self, pending: Sequence[_PendingUsage], now_ms: int) -> None:
         day, hour = day_of(now_ms), now_ms % DAY_MS // HOUR_MS
         for _ in range(USAGE_ATTEMPTS):
-            keys = [usage_key(day, each.account.client) for each in due]
-            found = await self._node.reading(partial(_read, keys), linearizable=True)
+            keys = [usage_key(day, each.account.client) for each in pending]
+            stored = await self._node.reading(partial(_read, keys), linearizable=True)
             items = [
                 BatchItem(
                     key,
                     before.revision,
                     BatchAction.PUT_KEEP,
-                    add(before.value, hour, each.passed, each.refused),
+                    add(before.value, hour, each.passed, each.denied),
                 )
-                for key, before, each in zip(keys, found, due, strict=True)
+                for key, before, each in zip(keys, stored, pending, strict=True)
             ]
             try:
-                answer = await self._node.submit_batch(items)
+                result = await self._node.submit_batch(items)
             except EtcdError as error:
                 if not error.outcome_known:
                     # Undercounting is better than counting twice.
-                    _tell(due)
+                    _mark_persisted(pending)
                 raise
-            outcomes = [(each, it.failure) for each, it in zip(due, answer.outcomes, strict=True)]
-            _tell([each for each, failure in outcomes if failure == BatchFailure.NONE])
-            due = [each for each, failure in outcomes if failure == BatchFailure.CONFLICT]
-            if not due:
+            outcomes = [
+                (each, it.failure) for each, it in zip(pending, result.outcomes, strict=True)
+            ]
+            _mark_persisted([each for each, failure in outcomes if failure == BatchFailure.NONE])
+            pending = [each for each, failure in outcomes if failure == BatchFailure.CONFLICT]
+            if not pending:
                 return
 
     async def _sweep(self, now_ms: int) -> None:
@@ -116,13 +130,13 @@ class Counting:
         await self._node.submit(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
         self._swept = day_of(now_ms)
 
-    def _forget_the_gone(self) -> None:
-        gate = self._gate
-        for client, account in list(gate.accounts.items()):
-            if client not in gate.book.clients and not (
-                any(each.waiting for each in account.all) or _due(account)
+    def _drop_deleted_clients(self) -> None:
+        authorizer = self._authorizer
+        for client, account in list(authorizer.accounts.items()):
+            if client not in authorizer.index.clients and not (
+                any(each.waiting for each in account.all) or _pending_usage(account)
             ):
-                gate.forget(account)
+                authorizer.remove(account)
 
     async def close(self) -> None:
         """Persists the remaining usage if possible."""
@@ -135,23 +149,25 @@ class Counting:
             detach(error)
 
 
-def _due(account: Account) -> _Due | None:
-    passed = sum(each.passed for each in account.all) - account.told_passed
-    refused = sum(each.refused for each in account.all) - account.told_refused
-    return _Due(account, passed, refused) if passed or refused else None
+def _pending_usage(account: Account) -> _PendingUsage | None:
+    passed = sum(each.passed for each in account.all) - account.persisted_passed
+    denied = sum(each.denied_count for each in account.all) - account.persisted_denied
+    return _PendingUsage(account, passed, denied) if passed or denied else None
 
 
-def _tell(due: Sequence[_Due]) -> None:
-    for each in due:
-        each.account.told_passed += each.passed
-        each.account.told_refused += each.refused
+def _mark_persisted(pending: Sequence[_PendingUsage]) -> None:
+    for each in pending:
+        each.account.persisted_passed += each.passed
+        each.account.persisted_denied += each.denied
 
 
-def _read(keys: Sequence[bytes], view: View) -> Job[list[_Found]]:
-    found = []
+def _read(keys: Sequence[bytes], view: StateView) -> Job[list[_StoredUsage]]:
+    stored = []
     for key in keys:
-        answer = yield from view.range(RangeRequest(key=key))
-        kvs = RangeResponse.FromString(answer.body).kvs
-        found.append(_Found(kvs[0].mod_revision, kvs[0].value) if kvs else _Found(ABSENT, b""))
+        result = yield from view.range(RangeRequest(key=key))
+        kvs = RangeResponse.FromString(result.body).kvs
+        stored.append(
+            _StoredUsage(kvs[0].mod_revision, kvs[0].value) if kvs else _StoredUsage(ABSENT, b"")
+        )
         yield
-    return found
+    return stored

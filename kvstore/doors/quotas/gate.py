@@ -1,8 +1,8 @@
 """Checks the API key and quota of each gateway request.
 
-While the member holds local allowance for a client, `Gate` admits its requests without contacting
-any other member. Otherwise the request waits while `Buying` sends one batched grant request to
-`Granting` on the leader.
+While the member holds local allowance for a client, `Authorizer` admits its requests without
+contacting any other member. Otherwise the request waits while `GrantClient` sends one batched grant
+request to `GrantServer` on the leader.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.doors.grpc.call import Call, UnaryAnswer
+from kvstore.doors.grpc.call import Call, UnaryResult
 from kvstore.doors.quotas.account import Account
-from kvstore.doors.quotas.limits import AWAY_S, WAITING_MAX
+from kvstore.doors.quotas.limits import FAIL_FAST_S, WAITING_MAX
 from kvstore.doors.quotas.response import KEY_HEADER, denied
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
-from kvstore.mesh.plans.book import Book
+from kvstore.mesh.plans.book import PlanIndex
 from kvstore.mesh.plans.ledger import Grant
 from kvstore.mesh.plans.names import CLIENTS_PREFIX, PLANS_PREFIX
 from kvstore.mesh.plans.records import Plan
@@ -28,12 +28,12 @@ from kvstore.pb.authorization_pb2 import CheckRequest
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-__all__ = ("Gate",)
+__all__ = ("Authorizer",)
 
-_UNREADABLE: Final = EtcdError(
+_MALFORMED: Final = EtcdError(
     Code.INVALID_ARGUMENT, "kvstore: malformed authorization request from a gateway"
 )
-_AWAY: Final = EtcdError(
+_NO_LEADER: Final = EtcdError(
     Code.UNAVAILABLE, "kvstore: cannot check the quota: the cluster has no leader"
 )
 """On this error the gateway tries another member, which may reach the leader. If all fail, it
@@ -54,15 +54,18 @@ _UNKNOWN_KEY: Final = denied(
 )
 
 
-class Gate:
+class Authorizer:
     """Authorizes gateway requests on one member."""
 
-    def __init__(self, node: Node, book: Book, buy: Callable[[Account], None]) -> None:
-        """`buy` requests a grant for an account and later calls `filled`, `gone` or `away`."""
+    def __init__(
+        self, node: Node, index: PlanIndex, request_grant: Callable[[Account], None]
+    ) -> None:
+        """`request_grant` requests a grant for an account and later calls `on_grant`,
+        `on_unknown_client` or `on_no_leader`."""
         self._clock = node.clock
         self._wall_ms = node.wall_ms
-        self._buy = buy
-        self.book = book
+        self._request_grant = request_grant
+        self.index = index
         self.accounts: dict[str, Account] = {}
         self._settled: Counter[tuple[str, str]] = Counter()
         """Result counts by plan, for clients that were deleted or have changed plans."""
@@ -70,7 +73,7 @@ class Gate:
         self.unknown_key = 0
         self.waiting = 0
         """Number of requests waiting for a grant, across all clients."""
-        self._away_until = 0.0
+        self._no_leader_until = 0.0
 
     # ---- clients and plans ---------------------------------------------------------------------
 
@@ -79,24 +82,24 @@ class Gate:
         if key.startswith(CLIENTS_PREFIX):
             changed = self.accounts.get(key.removeprefix(CLIENTS_PREFIX).decode(errors="replace"))
             if changed is not None:
-                self._follow(changed)
+                self._update_plan(changed)
         elif key.startswith(PLANS_PREFIX):
             name = key.removeprefix(PLANS_PREFIX).decode(errors="replace")
             for account in self.accounts.values():
                 if account.plan.name == name:
-                    self._follow(account)
+                    self._update_plan(account)
 
-    def _follow(self, account: Account) -> None:
-        client = self.book.clients.get(account.client)
+    def _update_plan(self, account: Account) -> None:
+        client = self.index.clients.get(account.client)
         if client is not None and (plan := self._plan(client.plan)) != account.plan:
             self._settle(account)
-            account.follow(plan)
+            account.set_plan(plan)
 
     def _plan(self, name: str) -> Plan:
         """Returns the named plan, or one that allows nothing if its key was deleted directly."""
-        return self.book.plans.get(name) or Plan(name, services=("",))
+        return self.index.plans.get(name) or Plan(name, services=("",))
 
-    def forget(self, account: Account) -> None:
+    def remove(self, account: Account) -> None:
         """Removes the account of a deleted client."""
         del self.accounts[account.client]
         self._settle(account)
@@ -106,9 +109,9 @@ class Gate:
         decrease."""
         for each in account.all:
             self._settled.update(_unsettled(each))
-            each.counted = each.answers
+            each.attributed = each.results
 
-    def answers(self) -> Counter[tuple[str, str]]:
+    def results(self) -> Counter[tuple[str, str]]:
         """Returns request counts by plan and result."""
         counts = Counter(self._settled)
         for account in self.accounts.values():
@@ -118,131 +121,131 @@ class Gate:
 
     # ---- requests ------------------------------------------------------------------------------
 
-    def check(self, call: Call) -> UnaryAnswer:
+    def check(self, call: Call) -> UnaryResult:
         """Handles one Check request."""
         try:
             attributes = CheckRequest.FromString(call.payload).attributes
         except DecodeError:
-            raise _UNREADABLE from None
+            raise _MALFORMED from None
         key = attributes.request.http.headers.get(KEY_HEADER)
         if not key:
             self.no_key += 1
             return _NO_KEY
-        holder = self.book.holders.get(sha256(key).digest())
-        if holder is None or (holder.key.until_ms and not holder.key.holds(self._wall_ms())):
+        holder = self.index.holders.get(sha256(key).digest())
+        if holder is None or (holder.key.until_ms and not holder.key.is_valid(self._wall_ms())):
             self.unknown_key += 1
             return _UNKNOWN_KEY
         account = self.accounts.get(holder.client.name)
         if account is None:
             account = Account(holder.client.name, self._plan(holder.client.plan))
             self.accounts[account.client] = account
-        if told := attributes.context_extensions.get("calls"):
-            return self._went_ahead(account, told)
+        if admitted := attributes.context_extensions.get("calls"):
+            return self._charge_admitted(account, admitted)
         plan = account.plan
         if plan.services or plan.quotas:
             service = attributes.context_extensions.get("service", b"").decode("utf-8", "replace")
             if plan.services and (not service or service not in plan.services):
-                return account.forbids(service)
-            account = account.of(service)
+                return account.deny_service(service)
+            account = account.for_service(service)
             plan = account.plan
         if not plan.limits:
-            return account.passes_free()
+            return account.allow_unlimited()
         now = self._clock()
-        if account.stock.take(now):
-            return account.passes_counted(now)
-        return self._later(account, call, now)
+        if account.allowance.take(now):
+            return account.allow_metered(now)
+        return self._wait_for_grant(account, call, now)
 
-    def _went_ahead(self, account: Account, told: bytes) -> bytes:
+    def _charge_admitted(self, account: Account, admitted: bytes) -> bytes:
         """Charges requests that a gateway has already admitted. The gateway does not wait for the
         response."""
-        if not told.isdigit() or not 0 < len(told) < 4:
-            raise _UNREADABLE
-        if not account.went_ahead(int(told), self._clock()):
-            self._ask(account)
+        if not admitted.isdigit() or not 0 < len(admitted) < 4:
+            raise _MALFORMED
+        if not account.charge_admitted(int(admitted), self._clock()):
+            self._ensure_grant_request(account)
         return b""
 
-    def _later(self, account: Account, call: Call, now: float) -> UnaryAnswer:
+    def _wait_for_grant(self, account: Account, call: Call, now: float) -> UnaryResult:
         """Handles a request when the local allowance is empty."""
-        if now < account.stock.refused_until:
-            return account.refuses(now)
-        if now < self._away_until and account.asking is None:
+        if now < account.allowance.refused_until:
+            return account.deny_over_quota(now)
+        if now < self._no_leader_until and account.pending_plan is None:
             account.failed += 1
-            raise _AWAY
+            raise _NO_LEADER
         if self.waiting >= WAITING_MAX:
             raise TOO_MANY_REQUESTS
         account.waiting.append(call)
         self.waiting += 1
-        self._ask(account)
+        self._ensure_grant_request(account)
         return None
 
-    def _ask(self, account: Account) -> None:
+    def _ensure_grant_request(self, account: Account) -> None:
         """Requests a grant for the account unless a request is already in flight."""
-        if account.asking is None:
-            account.asking = account.plan
-            self._buy(account)
+        if account.pending_plan is None:
+            account.pending_plan = account.plan
+            self._request_grant(account)
 
     # ---- grant results -------------------------------------------------------------------------
 
-    def filled(self, account: Account, grant: Grant, asked_at: float) -> None:
+    def on_grant(self, account: Account, grant: Grant, requested_at: float) -> None:
         """Applies a grant and responds to the waiting requests."""
-        asked, account.asking = account.asking, None
-        if asked is not account.plan:
-            account.declines(grant, asked_at)
+        requested_plan, account.pending_plan = account.pending_plan, None
+        if requested_plan is not account.plan:
+            account.decline_grant(grant, requested_at)
             if account.needs:
-                self._ask(account)
+                self._ensure_grant_request(account)
             return
         waiting = [each for each in account.waiting if not each.finished]
         self.waiting -= len(account.waiting)
         account.waiting = []
-        passing = account.filled(grant, len(waiting), asked_at)
+        passing = account.apply_grant(grant, len(waiting), requested_at)
         now = self._clock()
         for each in waiting[:passing]:
-            each.reply(account.passes_counted(now))
+            each.reply(account.allow_metered(now))
         rest = waiting[passing:]
         if not grant.calls:
             for each in rest:
-                each.reply(account.refuses(now))
+                each.reply(account.deny_over_quota(now))
         elif rest or account.owed:
             # These requests were received while the grant request was in flight.
             account.waiting = rest
             self.waiting += len(rest)
-            self._ask(account)
+            self._ensure_grant_request(account)
 
-    def gone(self, account: Account) -> None:
+    def on_unknown_client(self, account: Account) -> None:
         """Handles the leader's response that the client does not exist or no longer has a quota."""
-        account.asking = None
+        account.pending_plan = None
         self.waiting -= len(account.waiting)
         waiting, account.waiting = account.waiting, []
-        known = account.client in self.book.clients
+        exists = account.client in self.index.clients
         for each in waiting:
-            if known and not account.plan.limits:
-                each.reply(account.passes_free())
-            elif known:
-                each.fail(_AWAY)
+            if exists and not account.plan.limits:
+                each.reply(account.allow_unlimited())
+            elif exists:
+                each.fail(_NO_LEADER)
             else:
                 self.unknown_key += 1
                 each.reply(_UNKNOWN_KEY)
 
-    def away(self, account: Account) -> None:
+    def on_no_leader(self, account: Account) -> None:
         """Fails the account's waiting requests because there is no leader."""
-        self._away_until = self._clock() + AWAY_S
-        account.asking = None
+        self._no_leader_until = self._clock() + FAIL_FAST_S
+        account.pending_plan = None
         self.waiting -= len(account.waiting)
         waiting, account.waiting = account.waiting, []
         account.failed += len(waiting)
         for each in waiting:
-            each.fail(_AWAY)
+            each.fail(_NO_LEADER)
 
     @property
-    def is_away(self) -> bool:
+    def has_no_leader(self) -> bool:
         """Whether a grant request recently failed for lack of a leader."""
-        return self._clock() < self._away_until
+        return self._clock() < self._no_leader_until
 
 
 def _unsettled(account: Account) -> dict[tuple[str, str], int]:
     """Returns an account's results that have not been attributed to its plan yet."""
-    before = account.counted
+    before = account.attributed
     return {
-        (account.plan.name, answer): count - before.get(answer, 0)
-        for answer, count in account.answers.items()
+        (account.plan.name, result): count - before.get(result, 0)
+        for result, count in account.results.items()
     }

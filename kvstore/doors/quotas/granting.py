@@ -11,79 +11,79 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from kvstore.doors.quotas.limits import WRITTEN_AT_ONCE
+from kvstore.doors.quotas.limits import WRITE_BATCH_SIZE
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.mesh.plans.ledger import Ledger, Starts
 from kvstore.mesh.plans.names import client_key, quota_key
 from kvstore.mesh.plans.records import Limit
 from kvstore.store.machine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
-from kvstore.store.node.member_calls import UNREADABLE_QUESTION
+from kvstore.store.node.member_calls import MALFORMED_REQUEST
 
 if TYPE_CHECKING:
-    from kvstore.mesh.plans.book import Book
+    from kvstore.mesh.plans.book import PlanIndex
     from kvstore.registry.catalog import Catalog
     from kvstore.store.node.node import Node
 
-__all__ = ("Granting", "read_question")
+__all__ = ("GrantServer", "decode_request")
 
 _LOG = logging.getLogger(__name__)
 
 
-def read_question(question: Any) -> tuple[list[tuple[str, int]], list[tuple[str, Starts, int]]]:
+def decode_request(request: Any) -> tuple[list[tuple[str, int]], list[tuple[str, Starts, int]]]:
     """Decodes a grant request into (client, waiting requests) and (client, windows, requests to
     return) lists. Raises EtcdError."""
     try:
-        wanted, returned = question
+        needs, returned = request
         return (
-            [(str(client), _count(calls)) for client, calls in wanted],
+            [(str(client), _count(calls)) for client, calls in needs],
             [
                 (str(client), tuple((_count(a), _count(b)) for a, b in starts), _count(calls))
                 for client, starts, calls in returned
             ],
         )
     except (TypeError, ValueError):
-        raise UNREADABLE_QUESTION from None
+        raise MALFORMED_REQUEST from None
 
 
-def _count(told: Any) -> int:
-    if type(told) is not int or told < 0:
+def _count(value: Any) -> int:
+    if type(value) is not int or value < 0:
         raise ValueError("expected a non-negative integer")
-    return told
+    return value
 
 
-class Granting:
+class GrantServer:
     """Issues grants while this member is the leader."""
 
-    def __init__(self, node: Node, catalog: Catalog, book: Book) -> None:
+    def __init__(self, node: Node, catalog: Catalog, index: PlanIndex) -> None:
         self._node = node
         self._catalog = catalog
-        self._book = book
+        self._index = index
         self._ledger = Ledger(1)
         self._term = 0
         """The term in which the ledger is valid."""
         self._opening = asyncio.Lock()
-        self._writing: asyncio.Task[None] | None = None
+        self._write_task: asyncio.Task[None] | None = None
         self.entries = 0
         """Number of log entries written to persist grants."""
         self._unwritable = False
 
-    async def answer(self, question: Any) -> Any:
+    async def handle(self, request: Any) -> Any:
         """Handles a member's grant request (see `buying`)."""
-        wanted, returned = read_question(question)
+        needs, returned = decode_request(request)
         ledger = await self._open()
         for name, starts, calls in returned:
-            if name.partition("/")[0] in self._book.clients:
+            if name.partition("/")[0] in self._index.clients:
                 ledger.give_back(name, starts, calls)
         now_ms = self._node.wall_ms()
-        answers: list[Any] = []
+        grants: list[Any] = []
         granted: list[str] = []
-        for name, calls in wanted:
+        for name, calls in needs:
             limits = self._limits(name)
             if not limits:
-                answers.append(None)
+                grants.append(None)
                 continue
             grant = ledger.grant(name, limits, calls, now_ms)
-            answers.append(list(grant))
+            grants.append(list(grant))
             if grant.calls:
                 granted.append(name)
         while owed := [client for client in granted if ledger.must_write(client)]:
@@ -93,13 +93,13 @@ class Granting:
             self._write_soon()
         if ledger is not self._ledger or not self._node.is_leader:
             raise NOT_PRIMARY_LESSOR
-        return answers
+        return grants
 
     def _limits(self, name: str) -> Sequence[Limit]:
         """Returns the limits, possibly none, of a client or of one of its services."""
         client, _, service = name.partition("/")
-        holder = self._book.clients.get(client)
-        plan = self._book.plans.get(holder.plan) if holder else None
+        holder = self._index.clients.get(client)
+        plan = self._index.plans.get(holder.plan) if holder else None
         if plan is None:
             return ()
         return dict(plan.quotas).get(service, ()) if service else plan.limits
@@ -114,7 +114,7 @@ class Granting:
             if self._term != node.term:
                 term = node.term
                 await node.linearize()
-                await self._catalog.wait_in_step()
+                await self._catalog.wait_in_sync()
                 if term != node.term or not node.is_leader:
                     raise NOT_PRIMARY_LESSOR
                 self._ledger, self._term = Ledger(1, self._stored), term
@@ -122,17 +122,20 @@ class Granting:
         return self._ledger
 
     def _stored(self, name: str) -> bytes:
-        kept = self._catalog.gateway
-        found, holder = kept.get(quota_key(name)), kept.get(client_key(name.partition("/")[0]))
+        records = self._catalog.gateway
+        quota, holder = (
+            records.get(quota_key(name)),
+            records.get(client_key(name.partition("/")[0])),
+        )
         # A client may have been revoked while its quota was being written. That record must not
         # apply to a new client with the same name.
-        if found is None or holder is None or found.revision < holder.created:
+        if quota is None or holder is None or quota.revision < holder.created:
             return b""
-        return found.value
+        return quota.value
 
-    def forget(self, client: str) -> None:
+    def remove(self, client: str) -> None:
         """Removes a deleted client from the ledger."""
-        self._ledger.forget(client)
+        self._ledger.discard(client)
 
     # ---- persistence ---------------------------------------------------------------------------
 
@@ -140,17 +143,17 @@ class Granting:
         """Returns the write in progress or starts one. Only one runs at a time, so batches grow
         with the load."""
         # A write that has just finished does not include later grants.
-        if self._writing is None or self._writing.done():
-            self._writing = asyncio.get_running_loop().create_task(self._write(self._ledger))
-            self._writing.add_done_callback(self._wrote)
-        return self._writing
+        if self._write_task is None or self._write_task.done():
+            self._write_task = asyncio.get_running_loop().create_task(self._write(self._ledger))
+            self._write_task.add_done_callback(self._on_write_done)
+        return self._write_task
 
-    def _wrote(self, task: asyncio.Task[None]) -> None:
+    def _on_write_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             _LOG.debug("cannot persist quotas: %s", error)
 
     async def _write(self, ledger: Ledger) -> None:
-        clients = ledger.due[:WRITTEN_AT_ONCE]
+        clients = ledger.due[:WRITE_BATCH_SIZE]
         records = [ledger.record(each) for each in clients]
         items = [
             BatchItem(quota_key(client), ANY_REVISION, BatchAction.PUT_KEEP, value)
@@ -168,7 +171,7 @@ class Granting:
         """Writes the quota keys. A full database does not block requests, but a new leader may then
         grant some quota twice."""
         try:
-            answer = await self._node.submit_batch(items, if_term=self._term)
+            result = await self._node.submit_batch(items, if_term=self._term)
         except EtcdError as error:
             if error not in (NO_SPACE, DISK_SPACE_LOW):
                 raise
@@ -176,15 +179,15 @@ class Granting:
             full = True
         else:
             self.entries += 1
-            if any(each.failure == BatchFailure.VOID for each in answer.outcomes):
+            if any(each.failure == BatchFailure.VOID for each in result.outcomes):
                 raise NOT_PRIMARY_LESSOR
-            full = any(each.failure == BatchFailure.NO_SPACE for each in answer.outcomes)
+            full = any(each.failure == BatchFailure.NO_SPACE for each in result.outcomes)
         if full and not self._unwritable:
             _LOG.warning("cannot persist API key quotas: the database is full")
         self._unwritable = full
 
     async def close(self) -> None:
         """Cancels the write in progress."""
-        if (task := self._writing) is not None:
+        if (task := self._write_task) is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)

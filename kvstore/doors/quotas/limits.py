@@ -7,22 +7,22 @@ from typing import Final
 __all__ = (
     "AHEAD_MAX",
     "AHEAD_SHARE",
-    "ASK_S",
-    "AWAY_S",
+    "GRANT_TIMEOUT_S",
+    "FAIL_FAST_S",
     "CLOSE_S",
     "ELECTION_S",
-    "LATE_S",
+    "LATE_GRANT_S",
     "LEADERLESS_S",
-    "PATIENCE_S",
-    "PAUSE_S",
-    "QUESTION_MAX",
-    "READ_AT_ONCE",
+    "GRANT_WAIT_S",
+    "RETRY_DELAY_S",
+    "GRANT_BATCH_SIZE",
+    "LOAD_BATCH_SIZE",
     "SWEEP_S",
     "USAGE_ATTEMPTS",
     "USAGE_S",
     "USAGE_SLICE",
     "WAITING_MAX",
-    "WRITTEN_AT_ONCE",
+    "WRITE_BATCH_SIZE",
 )
 
 AHEAD_MAX: Final = 100
@@ -30,30 +30,30 @@ AHEAD_MAX: Final = 100
 AHEAD_SHARE: Final = 8
 """A gateway thread may admit only one in this many of the local allowance, because other threads do
 the same."""
-PATIENCE_S: Final = 0.4
+GRANT_WAIT_S: Final = 0.4
 """Maximum time that a request waits for a grant."""
 LEADERLESS_S: Final = 0.1
 """Maximum wait for a grant while no leader is known."""
 ELECTION_S: Final = 2.5
 """Maximum wait after the leader was lost, which is normally enough for an election."""
-ASK_S: Final = 0.3
+GRANT_TIMEOUT_S: Final = 0.3
 """Timeout of one grant request to the leader."""
-LATE_S: Final = 5.0
+LATE_GRANT_S: Final = 5.0
 """A grant received after the timeout but within this time is returned to the leader."""
-PAUSE_S: Final = 0.01
+RETRY_DELAY_S: Final = 0.01
 """Delay between attempts to reach the leader."""
-AWAY_S: Final = 0.2
+FAIL_FAST_S: Final = 0.2
 """After the leader could not be reached, requests that need a grant fail immediately for this
 long."""
 WAITING_MAX: Final = 20_000
 """Maximum requests waiting for a grant on one member."""
-QUESTION_MAX: Final = 1_000
+GRANT_BATCH_SIZE: Final = 1_000
 """Maximum clients per grant request."""
-READ_AT_ONCE: Final = 200
+LOAD_BATCH_SIZE: Final = 200
 """Plans and clients loaded per event loop iteration."""
 SWEEP_S: Final = 0.25
 """Allowance that is unused for this long is returned to the leader."""
-WRITTEN_AT_ONCE: Final = 1_000
+WRITE_BATCH_SIZE: Final = 1_000
 """Maximum client quotas per log entry."""
 USAGE_S: Final = 60.0
 """Interval for persisting usage counters. A member that is killed loses at most this much usage

@@ -4,45 +4,47 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.doors.quotas.buying import Buying
-from kvstore.doors.quotas.counting import Counting
-from kvstore.doors.quotas.gate import Gate
-from kvstore.doors.quotas.granting import Granting
-from kvstore.doors.quotas.plan_book import Following
-from kvstore.mesh.plans.book import Book
+from kvstore.doors.quotas.buying import GrantClient
+from kvstore.doors.quotas.counting import UsageRecorder
+from kvstore.doors.quotas.gate import Authorizer
+from kvstore.doors.quotas.granting import GrantServer
+from kvstore.doors.quotas.plan_book import PlanIndexSync
+from kvstore.mesh.plans.book import PlanIndex
 from kvstore.mesh.plans.names import CLIENTS_PREFIX
 
 if TYPE_CHECKING:
     from kvstore.registry.catalog import Catalog
     from kvstore.store.node.node import Node
 
-__all__ = ("Office",)
+__all__ = ("QuotaComponents",)
 
 
-class Office:
+class QuotaComponents:
     """The quota components of one member."""
 
     def __init__(self, node: Node, catalog: Catalog) -> None:
-        book = Book()
-        self.gate = Gate(node, book, lambda account: self.buying.buy(account))
-        self.buying: Buying = Buying(node, self.gate)
-        self.granting = Granting(node, catalog, book)
-        self.counting = Counting(node, self.gate)
-        self._following = Following(catalog, book, self._changed)
+        index = PlanIndex()
+        self.authorizer = Authorizer(
+            node, index, lambda account: self.grant_client.request_grant(account)
+        )
+        self.grant_client: GrantClient = GrantClient(node, self.authorizer)
+        self.grant_server = GrantServer(node, catalog, index)
+        self.usage_recorder = UsageRecorder(node, self.authorizer)
+        self._index_sync = PlanIndexSync(catalog, index, self._changed)
 
     async def open(self) -> None:
         """Waits until all clients and plans are loaded."""
-        await self._following.read()
+        await self._index_sync.read()
 
     def _changed(self, key: bytes) -> None:
-        self.gate.changed(key)
+        self.authorizer.changed(key)
         client = key.removeprefix(CLIENTS_PREFIX).decode(errors="replace")
-        if key.startswith(CLIENTS_PREFIX) and client not in self.gate.book.clients:
-            self.granting.forget(client)
+        if key.startswith(CLIENTS_PREFIX) and client not in self.authorizer.index.clients:
+            self.grant_server.remove(client)
 
     async def close(self) -> None:
         """Returns unused allowance and persists the usage counters."""
-        await self._following.close()
-        await self.buying.close()
-        await self.counting.close()
-        await self.granting.close()
+        await self._index_sync.close()
+        await self.grant_client.close()
+        await self.usage_recorder.close()
+        await self.grant_server.close()

@@ -12,63 +12,63 @@ from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
 
-from kvstore.doors.http.bodies import TooLarge
-from kvstore.doors.http.callers import Logins
-from kvstore.doors.http.door import Door
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.http.bodies import BodyTooLargeError
+from kvstore.doors.http.callers import LoginCache
+from kvstore.doors.http.door import HttpApi
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.doors.web import limits
-from kvstore.doors.web.board import Board
-from kvstore.doors.web.cluster import Cluster, Figures
-from kvstore.doors.web.events import Events
-from kvstore.doors.web.gateway import Gateway
-from kvstore.doors.web.keys import Keys
-from kvstore.doors.web.login import Login
-from kvstore.doors.web.mesh import Mesh
-from kvstore.doors.web.openapi import Description
-from kvstore.doors.web.overview import Overview
-from kvstore.doors.web.pages import Pages
-from kvstore.doors.web.registration import Changes
-from kvstore.doors.web.request import Ask
-from kvstore.doors.web.response import Problem, problem_of
-from kvstore.doors.web.services import Past, Services
-from kvstore.doors.web.table import BASE, ROUTES, Route
-from kvstore.doors.web.write_access import Trust
+from kvstore.doors.web.board import ServiceList
+from kvstore.doors.web.cluster import ClusterHandlers, MemberStats
+from kvstore.doors.web.events import EventHandlers
+from kvstore.doors.web.gateway import GatewayHandlers
+from kvstore.doors.web.keys import KeyHandlers
+from kvstore.doors.web.login import LoginHandlers
+from kvstore.doors.web.mesh import MeshHandlers
+from kvstore.doors.web.openapi import OpenApiHandlers
+from kvstore.doors.web.overview import OverviewHandlers
+from kvstore.doors.web.pages import StaticFiles
+from kvstore.doors.web.registration import RegistrationHandlers
+from kvstore.doors.web.request import ApiRequest
+from kvstore.doors.web.response import UiApiError, to_api_error
+from kvstore.doors.web.services import HistoryHandlers, ServiceHandlers
+from kvstore.doors.web.table import BASE, ROUTES, ApiRoute
+from kvstore.doors.web.write_access import WriteAccess
 from kvstore.errors import Code, EtcdError
-from kvstore.model.instances import Invalid
+from kvstore.model.instances import ValidationError
 
-__all__ = ("Site",)
+__all__ = ("WebUi",)
 
 _LOG = logging.getLogger(__name__)
-Handler = Callable[[Ask], Awaitable[web.StreamResponse]]
-_LOOK: Final = f"GET {BASE}/openapi.json lists the available operations."
+Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
+_SEE_OPENAPI: Final = f"GET {BASE}/openapi.json lists the available operations."
 
 
-class Site(Door):
+class WebUi(HttpApi):
     """The web UI and HTTP API of one member."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._callers = surroundings.callers
-        self._logins = Logins(surroundings.callers, surroundings.calls)
-        self._trust = Trust(surroundings)
-        self._pages = Pages()
-        self._calls = surroundings.calls
-        self._login = Login(self._logins, surroundings.node.cluster_id)
-        self.figures = Figures(surroundings.node, surroundings.calls.table)
-        self._catalog = surroundings.registry.catalog
-        board = Board(self._catalog)
-        self._events = Events(surroundings, board)
+    def __init__(self, context: ServerContext) -> None:
+        self._authenticator = context.authenticator
+        self._logins = LoginCache(context.authenticator, context.calls)
+        self._write_access = WriteAccess(context)
+        self._static_files = StaticFiles()
+        self._calls = context.calls
+        self._login = LoginHandlers(self._logins, context.node.cluster_id)
+        self.stats = MemberStats(context.node, context.calls.table)
+        self._catalog = context.registry.catalog
+        service_list = ServiceList(self._catalog)
+        self._events = EventHandlers(context, service_list)
         groups = (
-            Overview(surroundings, board, self._trust),
-            Services(surroundings, board),
-            Changes(surroundings),
-            Past(surroundings),
+            OverviewHandlers(context, service_list, self._write_access),
+            ServiceHandlers(context, service_list),
+            RegistrationHandlers(context),
+            HistoryHandlers(context),
             self._events,
-            Keys(surroundings),
-            Mesh(surroundings),
-            Gateway(surroundings),
-            Cluster(surroundings, self.figures),
+            KeyHandlers(context),
+            MeshHandlers(context),
+            GatewayHandlers(context),
+            ClusterHandlers(context, self.stats),
             self._login,
-            Description(),
+            OpenApiHandlers(),
         )
         self._handlers = {route.name: _handler(groups, route.name) for route in ROUTES}
         self._paths = _paths()
@@ -76,94 +76,96 @@ class Site(Door):
     def stop(self) -> None:
         """Closes event streams and rejects further writes."""
         self._events.stop()
-        self.figures.stop()
+        self.stats.stop()
         self._calls.stop()
 
-    def _refuse(self, request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
         match error:
-            case Problem():
+            case UiApiError():
                 problem = error
-            case Invalid():
+            case ValidationError():
                 text = str(error)
-                problem = Problem(HTTPStatus.BAD_REQUEST, "invalid", text, "Correct the request.")
-            case TooLarge():
-                problem = Problem(
+                problem = UiApiError(
+                    HTTPStatus.BAD_REQUEST, "invalid", text, "Correct the request."
+                )
+            case BodyTooLargeError():
+                problem = UiApiError(
                     HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
                     "too_large",
-                    f"the request body exceeds {error.most} bytes",
+                    f"the request body exceeds {error.max_bytes} bytes",
                     "Send a smaller request.",
                 )
             case EtcdError():
-                problem = problem_of(error)
+                problem = to_api_error(error)
             case ConnectionError() | web.HTTPException():
                 return None
             case _:
                 _LOG.error("%s %s failed", request.method, request.path, exc_info=error)
-                problem = problem_of(EtcdError(Code.INTERNAL, "internal server error"))
+                problem = to_api_error(EtcdError(Code.INTERNAL, "internal server error"))
         return problem.respond()
 
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
         path = request.rel_url.raw_path
         if not path.startswith("/api"):
-            return await self._pages.handle(request)
+            return await self._static_files.handle(request)
         methods, names = self._find(path)
         if not methods:
-            raise Problem(HTTPStatus.NOT_FOUND, "not_found", "unknown path", _LOOK)
+            raise UiApiError(HTTPStatus.NOT_FOUND, "not_found", "unknown path", _SEE_OPENAPI)
         route = methods.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
-            raise Problem(
+            raise UiApiError(
                 HTTPStatus.METHOD_NOT_ALLOWED,
                 "method_not_allowed",
                 f"{request.method} is not allowed; use {', '.join(methods)}",
-                _LOOK,
+                _SEE_OPENAPI,
                 {"Allow": ", ".join(methods)},
             )
-        if route.changes:
-            self._trust.check_page(request)
+        if route.is_write:
+            self._write_access.check_origin(request)
         token = ""
         if not route.is_open:
-            if route.changes:
-                self._trust.check_caller(request)
+            if route.is_write:
+                self._write_access.check_caller(request)
             token = await self._logins.token(request, self._login.token(request))
-        if route.is_about_services and not self._catalog.ready:
+        if route.needs_catalog and not self._catalog.ready:
             await self._wait_for_services()
-        caller = self._callers.caller(request, token)
-        ask = Ask(request, route, names, caller, token, self._callers)
-        return await self._handlers[route.name](ask)
+        caller = self._authenticator.caller(request, token)
+        api_request = ApiRequest(request, route, names, caller, token, self._authenticator)
+        return await self._handlers[route.name](api_request)
 
     async def _wait_for_services(self) -> None:
         try:
             async with asyncio.timeout(limits.READY_WAIT_S):
                 await self._catalog.wait_ready()
         except TimeoutError:
-            raise Problem(
+            raise UiApiError(
                 HTTPStatus.SERVICE_UNAVAILABLE,
                 "unavailable",
                 "this member is starting and has not loaded the service catalog yet",
                 "Use another member, or try again shortly.",
             ) from None
 
-    def _find(self, path: str) -> tuple[Mapping[str, Route], Mapping[str, bytes]]:
+    def _find(self, path: str) -> tuple[Mapping[str, ApiRoute], Mapping[str, bytes]]:
         """Returns the routes for a path, by HTTP method, and the path parameters."""
         for pattern, methods in self._paths:
-            found = pattern.fullmatch(path)
-            if found is not None:
-                names = {key: unquote_to_bytes(text) for key, text in found.groupdict().items()}
+            match = pattern.fullmatch(path)
+            if match is not None:
+                names = {key: unquote_to_bytes(text) for key, text in match.groupdict().items()}
                 return methods, names
         return {}, {}
 
 
 def _handler(groups: tuple[object, ...], name: str) -> Handler:
     for group in groups:
-        found: Handler | None = getattr(group, name, None)
-        if found is not None:
-            return found
+        handler: Handler | None = getattr(group, name, None)
+        if handler is not None:
+            return handler
     raise LookupError(f"no handler for route {name}")
 
 
-def _paths() -> list[tuple[re.Pattern[str], dict[str, Route]]]:
+def _paths() -> list[tuple[re.Pattern[str], dict[str, ApiRoute]]]:
     """Groups the routes by path pattern. Only the {key} parameter may contain slashes."""
-    by_path: dict[str, dict[str, Route]] = {}
+    by_path: dict[str, dict[str, ApiRoute]] = {}
     for route in ROUTES:
         by_path.setdefault(route.path, {})[route.method] = route
     return [(_pattern(path), methods) for path, methods in by_path.items()]

@@ -16,25 +16,31 @@ from functools import lru_cache
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.http.turns import time_sliced
 from kvstore.doors.web import limits, shapes
 from kvstore.doors.web.response import json_text
 from kvstore.model.instances import ROUTABLE, Status
 from kvstore.model.names import ServiceName
 from kvstore.model.routability import routable
-from kvstore.registry.catalog import Catalog, Delta, Entry, GuardNote, Subscription
+from kvstore.registry.catalog import (
+    Catalog,
+    CatalogEntry,
+    Delta,
+    SelfPreservationRecord,
+    Subscription,
+)
 
-__all__ = ("Board", "Facts", "Line", "News", "facts")
+__all__ = ("ServiceList", "InstanceSummary", "ServiceRow", "RowChanges", "summarize")
 
-FAILING, IMPAIRED, WELL = range(3)
+FAILING, IMPAIRED, HEALTHY = range(3)
 """Health levels: no instance is routable, some instances have problems, or there are no
 problems."""
-_WORDS = ("failing", "impaired", "well")
-_WRONG = frozenset((Status.DOWN, Status.DEGRADED, Status.UNKNOWN))
+_HEALTH_NAMES = ("failing", "impaired", "well")
+_PROBLEM_STATUSES = frozenset((Status.DOWN, Status.DEGRADED, Status.UNKNOWN))
 """Statuses that indicate a problem rather than an operator's decision."""
 
 
-class Line(NamedTuple):
+class ServiceRow(NamedTuple):
     """One service's row."""
 
     health: int
@@ -49,41 +55,41 @@ class Line(NamedTuple):
     """The text that filters search."""
 
     @property
-    def place(self) -> str:
+    def cursor(self) -> str:
         """The row's pagination cursor. Cursors sort like rows, because a comma sorts before every
         character of a name."""
         return f"{self.health},{self.name.namespace},{self.name.service}"
 
 
-class News(NamedTuple):
+class RowChanges(NamedTuple):
     """The changes since a revision."""
 
     revision: int
     """The revision up to which these changes are complete."""
-    lines: Sequence[Line]
-    gone: Sequence[ServiceName]
-    anew: bool = False
+    rows: Sequence[ServiceRow]
+    removed: Sequence[ServiceName]
+    reset: bool = False
     """Whether the changes are no longer known, so that the client must reload everything."""
 
 
-class Board:
+class ServiceList:
     """One member's cache of service rows."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._lines: dict[ServiceName, Line] = {}
+        self._rows: dict[ServiceName, ServiceRow] = {}
         """Rows by service, with the most recently changed last."""
-        self._order: list[Line] | None = None
-        self._guards: dict[ServiceName, GuardNote] = {}
+        self._order: list[ServiceRow] | None = None
+        self._guards: dict[ServiceName, SelfPreservationRecord] = {}
         self._dirty: set[ServiceName] | None = None
         """Services whose rows must be refreshed. None means all."""
-        self._gone: deque[tuple[int, ServiceName]] = deque()
-        self._gone_after = 0
-        """`_gone` covers the services removed after this revision."""
+        self._removed: deque[tuple[int, ServiceName]] = deque()
+        self._removed_after = 0
+        """`_removed` covers the services removed after this revision."""
         self._revision = 0
         self._lock = asyncio.Lock()
         self._subscription: Subscription | None = None
-        self._unseen: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self.changed = asyncio.Event()
         """Set when rows may have changed."""
 
@@ -92,58 +98,60 @@ class Board:
         """The revision that the rows reflect."""
         return self._revision
 
-    async def lines(self) -> Sequence[Line]:
+    async def rows(self) -> Sequence[ServiceRow]:
         """Returns the current rows, least healthy first. Callers must not modify the list."""
-        await self._settle()
+        await self._sync()
         if self._order is None:
-            self._order = sorted(self._lines.values())
+            self._order = sorted(self._rows.values())
         return self._order
 
-    async def line(self, name: ServiceName) -> Line | None:
+    async def row(self, name: ServiceName) -> ServiceRow | None:
         """Returns the current row of one service."""
-        await self._settle()
-        return self._lines.get(name)
+        await self._sync()
+        return self._rows.get(name)
 
-    async def news(self, after: int) -> News:
+    async def changes_since(self, after: int) -> RowChanges:
         """Returns the changes after a revision."""
-        await self._settle()
-        if after < self._gone_after or after > self._revision:
-            return News(self._revision, (), (), anew=True)
-        lines = list(takewhile(lambda line: line.since > after, reversed(self._lines.values())))
-        gone = {name: None for at, name in self._gone if at > after and name not in self._lines}
-        return News(self._revision, lines, list(gone))
+        await self._sync()
+        if after < self._removed_after or after > self._revision:
+            return RowChanges(self._revision, (), (), reset=True)
+        rows = list(takewhile(lambda row: row.since > after, reversed(self._rows.values())))
+        removed = {
+            name: None for at, name in self._removed if at > after and name not in self._rows
+        }
+        return RowChanges(self._revision, rows, list(removed))
 
     def close(self) -> None:
         """Drops the cache and unsubscribes from the catalog."""
         if self._subscription is not None:
             self._subscription.close()
             self._subscription = None
-        if self._unseen is not None:
-            self._unseen.cancel()
-            self._unseen = None
-        self._lines, self._order, self._dirty = {}, None, None
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
+        self._rows, self._order, self._dirty = {}, None, None
 
     # ---- refreshing ------------------------------------------------------------------------
 
-    async def _settle(self) -> None:
+    async def _sync(self) -> None:
         """Brings the rows up to date."""
         await self._catalog.wait_ready()
         async with self._lock:
-            self._seen()
+            self._touch()
             await self._refresh()
 
-    def _seen(self) -> None:
+    def _touch(self) -> None:
         """Subscribes to the catalog if necessary and restarts the idle timer."""
         if self._subscription is None:
-            self._subscription = self._catalog.subscribe(self._told)
+            self._subscription = self._catalog.subscribe(self._on_deltas)
             self._dirty = None
-            self._gone.clear()
-            self._gone_after = self._catalog.revision
-        if self._unseen is not None:
-            self._unseen.cancel()
-        self._unseen = asyncio.get_running_loop().call_later(limits.UNSEEN_S, self.close)
+            self._removed.clear()
+            self._removed_after = self._catalog.revision
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = asyncio.get_running_loop().call_later(limits.CACHE_IDLE_S, self.close)
 
-    def _told(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_deltas(self, deltas: Sequence[Delta] | None) -> None:
         """Only marks services as dirty, because this runs while the member is applying entries."""
         if deltas is None:
             self._dirty = None
@@ -156,7 +164,7 @@ class Board:
         revision = catalog.revision
         guards = dict(catalog.guards)
         if self._dirty is None:
-            names: Iterable[ServiceName] = {**self._lines, **catalog.services}
+            names: Iterable[ServiceName] = {**self._rows, **catalog.services}
         else:
             names = self._dirty
             names |= {
@@ -166,67 +174,70 @@ class Board:
             }
         self._dirty, self._guards = set(), guards
         try:
-            async for name in in_turns(names):
-                await self._look_at(name)
+            async for name in time_sliced(names):
+                await self._refresh_row(name)
         except BaseException:  # the client may disconnect during the refresh
             self._dirty = None
             raise
         self._revision = revision
 
-    async def _look_at(self, name: ServiceName) -> None:
+    async def _refresh_row(self, name: ServiceName) -> None:
         """Refreshes one service's row, which may then be newer than the others."""
         revision, service = self._catalog.revision, self._catalog.service(name)
         if service is None:
-            if self._lines.pop(name, None) is not None:
+            if self._rows.pop(name, None) is not None:
                 self._order = None
-                self._forget(revision, name)
+                self._record_removal(revision, name)
             return
         entries = list(service.entries.values())
-        line = await _line(name, entries, self._guards.get(name), revision)
-        before = self._lines.get(name)
-        if before is None or before.text != line.text:
-            self._lines.pop(name, None)
-            self._lines[name] = line
+        row = await _build_row(name, entries, self._guards.get(name), revision)
+        before = self._rows.get(name)
+        if before is None or before.text != row.text:
+            self._rows.pop(name, None)
+            self._rows[name] = row
             self._order = None
 
-    def _forget(self, revision: int, name: ServiceName) -> None:
-        self._gone.append((revision, name))
-        while len(self._gone) > limits.GONE_MAX:
-            self._gone_after = self._gone.popleft()[0]
+    def _record_removal(self, revision: int, name: ServiceName) -> None:
+        self._removed.append((revision, name))
+        while len(self._removed) > limits.REMOVED_MAX:
+            self._removed_after = self._removed.popleft()[0]
 
 
-async def _line(
-    name: ServiceName, entries: Sequence[Entry], guard: GuardNote | None, since: int
-) -> Line:
+async def _build_row(
+    name: ServiceName,
+    entries: Sequence[CatalogEntry],
+    guard: SelfPreservationRecord | None,
+    since: int,
+) -> ServiceRow:
     counts: Counter[str] = Counter()
     versions: Counter[str] = Counter()
     zones: Counter[str] = Counter()
     tags: dict[str, None] = {}
     stale = 0
-    healthy: list[Facts] = []
-    async for entry in in_turns(entries):
-        found = facts(entry)
-        if found is None:
+    healthy: list[InstanceSummary] = []
+    async for entry in time_sliced(entries):
+        summary = summarize(entry)
+        if summary is None:
             continue
-        counts[found.status] += 1
-        if found.version:
-            versions[found.version] += 1
-        if found.zone:
-            zones[found.zone] += 1
-        if found.tags:
-            tags.update(dict.fromkeys(found.tags))
-        stale += found.stale
-        if found.status in ROUTABLE:
-            healthy.append(found)
-    health = WELL
+        counts[summary.status] += 1
+        if summary.version:
+            versions[summary.version] += 1
+        if summary.zone:
+            zones[summary.zone] += 1
+        if summary.tags:
+            tags.update(dict.fromkeys(summary.tags))
+        stale += summary.stale
+        if summary.status in ROUTABLE:
+            healthy.append(summary)
+    health = HEALTHY
     if not healthy:
         health = FAILING
-    elif stale or guard is not None or not _WRONG.isdisjoint(counts):
+    elif stale or guard is not None or not _PROBLEM_STATUSES.isdisjoint(counts):
         health = IMPAIRED
-    told: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "namespace": name.namespace,
         "service": name.service,
-        "health": _WORDS[health],
+        "health": _HEALTH_NAMES[health],
         "instances": counts.total(),
         "routable": len(routable(healthy)),
         "stale": stale,
@@ -236,16 +247,16 @@ async def _line(
         "tags": sorted(tags),
         # This value is the same on every member, regardless of when it started.
         "revision": max((entry.revision for entry in entries), default=0),
-        "guard": None if guard is None else shapes.guard(name, guard),
+        "guard": None if guard is None else shapes.self_preservation(name, guard),
     }
-    words = " ".join((*name, _WORDS[health], *counts, *versions, *zones, *tags)).lower()
-    return Line(health, name, since, counts.total(), json_text(told), words)
+    words = " ".join((*name, _HEALTH_NAMES[health], *counts, *versions, *zones, *tags)).lower()
+    return ServiceRow(health, name, since, counts.total(), json_text(fields), words)
 
 
 # ---- instance summaries --------------------------------------------------------------------------
 
 
-class Facts(NamedTuple):
+class InstanceSummary(NamedTuple):
     """The instance fields that the service list needs."""
 
     status: str
@@ -262,16 +273,16 @@ _TAIL: Final = re.compile(
 )
 
 
-@lru_cache(maxsize=limits.TAILS_KEPT)
-def _of_tail(tail: bytes) -> Facts | None:
+@lru_cache(maxsize=limits.SUMMARY_CACHE_SIZE)
+def _parse_tail(tail: bytes) -> InstanceSummary | None:
     """Parses the summary from the end of a value written by the registry. Returns None for any
     other layout."""
-    found = _TAIL.fullmatch(tail)
-    if found is None:
+    match = _TAIL.fullmatch(tail)
+    if match is None:
         return None
-    stale, status, tags, version, weight, zone = found.groups()
+    stale, status, tags, version, weight, zone = match.groups()
     try:
-        return Facts(
+        return InstanceSummary(
             status.decode(),
             version.decode(),
             zone.decode(),
@@ -283,18 +294,23 @@ def _of_tail(tail: bytes) -> Facts | None:
         return None
 
 
-def facts(entry: Entry) -> Facts | None:
+def summarize(entry: CatalogEntry) -> InstanceSummary | None:
     """Returns an instance's summary, or None if the value is not an instance.
 
     Most values are only partly parsed, because a full parse takes a hundred times as long.
     """
-    if not entry.is_read:
-        found = _of_tail(entry.value[entry.value.rfind(b'"stale":') :])
-        if found is not None:
-            return found
-    known = entry.instance
-    if known is None:
+    if not entry.is_parsed:
+        summary = _parse_tail(entry.value[entry.value.rfind(b'"stale":') :])
+        if summary is not None:
+            return summary
+    instance = entry.instance
+    if instance is None:
         return None
-    return Facts(
-        str(known.status), known.version, known.zone, known.tags, known.stale, known.weight
+    return InstanceSummary(
+        str(instance.status),
+        instance.version,
+        instance.zone,
+        instance.tags,
+        instance.stale,
+        instance.weight,
     )

@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 
 from kvstore.base.loading import load
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.web.peer_methods import FIGURES
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.web.peer_methods import STATS_METHOD
 
 if TYPE_CHECKING:
-    from kvstore.doors.web.app import Site
+    from kvstore.doors.web.app import WebUi
 
-__all__ = ("PageDoor",)
+__all__ = ("WebUiMount",)
 
 
-class PageDoor:
+class WebUiMount:
     """The lazily loaded entry point of the web UI."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._surroundings = surroundings
-        self._site: Site | None = None
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        self._ui: WebUi | None = None
         self._stopped = False
         self.handlers = (
             ("/", self.handle),
@@ -30,28 +30,28 @@ class PageDoor:
             (r"/api{path:(/[\s\S]*)?}", self.handle),  # keys may contain newlines
         )
         """(path, handler) pairs, for all HTTP methods."""
-        surroundings.node.answer(FIGURES, self._figures)
+        context.node.register_rpc(STATS_METHOD, self._serve_stats)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        return await (await self._opened()).handle(request)
+        return await (await self._load()).handle(request)
 
-    async def _figures(self, _question: Any) -> Any:
+    async def _serve_stats(self, _request: Any) -> Any:
         """Returns this member's statistics for another member's web UI."""
-        return (await self._opened()).figures.told()
+        return (await self._load()).stats.report()
 
-    async def _opened(self) -> Site:
-        if self._site is None:
+    async def _load(self) -> WebUi:
+        if self._ui is None:
             await load("kvstore.doors.web.app")
-            from kvstore.doors.web.app import Site
+            from kvstore.doors.web.app import WebUi
 
-            if self._site is None:  # another request may have created it during the import
-                self._site = Site(self._surroundings)
+            if self._ui is None:  # another request may have created it during the import
+                self._ui = WebUi(self._context)
                 if self._stopped:
-                    self._site.stop()
-        return self._site
+                    self._ui.stop()
+        return self._ui
 
     def stop(self) -> None:
         """Closes event streams and rejects writes. Reads are still served."""
         self._stopped = True
-        if self._site is not None:
-            self._site.stop()
+        if self._ui is not None:
+            self._ui.stop()

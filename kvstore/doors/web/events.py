@@ -1,10 +1,11 @@
 """Streams changes as server-sent events. Each event is built once for all listeners, and only if
 there are any.
 
-Changes flow from the catalog through the service list cache (`Board`) into one queue per listener,
-and changes close together in time are batched. An event's ID is the revision up to which everything
-has been sent. A client that reconnects with that ID misses nothing: it receives either the changes
-since then or an event with the JSON field "anew" set, which means that it must reload everything.
+Changes flow from the catalog through the service list cache (`ServiceList`) into one queue per
+listener, and changes close together in time are batched. An event's ID is the revision up to which
+everything has been sent. A client that reconnects with that ID misses nothing: it receives either
+the changes since then or an event with the JSON field "anew" set, which means that it must reload
+everything.
 """
 
 from __future__ import annotations
@@ -19,21 +20,21 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from kvstore.doors.http.headers import whole_number
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.http.headers import parse_unsigned
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.doors.web import limits
-from kvstore.doors.web.board import Board, News
-from kvstore.doors.web.key_events import Told, follow_keys, keys_anew
+from kvstore.doors.web.board import RowChanges, ServiceList
+from kvstore.doors.web.key_events import KeyUpdate, reset_event, watch_keys
 from kvstore.doors.web.keys import prefix_end
-from kvstore.doors.web.overview import alarms, standing
-from kvstore.doors.web.request import Ask, refuse
-from kvstore.doors.web.response import Problem, json_text
+from kvstore.doors.web.overview import alarms, cluster_status
+from kvstore.doors.web.request import ApiRequest, reject
+from kvstore.doors.web.response import UiApiError, json_text
 from kvstore.errors import EtcdError, detach
 from kvstore.model.names import ServiceName
-from kvstore.registry.rights import ASKER, may_read
-from kvstore.store.node.users import Rights
+from kvstore.registry.rights import PRINCIPAL, may_read
+from kvstore.store.node.users import UserPermissions
 
-__all__ = ("Events",)
+__all__ = ("EventHandlers",)
 
 _LOG = logging.getLogger(__name__)
 _HEADERS: Final[Mapping[str, str]] = {
@@ -42,7 +43,7 @@ _HEADERS: Final[Mapping[str, str]] = {
     "X-Accel-Buffering": "no",  # otherwise nginx buffers events until it has 4 KB
     "X-Content-Type-Options": "nosniff",
 }
-_QUIET: Final = b": all quiet\n"
+_KEEPALIVE: Final = b": all quiet\n"
 
 
 class _Scope:
@@ -52,8 +53,8 @@ class _Scope:
 
     def __init__(self, names: str, namespace: str) -> None:
         self.namespace = namespace
-        wanted = frozenset(name for each in names.split(",") if (name := each.strip()))
-        self.names = frozenset() if "*" in wanted else wanted
+        requested = frozenset(name for each in names.split(",") if (name := each.strip()))
+        self.names = frozenset() if "*" in requested else requested
         """The subscribed service names. Empty means all."""
         self.key = (self.names, namespace)
 
@@ -63,99 +64,103 @@ class _Scope:
         )
 
 
-class _Told:
+class _ServicesEvent:
     """A services event, encoded once for each distinct combination of scope and permissions."""
 
-    def __init__(self, news: News) -> None:
-        self.news = news
+    def __init__(self, changes: RowChanges) -> None:
+        self.changes = changes
         self._encoded: dict[object, bytes] = {}
 
-    def encoded(self, scope: _Scope, rights: Rights | None) -> bytes:
+    def encoded(self, scope: _Scope, permissions: UserPermissions | None) -> bytes:
         """Returns the event filtered by scope and permissions, or empty bytes if nothing
         remains."""
-        key = (scope.key, rights)
-        found = self._encoded.get(key)
-        if found is None:
-            found = self._encoded[key] = self._encode(scope, rights)
-        return found
+        key = (scope.key, permissions)
+        encoded_event = self._encoded.get(key)
+        if encoded_event is None:
+            encoded_event = self._encoded[key] = self._encode(scope, permissions)
+        return encoded_event
 
-    def _encode(self, scope: _Scope, rights: Rights | None) -> bytes:
-        news = self.news
+    def _encode(self, scope: _Scope, permissions: UserPermissions | None) -> bytes:
+        changes = self.changes
 
-        def told(service: ServiceName) -> bool:
-            return scope.covers(service) and may_read(rights, service)
+        def visible(service: ServiceName) -> bool:
+            return scope.covers(service) and may_read(permissions, service)
 
-        lines = [line.text for line in news.lines if told(line.name)]
-        gone = [each._asdict() for each in news.gone if told(each)]
-        if not (lines or gone or news.anew):
+        rows = [line.text for line in changes.rows if visible(line.name)]
+        removed = [each._asdict() for each in changes.removed if visible(each)]
+        if not (rows or removed or changes.reset):
             return b""
         return (
-            f'event: services\ndata: {{"revision":{news.revision},"anew":{json_text(news.anew)},'
-            f'"services":[{",".join(lines)}],"gone":{json_text(gone)}}}\n'
+            "event: services\ndata: "
+            f'{{"revision":{changes.revision},"anew":{json_text(changes.reset)},"services":[{",".join(rows)}],"gone":{json_text(removed)}}}\n'
         ).encode()
 
 
 class _Listener:
     """One open stream."""
 
-    def __init__(self, scope: _Scope | None, *, cluster: bool, marks: dict[str, int]) -> None:
+    def __init__(
+        self, scope: _Scope | None, *, cluster: bool, sent_revisions: dict[str, int]
+    ) -> None:
         self.scope = scope
         self.cluster = cluster
-        self.marks = marks
+        self.sent_revisions = sent_revisions
         """For each kind of event, the revision up to which everything has been sent."""
-        self.waiting: deque[_Told | bytes] = deque()
-        self.keys: deque[Told] = deque()
-        self.room = asyncio.Event()
+        self.waiting: deque[_ServicesEvent | bytes] = deque()
+        self.keys: deque[KeyUpdate] = deque()
+        self.has_capacity = asyncio.Event()
         """Set when the queue of key events has free capacity."""
         self.woken = asyncio.Event()
         self.written_at = asyncio.get_running_loop().time()
-        self.ended = False
+        self.closed = False
 
-    def put(self, told: _Told | bytes) -> None:
+    def put(self, event: _ServicesEvent | bytes) -> None:
         """Queues an event. A listener that falls too far behind is disconnected, and catches up
         when it reconnects."""
-        if len(self.waiting) >= limits.LISTENER_NEWS_MAX:
+        if len(self.waiting) >= limits.LISTENER_EVENTS_MAX:
             self.waiting.clear()
-            self.end()
+            self.close()
         else:
-            self.waiting.append(told)
+            self.waiting.append(event)
             self.woken.set()
 
-    async def put_keys(self, told: Told) -> None:
+    async def put_keys(self, update: KeyUpdate) -> None:
         """Queues a key event, waiting while the queue is full."""
         while len(self.keys) >= limits.LISTENER_KEYS_MAX:
-            self.room.clear()
-            await self.room.wait()
-        self.keys.append(told)
+            self.has_capacity.clear()
+            await self.has_capacity.wait()
+        self.keys.append(update)
         self.woken.set()
 
-    def end(self, *_: object) -> None:
+    def close(self, *_: object) -> None:
         """Closes the stream."""
-        self.ended = True
+        self.closed = True
         self.woken.set()
 
-    def take(self, rights: Rights | None) -> Iterator[bytes]:
+    def take(self, permissions: UserPermissions | None) -> Iterator[bytes]:
         """Yields the queued events, filtered by the given permissions."""
         while self.keys:
             revision, event = self.keys.popleft()
-            self.marks["keys"] = max(self.marks["keys"], revision)
+            self.sent_revisions["keys"] = max(self.sent_revisions["keys"], revision)
             yield event
-        self.room.set()
+        self.has_capacity.set()
         while self.waiting:
-            told = self.waiting.popleft()
-            if isinstance(told, bytes):
-                yield told
+            item = self.waiting.popleft()
+            if isinstance(item, bytes):
+                yield item
             elif self.scope is not None:
-                self.marks["services"] = max(self.marks["services"], told.news.revision)
-                yield told.encoded(self.scope, rights)
+                self.sent_revisions["services"] = max(
+                    self.sent_revisions["services"], item.changes.revision
+                )
+                yield item.encoded(self.scope, permissions)
 
 
-class Events:
+class EventHandlers:
     """Serves GET /events."""
 
-    def __init__(self, surroundings: Surroundings, board: Board) -> None:
-        self._surroundings = surroundings
-        self._board = board
+    def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
+        self._context = context
+        self._service_list = service_list
         self._listeners: dict[_Listener, None] = {}
         self._pump: asyncio.Task[None] | None = None
         self._stopped = False
@@ -168,206 +173,210 @@ class Events:
         """Closes all streams, so that their clients fail over to another member."""
         self._stopped = True
         for listener in self._listeners:
-            listener.end()
+            listener.close()
         if self._pump is not None:
             self._pump.cancel()
 
-    async def events(self, ask: Ask) -> web.StreamResponse:
+    async def events(self, req: ApiRequest) -> web.StreamResponse:
         """Streams events until the client disconnects."""
-        if ask.request.method == "HEAD":
+        if req.request.method == "HEAD":
             return web.Response(headers=_HEADERS)
         if self._stopped or len(self._listeners) >= limits.LISTENERS_MAX:
-            why = "the member is shutting down" if self._stopped else "too many streams are open"
-            raise Problem(
+            reason = "the member is shutting down" if self._stopped else "too many streams are open"
+            raise UiApiError(
                 HTTPStatus.SERVICE_UNAVAILABLE,
                 "busy",
-                f"cannot open an event stream: {why}",
+                f"cannot open an event stream: {reason}",
                 "Use another member.",
             )
-        after = _after(ask)
+        after = _after(req)
         if after:
-            await self._reach(after)
-        services, keys, cluster = ask.has("services"), ask.has("keys"), ask.flag("cluster")
+            await self._wait_for_revision(after)
+        services, keys, cluster = req.has("services"), req.has("keys"), req.flag("cluster")
         if not (services or keys or cluster):
             services = cluster = True
         # The pump sends changes from this point on. Earlier ones are queued below.
-        await self._tell_services()
-        news = await self._board.news(after or self._revision)
+        await self._broadcast_services()
+        changes = await self._service_list.changes_since(after or self._revision)
         # A client with a later revision was connected to another cluster, or to this one before a
         # restore. Reset it; otherwise it would receive nothing until the revision caught up.
-        is_elsewhere = after > news.revision
-        begin = after if after and not is_elsewhere else news.revision
-        followed = {"services": services, "keys": keys, "cluster": cluster}
-        marks = {kind: begin for kind, wanted in followed.items() if wanted}
-        scope = _Scope(ask.text("services"), ask.text("namespace")) if services else None
-        listener = _Listener(scope, cluster=cluster, marks=marks)
-        following = self._follow_keys(ask, listener) if keys else None
+        is_ahead = after > changes.revision
+        start = after if after and not is_ahead else changes.revision
+        subscribed = {"services": services, "keys": keys, "cluster": cluster}
+        sent_revisions = {kind: start for kind, enabled in subscribed.items() if enabled}
+        scope = _Scope(req.text("services"), req.text("namespace")) if services else None
+        listener = _Listener(scope, cluster=cluster, sent_revisions=sent_revisions)
+        key_watch = self._watch_keys(req, listener) if keys else None
         self._listeners[listener] = None
         try:
-            self._begin()
+            self._start_pump()
             if after:
-                listener.put(_Told(news))
-            if is_elsewhere and keys:
-                listener.put(keys_anew(begin))
+                listener.put(_ServicesEvent(changes))
+            if is_ahead and keys:
+                listener.put(reset_event(start))
             if cluster:
                 listener.put(self._cluster)
-            return await self._tell(ask, listener)
+            return await self._stream(req, listener)
         except ConnectionResetError:  # the client disconnected during a write
             return web.Response()
         finally:
             self._listeners.pop(listener, None)
-            if following is not None:
-                following.cancel()
-                await asyncio.wait((following,))
+            if key_watch is not None:
+                key_watch.cancel()
+                await asyncio.wait((key_watch,))
 
-    def _follow_keys(self, ask: Ask, listener: _Listener) -> asyncio.Task[None]:
-        prefix = ask.key("keys")
-        end = prefix_end(prefix) or b"\0"
-        self._surroundings.node.users.permit_range(ASKER.get(), prefix or b"\0", end)
-        following = asyncio.create_task(
-            follow_keys(
-                self._surroundings.calls,
-                ask.caller,
+    def _watch_keys(self, req: ApiRequest, listener: _Listener) -> asyncio.Task[None]:
+        prefix = req.key("keys")
+        range_end = prefix_end(prefix) or b"\0"
+        self._context.node.users.permit_range(PRINCIPAL.get(), prefix or b"\0", range_end)
+        key_watch = asyncio.create_task(
+            watch_keys(
+                self._context.calls,
+                req.caller,
                 prefix,
-                listener.marks["keys"],
+                listener.sent_revisions["keys"],
                 listener.put_keys,
-                lambda: self._surroundings.node.revision,
+                lambda: self._context.node.revision,
             ),
             name="web UI key watch",
         )
-        following.add_done_callback(_forget)
-        following.add_done_callback(listener.end)
-        return following
+        key_watch.add_done_callback(_discard_error)
+        key_watch.add_done_callback(listener.close)
+        return key_watch
 
-    async def _reach(self, revision: int) -> None:
+    async def _wait_for_revision(self, revision: int) -> None:
         """Waits until this member has reached a revision that the client saw on another member."""
-        catalog = self._surroundings.registry.catalog
+        catalog = self._context.registry.catalog
         clock = asyncio.get_running_loop().time
-        ends = clock() + limits.READY_WAIT_S
+        deadline = clock() + limits.READY_WAIT_S
         # Poll, because any write advances the revision and no callback reports them all.
-        while catalog.revision < revision and clock() < ends:  # noqa: ASYNC110
-            await asyncio.sleep(limits.REACH_S)
+        while catalog.revision < revision and clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(limits.REVISION_POLL_S)
 
-    async def _tell(self, ask: Ask, listener: _Listener) -> web.StreamResponse:
+    async def _stream(self, req: ApiRequest, listener: _Listener) -> web.StreamResponse:
         response = web.StreamResponse(headers=_HEADERS)
-        await response.prepare(ask.request)
-        await _write(ask, response, b"retry: 1000\nid: %d\n\n" % min(listener.marks.values()))
-        callers = self._surroundings.callers
-        while not listener.ended:
+        await response.prepare(req.request)
+        await _write(
+            req, response, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values())
+        )
+        authenticator = self._context.authenticator
+        while not listener.closed:
             listener.woken.clear()
-            rights = None
-            if callers.matter:
+            permissions = None
+            if authenticator.enabled:
                 try:  # this also keeps the token alive
-                    rights = await callers.enter(ask.request, ask.token)
+                    permissions = await authenticator.authenticate(req.request, req.token)
                 except EtcdError as error:
                     detach(error)
                     break
-                if rights is not None and not rights.somebody:
+                if permissions is not None and not permissions.authenticated:
                     break  # authentication was enabled in the meantime
             parts = [
-                b"%bid: %d\n\n" % (event, min(listener.marks.values()))
-                for event in listener.take(rights)
+                b"%bid: %d\n\n" % (event, min(listener.sent_revisions.values()))
+                for event in listener.take(permissions)
                 if event
             ]
             if parts:
                 listener.written_at = asyncio.get_running_loop().time()
-                await _write(ask, response, b"".join(parts))
+                await _write(req, response, b"".join(parts))
             else:
                 await listener.woken.wait()
         return response
 
     # ---- the pump --------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _start_pump(self) -> None:
         """Starts the pump unless it is running."""
         if self._pump is None or self._pump.done():
-            self._cluster = self._about_cluster()
-            self._pump = asyncio.get_running_loop().create_task(self._go_on(), name="web UI events")
-            self._pump.add_done_callback(self._ended)
+            self._cluster = self._cluster_event()
+            self._pump = asyncio.get_running_loop().create_task(
+                self._run_pump(), name="web UI events"
+            )
+            self._pump.add_done_callback(self._on_pump_done)
 
-    async def _go_on(self) -> None:
+    async def _run_pump(self) -> None:
         """Broadcasts changes while there are listeners."""
         while self._listeners:
             try:
                 async with asyncio.timeout(limits.CLUSTER_S):
-                    await self._board.changed.wait()
+                    await self._service_list.changed.wait()
             except TimeoutError:
                 pass
-            self._board.changed.clear()
-            began = time.thread_time()
-            await self._tell_services()
-            self._tell_cluster()
-            self._tell_that_it_lives()
+            self._service_list.changed.clear()
+            cpu_start = time.thread_time()
+            await self._broadcast_services()
+            self._broadcast_cluster()
+            self._send_keepalives()
             await asyncio.sleep(0)  # let the listeners write to their connections
-            rest_s = limits.EVENTS_REST_TIMES * (time.thread_time() - began)
-            await asyncio.sleep(min(max(rest_s, limits.EVENTS_PAUSE_S), limits.EVENTS_PAUSE_MAX_S))
+            rest_s = limits.EVENTS_DELAY_FACTOR * (time.thread_time() - cpu_start)
+            await asyncio.sleep(min(max(rest_s, limits.EVENTS_DELAY_S), limits.EVENTS_DELAY_MAX_S))
 
-    async def _tell_services(self) -> None:
-        news = await self._board.news(self._revision)
-        self._revision = news.revision
-        if news.lines or news.gone or news.anew:
-            told = _Told(news)
+    async def _broadcast_services(self) -> None:
+        changes = await self._service_list.changes_since(self._revision)
+        self._revision = changes.revision
+        if changes.rows or changes.removed or changes.reset:
+            event = _ServicesEvent(changes)
             for listener in self._listeners:
                 if listener.scope is not None:
-                    listener.put(told)
+                    listener.put(event)
 
-    def _tell_cluster(self) -> None:
-        cluster = self._about_cluster()
+    def _broadcast_cluster(self) -> None:
+        cluster = self._cluster_event()
         if cluster != self._cluster:
             self._cluster = cluster
             for listener in self._listeners:
                 if listener.cluster:
                     listener.put(cluster)
 
-    def _tell_that_it_lives(self) -> None:
+    def _send_keepalives(self) -> None:
         """Sends a keepalive comment and the current revision to idle listeners."""
-        quiet_since = asyncio.get_running_loop().time() - limits.COMMENT_S
-        nothing = _Told(News(self._revision, (), ()))
+        quiet_since = asyncio.get_running_loop().time() - limits.KEEPALIVE_S
+        progress = _ServicesEvent(RowChanges(self._revision, (), ()))
         for listener in self._listeners:
             if listener.written_at < quiet_since and not listener.waiting:
-                listener.put(nothing)
-                listener.put(_QUIET)
+                listener.put(progress)
+                listener.put(_KEEPALIVE)
 
-    def _ended(self, pump: asyncio.Task[None]) -> None:
+    def _on_pump_done(self, pump: asyncio.Task[None]) -> None:
         """Closes all streams if the pump failed, so that their clients reconnect."""
         if not pump.cancelled() and (error := pump.exception()) is not None:
             _LOG.error(
                 "the web UI event stream failed; please report this as a bug", exc_info=error
             )
             for listener in self._listeners:
-                listener.end()
+                listener.close()
 
-    def _about_cluster(self) -> bytes:
-        node = self._surroundings.node
-        told: dict[str, Any] = {"cluster": standing(node), "alarms": alarms(node)}
-        return f"event: cluster\ndata: {json_text(told)}\n".encode()
+    def _cluster_event(self) -> bytes:
+        node = self._context.node
+        payload: dict[str, Any] = {"cluster": cluster_status(node), "alarms": alarms(node)}
+        return f"event: cluster\ndata: {json_text(payload)}\n".encode()
 
 
-async def _write(ask: Ask, response: web.StreamResponse, data: bytes) -> None:
+async def _write(req: ApiRequest, response: web.StreamResponse, data: bytes) -> None:
     """Writes to a client. Aborts the connection and raises ConnectionResetError if the client stops
     reading."""
     try:
-        async with asyncio.timeout(limits.UNREAD_S):
+        async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
             await response.write(data)
     except TimeoutError:
-        if ask.request.transport is not None:
-            ask.request.transport.abort()
+        if req.request.transport is not None:
+            req.request.transport.abort()
         raise ConnectionResetError("write timed out") from None
 
 
-def _forget(task: asyncio.Task[None]) -> None:
+def _discard_error(task: asyncio.Task[None]) -> None:
     """Discards the error of a rejected watch. The stream is closed, and the client gets the error
     when it reconnects."""
     if not task.cancelled() and isinstance(error := task.exception(), EtcdError):
         detach(error)
 
 
-def _after(ask: Ask) -> int:
+def _after(req: ApiRequest) -> int:
     """Returns the last revision that the client has seen, or 0 for a new client."""
-    text = ask.request.headers.get("Last-Event-ID", "").strip()
+    text = req.request.headers.get("Last-Event-ID", "").strip()
     if not text:
-        return ask.number("after")
-    revision = whole_number(text)
+        return req.number("after")
+    revision = parse_unsigned(text)
     if revision is None:
-        refuse(f"invalid Last-Event-ID {text!r:.60}: expected a revision")
+        reject(f"invalid Last-Event-ID {text!r:.60}: expected a revision")
     return revision

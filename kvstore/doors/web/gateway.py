@@ -6,35 +6,35 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.doors.web.request import Ask, Group
+from kvstore.doors.web.request import ApiRequest, HandlerGroup
 from kvstore.doors.web.response import respond
-from kvstore.mesh.plans.records import client_shape, plan_shape, usage_shape
+from kvstore.mesh.plans.records import client_json, plan_json, usage_json
 from kvstore.pb import gateway_pb2 as pb
 
-__all__ = ("Gateway",)
+__all__ = ("GatewayHandlers",)
 
 _SERVICE: Final = "/kvstore.gateway.v1.Gateway/"
 
 
-class Gateway(Group):
+class GatewayHandlers(HandlerGroup):
     """Serves the data that `kvstore gateway key list`, `plan list` and `usage` print."""
 
-    async def gateway_keys(self, ask: Ask) -> web.StreamResponse:
+    async def gateway_keys(self, req: ApiRequest) -> web.StreamResponse:
         """GET /gateway/keys"""
-        answer = await self._calls.call(f"{_SERVICE}ListKeys", pb.ListKeysRequest(), ask.caller)
-        return respond({"keys": [client_shape(each) for each in answer.clients]})
+        response = await self._calls.call(f"{_SERVICE}ListKeys", pb.ListKeysRequest(), req.caller)
+        return respond({"keys": [client_json(each) for each in response.clients]})
 
-    async def gateway_plans(self, ask: Ask) -> web.StreamResponse:
+    async def gateway_plans(self, req: ApiRequest) -> web.StreamResponse:
         """GET /gateway/plans"""
-        answer = await self._calls.call(f"{_SERVICE}ListPlans", pb.ListPlansRequest(), ask.caller)
-        return respond({"plans": [plan_shape(each) for each in answer.plans]})
+        response = await self._calls.call(f"{_SERVICE}ListPlans", pb.ListPlansRequest(), req.caller)
+        return respond({"plans": [plan_json(each) for each in response.plans]})
 
-    async def gateway_usage(self, ask: Ask) -> web.StreamResponse:
+    async def gateway_usage(self, req: ApiRequest) -> web.StreamResponse:
         """GET /gateway/usage"""
-        by_hour = ask.text("by") == "hour"
+        by_hour = req.text("by") == "hour"
         request = pb.GetUsageRequest(
-            client=ask.text("client"), by_hour=by_hour, days=ask.number("days")
+            client=req.text("client"), by_hour=by_hour, days=req.number("days")
         )
-        answer = await self._calls.call(f"{_SERVICE}GetUsage", request, ask.caller)
-        usage = [usage_shape(each, by_hour=by_hour) for each in answer.usage]
-        return respond({"usage": usage, "more": answer.more})
+        response = await self._calls.call(f"{_SERVICE}GetUsage", request, req.caller)
+        usage = [usage_json(each, by_hour=by_hour) for each in response.usage]
+        return respond({"usage": usage, "more": response.more})

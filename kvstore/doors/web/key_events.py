@@ -12,9 +12,9 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, cast
 
 from kvstore.doors.grpc.call import BidiMethod
-from kvstore.doors.grpc.gateway_calls import Caller, Calls
+from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
 from kvstore.doors.web import limits
-from kvstore.doors.web.keys import named, prefix_end, shown
+from kvstore.doors.web.keys import key_json, key_value_json, prefix_end
 from kvstore.doors.web.response import json_text
 from kvstore.errors import Code, EtcdError
 from kvstore.pb.kv_pb2 import Event
@@ -25,12 +25,12 @@ from kvstore.pb.rpc_pb2 import (
     WatchResponse,
 )
 
-__all__ = ("Told", "follow_keys", "keys_anew")
+__all__ = ("KeyUpdate", "watch_keys", "reset_event")
 
 _WATCH: Final = "/etcdserverpb.Watch/Watch"
 
 
-class Told(NamedTuple):
+class KeyUpdate(NamedTuple):
     """A batch of key changes for a listener."""
 
     revision: int
@@ -39,12 +39,12 @@ class Told(NamedTuple):
     """The encoded event without its ID, or empty if nothing changed."""
 
 
-async def follow_keys(
-    calls: Calls,
-    caller: Caller,
+async def watch_keys(
+    calls: InProcessCalls,
+    caller: CallerInfo,
     prefix: bytes,
     after: int,
-    tell: Callable[[Told], Awaitable[None]],
+    send: Callable[[KeyUpdate], Awaitable[None]],
     newest: Callable[[], int],
 ) -> None:
     """Sends the changes under a prefix after revision `after`, until canceled or denied.
@@ -55,28 +55,28 @@ async def follow_keys(
 
     async def take(message: bytes) -> None:
         small = len(message) <= limits.EVENT_VALUE_BYTES_MAX
-        told = _shared(message) if small else _read(message)
-        if told is None:
-            raise _LostError
-        await tell(told)
+        update = _read_cached(message) if small else _read(message)
+        if update is None:
+            raise _CompactedError
+        await send(update)
 
     while True:
         try:
             await calls.session(method, _requests(prefix, after), caller, take)
-        except _LostError:
+        except _CompactedError:
             # The missed changes have been compacted.
             after = newest()
-            await tell(Told(after, keys_anew(after)))
+            await send(KeyUpdate(after, reset_event(after)))
 
 
-def keys_anew(revision: int) -> bytes:
+def reset_event(revision: int) -> bytes:
     """Returns the event that makes the client reload, because the changes up to `revision` are
     unknown."""
     text = json_text({"revision": revision, "anew": True, "events": []})
     return f"event: keys\ndata: {text}\n".encode()
 
 
-class _LostError(ConnectionError):
+class _CompactedError(ConnectionError):
     """The watch's revision was compacted, so it must restart."""
 
 
@@ -86,36 +86,36 @@ async def _requests(prefix: bytes, after: int) -> AsyncIterator[bytes]:
     )
     yield WatchRequest(create_request=create).SerializeToString()
     while True:
-        await asyncio.sleep(limits.COMMENT_S)
+        await asyncio.sleep(limits.KEEPALIVE_S)
         yield WatchRequest(progress_request=WatchProgressRequest()).SerializeToString()
 
 
-def _read(message: bytes) -> Told | None:
+def _read(message: bytes) -> KeyUpdate | None:
     """Converts a watch response to an event. Returns None after a compaction, and raises if the
     watch was denied."""
-    answer = WatchResponse.FromString(message)
-    if answer.canceled:
-        if answer.compact_revision:
+    response = WatchResponse.FromString(message)
+    if response.canceled:
+        if response.compact_revision:
             return None
-        raise EtcdError(Code.PERMISSION_DENIED, answer.cancel_reason)
-    revision = answer.header.revision
-    if answer.created or not answer.events:
+        raise EtcdError(Code.PERMISSION_DENIED, response.cancel_reason)
+    revision = response.header.revision
+    if response.created or not response.events:
         # A creation response carries the store's revision, not the watch's progress.
-        return Told(0 if answer.created else revision, b"")
-    events = [_event(each) for each in answer.events]
+        return KeyUpdate(0 if response.created else revision, b"")
+    events = [_event(each) for each in response.events]
     text = json_text({"revision": revision, "anew": False, "events": events})
-    return Told(events[-1]["mod_revision"], f"event: keys\ndata: {text}\n".encode())
+    return KeyUpdate(events[-1]["mod_revision"], f"event: keys\ndata: {text}\n".encode())
 
 
-_shared = lru_cache(maxsize=limits.KEY_EVENTS_KEPT)(_read)
+_read_cached = lru_cache(maxsize=limits.KEY_EVENT_CACHE_SIZE)(_read)
 """Cached `_read`. Listeners on the same keys receive identical responses, which are converted only
 once."""
 
 
 def _event(event: Any) -> dict[str, Any]:
     if event.type == Event.DELETE:
-        return {"event": "delete", **shown(event.kv)}
+        return {"event": "delete", **key_value_json(event.kv)}
     if len(event.kv.value) > limits.EVENT_VALUE_BYTES_MAX:
         revision = event.kv.mod_revision
-        return {"event": "put", **named(event.kv.key), "mod_revision": revision, "value": None}
-    return {"event": "put", **shown(event.kv)}
+        return {"event": "put", **key_json(event.kv.key), "mod_revision": revision, "value": None}
+    return {"event": "put", **key_value_json(event.kv)}

@@ -11,12 +11,12 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from kvstore.doors.http.headers import whole_number
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.http.headers import parse_unsigned
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.http.turns import time_sliced
 from kvstore.doors.web import limits
-from kvstore.doors.web.request import Ask, Group, refuse
-from kvstore.doors.web.response import Problem, json_text, respond, respond_json
+from kvstore.doors.web.request import ApiRequest, HandlerGroup, reject
+from kvstore.doors.web.response import UiApiError, json_text, respond, respond_json
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -26,34 +26,34 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.registry.rights import ASKER
-from kvstore.store.node.users import Rights
+from kvstore.registry.rights import PRINCIPAL
+from kvstore.store.node.users import UserPermissions
 
-__all__ = ("Keys", "named", "prefix_end", "shown")
+__all__ = ("KeyHandlers", "key_json", "prefix_end", "key_value_json")
 
 _KV: Final = "/etcdserverpb.KV/"
 
 
-def named(key: bytes) -> dict[str, str]:
+def key_json(key: bytes) -> dict[str, str]:
     """Returns a key in human-readable and URL-encoded form."""
     return {"key": key.decode(errors="backslashreplace"), "path": quote(key, safe="")}
 
 
-def shown(kv: Any) -> dict[str, Any]:
+def key_value_json(kv: Any) -> dict[str, Any]:
     """Returns a key with its value in base64 and, if it is valid UTF-8, as text."""
     try:
         text = kv.value.decode()
     except UnicodeDecodeError:
         text = None
     return {
-        **named(kv.key),
+        **key_json(kv.key),
         "value": base64.b64encode(kv.value).decode(),
         "text": text,
-        **_standing(kv.create_revision, kv.mod_revision, kv.version, kv.lease),
+        **_revisions_json(kv.create_revision, kv.mod_revision, kv.version, kv.lease),
     }
 
 
-def _standing(create: int, mod: int, version: int, lease: int) -> dict[str, Any]:
+def _revisions_json(create: int, mod: int, version: int, lease: int) -> dict[str, Any]:
     return {
         "create_revision": create,
         "mod_revision": mod,
@@ -68,129 +68,140 @@ def _folder(folder: Any) -> dict[str, Any]:
     return {"prefix": prefix, "path": path, "count": folder.count, "more": folder.more}
 
 
-class Keys(Group):
+class KeyHandlers(HandlerGroup):
     """Serves the /keys endpoints."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        super().__init__(surroundings)
-        self._max_bytes = surroundings.max_request_bytes
+    def __init__(self, context: ServerContext) -> None:
+        super().__init__(context)
+        self._max_bytes = context.max_request_bytes
 
     # ---- reading ---------------------------------------------------------------------------
 
-    async def keys(self, ask: Ask) -> web.StreamResponse:
+    async def keys(self, req: ApiRequest) -> web.StreamResponse:
         """GET /keys"""
-        prefix, delimiter = ask.key("prefix"), ask.key("delimiter")
-        start, most = max(_cursor(ask.text("after")), prefix), ask.number("limit")
+        prefix, delimiter = req.key("prefix"), req.key("delimiter")
+        start, limit = max(_cursor(req.text("after")), prefix), req.number("limit")
         revision = self._node.revision
         folders: dict[bytes, str] = {}
         keys: list[str] = []
-        rest = ""
-        for first, stop in _readable(self._callers.rights(), start, prefix_end(prefix)):
-            room = most - len(folders) - len(keys)
-            if room <= 0:
-                rest = _write_cursor(first)
+        next_cursor = ""
+        for first, stop in _readable(self._authenticator.permissions(), start, prefix_end(prefix)):
+            remaining = limit - len(folders) - len(keys)
+            if remaining <= 0:
+                next_cursor = _write_cursor(first)
                 break
-            level = await self._below((first, stop), len(prefix), delimiter, room)
-            async for folder in in_turns(level.folders):
+            level = await self._list_level((first, stop), len(prefix), delimiter, remaining)
+            async for folder in time_sliced(level.folders):
                 # A folder may span several readable ranges.
                 folders.setdefault(folder.prefix, json_text(_folder(folder)))
-            async for key, it in in_turns(level.keys):
-                told = {**named(key), **_standing(it.create, it.main, it.version, it.lease)}
-                keys.append(json_text(told))
+            async for key, it in time_sliced(level.keys):
+                fields = {
+                    **key_json(key),
+                    **_revisions_json(it.create, it.main, it.version, it.lease),
+                }
+                keys.append(json_text(fields))
             if level.last:
                 is_folder = level.last in folders
-                rest = _write_cursor(prefix_end(level.last) if is_folder else level.last + b"\0")
+                next_cursor = _write_cursor(
+                    prefix_end(level.last) if is_folder else level.last + b"\0"
+                )
                 break
         return respond_json(
             f'{{"revision":{revision},"folders":[{",".join(folders.values())}],'
-            f'"keys":[{",".join(keys)}],"next":{json_text(rest)}}}'.encode()
+            f'"keys":[{",".join(keys)}],"next":{json_text(next_cursor)}}}'.encode()
         )
 
-    async def key(self, ask: Ask) -> web.StreamResponse:
+    async def key(self, req: ApiRequest) -> web.StreamResponse:
         """GET /keys/{key}"""
-        if ask.flag("history"):
-            return await self._history(ask)
-        key, revision = ask.keys["key"], ask.number("revision")
-        request = RangeRequest(key=key, revision=revision, serializable=ask.flag("serializable"))
-        answer = await self._calls.call(f"{_KV}Range", request, ask.caller)
-        if not answer.kvs:
+        if req.flag("history"):
+            return await self._history(req)
+        key, revision = req.keys["key"], req.number("revision")
+        request = RangeRequest(key=key, revision=revision, serializable=req.flag("serializable"))
+        response = await self._calls.call(f"{_KV}Range", request, req.caller)
+        if not response.kvs:
             when = f" at revision {revision}" if revision else ""
-            raise Problem(
+            raise UiApiError(
                 HTTPStatus.NOT_FOUND,
                 "not_found",
-                f"key {named(key)['key']!r:.200} not found{when}",
+                f"key {key_json(key)['key']!r:.200} not found{when}",
                 "Use GET /api/v1/keys?prefix=… to list keys.",
             )
-        kv = answer.kvs[0]
+        kv = response.kvs[0]
         tag = {"ETag": f'"{kv.mod_revision}"'}
-        if ask.text("as") == "json":
-            return respond({"revision": answer.header.revision, **shown(kv)}, headers=tag)
-        return web.Response(body=kv.value, headers={**_HEADERS, **tag, "Content-Type": _kind(kv)})
+        if req.text("as") == "json":
+            return respond(
+                {"revision": response.header.revision, **key_value_json(kv)}, headers=tag
+            )
+        return web.Response(
+            body=kv.value, headers={**_HEADERS, **tag, "Content-Type": _content_type(kv)}
+        )
 
-    async def _history(self, ask: Ask) -> web.StreamResponse:
+    async def _history(self, req: ApiRequest) -> web.StreamResponse:
         """Returns the versions of a key, newest first."""
-        key, before = ask.keys["key"], ask.number("revision")
-        self._node.users.permit_range(ASKER.get(), key, b"")
-        found, rest = await self._node.reading(
+        key, before = req.keys["key"], req.number("revision")
+        self._node.users.permit_range(PRINCIPAL.get(), key, b"")
+        versions, next_cursor = await self._node.reading(
             lambda view: view.versions(key, before, limits.VERSIONS_MAX, limits.VERSIONS_BYTES_MAX),
             linearizable=False,
         )
-        told = [
-            shown(
+        versions_json = [
+            key_value_json(
                 KeyValue(key=key, mod_revision=revision) if kv is None else KeyValue.FromString(kv)
             )
-            for revision, kv in found
+            for revision, kv in versions
         ]
-        self._node.users.permit_range(ASKER.get(), key, b"")
-        return respond({"revision": self._node.revision, "versions": told, "next": rest})
+        self._node.users.permit_range(PRINCIPAL.get(), key, b"")
+        return respond(
+            {"revision": self._node.revision, "versions": versions_json, "next": next_cursor}
+        )
 
-    async def _below(
+    async def _list_level(
         self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
     ) -> Any:
         return await self._node.reading(
-            lambda view: view.below(span, cut, delimiter, limit), linearizable=False
+            lambda view: view.list_level(span, cut, delimiter, limit), linearizable=False
         )
 
     # ---- writing ---------------------------------------------------------------------------
 
-    async def put_key(self, ask: Ask) -> web.StreamResponse:
+    async def put_key(self, req: ApiRequest) -> web.StreamResponse:
         """PUT /keys/{key}"""
         put = PutRequest(
-            key=ask.keys["key"],
-            value=await ask.body(self._max_bytes),
-            lease=_lease(ask.text("lease")),
+            key=req.keys["key"],
+            value=await req.body(self._max_bytes),
+            lease=_lease(req.text("lease")),
         )
-        conditions = _conditions(ask)
+        conditions = _conditions(req)
         if not conditions:
-            answer = await self._calls.call(f"{_KV}Put", put, ask.caller)
-            return respond({"revision": answer.header.revision})
-        return await self._change(ask, conditions, RequestOp(request_put=put))
+            response = await self._calls.call(f"{_KV}Put", put, req.caller)
+            return respond({"revision": response.header.revision})
+        return await self._change(req, conditions, RequestOp(request_put=put))
 
-    async def delete_key(self, ask: Ask) -> web.StreamResponse:
+    async def delete_key(self, req: ApiRequest) -> web.StreamResponse:
         """DELETE /keys/{key}"""
-        delete = DeleteRangeRequest(key=ask.keys["key"])
-        conditions = _conditions(ask)
+        delete = DeleteRangeRequest(key=req.keys["key"])
+        conditions = _conditions(req)
         if not conditions:
-            answer = await self._calls.call(f"{_KV}DeleteRange", delete, ask.caller)
-            return respond({"revision": answer.header.revision, "deleted": answer.deleted})
-        return await self._change(ask, conditions, RequestOp(request_delete_range=delete))
+            response = await self._calls.call(f"{_KV}DeleteRange", delete, req.caller)
+            return respond({"revision": response.header.revision, "deleted": response.deleted})
+        return await self._change(req, conditions, RequestOp(request_delete_range=delete))
 
     async def _change(
-        self, ask: Ask, conditions: Sequence[Compare], change: RequestOp
+        self, req: ApiRequest, conditions: Sequence[Compare], change: RequestOp
     ) -> web.Response:
         """Applies a change if the request's preconditions hold."""
         request = TxnRequest(compare=conditions, success=[change])
-        answer = await self._calls.call(f"{_KV}Txn", request, ask.caller)
-        if not answer.succeeded:
-            raise Problem(
+        response = await self._calls.call(f"{_KV}Txn", request, req.caller)
+        if not response.succeeded:
+            raise UiApiError(
                 HTTPStatus.PRECONDITION_FAILED,
                 "changed",
                 "precondition failed: the key was modified, so nothing was changed",
                 "Read the key again before retrying.",
             )
-        told = {"revision": answer.header.revision}
-        deleted = answer.responses[0].response_delete_range.deleted
-        return respond({**told, "deleted": deleted} if ask.route.name == "delete_key" else told)
+        body = {"revision": response.header.revision}
+        deleted = response.responses[0].response_delete_range.deleted
+        return respond({**body, "deleted": deleted} if req.route.name == "delete_key" else body)
 
 
 _HEADERS: Final = {
@@ -201,7 +212,7 @@ _HEADERS: Final = {
 }
 
 
-def _kind(kv: Any) -> str:
+def _content_type(kv: Any) -> str:
     """Returns a value's content type, so that browsers display text and download anything else."""
     try:
         kv.value.decode()
@@ -217,10 +228,10 @@ def prefix_end(prefix: bytes) -> bytes | None:
 
 
 def _readable(
-    rights: Rights | None, start: bytes, stop: bytes | None
+    permissions: UserPermissions | None, start: bytes, stop: bytes | None
 ) -> list[tuple[bytes, bytes | None]]:
     """Returns the parts of a range that the client may read."""
-    return [(start, stop)] if rights is None else rights.reading.within(start, stop)
+    return [(start, stop)] if permissions is None else permissions.readable.within(start, stop)
 
 
 def _write_cursor(key: bytes | None) -> str:
@@ -232,7 +243,7 @@ def _cursor(text: str) -> bytes:
     try:
         return base64.b64decode(text, b"-_", validate=True)
     except (ValueError, binascii.Error):
-        refuse(f"invalid after {text!r:.60}: expected the `next` value of an earlier response")
+        reject(f"invalid after {text!r:.60}: expected the `next` value of an earlier response")
 
 
 def _lease(text: str) -> int:
@@ -241,27 +252,29 @@ def _lease(text: str) -> int:
     except ValueError:
         lease = -1
     if not 0 <= lease < 1 << 63:
-        refuse(f"invalid lease {text!r:.60}: expected a hexadecimal ID such as 32695410dcc0ca06")
+        reject(f"invalid lease {text!r:.60}: expected a hexadecimal ID such as 32695410dcc0ca06")
     return lease
 
 
-def _conditions(ask: Ask) -> list[Compare]:
+def _conditions(req: ApiRequest) -> list[Compare]:
     """Converts the If-Match and If-None-Match headers to transaction comparisons."""
-    key, headers = ask.keys["key"], ask.request.headers
-    found = []
+    key, headers = req.keys["key"], req.request.headers
+    compares = []
     text = headers.get("If-None-Match")
     if text is not None:
         if text.strip() != "*":
-            refuse(f"invalid If-None-Match {text!r:.60}: only * is supported")
-        found.append(Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=0))
+            reject(f"invalid If-None-Match {text!r:.60}: only * is supported")
+        compares.append(Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=0))
     text = headers.get("If-Match")
     if text is None:
-        return found
+        return compares
     if text.strip() == "*":
-        found.append(Compare(key=key, target=Compare.VERSION, result=Compare.GREATER, version=0))
-        return found
-    revision = whole_number(text.strip().removeprefix("W/").strip('"'), digits=18)
+        compares.append(Compare(key=key, target=Compare.VERSION, result=Compare.GREATER, version=0))
+        return compares
+    revision = parse_unsigned(text.strip().removeprefix("W/").strip('"'), digits=18)
     if revision is None:
-        refuse(f'invalid If-Match {text!r:.60}: expected a revision such as "42"')
-    found.append(Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision))
-    return found
+        reject(f'invalid If-Match {text!r:.60}: expected a revision such as "42"')
+    compares.append(
+        Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
+    )
+    return compares

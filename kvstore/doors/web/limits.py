@@ -7,38 +7,38 @@ from typing import Final
 __all__ = (
     "BODY_BYTES_MAX",
     "CLUSTER_S",
-    "COMMENT_S",
-    "EVENTS_PAUSE_MAX_S",
-    "EVENTS_PAUSE_S",
-    "EVENTS_REST_TIMES",
+    "KEEPALIVE_S",
+    "EVENTS_DELAY_MAX_S",
+    "EVENTS_DELAY_S",
+    "EVENTS_DELAY_FACTOR",
     "EVENT_VALUE_BYTES_MAX",
-    "FIGURES_ANSWER_S",
-    "FIGURES_UNSEEN_S",
+    "STATS_TIMEOUT_S",
+    "STATS_IDLE_S",
     "FILTER_WORDS_MAX",
-    "GONE_MAX",
+    "REMOVED_MAX",
     "HISTORY_MAX",
-    "HISTORY_USUAL",
+    "HISTORY_DEFAULT",
     "INSTANCES_MAX",
-    "INSTANCES_USUAL",
+    "INSTANCES_DEFAULT",
     "KEYS_MAX",
-    "KEYS_USUAL",
-    "KEY_EVENTS_KEPT",
+    "KEYS_DEFAULT",
+    "KEY_EVENT_CACHE_SIZE",
     "LISTENERS_MAX",
     "LISTENER_KEYS_MAX",
-    "LISTENER_NEWS_MAX",
-    "ONLOOKER_LEASE_S",
-    "ONLOOKER_WRITE_S",
+    "LISTENER_EVENTS_MAX",
+    "VIEWER_LEASE_S",
+    "VIEWER_WRITE_TIMEOUT_S",
     "PARAMS_MAX",
-    "REACH_S",
+    "REVISION_POLL_S",
     "READY_WAIT_S",
     "SAMPLES",
     "SAMPLE_S",
     "SERVICES_MAX",
-    "SERVICES_USUAL",
-    "TAILS_KEPT",
+    "SERVICES_DEFAULT",
+    "SUMMARY_CACHE_SIZE",
     "TRAFFIC_S",
-    "UNREAD_S",
-    "UNSEEN_S",
+    "WRITE_TIMEOUT_S",
+    "CACHE_IDLE_S",
     "VERSIONS_BYTES_MAX",
     "VERSIONS_MAX",
 )
@@ -49,18 +49,18 @@ accepts."""
 READY_WAIT_S: Final = 3.0
 """Maximum wait for the catalog to load after startup, or for this member to reach a revision that
 an event stream's client has already seen."""
-REACH_S: Final = 0.02
+REVISION_POLL_S: Final = 0.02
 """Polling interval while an event stream waits for a revision."""
 
-SERVICES_USUAL: Final = 200
+SERVICES_DEFAULT: Final = 200
 SERVICES_MAX: Final = 10_000
 """Default and maximum number of services per response."""
 FILTER_WORDS_MAX: Final = 32
 """Maximum words in a filter. Each one is matched against every service."""
-INSTANCES_USUAL: Final = 1_000
+INSTANCES_DEFAULT: Final = 1_000
 INSTANCES_MAX: Final = 10_000
 """Default and maximum number of instances per response."""
-KEYS_USUAL: Final = 500
+KEYS_DEFAULT: Final = 500
 KEYS_MAX: Final = 10_000
 """Default and maximum number of keys and folders per response."""
 VERSIONS_MAX: Final = 100
@@ -68,48 +68,48 @@ VERSIONS_BYTES_MAX: Final = 1024**2
 """Maximum number and total size of a key's versions per response."""
 PARAMS_MAX: Final = 50
 """Maximum query parameters per request."""
-HISTORY_USUAL: Final = 1_000
+HISTORY_DEFAULT: Final = 1_000
 HISTORY_MAX: Final = 10_000
 """Default and maximum number of history events per response."""
-UNSEEN_S: Final = 60.0
+CACHE_IDLE_S: Final = 60.0
 """How long the service list stays cached after its last use."""
-GONE_MAX: Final = 10_000
+REMOVED_MAX: Final = 10_000
 """Number of removed services remembered for clients that resume a stream."""
 
-EVENTS_PAUSE_S: Final = 0.1
-EVENTS_PAUSE_MAX_S: Final = 1.0
-EVENTS_REST_TIMES: Final = 24
+EVENTS_DELAY_S: Final = 0.1
+EVENTS_DELAY_MAX_S: Final = 1.0
+EVENTS_DELAY_FACTOR: Final = 24
 """The delay between service broadcasts is this multiple of the CPU time of the last one, within the
 two limits above. This keeps broadcasting to about 4% of the event loop's time."""
 CLUSTER_S: Final = 1.0
 """Interval for checking the cluster status for changes."""
-COMMENT_S: Final = 15.0
+KEEPALIVE_S: Final = 15.0
 """Keepalive interval of an idle event stream."""
-UNREAD_S: Final = 60.0
+WRITE_TIMEOUT_S: Final = 60.0
 """Write timeout of an event stream."""
 LISTENERS_MAX: Final = 2_000
 """Maximum open event streams per member."""
-LISTENER_NEWS_MAX: Final = 256
+LISTENER_EVENTS_MAX: Final = 256
 """Maximum queued events per listener. A slower listener is disconnected and must reconnect."""
 
 SAMPLE_S: Final = 2.0
 SAMPLES: Final = 150
 """Sampling interval of member statistics, and the number of samples retained."""
-FIGURES_UNSEEN_S: Final = 600.0
+STATS_IDLE_S: Final = 600.0
 """How long sampling continues after the statistics were last requested."""
-FIGURES_ANSWER_S: Final = 1.0
+STATS_TIMEOUT_S: Final = 1.0
 """Timeout for fetching another member's statistics."""
 TRAFFIC_S: Final = 1.0
 """Minimum interval between reads of the agents' traffic reports."""
-ONLOOKER_LEASE_S: Final = 10
+VIEWER_LEASE_S: Final = 10
 """How long agents keep reporting traffic after it was last requested."""
-ONLOOKER_WRITE_S: Final = 2.0
+VIEWER_WRITE_TIMEOUT_S: Final = 2.0
 """Timeout for writing the key that enables traffic reports."""
 LISTENER_KEYS_MAX: Final = 64
 """Maximum queued key events per listener. A slower listener catches up from the store's history."""
-KEY_EVENTS_KEPT: Final = 64
+KEY_EVENT_CACHE_SIZE: Final = 64
 """Size of the cache of encoded key events, which listeners on the same keys share."""
 EVENT_VALUE_BYTES_MAX: Final = 64 * 1024
 """Larger values are omitted from events, and clients must read the key instead."""
-TAILS_KEPT: Final = 4_096
+SUMMARY_CACHE_SIZE: Final = 4_096
 """Size of the cache of parsed instance summaries. Most instances of a service share one entry."""

@@ -8,12 +8,12 @@ from typing import Any, Final
 from aiohttp import web
 
 from kvstore import __version__
-from kvstore.doors.web.request import Ask
+from kvstore.doors.web.request import ApiRequest
 from kvstore.doors.web.response import respond
 from kvstore.doors.web.schemas import NAMES, SCHEMAS
-from kvstore.doors.web.table import BASE, ROUTES, Param, Route
+from kvstore.doors.web.table import BASE, ROUTES, ApiRoute, Param
 
-__all__ = ("Description", "describe")
+__all__ = ("OpenApiHandlers", "describe")
 
 _JSON: Final = "application/json"
 _PROBLEM: Final = {
@@ -22,10 +22,10 @@ _PROBLEM: Final = {
 }
 
 
-class Description:
+class OpenApiHandlers:
     """Serves GET /openapi.json."""
 
-    async def openapi(self, _ask: Ask) -> web.StreamResponse:
+    async def openapi(self, _req: ApiRequest) -> web.StreamResponse:
         """Returns the OpenAPI document, which is the same for all users."""
         return respond(describe())
 
@@ -58,10 +58,10 @@ def describe() -> dict[str, Any]:
     }
 
 
-def _operation(route: Route) -> dict[str, Any]:
-    told: dict[str, Any] = {
+def _operation(route: ApiRoute) -> dict[str, Any]:
+    operation: dict[str, Any] = {
         "operationId": route.name,
-        "summary": route.about,
+        "summary": route.description,
         "parameters": [
             *map(_in_path, re.findall(r"\{(\w+)\}", route.path)),
             *(_param(each, "query") for each in route.params),
@@ -69,31 +69,34 @@ def _operation(route: Route) -> dict[str, Any]:
         ],
         "responses": {"default": _PROBLEM},
     }
-    content = {kind: {"schema": {"type": "string"}} for kind in route.also}
+    content = {kind: {"schema": {"type": "string"}} for kind in route.other_types}
     if "text/event-stream" not in content:
-        content = {_JSON: {"schema": dict(route.answer)}, **content}
+        content = {_JSON: {"schema": dict(route.response)}, **content}
     for status in ("200", "201") if route.creates else ("200",):
-        told["responses"][status] = {"description": "Done", "content": content}
+        operation["responses"][status] = {"description": "Done", "content": content}
     if route.body is not None:
-        told["requestBody"] = {"content": {_JSON: {"schema": dict(route.body)}}, "required": True}
+        operation["requestBody"] = {
+            "content": {_JSON: {"schema": dict(route.body)}},
+            "required": True,
+        }
     if route.takes_bytes:
-        told["requestBody"] = {"content": {"application/octet-stream": {}}}
+        operation["requestBody"] = {"content": {"application/octet-stream": {}}}
     if route.is_open:
-        told["security"] = []
-    return told
+        operation["security"] = []
+    return operation
 
 
 def _in_path(name: str) -> dict[str, Any]:
     return {"name": name, "in": "path", "required": True, "schema": dict(NAMES[name])}
 
 
-def _param(param: Param, place: str) -> dict[str, Any]:
+def _param(param: Param, location: str) -> dict[str, Any]:
     schema: dict[str, Any]
     match param.default:
         case bool():
             schema = {"type": "boolean", "default": param.default}
         case int():
-            schema = {"type": "integer", "minimum": 0, "maximum": param.most}
+            schema = {"type": "integer", "minimum": 0, "maximum": param.maximum}
             schema["default"] = param.default
         case bytes():
             schema = {"type": "string", "default": param.default.decode()}
@@ -101,6 +104,6 @@ def _param(param: Param, place: str) -> dict[str, Any]:
             schema = {"type": "string", "default": param.default, **param.form}
     if param.choices:
         schema["enum"] = list(param.choices)
-    if place == "header":
+    if location == "header":
         del schema["default"]
-    return {"name": param.name, "in": place, "description": param.about, "schema": schema}
+    return {"name": param.name, "in": location, "description": param.description, "schema": schema}

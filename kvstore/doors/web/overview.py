@@ -6,16 +6,16 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.web.board import FAILING, WELL, Board
-from kvstore.doors.web.request import Ask, Group
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.web.board import FAILING, HEALTHY, ServiceList
+from kvstore.doors.web.request import ApiRequest, HandlerGroup
 from kvstore.doors.web.response import respond
-from kvstore.doors.web.write_access import Trust
+from kvstore.doors.web.write_access import WriteAccess
 from kvstore.pb.names import alarm_name
-from kvstore.registry.rights import ASKER, may_read
+from kvstore.registry.rights import PRINCIPAL, may_read
 from kvstore.store.node.node import Node
 
-__all__ = ("Overview", "alarms", "standing")
+__all__ = ("OverviewHandlers", "alarms", "cluster_status")
 
 _CLEARED_BY: Final = {
     "NOSPACE": "kvstore compact REVISION; kvstore defrag --cluster; kvstore alarm disarm",
@@ -23,7 +23,7 @@ _CLEARED_BY: Final = {
 }
 
 
-def standing(node: Node) -> dict[str, Any]:
+def cluster_status(node: Node) -> dict[str, Any]:
     """Returns the members and the overall health of the cluster."""
     members = node.machine.members
     connected = {node.member_id, *node.connected_members}
@@ -51,43 +51,47 @@ def standing(node: Node) -> dict[str, Any]:
 def alarms(node: Node) -> list[dict[str, str]]:
     """Returns the active alarms, each with the commands that clear it."""
     members = node.machine.members
-    told = []
+    active = []
     for member, number in node.alarms():
         unknown = f"{member:x}" if member else "unknown member"
         name = members[member].name if member in members else unknown
         kind = alarm_name(number)
-        told.append({"member": name, "alarm": kind, "clear": _CLEARED_BY.get(kind, "")})
-    return told
+        active.append({"member": name, "alarm": kind, "clear": _CLEARED_BY.get(kind, "")})
+    return active
 
 
-class Overview(Group):
+class OverviewHandlers(HandlerGroup):
     """Serves GET /overview."""
 
-    def __init__(self, surroundings: Surroundings, board: Board, trust: Trust) -> None:
-        super().__init__(surroundings)
-        self._board = board
-        self._trust = trust
+    def __init__(
+        self, context: ServerContext, service_list: ServiceList, write_access: WriteAccess
+    ) -> None:
+        super().__init__(context)
+        self._service_list = service_list
+        self._write_access = write_access
 
-    async def overview(self, ask: Ask) -> web.StreamResponse:
+    async def overview(self, req: ApiRequest) -> web.StreamResponse:
         """Returns everything that the web UI needs for its first render."""
-        lines = await self._board.lines()
-        rights = self._callers.rights()
-        if rights is not None:
-            lines = [each for each in lines if may_read(rights, each.name)]
-        asker = ASKER.get()
+        rows = await self._service_list.rows()
+        permissions = self._authenticator.permissions()
+        if permissions is not None:
+            rows = [each for each in rows if may_read(permissions, each.name)]
+        principal = PRINCIPAL.get()
         return respond(
             {
-                "cluster": standing(self._node),
+                "cluster": cluster_status(self._node),
                 "services": {
-                    "total": len(lines),
-                    "unhealthy": sum(each.health != WELL for each in lines),
-                    "failing": sum(each.health == FAILING for each in lines),
-                    "instances": sum(each.instances for each in lines),
+                    "total": len(rows),
+                    "unhealthy": sum(each.health != HEALTHY for each in rows),
+                    "failing": sum(each.health == FAILING for each in rows),
+                    "instances": sum(each.instances for each in rows),
                 },
-                "revision": self._board.revision,
-                "authentication": self._callers.matter,
-                "user": asker.user if asker is not None and self._callers.matter else "",
-                "may_write": self._trust.may_change(ask.request),
+                "revision": self._service_list.revision,
+                "authentication": self._authenticator.enabled,
+                "user": principal.user
+                if principal is not None and self._authenticator.enabled
+                else "",
+                "may_write": self._write_access.may_change(req.request),
                 "alarms": alarms(self._node),
             }
         )

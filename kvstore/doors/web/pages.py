@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from aiohttp import web
 
-from kvstore.doors.http.headers import takes_gzip
+from kvstore.doors.http.headers import accepts_gzip
 
-__all__ = ("Pages",)
+__all__ = ("StaticFiles",)
 
 _FOLDER: Final = Path(__file__).parent / "static"
 _TYPES: Final = MappingProxyType(
@@ -28,16 +28,16 @@ _TYPES: Final = MappingProxyType(
         ".svg": "image/svg+xml",
     }
 )
-_MARK: Final = b"ui/-/"
+_ASSET_PLACEHOLDER: Final = b"ui/-/"
 """Placeholder in index.html for the asset directory, which is named after a hash of its
 contents."""
 _MODULES: Final = b"<!-- modules -->"
 """Placeholder in index.html for modulepreload links, which let the browser fetch all scripts in
 parallel."""
 _IMPORT: Final = re.compile(rb'^import .*"(\.[^"]+)";$', re.M)
-_FOR_EVER: Final = "public, max-age=31536000, immutable"
-_ASK_AGAIN: Final = "no-cache"
-_GUARDS: Final = MappingProxyType(
+_IMMUTABLE: Final = "public, max-age=31536000, immutable"
+_REVALIDATE: Final = "no-cache"
+_SECURITY_HEADERS: Final = MappingProxyType(
     {
         # Forbids third-party and inline resources, HTML injection from strings, and framing.
         "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
@@ -53,20 +53,20 @@ _GUARDS: Final = MappingProxyType(
 
 
 class _File(NamedTuple):
-    plain: bytes
-    packed: bytes
+    raw: bytes
+    gzipped: bytes
     tag: str
     content_type: str
 
 
 class _Files(NamedTuple):
-    mark: str
+    content_hash: str
     """A hash of all files except the index, used as the asset directory name."""
     main: _File
     others: Mapping[str, _File]
 
 
-class Pages:
+class StaticFiles:
     """Serves index.html under /, and the other files under /ui/."""
 
     def __init__(self, folder: Path = _FOLDER) -> None:
@@ -80,59 +80,63 @@ class Pages:
         if self._files is None:
             self._files = await asyncio.to_thread(_read, self._folder)
         if request.path == "/":
-            return _respond(request, self._files.main, _ASK_AGAIN)
-        mark, _, name = request.path.removeprefix("/ui").removeprefix("/").partition("/")
-        if not mark:
+            return _respond(request, self._files.main, _REVALIDATE)
+        content_hash, _, name = request.path.removeprefix("/ui").removeprefix("/").partition("/")
+        if not content_hash:
             raise web.HTTPFound("/")
         file = self._files.others.get(name)
         if file is None:
             raise web.HTTPNotFound
         # During a rolling upgrade, one member's index may request assets from another member.
-        return _respond(request, file, _FOR_EVER if mark == self._files.mark else _ASK_AGAIN)
+        return _respond(
+            request, file, _IMMUTABLE if content_hash == self._files.content_hash else _REVALIDATE
+        )
 
 
 def _read(folder: Path) -> _Files:
-    found = {
+    contents = {
         path.relative_to(folder).as_posix(): path.read_bytes()
         for path in sorted(folder.rglob("*"))
         if path.suffix in _TYPES
     }
-    index = found.pop("index.html")
-    together = hashlib.sha256()
-    for name, content in found.items():
-        together.update(f"{name} {len(content)} ".encode() + content)
-    mark = together.hexdigest()[:12]
-    scripts = _imported(found, "main.js")
+    index = contents.pop("index.html")
+    digest = hashlib.sha256()
+    for name, content in contents.items():
+        digest.update(f"{name} {len(content)} ".encode() + content)
+    content_hash = digest.hexdigest()[:12]
+    scripts = _imported(contents, "main.js")
     links = "".join(f'<link rel="modulepreload" href="ui/-/{name}">' for name in scripts)
-    index = index.replace(_MODULES, links.encode()).replace(_MARK, f"ui/{mark}/".encode())
-    others = {name: _file(name, content) for name, content in found.items()}
-    return _Files(mark, _file("index.html", index), others)
+    index = index.replace(_MODULES, links.encode()).replace(
+        _ASSET_PLACEHOLDER, f"ui/{content_hash}/".encode()
+    )
+    others = {name: _file(name, content) for name, content in contents.items()}
+    return _Files(content_hash, _file("index.html", index), others)
 
 
 def _imported(files: Mapping[str, bytes], first: str) -> list[str]:
     """Returns a script and its transitive static imports."""
-    found = [first]
-    for name in found:  # the list grows during iteration
+    scripts = [first]
+    for name in scripts:  # the list grows during iteration
         for path in _IMPORT.findall(files[name]):
             needed = posixpath.normpath(posixpath.join(posixpath.dirname(name), path.decode()))
-            if needed not in found:
-                found.append(needed)
-    return found
+            if needed not in scripts:
+                scripts.append(needed)
+    return scripts
 
 
 def _file(name: str, content: bytes) -> _File:
     tag = f'"{hashlib.sha256(content).hexdigest()[:16]}"'
-    packed = gzip.compress(content, mtime=0)
-    return _File(content, packed, tag, _TYPES[Path(name).suffix])
+    gzipped = gzip.compress(content, mtime=0)
+    return _File(content, gzipped, tag, _TYPES[Path(name).suffix])
 
 
-def _respond(request: web.Request, file: _File, keep: str) -> web.Response:
-    headers = {**_GUARDS, "ETag": file.tag, "Cache-Control": keep}
-    known = request.headers.get("If-None-Match", "")
-    if file.tag in [each.strip().removeprefix("W/") for each in known.split(",")]:
+def _respond(request: web.Request, file: _File, cache_control: str) -> web.Response:
+    headers = {**_SECURITY_HEADERS, "ETag": file.tag, "Cache-Control": cache_control}
+    if_none_match = request.headers.get("If-None-Match", "")
+    if file.tag in [each.strip().removeprefix("W/") for each in if_none_match.split(",")]:
         return web.Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
     headers["Content-Type"] = file.content_type
-    if takes_gzip(request):
+    if accepts_gzip(request):
         headers["Content-Encoding"] = "gzip"
-        return web.Response(body=file.packed, headers=headers)
-    return web.Response(body=file.plain, headers=headers)
+        return web.Response(body=file.gzipped, headers=headers)
+    return web.Response(body=file.raw, headers=headers)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("FIGURES",)
+__all__ = ("STATS_METHOD",)
 
-FIGURES: Final = "page_figures"
+STATS_METHOD: Final = "page_figures"
 """The peer RPC that returns a member's statistics."""

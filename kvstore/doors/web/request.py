@@ -10,18 +10,18 @@ from urllib.parse import parse_qsl
 
 from aiohttp import web
 
-from kvstore.doors.grpc.gateway_calls import Caller
-from kvstore.doors.http.bodies import parsed, read_body
-from kvstore.doors.http.callers import Callers
-from kvstore.doors.http.headers import content_type, is_json, whole_number
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.doors.grpc.gateway_calls import CallerInfo
+from kvstore.doors.http.bodies import parse_body, read_body
+from kvstore.doors.http.callers import HttpAuthenticator
+from kvstore.doors.http.headers import content_type, is_json, parse_unsigned
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.doors.web import limits
-from kvstore.doors.web.response import Problem
-from kvstore.doors.web.table import BASE, Param, Route
+from kvstore.doors.web.response import UiApiError
+from kvstore.doors.web.table import BASE, ApiRoute, Param
 from kvstore.model.names import InstanceName, ServiceName, check_instance_id, check_label
 from kvstore.registry.rights import may_read
 
-__all__ = ("Ask", "Group", "permit", "read_query", "refuse")
+__all__ = ("ApiRequest", "HandlerGroup", "permit", "read_query", "reject")
 
 Value = str | int | bool | bytes
 T = TypeVar("T")
@@ -31,39 +31,39 @@ _TRUE: Final = frozenset(("true", "1", "yes", "on", ""))
 _FALSE: Final = frozenset(("false", "0", "no", "off"))
 
 
-def refuse(message: str, do: str = "Correct the request.") -> NoReturn:
+def reject(message: str, do: str = "Correct the request.") -> NoReturn:
     """Rejects the request with 400 Bad Request."""
-    raise Problem(HTTPStatus.BAD_REQUEST, "invalid", message, do)
+    raise UiApiError(HTTPStatus.BAD_REQUEST, "invalid", message, do)
 
 
-def permit(callers: Callers, service: ServiceName) -> None:
+def permit(authenticator: HttpAuthenticator, service: ServiceName) -> None:
     """Raises unless the client currently has read permission on the whole service."""
-    rights = callers.rights()
-    if rights is not None and not may_read(rights, service):
-        raise rights.refusal
+    permissions = authenticator.permissions()
+    if permissions is not None and not may_read(permissions, service):
+        raise permissions.error
 
 
-class Group:
+class HandlerGroup:
     """Base class of a group of API handlers. Each handler method is named after its route."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._node = surroundings.node
-        self._registry = surroundings.registry
-        self._calls = surroundings.calls
-        self._callers = surroundings.callers
+    def __init__(self, context: ServerContext) -> None:
+        self._node = context.node
+        self._registry = context.registry
+        self._calls = context.calls
+        self._authenticator = context.authenticator
 
 
-class Ask:
+class ApiRequest:
     """An API request with validated query parameters."""
 
     def __init__(
         self,
         request: web.Request,
-        route: Route,
+        route: ApiRoute,
         names: Mapping[str, bytes],
-        caller: Caller,
+        caller: CallerInfo,
         token: str,
-        callers: Callers,
+        authenticator: HttpAuthenticator,
     ) -> None:
         self.request = request
         self.route = route
@@ -73,25 +73,25 @@ class Ask:
         """The client's identity for in-process gRPC calls."""
         self.token = token
         """The client's authentication token."""
-        self._callers = callers
-        self._named = read_query(request.rel_url.raw_query_string, route)
-        self._given = {each.name: each.default for each in route.params} | self._named
+        self._authenticator = authenticator
+        self._explicit = read_query(request.rel_url.raw_query_string, route)
+        self._params = {each.name: each.default for each in route.params} | self._explicit
 
     def name(self, name: str) -> str:
         """Returns a path parameter, which must be valid UTF-8."""
         try:
             return self.keys[name].decode()
         except UnicodeDecodeError:
-            refuse(f"the {name} in the path is not valid UTF-8")
+            reject(f"the {name} in the path is not valid UTF-8")
 
     def has(self, name: str) -> bool:
         """Returns whether a query parameter is present."""
-        return name in self._named
+        return name in self._explicit
 
     def _value(self, name: str, kind: type[T]) -> T:
-        found = self._given[name]
-        assert isinstance(found, kind), name
-        return found
+        value = self._params[name]
+        assert isinstance(value, kind), name
+        return value
 
     def key(self, name: str) -> bytes:
         """Returns a key or key prefix parameter."""
@@ -107,11 +107,11 @@ class Ask:
 
     def flag(self, name: str) -> bool:
         """Returns a boolean parameter or its default."""
-        return self._given[name] is True
+        return self._params[name] is True
 
-    async def body(self, most: int = limits.BODY_BYTES_MAX) -> bytes:
-        """Returns the body. Raises `TooLarge`."""
-        return await read_body(self.request, most, self._callers.know)
+    async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
+        """Returns the body. Raises `BodyTooLargeError`."""
+        return await read_body(self.request, max_bytes, self._authenticator.require_user)
 
     async def json(self) -> dict[str, Any]:
         """Returns the JSON object in the body, or an empty dict if there is no body."""
@@ -120,29 +120,29 @@ class Ask:
             return {}
         kind = content_type(self.request)
         if not is_json(kind):
-            raise Problem(
+            raise UiApiError(
                 HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
                 "not_json",
                 f"expected a JSON body, but the content type is {kind or 'missing'}",
                 "Send it with the header `Content-Type: application/json` (curl --json).",
             )
         try:
-            told = await parsed(body, _loaded)
+            fields = await parse_body(body, _parse_json)
         except (ValueError, RecursionError) as error:
-            refuse(f"the body is not valid JSON: {error}")
-        if not isinstance(told, dict):
-            refuse("the body must be a JSON object")
-        return told
+            reject(f"the body is not valid JSON: {error}")
+        if not isinstance(fields, dict):
+            reject("the body must be a JSON object")
+        return fields
 
-    async def texts(self, *names: str) -> dict[str, str]:
+    async def string_fields(self, *names: str) -> dict[str, str]:
         """Returns the JSON object in the body, which may contain only the given string fields."""
-        told = await self.json()
-        for name, value in told.items():
+        fields = await self.json()
+        for name, value in fields.items():
             if name not in names:
-                refuse(f"unknown field {name!r:.60}; valid fields are {', '.join(names)}")
+                reject(f"unknown field {name!r:.60}; valid fields are {', '.join(names)}")
             if value is not None and not isinstance(value, str):
-                refuse(f"{name} must be a string")
-        return {name: value for name, value in told.items() if value is not None}
+                reject(f"{name} must be a string")
+        return {name: value for name, value in fields.items() if value is not None}
 
     def service(self) -> ServiceName:
         """Returns the service named in the path."""
@@ -156,32 +156,32 @@ class Ask:
         return InstanceName(*self.service(), check_instance_id(self.name("id")))
 
 
-def _loaded(body: bytes) -> Any:
+def _parse_json(body: bytes) -> Any:
     return json.loads(body.decode("utf-8-sig"))
 
 
-def read_query(query: str, route: Route) -> dict[str, Value]:
-    """Parses the query string. Raises `Problem` for an unknown or invalid parameter."""
+def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
+    """Parses the query string. Raises `UiApiError` for an unknown or invalid parameter."""
     if not query:
         return {}
-    known = {each.name: each for each in route.params}
-    given: dict[str, Value] = {}
+    declared = {each.name: each for each in route.params}
+    values: dict[str, Value] = {}
     try:
         # Keys may contain arbitrary bytes.
         pairs = parse_qsl(query, True, errors="surrogateescape", max_num_fields=limits.PARAMS_MAX)
     except ValueError:
-        refuse(f"the query has more than {limits.PARAMS_MAX} parameters")
+        reject(f"the query has more than {limits.PARAMS_MAX} parameters")
     for name, text in pairs:
-        param = known.get(name)
+        param = declared.get(name)
         if param is None:
-            some = (
-                f"valid parameters are {', '.join(known)}"
-                if known
+            hint = (
+                f"valid parameters are {', '.join(declared)}"
+                if declared
                 else "this operation takes no parameters"
             )
-            refuse(f"unknown parameter {name!r:.60}", f"See {BASE}/openapi.json: {some}.")
-        given[name] = _value(param, text)
-    return given
+            reject(f"unknown parameter {name!r:.60}", f"See {BASE}/openapi.json: {hint}.")
+        values[name] = _value(param, text)
+    return values
 
 
 def _value(param: Param, text: str) -> Value:
@@ -191,19 +191,19 @@ def _value(param: Param, text: str) -> Value:
         try:
             text.encode()
         except UnicodeEncodeError:
-            refuse(f"{param.name} is not valid UTF-8")
+            reject(f"{param.name} is not valid UTF-8")
     if isinstance(param.default, str):
         if param.choices and text not in param.choices:
-            refuse(f"invalid {param.name} {text!r:.60}: must be one of {', '.join(param.choices)}")
+            reject(f"invalid {param.name} {text!r:.60}: must be one of {', '.join(param.choices)}")
         return text
-    told = text.strip()
+    stripped = text.strip()
     if isinstance(param.default, bool):
-        if told.lower() not in _TRUE and told.lower() not in _FALSE:
-            refuse(f"invalid {param.name} {text!r:.60}: expected true or false")
-        return told.lower() in _TRUE
-    number = whole_number(told)
+        if stripped.lower() not in _TRUE and stripped.lower() not in _FALSE:
+            reject(f"invalid {param.name} {text!r:.60}: expected true or false")
+        return stripped.lower() in _TRUE
+    number = parse_unsigned(stripped)
     if number is None:
-        refuse(f"invalid {param.name} {text!r:.60}: expected a non-negative integer")
-    if number > param.most:
-        refuse(f"invalid {param.name} {told}: the maximum is {param.most}")
+        reject(f"invalid {param.name} {text!r:.60}: expected a non-negative integer")
+    if number > param.maximum:
+        reject(f"invalid {param.name} {stripped}: the maximum is {param.maximum}")
     return number

@@ -10,8 +10,8 @@ from typing import Any, Final, TypeVar
 
 from aiohttp import web
 
-from kvstore.doors.http.door import NO_HEADERS, Refusal
-from kvstore.doors.http.turns import in_turns
+from kvstore.doors.http.door import NO_HEADERS, ApiError
+from kvstore.doors.http.turns import time_sliced
 from kvstore.errors import (
     AUTH_FAILED,
     FUTURE_REVISION,
@@ -26,11 +26,11 @@ from kvstore.errors import (
 __all__ = (
     "HEADERS",
     "TEXT_HEADERS",
-    "Problem",
+    "UiApiError",
     "json_bytes",
     "json_list",
     "json_text",
-    "problem_of",
+    "to_api_error",
     "respond",
     "respond_json",
 )
@@ -49,7 +49,7 @@ _LOG_IN: Final = (
     "Send a user name and password (curl -u USER), or a token from POST /api/v1/login as "
     "`Authorization: Bearer TOKEN`."
 )
-_AGAIN: Final = "Try again shortly, or use another member."
+_RETRY: Final = "Try again shortly, or use another member."
 _KINDS: Final[Mapping[Code, tuple[HTTPStatus, str, str]]] = {
     Code.INVALID_ARGUMENT: (HTTPStatus.BAD_REQUEST, "invalid", "Correct the request."),
     Code.OUT_OF_RANGE: (HTTPStatus.GONE, "not_kept", "Request a more recent revision or time."),
@@ -75,7 +75,7 @@ _KINDS: Final[Mapping[Code, tuple[HTTPStatus, str, str]]] = {
         "Ask an administrator for a role with this permission, or log in as another user.",
     ),
     Code.UNAUTHENTICATED: (HTTPStatus.UNAUTHORIZED, "login_needed", _LOG_IN),
-    Code.RESOURCE_EXHAUSTED: (HTTPStatus.TOO_MANY_REQUESTS, "busy", _AGAIN),
+    Code.RESOURCE_EXHAUSTED: (HTTPStatus.TOO_MANY_REQUESTS, "busy", _RETRY),
     Code.UNIMPLEMENTED: (
         HTTPStatus.NOT_IMPLEMENTED,
         "not_implemented",
@@ -92,7 +92,7 @@ _PREFIXES: Final = ("etcdserver: ", "registry: ", "mvcc: ")
 text."""
 
 
-class Problem(Refusal):
+class UiApiError(ApiError):
     """An API error with a machine-readable code, a message and a suggested remedy."""
 
     def __init__(
@@ -109,27 +109,27 @@ class Problem(Refusal):
 
     def respond(self) -> web.Response:
         """Returns the JSON error response."""
-        told = {"error": self.error, "message": self.text, "do": self.do}
-        return respond(told, HTTPStatus(self.status), self.headers)
+        body = {"error": self.error, "message": self.text, "do": self.do}
+        return respond(body, HTTPStatus(self.status), self.headers)
 
 
-def problem_of(error: EtcdError) -> Problem:
+def to_api_error(error: EtcdError) -> UiApiError:
     """Converts an EtcdError to an API error."""
-    status, word, do = _KINDS.get(
-        error.code, (HTTPStatus.SERVICE_UNAVAILABLE, "unavailable", _AGAIN)
+    status, code, do = _KINDS.get(
+        error.code, (HTTPStatus.SERVICE_UNAVAILABLE, "unavailable", _RETRY)
     )
     if error in (AUTH_FAILED, INVALID_AUTH_TOKEN, USER_EMPTY):
-        status, word, do = _KINDS[Code.UNAUTHENTICATED]
+        status, code, do = _KINDS[Code.UNAUTHENTICATED]
     elif error == FUTURE_REVISION:
-        status, word, do = (
+        status, code, do = (
             HTTPStatus.NOT_FOUND,
             "not_found",
             "Request a revision that already exists.",
         )
     elif error == TOO_MANY_REQUESTS:
-        status, word, do = _KINDS[Code.RESOURCE_EXHAUSTED]
+        status, code, do = _KINDS[Code.RESOURCE_EXHAUSTED]
     elif error == NO_SPACE:
-        status, word = HTTPStatus.INSUFFICIENT_STORAGE, "no_space"
+        status, code = HTTPStatus.INSUFFICIENT_STORAGE, "no_space"
         do = "Compact, defragment, and clear the alarm: kvstore alarm disarm"
     message = error.message
     for prefix in _PREFIXES:
@@ -140,7 +140,7 @@ def problem_of(error: EtcdError) -> Problem:
     if status is HTTPStatus.UNAUTHORIZED:
         # With `Basic`, browsers would show their own login dialog instead of the web UI's form.
         headers = {"WWW-Authenticate": 'Bearer realm="kvstore"'}
-    return Problem(status, word, message, do, headers)
+    return UiApiError(status, code, message, do, headers)
 
 
 def json_text(value: Any) -> str:
@@ -157,10 +157,10 @@ def _is_unicode(text: str) -> bool:
     return True
 
 
-async def json_list(items: Iterable[T], shape: Callable[[T], Any]) -> str:
-    """Serializes a list, yielding to the event loop periodically. `shape` converts each item to a
+async def json_list(items: Iterable[T], to_json: Callable[[T], Any]) -> str:
+    """Serializes a list, yielding to the event loop periodically. `to_json` converts each item to a
     JSON value."""
-    return f"[{','.join([json_text(shape(each)) async for each in in_turns(items)])}]"
+    return f"[{','.join([json_text(to_json(each)) async for each in time_sliced(items)])}]"
 
 
 def json_bytes(value: Any) -> bytes:

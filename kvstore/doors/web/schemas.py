@@ -49,16 +49,16 @@ __all__ = (
 
 Schema = Mapping[str, Any]
 
-_TEXT: Final[Schema] = {"type": "string"}
+_STRING: Final[Schema] = {"type": "string"}
 _NUMBER: Final[Schema] = {"type": "integer"}
 _FLAG: Final[Schema] = {"type": "boolean"}
 _TIME: Final[Schema] = {
     "type": "string",
     "description": "RFC 3339 timestamp in UTC, or empty if unknown",
 }
-_TEXTS: Final[Schema] = {"type": "array", "items": _TEXT}
+_STRINGS: Final[Schema] = {"type": "array", "items": _STRING}
 _COUNTS: Final[Schema] = {"type": "object", "additionalProperties": _NUMBER}
-_TEXT_MAP: Final[Schema] = {"type": "object", "additionalProperties": _TEXT}
+_STRING_MAP: Final[Schema] = {"type": "object", "additionalProperties": _STRING}
 _ANYTHING: Final[Schema] = {"type": "object"}
 
 
@@ -80,10 +80,10 @@ def _or_null(schema: Schema) -> Schema:
 
 def _object(optional: Mapping[str, Schema] | None = None, /, **fields: Schema) -> Schema:
     """Returns the schema of an object with required `fields` and `optional` fields."""
-    told: dict[str, Any] = {"type": "object", "properties": {**fields, **(optional or {})}}
+    result: dict[str, Any] = {"type": "object", "properties": {**fields, **(optional or {})}}
     if fields:
-        told["required"] = list(fields)
-    return {**told, "additionalProperties": False}
+        result["required"] = list(fields)
+    return {**result, "additionalProperties": False}
 
 
 def _with(schema: Schema, /, **fields: Schema) -> Schema:
@@ -120,17 +120,17 @@ NAMES: Final[Mapping[str, Schema]] = {
 }
 """Schemas of the path parameters."""
 
-_REASON: Final = _object(code=_TEXT, text=_TEXT)
-_WHY: Final = _object(routable=_FLAG, verdict=_TEXT, findings=_list(_ref("Finding")))
-_ANSWERED: Final[Mapping[Kind, Schema]] = {
-    Kind.TEXTS: _TEXTS,
-    Kind.TEXT_MAP: _TEXT_MAP,
+_REASON: Final = _object(code=_STRING, text=_STRING)
+_WHY: Final = _object(routable=_FLAG, verdict=_STRING, findings=_list(_ref("Finding")))
+_RESPONSE_FIELDS: Final[Mapping[Kind, Schema]] = {
+    Kind.STRING_LIST: _STRINGS,
+    Kind.TEXT_MAP: _STRING_MAP,
     Kind.NUMBER: _NUMBER,
     Kind.SECONDS: _NUMBER,
     Kind.FLAG: _FLAG,
     Kind.TIME: _TIME,
     Kind.PORTS: _COUNTS,
-    Kind.OVERRIDE: _or_null(_TEXT),
+    Kind.OVERRIDE: _or_null(_STRING),
     Kind.REASON: _REASON,
     Kind.RESULTS: _object(results={"type": "object", "additionalProperties": _ref("CheckResult")}),
     Kind.CHECKS: _list(_ANYTHING),
@@ -138,46 +138,50 @@ _ANSWERED: Final[Mapping[Kind, Schema]] = {
 """Response schemas of instance fields, by field kind. All other kinds are strings."""
 
 
-def _answered(*, rare: bool) -> dict[str, Schema]:
-    return {each.name: _ANSWERED.get(each.kind, _TEXT) for each in FIELDS if each.is_rare is rare}
+def _response_fields(*, rare: bool) -> dict[str, Schema]:
+    return {
+        each.name: _RESPONSE_FIELDS.get(each.kind, _STRING)
+        for each in FIELDS
+        if each.is_rare is rare
+    }
 
 
 _INSTANCE: Final = _object(
-    _answered(rare=True), **_answered(rare=False), revision=_NUMBER, routable=_FLAG
+    _response_fields(rare=True), **_response_fields(rare=False), revision=_NUMBER, routable=_FLAG
 )
-_MEMBER: Final = _object(id=_TEXT, name=_TEXT, leader=_FLAG, learner=_FLAG, connected=_FLAG)
-_STANDING: Final = _object(
-    id=_TEXT, healthy=_FLAG, leader=_TEXT, member=_TEXT, members=_list(_ref("Member"))
+_MEMBER: Final = _object(id=_STRING, name=_STRING, leader=_FLAG, learner=_FLAG, connected=_FLAG)
+_CLUSTER_STATUS: Final = _object(
+    id=_STRING, healthy=_FLAG, leader=_STRING, member=_STRING, members=_list(_ref("Member"))
 )
 _AT_REVISION: Final = _object(revision=_NUMBER)
-_KEY_NAME: Final = _object(key=_TEXT, path=_TEXT)
+_KEY_NAME: Final = _object(key=_STRING, path=_STRING)
 _KEY: Final = _with(
-    _KEY_NAME, create_revision=_NUMBER, mod_revision=_NUMBER, version=_NUMBER, lease=_TEXT
+    _KEY_NAME, create_revision=_NUMBER, mod_revision=_NUMBER, version=_NUMBER, lease=_STRING
 )
 _VALUE: Final = _with(
-    _KEY, value={"type": "string", "contentEncoding": "base64"}, text=_or_null(_TEXT)
+    _KEY, value={"type": "string", "contentEncoding": "base64"}, text=_or_null(_STRING)
 )
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    "Problem": _object(error=_TEXT, message=_TEXT, do=_TEXT),
+    "Problem": _object(error=_STRING, message=_STRING, do=_STRING),
     "Member": _MEMBER,
     "MemberFigures": {
-        **_with(_MEMBER, client_urls=_TEXTS, answers=_FLAG),
+        **_with(_MEMBER, client_urls=_STRINGS, answers=_FLAG),
         "additionalProperties": True,
     },
-    "Alarm": _object(member=_TEXT, alarm=_TEXT, clear=_TEXT),
+    "Alarm": _object(member=_STRING, alarm=_STRING, clear=_STRING),
     "Guard": _object(
-        namespace=_TEXT,
-        service=_TEXT,
-        state=_TEXT,
+        namespace=_STRING,
+        service=_STRING,
+        state=_STRING,
         held=_NUMBER,
         total=_NUMBER,
         since=_TIME,
         until=_TIME,
     ),
     "ServiceSummary": _object(
-        namespace=_TEXT,
-        service=_TEXT,
+        namespace=_STRING,
+        service=_STRING,
         health={"type": "string", "enum": ["failing", "impaired", "well"]},
         instances=_NUMBER,
         routable=_NUMBER,
@@ -185,45 +189,45 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         counts=_COUNTS,
         versions=_COUNTS,
         zones=_COUNTS,
-        tags=_TEXTS,
+        tags=_STRINGS,
         revision=_NUMBER,
         guard=_or_null(_ref("Guard")),
     ),
-    "CheckResult": _object(name=_TEXT, status=_TEXT, output=_TEXT, checked_at=_TIME),
+    "CheckResult": _object(name=_STRING, status=_STRING, output=_STRING, checked_at=_TIME),
     "Instance": _INSTANCE,
     "InstanceAndWhy": _with(_INSTANCE, why=_WHY),
-    "InstanceName": _object(namespace=_TEXT, service=_TEXT, id=_TEXT),
-    "Finding": _object(rule=_TEXT, passes=_FLAG, text=_TEXT),
+    "InstanceName": _object(namespace=_STRING, service=_STRING, id=_STRING),
+    "Finding": _object(rule=_STRING, passes=_FLAG, text=_STRING),
     "Change": _object(
         time=_TIME,
-        event=_TEXT,
+        event=_STRING,
         reason=_REASON,
         revision=_NUMBER,
         instance=_one_of(_ref("Instance"), _ref("InstanceName")),
     ),
     "Key": _KEY,
     "KeyAndValue": _VALUE,
-    "Folder": _object(prefix=_TEXT, path=_TEXT, count=_NUMBER, more=_FLAG),
+    "Folder": _object(prefix=_STRING, path=_STRING, count=_NUMBER, more=_FLAG),
 }
 """The named schemas of the OpenAPI document."""
 
 OVERVIEW: Final = _object(
-    cluster=_STANDING,
+    cluster=_CLUSTER_STATUS,
     services=_object(total=_NUMBER, unhealthy=_NUMBER, failing=_NUMBER, instances=_NUMBER),
     revision=_NUMBER,
     authentication=_FLAG,
-    user=_TEXT,
+    user=_STRING,
     may_write=_FLAG,
     alarms=_list(_ref("Alarm")),
 )
 SERVICES: Final = _with(
-    _AT_REVISION, total=_NUMBER, services=_list(_ref("ServiceSummary")), next=_TEXT
+    _AT_REVISION, total=_NUMBER, services=_list(_ref("ServiceSummary")), next=_STRING
 )
 SERVICE: Final = _with(
     _AT_REVISION,
     summary=_ref("ServiceSummary"),
     instances=_list(_ref("InstanceAndWhy")),
-    next=_TEXT,
+    next=_STRING,
 )
 INSTANCE: Final = _with(
     _with(_WHY, recent=_list(_ref("Change"))),
@@ -233,9 +237,9 @@ INSTANCE: Final = _with(
 FOUND: Final = _with(_AT_REVISION, instances=_list(_ref("Instance")))
 HISTORY: Final = _one_of(
     _with(_AT_REVISION, events=_list(_ref("Change")), more=_FLAG, kept_since=_TIME),
-    _with(_AT_REVISION, time=_TIME, instances=_list(_ref("Instance")), unknown=_TEXTS),
+    _with(_AT_REVISION, time=_TIME, instances=_list(_ref("Instance")), unknown=_STRINGS),
 )
-EVENTS: Final[Schema] = _TEXT
+EVENTS: Final[Schema] = _STRING
 
 REGISTRATION: Final = _object(
     {
@@ -249,12 +253,12 @@ REGISTRATION: Final = _object(
             "additionalProperties": _between(1, 65_535),
             "maxProperties": limits.PORTS_MAX,
         },
-        **{each.name: _up_to(each.most) for each in FIELDS if each.kind is Kind.TEXT},
+        **{each.name: _up_to(each.limit) for each in FIELDS if each.kind is Kind.TEXT},
         "weight": _between(0, limits.WEIGHT_MAX),
         "tags": {**_list(_up_to(limits.TAG_CHARS_MAX)), "maxItems": limits.TAGS_MAX},
-        "metadata": _TEXT_MAP,
+        "metadata": _STRING_MAP,
         "reported": {"type": "string", "enum": [str(each) for each in Status]},
-        **{each.name: _between(0, each.most) for each in FIELDS if each.kind is Kind.SECONDS},
+        **{each.name: _between(0, each.limit) for each in FIELDS if each.kind is Kind.SECONDS},
         "lasting": {
             **_FLAG,
             "description": "Register a persistent instance, which needs no heartbeats",
@@ -277,7 +281,7 @@ STATUS: Final = _one_of(
 STATUS_SET: Final = _object(instance=_ref("Instance"))
 
 KEYS: Final = _with(
-    _AT_REVISION, folders=_list(_ref("Folder")), keys=_list(_ref("Key")), next=_TEXT
+    _AT_REVISION, folders=_list(_ref("Folder")), keys=_list(_ref("Key")), next=_STRING
 )
 KEY: Final = _one_of(
     _with(_VALUE, revision=_NUMBER),
@@ -288,19 +292,19 @@ DELETED: Final = _with(_AT_REVISION, deleted=_NUMBER)
 
 CALLS: Final = _with(_AT_REVISION, calls=_list(_ANYTHING))
 POLICIES: Final = _with(_AT_REVISION, policies=_list(_ANYTHING))
-PROXIES: Final = _with(_AT_REVISION, proxies=_list(_ANYTHING), silent_members=_TEXTS)
+PROXIES: Final = _with(_AT_REVISION, proxies=_list(_ANYTHING), silent_members=_STRINGS)
 CLIENTS: Final = _object(keys=_list(_ANYTHING))
 PLANS: Final = _object(plans=_list(_ANYTHING))
 USAGE: Final = _object(usage=_list(_ANYTHING), more=_FLAG)
 CLUSTER: Final = {
     **_with(
-        _STANDING,
+        _CLUSTER_STATUS,
         revision=_NUMBER,
         alarms=_list(_ref("Alarm")),
         members=_list(_ref("MemberFigures")),
     ),
 }
 
-LOGIN: Final = _object(user={"type": "string", "minLength": 1}, password=_TEXT)
-LOGGED_IN: Final = _object(user=_TEXT, token=_TEXT)
+LOGIN: Final = _object(user={"type": "string", "minLength": 1}, password=_STRING)
+LOGGED_IN: Final = _object(user=_STRING, token=_STRING)
 EMPTY: Final = _object()

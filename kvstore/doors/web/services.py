@@ -8,107 +8,112 @@ from typing import Any
 
 from aiohttp import web
 
-from kvstore.base.values import BadValueError, parse_moment
-from kvstore.doors.http.surroundings import Surroundings
+from kvstore.base.values import BadValueError, parse_timestamp
+from kvstore.doors.http.surroundings import ServerContext
 from kvstore.doors.web import limits, shapes
-from kvstore.doors.web.board import Board, Line
-from kvstore.doors.web.request import Ask, Group, permit, refuse
+from kvstore.doors.web.board import ServiceList, ServiceRow
+from kvstore.doors.web.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.doors.web.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
 from kvstore.model.names import InstanceName, ServiceName
-from kvstore.registry.catalog import Entry
+from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.errors import no_instance
-from kvstore.registry.explanations import Facts, explain
+from kvstore.registry.explanations import ExplainContext, explain
 from kvstore.registry.rights import may_read
 from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 
-__all__ = ("Past", "Services", "host_port")
+__all__ = ("HistoryHandlers", "ServiceHandlers", "host_port")
 
 
-class Services(Group):
+class ServiceHandlers(HandlerGroup):
     """Serves the current state of services."""
 
-    def __init__(self, surroundings: Surroundings, board: Board) -> None:
-        super().__init__(surroundings)
-        self._board = board
+    def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
+        super().__init__(context)
+        self._service_list = service_list
 
-    async def services(self, ask: Ask) -> web.StreamResponse:
+    async def services(self, req: ApiRequest) -> web.StreamResponse:
         """GET /services"""
-        namespace, after = ask.text("namespace"), ask.text("after")
+        namespace, after = req.text("namespace"), req.text("after")
         if namespace:
-            await self._registry.must_know(namespace)
-        lines = await self._board.lines()
-        revision = self._board.revision
-        rights = self._callers.rights()
-        found = lines
+            await self._registry.require_known_namespace(namespace)
+        rows = await self._service_list.rows()
+        revision = self._service_list.revision
+        permissions = self._authenticator.permissions()
+        matches = rows
         if namespace:
-            found = [line for line in found if line.name.namespace == namespace]
-        if rights is not None:
-            found = [line for line in found if may_read(rights, line.name)]
-        words = set(ask.text("filter").lower().split())
+            matches = [line for line in matches if line.name.namespace == namespace]
+        if permissions is not None:
+            matches = [line for line in matches if may_read(permissions, line.name)]
+        words = set(req.text("filter").lower().split())
         if len(words) > limits.FILTER_WORDS_MAX:
-            refuse(f"filter has {len(words)} words; the maximum is {limits.FILTER_WORDS_MAX}")
+            reject(f"filter has {len(words)} words; the maximum is {limits.FILTER_WORDS_MAX}")
         for word in words:
-            found = [line for line in found if word in line.words]
-        most = ask.number("limit")
-        shown = list(islice((line for line in found if line.place > after), most + 1))
-        rest = shown[most - 1].place if len(shown) > most > 0 else ""
-        return _listed(revision, len(found), shown[:most], rest)
+            matches = [line for line in matches if word in line.words]
+        limit = req.number("limit")
+        page = list(islice((line for line in matches if line.cursor > after), limit + 1))
+        next_cursor = page[limit - 1].cursor if len(page) > limit > 0 else ""
+        return _list_response(revision, len(matches), page[:limit], next_cursor)
 
-    async def service(self, ask: Ask) -> web.StreamResponse:
+    async def service(self, req: ApiRequest) -> web.StreamResponse:
         """GET /services/{service}"""
-        name = ask.service()
-        permit(self._callers, name)
-        answer = await self._registry.instances(name, EVERYTHING)
-        line = await self._board.line(name)
-        permit(self._callers, name)
+        name = req.service()
+        permit(self._authenticator, name)
+        result = await self._registry.instances(name, EVERYTHING)
+        line = await self._service_list.row(name)
+        permit(self._authenticator, name)
         if line is None:
             raise no_instance(InstanceName(*name, "")) from None
         note = self._registry.catalog.guards.get(name)
-        facts = Facts(
-            self._registry.has_leader, None, None if note is None else note.told, answer.standby
+        state = ExplainContext(
+            self._registry.has_leader, None, None if note is None else note.fields, result.standby
         )
-        after = ask.text("after")
-        entries = [each for each in answer.entries if each.name.id > after]
-        most = ask.number("limit")
-        shown = await json_list(entries[:most], lambda entry: _explained(entry, facts))
-        rest = entries[most - 1].name.id if len(entries) > most > 0 else ""
+        after = req.text("after")
+        entries = [each for each in result.entries if each.name.id > after]
+        limit = req.number("limit")
+        serialized = await json_list(entries[:limit], lambda entry: _explained(entry, state))
+        next_cursor = entries[limit - 1].name.id if len(entries) > limit > 0 else ""
         return respond_json(
-            f'{{"revision":{answer.revision},"summary":{line.text},'
-            f'"instances":{shown},"next":{json_text(rest)}}}'.encode()
+            f'{{"revision":{result.revision},"summary":{line.text},'
+            f'"instances":{serialized},"next":{json_text(next_cursor)}}}'.encode()
         )
 
-    async def instance(self, ask: Ask) -> web.StreamResponse:
+    async def instance(self, req: ApiRequest) -> web.StreamResponse:
         """GET /services/{service}/instances/{id}"""
-        name = ask.instance()
-        permit(self._callers, name.of)
-        found = await self._registry.explain(name)
-        permit(self._callers, name.of)
-        entry = found.entry
-        is_one = entry is not None and entry.instance is not None
+        name = req.instance()
+        permit(self._authenticator, name.of)
+        explanation = await self._registry.explain(name)
+        permit(self._authenticator, name.of)
+        entry = explanation.entry
+        is_instance = entry is not None and entry.instance is not None
         return respond(
             {
                 "revision": self._registry.catalog.revision,
-                "instance": {**shapes.entry(entry), "routable": found.routable}
-                if entry is not None and is_one
+                "instance": {**shapes.entry(entry), "routable": explanation.routable}
+                if entry is not None and is_instance
                 else None,
-                **shapes.explanation(found),
-                "recent": [shapes.past(each) for each in found.recent],
+                **shapes.explanation(explanation),
+                "recent": [shapes.history_event(each) for each in explanation.recent],
             }
         )
 
-    async def find(self, ask: Ask) -> web.StreamResponse:
+    async def find(self, req: ApiRequest) -> web.StreamResponse:
         """GET /find/{service}"""
-        name = ask.service()
-        permit(self._callers, name)
-        tags = tuple(sorted({tag for each in ask.text("tags").split(",") if (tag := each.strip())}))
-        selection = Selection(tags=tags, version=ask.text("version"), prefer_zone=ask.text("zone"))
-        answer = await self._registry.instances(name, selection)
-        permit(self._callers, name)
-        if ask.text("as") == "text":
-            lines = [host_port(each.known.address, each.known.port) for each in answer.entries]
-            return web.Response(text="".join(f"{line}\n" for line in lines), headers=TEXT_HEADERS)
-        shown = await json_list(answer.entries, shapes.entry)
-        return respond_json(f'{{"revision":{answer.revision},"instances":{shown}}}'.encode())
+        name = req.service()
+        permit(self._authenticator, name)
+        tags = tuple(sorted({tag for each in req.text("tags").split(",") if (tag := each.strip())}))
+        selection = Selection(tags=tags, version=req.text("version"), prefer_zone=req.text("zone"))
+        result = await self._registry.instances(name, selection)
+        permit(self._authenticator, name)
+        if req.text("as") == "text":
+            addresses = [
+                host_port(each.valid_instance.address, each.valid_instance.port)
+                for each in result.entries
+            ]
+            return web.Response(
+                text="".join(f"{line}\n" for line in addresses), headers=TEXT_HEADERS
+            )
+        serialized = await json_list(result.entries, shapes.entry)
+        return respond_json(f'{{"revision":{result.revision},"instances":{serialized}}}'.encode())
 
 
 def host_port(address: str, port: int) -> str:
@@ -118,80 +123,86 @@ def host_port(address: str, port: int) -> str:
     return f"{host}:{port}" if port else address
 
 
-def _explained(entry: Entry, facts: Facts) -> dict[str, Any]:
-    found = explain(entry.name, entry, (), facts, HEALTHY)
-    return {**shapes.entry(entry), "routable": found.routable, "why": shapes.explanation(found)}
+def _explained(entry: CatalogEntry, state: ExplainContext) -> dict[str, Any]:
+    explanation = explain(entry.name, entry, (), state, HEALTHY)
+    return {
+        **shapes.entry(entry),
+        "routable": explanation.routable,
+        "why": shapes.explanation(explanation),
+    }
 
 
-def _listed(revision: int, total: int, lines: Sequence[Line], rest: str) -> web.Response:
+def _list_response(
+    revision: int, total: int, rows: Sequence[ServiceRow], next_cursor: str
+) -> web.Response:
     """Returns the service list response, assembled from already serialized rows."""
-    texts = ",".join([line.text for line in lines])
+    serialized = ",".join([line.text for line in rows])
     return respond_json(
-        f'{{"revision":{revision},"total":{total},"services":[{texts}],'
-        f'"next":{json_text(rest)}}}'.encode()
+        f'{{"revision":{revision},"total":{total},"services":[{serialized}],'
+        f'"next":{json_text(next_cursor)}}}'.encode()
     )
 
 
 # ---- history -------------------------------------------------------------------------------------
 
 
-class Past(Group):
+class HistoryHandlers(HandlerGroup):
     """Serves the service history retained by this member."""
 
-    async def history(self, ask: Ask) -> web.StreamResponse:
+    async def history(self, req: ApiRequest) -> web.StreamResponse:
         """GET /services/{service}/history"""
-        service = ask.service()
-        permit(self._callers, service)
-        if ask.text("at"):
-            if ask.text("since") or ask.text("until"):
-                refuse("at cannot be combined with since or until")
-            return await self._then(service, self._time(ask, "at"))
+        service = req.service()
+        permit(self._authenticator, service)
+        if req.text("at"):
+            if req.text("since") or req.text("until"):
+                reject("at cannot be combined with since or until")
+            return await self._instances_at(service, self._time(req, "at"))
         since = until = 0
-        if ask.text("since"):
-            since = await self._registry.history.revision_at(self._time(ask, "since"))
-        if ask.text("until"):
-            until = await self._registry.history.revision_at(self._time(ask, "until"))
+        if req.text("since"):
+            since = await self._registry.history.revision_at(self._time(req, "since"))
+        if req.text("until"):
+            until = await self._registry.history.revision_at(self._time(req, "until"))
             if not until:
-                told = {"revision": self._node.revision, "events": [], "more": False}
-                return respond({**told, "kept_since": await self._kept_since()})
-        most = ask.number("limit")
-        found = await self._registry.history.since(
+                body = {"revision": self._node.revision, "events": [], "more": False}
+                return respond({**body, "kept_since": await self._oldest_time()})
+        limit = req.number("limit")
+        events = await self._registry.history.since(
             service,
             revision=since + 1 if since else 0,
             until=until + 1 if until else None,
-            limit=most + 1,
+            limit=limit + 1,
             newest_first=True,
         )
-        permit(self._callers, service)
-        shown = await json_list(reversed(found[:most]), shapes.past)
+        permit(self._authenticator, service)
+        serialized = await json_list(reversed(events[:limit]), shapes.history_event)
         return respond_json(
-            f'{{"revision":{self._node.revision},"events":{shown},'
-            f'"more":{json_text(len(found) > most)},'
-            f'"kept_since":{json_text(await self._kept_since())}}}'.encode()
+            f'{{"revision":{self._node.revision},"events":{serialized},'
+            f'"more":{json_text(len(events) > limit)},'
+            f'"kept_since":{json_text(await self._oldest_time())}}}'.encode()
         )
 
-    async def _kept_since(self) -> str:
+    async def _oldest_time(self) -> str:
         """Returns the time of the oldest history that this member retains."""
         oldest = await self._registry.history.oldest()
-        return "" if oldest is None else shapes.moment(oldest[1])
+        return "" if oldest is None else shapes.timestamp(oldest[1])
 
-    async def _then(self, service: ServiceName, time_ms: int) -> web.StreamResponse:
+    async def _instances_at(self, service: ServiceName, time_ms: int) -> web.StreamResponse:
         """Returns a service's instances as they were at the given time."""
         past = await self._registry.history.at(service, time_ms=time_ms)
-        permit(self._callers, service)
-        known = [each.instance for each in past.instances if each.instance is not None]
+        permit(self._authenticator, service)
+        instances = [each.instance for each in past.instances if each.instance is not None]
         unknown = [each.name.id for each in past.instances if each.instance is None]
-        shown = await json_list(known, shapes.instance)
+        serialized = await json_list(instances, shapes.instance)
         return respond_json(
-            f'{{"revision":{past.revision},"time":{json_text(shapes.moment(past.time_ms))},'
-            f'"instances":{shown},"unknown":{json_text(unknown)}}}'.encode()
+            f'{{"revision":{past.revision},"time":{json_text(shapes.timestamp(past.time_ms))},'
+            f'"instances":{serialized},"unknown":{json_text(unknown)}}}'.encode()
         )
 
-    def _time(self, ask: Ask, name: str) -> int:
-        text = ask.text(name).strip()
+    def _time(self, req: ApiRequest, name: str) -> int:
+        text = req.text(name).strip()
         try:
             # An unescaped plus in a UTC offset is decoded as a space.
-            told = text.replace(" ", "+") if "T" in text.upper() else text
-            return parse_moment(told, self._node.wall_ms())
+            normalized = text.replace(" ", "+") if "T" in text.upper() else text
+            return parse_timestamp(normalized, self._node.wall_ms())
         except (BadValueError, OverflowError) as error:
-            refuse(f"{name}: {error}")
+            reject(f"{name}: {error}")

@@ -7,70 +7,70 @@ from typing import Any
 from kvstore.model.instances import Instance, Status, results_of, to_json
 from kvstore.model.names import ServiceName
 from kvstore.model.times import rfc3339
-from kvstore.registry.catalog import Entry, GuardNote
+from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
 from kvstore.registry.explanations import Explanation
-from kvstore.registry.history import What
+from kvstore.registry.history import HistoryEvent
 
-__all__ = ("entry", "explanation", "guard", "instance", "moment", "past")
+__all__ = ("entry", "explanation", "self_preservation", "instance", "timestamp", "history_event")
 
 
-def moment(unix_ms: int) -> str:
+def timestamp(unix_ms: int) -> str:
     """Formats a timestamp as RFC 3339. Returns "" for 0, which means unknown."""
     return rfc3339(unix_ms) if unix_ms else ""
 
 
-def entry(found: Entry) -> dict[str, Any]:
+def entry(stored: CatalogEntry) -> dict[str, Any]:
     """Returns the JSON representation of a stored instance."""
-    return instance(found.known, found.revision, found.lease)
+    return instance(stored.valid_instance, stored.revision, stored.lease)
 
 
-def instance(known: Instance, revision: int = 0, lease: int = 0) -> dict[str, Any]:
+def instance(value: Instance, revision: int = 0, lease: int = 0) -> dict[str, Any]:
     """Returns the JSON representation of a current or past instance."""
-    told = to_json(known._replace(extra={}, check=None, lease=lease))
+    fields = to_json(value._replace(extra={}, check=None, lease=lease))
     results = {
         each.name: {**each._asdict(), "status": str(each.status or Status.UNKNOWN)}
-        for each in results_of(known.check)
+        for each in results_of(value.check)
     }
     if results:
-        told["check"] = {"results": results}
-    return {**told, "revision": revision, "routable": known.routable}
+        fields["check"] = {"results": results}
+    return {**fields, "revision": revision, "routable": value.routable}
 
 
-def past(what: What) -> dict[str, Any]:
+def history_event(event: HistoryEvent) -> dict[str, Any]:
     """Returns the JSON representation of a history event. An undecodable instance is reduced to its
     name."""
-    known = what.instance
+    value = event.instance
     return {
-        "time": moment(what.time_ms),
-        "event": what.event,
-        "reason": what.reason._asdict(),
-        "revision": what.revision,
-        "instance": what.name._asdict() if known is None else instance(known, what.revision),
+        "time": timestamp(event.time_ms),
+        "event": event.event,
+        "reason": event.reason._asdict(),
+        "revision": event.revision,
+        "instance": event.name._asdict() if value is None else instance(value, event.revision),
     }
 
 
-def guard(name: ServiceName, note: GuardNote) -> dict[str, Any]:
+def self_preservation(name: ServiceName, note: SelfPreservationRecord) -> dict[str, Any]:
     """Returns the JSON representation of a service's self-preservation state."""
-    told = note.told
+    fields = note.fields
     return {
         "namespace": name.namespace,
         "service": name.service,
-        "state": str(told.get("state", "")),
-        "held": _count(told.get("silent")),
-        "total": _count(told.get("of")),
-        "since": str(told.get("since", "")),
-        "until": str(told.get("until", "")),
+        "state": str(fields.get("state", "")),
+        "held": _count(fields.get("silent")),
+        "total": _count(fields.get("of")),
+        "since": str(fields.get("since", "")),
+        "until": str(fields.get("until", "")),
     }
 
 
-def _count(told: Any) -> int:
-    return told if type(told) is int else 0
+def _count(value: Any) -> int:
+    return value if type(value) is int else 0
 
 
-def explanation(found: Explanation) -> dict[str, Any]:
+def explanation(result: Explanation) -> dict[str, Any]:
     """Returns the JSON explanation of why an instance is or is not routable."""
     return {
-        "routable": found.routable,
-        "verdict": found.verdict,
-        "findings": [each._asdict() for each in found.findings],
+        "routable": result.routable,
+        "verdict": result.verdict,
+        "findings": [each._asdict() for each in result.findings],
     }

@@ -8,7 +8,7 @@ from kvstore.doors.web import limits, schemas
 from kvstore.doors.web.schemas import Schema
 from kvstore.mesh.plans.limits import USAGE_DAYS
 
-__all__ = ("BASE", "ROUTES", "Param", "Route")
+__all__ = ("BASE", "ROUTES", "Param", "ApiRoute")
 
 BASE: Final = "/api/v1"
 
@@ -17,10 +17,10 @@ class Param(NamedTuple):
     """A query parameter or request header."""
 
     name: str
-    about: str
+    description: str
     default: str | int | bool | bytes = ""
     """The default value, whose type is the parameter's type. Bytes indicate a key or key prefix."""
-    most: int = 2**63 - 1
+    maximum: int = 2**63 - 1
     """The maximum value of an integer parameter."""
     choices: tuple[str, ...] = ()
     """The allowed values of a string parameter. Empty allows any."""
@@ -28,22 +28,22 @@ class Param(NamedTuple):
     """Further constraints for the OpenAPI document. The handler enforces them."""
 
 
-class Route(NamedTuple):
+class ApiRoute(NamedTuple):
     """One API operation."""
 
     name: str
     """The operation ID, which is also the name of the handler method."""
     method: str
     path: str
-    about: str
-    answer: Schema
+    description: str
+    response: Schema
     params: tuple[Param, ...] = ()
     headers: tuple[Param, ...] = ()
     body: Schema | None = None
     """The schema of the JSON request body."""
     takes_bytes: bool = False
     """Whether the request body is raw bytes rather than JSON."""
-    also: tuple[str, ...] = ()
+    other_types: tuple[str, ...] = ()
     """Response content types other than JSON."""
     creates: bool = False
     """Whether the operation returns 201 when it creates something."""
@@ -51,12 +51,12 @@ class Route(NamedTuple):
     """Whether the operation is available without authentication."""
 
     @property
-    def changes(self) -> bool:
+    def is_write(self) -> bool:
         """Whether the operation is a write."""
         return self.method != "GET"
 
     @property
-    def is_about_services(self) -> bool:
+    def needs_catalog(self) -> bool:
         """Whether the operation needs the service catalog to be loaded."""
         return self.path.split("/")[1] in ("overview", "services", "find", "events")
 
@@ -80,14 +80,14 @@ _IF_NONE_MATCH: Final = Param(
 )
 
 _SERVICES: Final = (
-    Route(
+    ApiRoute(
         "overview",
         "GET",
         "/overview",
         "Get a summary of cluster and service health, and the current user.",
         schemas.OVERVIEW,
     ),
-    Route(
+    ApiRoute(
         "services",
         "GET",
         "/services",
@@ -103,13 +103,13 @@ _SERVICES: Final = (
             Param(
                 "limit",
                 "Maximum number of services to return.",
-                limits.SERVICES_USUAL,
+                limits.SERVICES_DEFAULT,
                 limits.SERVICES_MAX,
             ),
             _AFTER,
         ),
     ),
-    Route(
+    ApiRoute(
         "service",
         "GET",
         "/services/{service}",
@@ -121,13 +121,13 @@ _SERVICES: Final = (
             Param(
                 "limit",
                 "Maximum number of instances to return.",
-                limits.INSTANCES_USUAL,
+                limits.INSTANCES_DEFAULT,
                 limits.INSTANCES_MAX,
             ),
             _AFTER,
         ),
     ),
-    Route(
+    ApiRoute(
         "history",
         "GET",
         "/services/{service}/history",
@@ -150,12 +150,12 @@ _SERVICES: Final = (
             Param(
                 "limit",
                 "Maximum number of events to return. The newest are selected.",
-                limits.HISTORY_USUAL,
+                limits.HISTORY_DEFAULT,
                 limits.HISTORY_MAX,
             ),
         ),
     ),
-    Route(
+    ApiRoute(
         "find",
         "GET",
         "/find/{service}",
@@ -173,11 +173,11 @@ _SERVICES: Final = (
                 choices=("json", "text"),
             ),
         ),
-        also=("text/plain",),
+        other_types=("text/plain",),
     ),
 )
 _INSTANCES: Final = (
-    Route(
+    ApiRoute(
         "register",
         "POST",
         "/services/{service}/instances",
@@ -187,7 +187,7 @@ _INSTANCES: Final = (
         body=schemas.REGISTRATION,
         creates=True,
     ),
-    Route(
+    ApiRoute(
         "instance",
         "GET",
         "/services/{service}/instances/{id}",
@@ -195,7 +195,7 @@ _INSTANCES: Final = (
         schemas.INSTANCE,
         (_NAMESPACE,),
     ),
-    Route(
+    ApiRoute(
         "deregister",
         "DELETE",
         "/services/{service}/instances/{id}",
@@ -203,7 +203,7 @@ _INSTANCES: Final = (
         schemas.DEREGISTERED,
         (_NAMESPACE, Param("reason", "Reason to record in the history.")),
     ),
-    Route(
+    ApiRoute(
         "heartbeat",
         "PUT",
         "/services/{service}/instances/{id}/heartbeat",
@@ -211,7 +211,7 @@ _INSTANCES: Final = (
         schemas.HEARTBEAT,
         (_NAMESPACE,),
     ),
-    Route(
+    ApiRoute(
         "set_status",
         "POST",
         "/services/{service}/instances/{id}/status",
@@ -223,7 +223,7 @@ _INSTANCES: Final = (
     ),
 )
 _EVENTS: Final = (
-    Route(
+    ApiRoute(
         "events",
         "GET",
         "/events",
@@ -246,11 +246,11 @@ _EVENTS: Final = (
                 "reconnect.",
             ),
         ),
-        also=("text/event-stream",),
+        other_types=("text/event-stream",),
     ),
 )
 _KEYS: Final = (
-    Route(
+    ApiRoute(
         "keys",
         "GET",
         "/keys",
@@ -266,13 +266,13 @@ _KEYS: Final = (
             Param(
                 "limit",
                 "Maximum number of keys and folders to return.",
-                limits.KEYS_USUAL,
+                limits.KEYS_DEFAULT,
                 limits.KEYS_MAX,
             ),
             _KEYS_AFTER,
         ),
     ),
-    Route(
+    ApiRoute(
         "key",
         "GET",
         "/keys/{key}",
@@ -293,9 +293,9 @@ _KEYS: Final = (
                 False,
             ),
         ),
-        also=("text/plain", "application/octet-stream"),
+        other_types=("text/plain", "application/octet-stream"),
     ),
-    Route(
+    ApiRoute(
         "put_key",
         "PUT",
         "/keys/{key}",
@@ -311,7 +311,7 @@ _KEYS: Final = (
         (_IF_MATCH, _IF_NONE_MATCH),
         takes_bytes=True,
     ),
-    Route(
+    ApiRoute(
         "delete_key",
         "DELETE",
         "/keys/{key}",
@@ -321,7 +321,7 @@ _KEYS: Final = (
     ),
 )
 _CLUSTER: Final = (
-    Route(
+    ApiRoute(
         "mesh_calls",
         "GET",
         "/mesh/calls",
@@ -329,7 +329,7 @@ _CLUSTER: Final = (
         "endpoint is being polled.",
         schemas.CALLS,
     ),
-    Route(
+    ApiRoute(
         "mesh_policies",
         "GET",
         "/mesh/policies",
@@ -337,28 +337,28 @@ _CLUSTER: Final = (
         schemas.POLICIES,
         (_ANY_NAMESPACE,),
     ),
-    Route(
+    ApiRoute(
         "mesh_proxies",
         "GET",
         "/mesh/proxies",
         "List the connected proxies and any configuration that they rejected.",
         schemas.PROXIES,
     ),
-    Route(
+    ApiRoute(
         "gateway_keys",
         "GET",
         "/gateway/keys",
         "List the gateway's clients with their usage plans and the age of their API keys.",
         schemas.CLIENTS,
     ),
-    Route(
+    ApiRoute(
         "gateway_plans",
         "GET",
         "/gateway/plans",
         "List the usage plans and their quotas.",
         schemas.PLANS,
     ),
-    Route(
+    ApiRoute(
         "gateway_usage",
         "GET",
         "/gateway/usage",
@@ -370,14 +370,14 @@ _CLUSTER: Final = (
             Param("days", "Number of days to include.", USAGE_DAYS, USAGE_DAYS),
         ),
     ),
-    Route(
+    ApiRoute(
         "cluster",
         "GET",
         "/cluster",
         "List the members with their role, replication lag, disk usage, request rate and latency.",
         schemas.CLUSTER,
     ),
-    Route(
+    ApiRoute(
         "login",
         "POST",
         "/login",
@@ -386,7 +386,7 @@ _CLUSTER: Final = (
         body=schemas.LOGIN,
         is_open=True,
     ),
-    Route(
+    ApiRoute(
         "logout",
         "POST",
         "/logout",
@@ -394,7 +394,7 @@ _CLUSTER: Final = (
         schemas.EMPTY,
         is_open=True,
     ),
-    Route(
+    ApiRoute(
         "openapi",
         "GET",
         "/openapi.json",

@@ -15,31 +15,31 @@ from typing import Final
 
 from aiohttp import HttpVersion11, web
 
-from kvstore.doors.http.foreign_pages import LOCAL_NAME, ForeignPages, address_of, name_of
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.web.response import Problem
+from kvstore.doors.http.foreign_pages import LOCAL_NAME, OriginPolicy, address_of, name_of
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.web.response import UiApiError
 
-__all__ = ("Trust",)
+__all__ = ("WriteAccess",)
 
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
 """Headers added by proxies. If one is present, the connection's address is the proxy's and not the
 client's."""
 
 
-class Trust:
+class WriteAccess:
     """The write access policy of one member."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._callers = surroundings.callers
-        self._everybody = surroundings.http_writes
-        self._pages = ForeignPages(surroundings)
+    def __init__(self, context: ServerContext) -> None:
+        self._authenticator = context.authenticator
+        self._allow_remote = context.http_writes
+        self._origins = OriginPolicy(context)
 
     def may_change(self, request: web.Request) -> bool:
         """Returns whether this client may write at all."""
-        return self._callers.matter or self._everybody or _is_local(request)
+        return self._authenticator.enabled or self._allow_remote or _is_local(request)
 
     def check_caller(self, request: web.Request) -> None:
-        """Raises `Problem` if this client may not write."""
+        """Raises `UiApiError` if this client may not write."""
         if not self.may_change(request):
             raise _forbidden(
                 "writes from other hosts are denied while authentication is disabled",
@@ -47,15 +47,15 @@ class Trust:
                 "member's host, or start the members with --http-writes.",
             )
 
-    def check_page(self, request: web.Request) -> None:
-        """Raises `Problem` for a cross-origin write."""
-        refusal = self._pages.refusal(request, listed=False)
-        if refusal is not None:
-            raise _forbidden(*refusal)
+    def check_origin(self, request: web.Request) -> None:
+        """Raises `UiApiError` for a cross-origin write."""
+        denial = self._origins.denial(request, listed=False)
+        if denial is not None:
+            raise _forbidden(*denial)
 
 
-def _forbidden(message: str, do: str) -> Problem:
-    return Problem(HTTPStatus.FORBIDDEN, "forbidden", message, do)
+def _forbidden(message: str, do: str) -> UiApiError:
+    return UiApiError(HTTPStatus.FORBIDDEN, "forbidden", message, do)
 
 
 def _is_local(request: web.Request) -> bool:
@@ -66,19 +66,19 @@ def _is_local(request: web.Request) -> bool:
     """
     if request.version < HttpVersion11 or any(map(_FORWARDED.fullmatch, request.headers)):
         return False
-    if not _means_here(name_of(request.headers.get("Host", "").lower())):
+    if not _is_loopback(name_of(request.headers.get("Host", "").lower())):
         return False
     if request.transport is None:
         return False
     peer = request.transport.get_extra_info("peername")
     if isinstance(peer, tuple):
-        return _means_here(str(peer[0]))
+        return _is_loopback(str(peer[0]))
     # A Unix socket client has an empty peer name. None means that the client has already
     # disconnected.
     return peer is not None
 
 
-def _means_here(name: str) -> bool:
+def _is_loopback(name: str) -> bool:
     """Returns whether a host name or address always refers to the local host."""
     address = address_of(name)
     if address is None:

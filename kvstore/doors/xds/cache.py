@@ -20,69 +20,69 @@ from collections.abc import Collection, Container, Generator, Iterable
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from kvstore.doors.xds.lanes import ABSENT
-from kvstore.mesh.envoy.askers import Asker
+from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.names import INBOUND
-from kvstore.mesh.envoy.resources import ANY_HOST, Answer, Reference, ResourceType
+from kvstore.mesh.envoy.resources import ANY_HOST, BuildResult, Reference, ResourceType
 from kvstore.mesh.names import covers
 from kvstore.model.names import ServiceName
 
-__all__ = ("Holder", "Item", "Maker", "ResourceCache")
+__all__ = ("CacheSubscriber", "CacheEntry", "ResourceBuilder", "ResourceCache")
 
 _LOG = logging.getLogger(__name__)
-_UNMADE: Final = Answer(None)
+_UNBUILT: Final = BuildResult(None)
 Key = TypeVar("Key")
-Steps: TypeAlias = Generator[None, None, Answer]
+Steps: TypeAlias = Generator[None, None, BuildResult]
 
 
-class Maker(Protocol):
+class ResourceBuilder(Protocol):
     """Builds resources. Implemented by `kvstore.mesh.envoy.translation.Translation`."""
 
-    def answer(self, kind: ResourceType, name: str, asker: Asker) -> Answer:
+    def build(self, kind: ResourceType, name: str, client: XdsClient) -> BuildResult:
         """Builds one resource."""
 
-    def steps(self, kind: ResourceType, name: str, asker: Asker) -> Steps:
+    def steps(self, kind: ResourceType, name: str, client: XdsClient) -> Steps:
         """Builds one resource incrementally, because some are slow. Endpoints take a single
         step."""
 
-    def sharing(self, kind: ResourceType, name: str, asker: Asker) -> Asker:
+    def sharing(self, kind: ResourceType, name: str, client: XdsClient) -> XdsClient:
         """Returns the client with all attributes removed that do not affect this resource."""
 
 
-class Holder(Protocol):
+class CacheSubscriber(Protocol):
     """A subscriber to cache entries: a client's stream."""
 
-    def told(self, item: Item) -> None:
+    def on_update(self, item: CacheEntry) -> None:
         """Called when an entry is first built or has a new version."""
 
-    def renew(self, only: Collection[Reference] | None = None) -> None:
+    def resubscribe(self, only: Collection[Reference] | None = None) -> None:
         """Resubscribes, because the sharing of entries between clients may have changed."""
 
 
-class Item:
+class CacheEntry:
     """One resource, as seen by a group of equivalent clients."""
 
     __slots__ = (
-        "answer",
-        "asker",
+        "client",
         "encoded",
-        "holders",
-        "is_made",
+        "is_built",
         "is_stale",
-        "of",
+        "reference",
         "refers_to",
+        "result",
         "size_bytes",
+        "subscribers",
         "version",
     )
 
-    def __init__(self, of: Reference, asker: Asker) -> None:
-        self.of = of
-        self.asker = asker
-        self.answer = _UNMADE
+    def __init__(self, reference: Reference, client: XdsClient) -> None:
+        self.reference = reference
+        self.client = client
+        self.result = _UNBUILT
         self.version = ABSENT
         """ABSENT if the resource does not exist."""
         self.refers_to: tuple[Reference, ...] = ()
         """The other resources that this one depends on."""
-        self.is_made = False
+        self.is_built = False
         """Whether the entry has been built at least once and can be sent."""
         self.is_stale = True
         """Whether the entry must be built or rebuilt."""
@@ -90,28 +90,28 @@ class Item:
         self.encoded: dict[bool, bytes] = {}
         """The encoded response field, for each protocol variant. Not cached for an entry with a
         single subscriber, which is rarely sent twice."""
-        self.holders: dict[Holder, None] = {}
+        self.subscribers: dict[CacheSubscriber, None] = {}
 
-    def made(self, answer: Answer) -> None:
+    def set_result(self, result: BuildResult) -> None:
         """Stores a build result."""
-        self.is_made = True
-        self.answer, self.refers_to = answer, answer.refers_to
-        resource = answer.resource
+        self.is_built = True
+        self.result, self.refers_to = result, result.refers_to
+        resource = result.resource
         self.version = resource.version if resource else ABSENT
         self.size_bytes = len(resource.body) if resource else 0
         self.encoded.clear()
 
-    def copy(self) -> Item:
+    def copy(self) -> CacheEntry:
         """Returns a frozen copy, for a client that is unsubscribing from the entry."""
-        copy = Item(self.of, self.asker)
-        copy.made(self.answer)
+        copy = CacheEntry(self.reference, self.client)
+        copy.set_result(self.result)
         return copy
 
 
-class _UnderWay(NamedTuple):
+class _Build(NamedTuple):
     """A build in progress."""
 
-    item: Item
+    item: CacheEntry
     steps: Steps
     changed: set[ServiceName]
     """Services that have changed since the build started."""
@@ -121,33 +121,33 @@ class ResourceCache:
     """All cache entries of one member."""
 
     def __init__(self) -> None:
-        self._maker: Maker | None = None
+        self._builder: ResourceBuilder | None = None
         self._services: Container[ServiceName] = ()
         self._known_services: set[ServiceName] = set()
-        self._items: dict[tuple[Reference, Asker], Item] = {}
-        self._by_service: dict[ServiceName, dict[Item, None]] = {}
-        self._telling: dict[ServiceName, dict[Item, None]] = {}
+        self._items: dict[tuple[Reference, XdsClient], CacheEntry] = {}
+        self._by_service: dict[ServiceName, dict[CacheEntry, None]] = {}
+        self._with_endpoints: dict[ServiceName, dict[CacheEntry, None]] = {}
         """The entries of `_by_service` that contain addresses and statuses. There are few of them,
         whereas each client may have its own clusters and listeners."""
-        self._by_namespace: dict[str, dict[Item, None]] = {}
-        self._by_names: dict[Item, None] = {}
-        self._guards: dict[Item, None] = {}
+        self._by_namespace: dict[str, dict[CacheEntry, None]] = {}
+        self._by_names: dict[CacheEntry, None] = {}
+        self._authz_entries: dict[CacheEntry, None] = {}
         """Entries affected by authorization policies: inbound resources and all gateway
         resources."""
-        self._by_routes: dict[str, dict[Item, None]] = {}
-        self._by_rules: dict[str, dict[Item, None]] = {}
-        self._urgent: deque[Item] = deque()
-        self._wanted: deque[Item] = deque()
+        self._by_routes: dict[str, dict[CacheEntry, None]] = {}
+        self._by_rules: dict[str, dict[CacheEntry, None]] = {}
+        self._urgent: deque[CacheEntry] = deque()
+        self._priority: deque[CacheEntry] = deque()
         """New endpoints and entries with several subscribers."""
-        self._others: deque[Item] = deque()
-        self._listeners: deque[Item] = deque()
+        self._others: deque[CacheEntry] = deque()
+        self._listeners: deque[CacheEntry] = deque()
         """Listeners to rebuild. They come last because they are numerous (each client has its own
         addresses) and rarely change."""
-        self._under_way: deque[_UnderWay] = deque()
-        self._goes_on = False
+        self._builds: deque[_Build] = deque()
+        self._continue_build = False
         """Whether the next step continues a build in progress instead of starting a new one."""
-        self._news: deque[tuple[Holder, Item]] = deque()
-        self.made = 0
+        self._notifications: deque[tuple[CacheSubscriber, CacheEntry]] = deque()
+        self.build_count = 0
         """Total number of builds."""
 
     def __len__(self) -> int:
@@ -155,52 +155,58 @@ class ResourceCache:
 
     # ---- subscriptions -------------------------------------------------------------------------
 
-    def shared(self, of: Reference, asker: Asker) -> Asker:
+    def shared(self, reference: Reference, client: XdsClient) -> XdsClient:
         """Returns the client with all attributes removed that do not affect this resource."""
-        return asker if self._maker is None else self._maker.sharing(of.type, of.name, asker)
+        return (
+            client
+            if self._builder is None
+            else self._builder.sharing(reference.type, reference.name, client)
+        )
 
-    def hold(self, of: Reference, asker: Asker, holder: Holder) -> Item:
+    def subscribe(
+        self, reference: Reference, client: XdsClient, subscriber: CacheSubscriber
+    ) -> CacheEntry:
         """Subscribes to the entry for a client returned by `shared`, and returns the entry."""
-        item = self._items.get((of, asker))
+        item = self._items.get((reference, client))
         if item is None:
-            item = self._items[of, asker] = Item(of, asker)
-            if of.name.startswith(INBOUND) or asker.gateway:
-                self._guards[item] = None
+            item = self._items[reference, client] = CacheEntry(reference, client)
+            if reference.name.startswith(INBOUND) or client.gateway:
+                self._authz_entries[item] = None
             self._queue(item)
-        item.holders[holder] = None
+        item.subscribers[subscriber] = None
         return item
 
-    def release(self, item: Item, holder: Holder) -> None:
+    def unsubscribe(self, item: CacheEntry, subscriber: CacheSubscriber) -> None:
         """Unsubscribes from an entry, and evicts it if it has no subscribers left."""
-        item.holders.pop(holder, None)
-        if not item.holders:
-            del self._items[item.of, item.asker]
-            self._guards.pop(item, None)
-            self._index(item, item.answer, _UNMADE)
+        item.subscribers.pop(subscriber, None)
+        if not item.subscribers:
+            del self._items[item.reference, item.client]
+            self._authz_entries.pop(item, None)
+            self._index(item, item.result, _UNBUILT)
 
-    def about(self, service: ServiceName) -> Iterable[Item]:
+    def dependents(self, service: ServiceName) -> Iterable[CacheEntry]:
         """Returns the entries that depend on a service's instances."""
         of_namespace = self._by_namespace.get(service.namespace, {})
         return (*self._by_service.get(service, ()), *of_namespace)
 
-    def telling(self, service: ServiceName) -> Iterable[Item]:
+    def with_endpoints(self, service: ServiceName) -> Iterable[CacheEntry]:
         """Returns the entries that contain the addresses and statuses of a service's instances."""
         of_namespace = self._by_namespace.get(service.namespace, {})
-        return (*self._telling.get(service, ()), *of_namespace)
+        return (*self._with_endpoints.get(service, ()), *of_namespace)
 
-    def is_about(self, service: ServiceName) -> bool:
+    def has_dependents(self, service: ServiceName) -> bool:
         """Returns whether any entry depends on a service's instances."""
         return service in self._by_service or service.namespace in self._by_namespace
 
-    def about_documents(
+    def config_dependents(
         self, routes: Collection[str], rules: Collection[str], *, access: bool = False
-    ) -> dict[Item, None]:
+    ) -> dict[CacheEntry, None]:
         """Returns the entries that depend on the VirtualServices or DestinationRules of these
         hosts, which may be wildcards.
 
         If `access` is true, also returns the entries that depend on authorization policies.
         """
-        found = dict(self._guards) if access else {}
+        affected = dict(self._authz_entries) if access else {}
         for hosts, by_host in ((routes, self._by_routes), (rules, self._by_rules)):
             patterns = [each for each in hosts if each.startswith(ANY_HOST)]
             for name, items in by_host.items() if hosts else ():
@@ -209,28 +215,28 @@ class ResourceCache:
                     or name.startswith(ANY_HOST)
                     or any(covers(each, name) for each in patterns)
                 ):
-                    found |= items
-        return found
+                    affected |= items
+        return affected
 
     # ---- changes -------------------------------------------------------------------------------
 
-    def go_on(self, maker: Maker, stale: Iterable[Item]) -> None:
+    def update_builder(self, builder: ResourceBuilder, stale: Iterable[CacheEntry]) -> None:
         """Switches to a new builder after a configuration change that affects only the `stale`
         entries."""
-        self._maker = maker
-        under_way, self._under_way = self._under_way, deque()
-        for item in (*stale, *(each.item for each in under_way)):
-            self._spoil(item)
+        self._builder = builder
+        build, self._builds = self._builds, deque()
+        for item in (*stale, *(each.item for each in build)):
+            self._invalidate(item)
 
-    def follow(self, maker: Maker, services: Collection[ServiceName]) -> None:
+    def reset_builder(self, builder: ResourceBuilder, services: Collection[ServiceName]) -> None:
         """Switches to a new builder and invalidates all entries. `services` is a live view of all
         services."""
-        self._maker = maker
+        self._builder = builder
         self._services = services
         self._known_services = set(services)
-        self._under_way.clear()
+        self._builds.clear()
         for item in self._items.values():
-            self._spoil(item)
+            self._invalidate(item)
 
     def services_changed(
         self, names: Iterable[ServiceName], outlines: Container[ServiceName]
@@ -239,29 +245,31 @@ class ResourceCache:
 
         `outlines` holds the services whose change affects more than their endpoints.
         """
-        found: dict[Item, None] = {}
+        affected: dict[CacheEntry, None] = {}
         for name in names:
-            for under_way in self._under_way:
-                under_way.changed.add(name)
-            found |= (self._by_service if name in outlines else self._telling).get(name, {})
-            found |= self._by_namespace.get(name.namespace, {})
+            for build in self._builds:
+                build.changed.add(name)
+            affected |= (self._by_service if name in outlines else self._with_endpoints).get(
+                name, {}
+            )
+            affected |= self._by_namespace.get(name.namespace, {})
             if (name in self._services) is not (name in self._known_services):
                 self._known_services ^= {name}
-                found |= self._by_names
-        for item in found:
-            self._spoil(item)
+                affected |= self._by_names
+        for item in affected:
+            self._invalidate(item)
 
-    def _spoil(self, item: Item) -> None:
+    def _invalidate(self, item: CacheEntry) -> None:
         if not item.is_stale:
             item.is_stale = True
             self._queue(item)
 
-    def _queue(self, item: Item) -> None:
-        if item.is_made and item.of.type is ResourceType.ENDPOINTS:
+    def _queue(self, item: CacheEntry) -> None:
+        if item.is_built and item.reference.type is ResourceType.ENDPOINTS:
             self._urgent.append(item)
-        elif item.of.type is ResourceType.ENDPOINTS or len(item.holders) > 1:
-            self._wanted.append(item)
-        elif item.is_made and item.of.type is ResourceType.LISTENER:
+        elif item.reference.type is ResourceType.ENDPOINTS or len(item.subscribers) > 1:
+            self._priority.append(item)
+        elif item.is_built and item.reference.type is ResourceType.LISTENER:
             self._listeners.append(item)
         else:
             self._others.append(item)
@@ -272,98 +280,99 @@ class ResourceCache:
     def is_idle(self) -> bool:
         """Whether all entries are built and all subscribers notified."""
         return not (
-            self._news
+            self._notifications
             or self._urgent
-            or self._wanted
+            or self._priority
             or self._others
             or self._listeners
-            or self._under_way
+            or self._builds
         )
 
     @property
     def is_urgent(self) -> bool:
         """Whether high-priority work is pending: notifications, endpoints or shared entries."""
-        return bool(self._news or self._urgent or self._wanted)
+        return bool(self._notifications or self._urgent or self._priority)
 
-    def is_current(self, item: Item) -> bool:
+    def is_current(self, item: CacheEntry) -> bool:
         """Returns whether an entry reflects all changes so far."""
-        return not item.is_stale and all(each.item is not item for each in self._under_way)
+        return not item.is_stale and all(each.item is not item for each in self._builds)
 
-    def tell(self, most: int) -> int:
-        """Delivers up to `most` pending notifications and returns their number."""
-        count = min(most, len(self._news))
+    def notify(self, limit: int) -> int:
+        """Delivers up to `limit` pending notifications and returns their number."""
+        count = min(limit, len(self._notifications))
         for _ in range(count):
-            holder, item = self._news.popleft()
-            if holder in item.holders:
-                holder.told(item)
+            subscriber, item = self._notifications.popleft()
+            if subscriber in item.subscribers:
+                subscriber.on_update(item)
         return count
 
     def work(self) -> bool:
         """Runs one step. Returns whether it notified a subscriber, which causes further work."""
-        if self.tell(1):
+        if self.notify(1):
             return True
-        if self._maker is None:
+        if self._builder is None:
             return False
-        queue = self._urgent or self._wanted or self._others or self._listeners
-        if queue and (self._urgent or not (self._under_way and self._goes_on)):
-            self._goes_on = True
-            self._begin(self._maker, queue.popleft())
-        elif self._under_way:
-            self._goes_on = False
-            self._go_on(self._under_way.popleft())
+        queue = self._urgent or self._priority or self._others or self._listeners
+        if queue and (self._urgent or not (self._builds and self._continue_build)):
+            self._continue_build = True
+            self._start_build(self._builder, queue.popleft())
+        elif self._builds:
+            self._continue_build = False
+            self._step(self._builds.popleft())
         return False
 
-    def _begin(self, maker: Maker, item: Item) -> None:
-        if any(each.item is item for each in self._under_way):
+    def _start_build(self, builder: ResourceBuilder, item: CacheEntry) -> None:
+        if any(each.item is item for each in self._builds):
             self._others.append(item)  # rebuild it after the current build finishes
-        elif item.is_stale and item.holders:
+        elif item.is_stale and item.subscribers:
             item.is_stale = False
-            self.made += 1
-            steps = maker.steps(item.of.type, item.of.name, item.asker)
-            self._go_on(_UnderWay(item, steps, set()))
+            self.build_count += 1
+            steps = builder.steps(item.reference.type, item.reference.name, item.client)
+            self._step(_Build(item, steps, set()))
 
-    def _go_on(self, under_way: _UnderWay) -> None:
+    def _step(self, build: _Build) -> None:
         """Runs one step of a build. Urgent entries need only one."""
-        answer = under_way.item.answer
+        result = build.item.result
         try:
-            next(under_way.steps)
+            next(build.steps)
         except StopIteration as end:
-            answer = end.value
+            result = end.value
         except Exception:
             # Clients keep their current version.
             _LOG.exception(
-                "cannot build xDS resource %s; please report this as a bug", under_way.item.of.name
+                "cannot build xDS resource %s; please report this as a bug",
+                build.item.reference.name,
             )
         else:
-            self._under_way.append(under_way)
+            self._builds.append(build)
             return
-        if under_way.item.holders:
-            self._finish(under_way, answer)
+        if build.item.subscribers:
+            self._finish(build, result)
 
-    def _finish(self, under_way: _UnderWay, answer: Answer) -> None:
-        item, changed = under_way.item, under_way.changed
-        before, was_made = item.answer, item.is_made
-        self._index(item, before, answer)
-        if (before.resource, before.refers_to) == (answer.resource, answer.refers_to) and was_made:
-            item.answer = answer
+    def _finish(self, build: _Build, result: BuildResult) -> None:
+        item, changed = build.item, build.changed
+        before, was_built = item.result, item.is_built
+        self._index(item, before, result)
+        if (before.resource, before.refers_to) == (result.resource, result.refers_to) and was_built:
+            item.result = result
         else:
-            item.made(answer)
-            self._news.extend((holder, item) for holder in item.holders)
+            item.set_result(result)
+            self._notifications.extend((subscriber, item) for subscriber in item.subscribers)
         # Changes during the build may affect dependencies that were not indexed yet.
-        old, new = before.basis, answer.basis
+        old, new = before.basis, result.basis
         has_names = bool(changed) and new.names and not old.names
         if has_names or any(new.has(each) and not old.has(each) for each in changed):
-            self._spoil(item)
+            self._invalidate(item)
 
-    def _index(self, item: Item, before: Answer, after: Answer) -> None:
+    def _index(self, item: CacheEntry, before: BuildResult, after: BuildResult) -> None:
         """Updates the dependency indexes that decide which changes invalidate the entry."""
         old, new = before.basis, after.basis
-        if old == new and _tells_all(item, before) is _tells_all(item, after):
+        if old == new and _has_endpoints(item, before) is _has_endpoints(item, after):
             return
         _move(item, self._by_service, old.services, new.services)
-        told = old.services if _tells_all(item, before) else frozenset()
-        tells = new.services if _tells_all(item, after) else frozenset()
-        _move(item, self._telling, told, tells)
+        old_services = old.services if _has_endpoints(item, before) else frozenset()
+        new_services = new.services if _has_endpoints(item, after) else frozenset()
+        _move(item, self._with_endpoints, old_services, new_services)
         _move(item, self._by_namespace, old.namespaces, new.namespaces)
         _move(item, self._by_routes, old.routes, new.routes)
         _move(item, self._by_rules, old.rules, new.rules)
@@ -372,20 +381,23 @@ class ResourceCache:
             self._by_names[item] = None
 
 
-def _tells_all(item: Item, answer: Answer) -> bool:
+def _has_endpoints(item: CacheEntry, result: BuildResult) -> bool:
     """Returns whether a result contains addresses and statuses, as endpoints and clusters with
     inline endpoints do."""
-    kind = item.of.type
-    return kind is ResourceType.ENDPOINTS or (kind is ResourceType.CLUSTER and not answer.refers_to)
+    kind = item.reference.type
+    return kind is ResourceType.ENDPOINTS or (kind is ResourceType.CLUSTER and not result.refers_to)
 
 
 def _move(
-    item: Item, among: dict[Key, dict[Item, None]], old: frozenset[Key], new: frozenset[Key]
+    item: CacheEntry,
+    index: dict[Key, dict[CacheEntry, None]],
+    old: frozenset[Key],
+    new: frozenset[Key],
 ) -> None:
     for key in old - new:
-        items = among[key]
+        items = index[key]
         del items[item]
         if not items:
-            del among[key]
+            del index[key]
     for key in new - old:
-        among.setdefault(key, {})[item] = None
+        index.setdefault(key, {})[item] = None

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from kvstore.doors.xds.dialogue import WILD_KINDS, WILDCARD, Dialogue, Push
-from kvstore.doors.xds.lanes import ABSENT, Lane, Refusal
+from kvstore.doors.xds.dialogue import WILDCARD, WILDCARD_TYPES, Push, XdsSession
+from kvstore.doors.xds.lanes import ABSENT, AckState, Nack
 from kvstore.mesh.envoy.resources import ResourceType
 
-__all__ = ("DeltaDialogue", "DeltaRequest")
+__all__ = ("DeltaSession", "DeltaRequest")
 
 
 class DeltaRequest(NamedTuple):
@@ -18,7 +18,7 @@ class DeltaRequest(NamedTuple):
     kind: ResourceType
     subscribe: Sequence[str] = ()
     unsubscribe: Sequence[str] = ()
-    known: Mapping[str, str] = {}
+    initial_versions: Mapping[str, str] = {}
     """Resource versions, by name, that the client retains from a previous connection."""
     nonce: str = ""
     """The nonce of the response being ACKed or NACKed."""
@@ -26,55 +26,65 @@ class DeltaRequest(NamedTuple):
     """The error message, if this is a NACK."""
 
 
-class DeltaDialogue(Dialogue):
+class DeltaSession(XdsSession):
     """The delta xDS session of one Envoy."""
 
-    def ask(self, request: DeltaRequest) -> list[Refusal]:
+    def handle_request(self, request: DeltaRequest) -> list[Nack]:
         """Handles a request and returns the resources that it NACKs."""
-        lane = self.lanes[request.kind]
-        refusals = lane.land(request.nonce, request.error) if request.nonce else []
-        if lane.opened and not (request.subscribe or request.unsubscribe or request.known):
-            return refusals
-        is_first, lane.opened = not lane.opened, True
+        state = self.states[request.kind]
+        nacks = state.handle_ack(request.nonce, request.error) if request.nonce else []
+        if state.opened and not (
+            request.subscribe or request.unsubscribe or request.initial_versions
+        ):
+            return nacks
+        is_first, state.opened = not state.opened, True
         # Ignore retained endpoint versions: a cluster may still be waiting for endpoints that the
         # previous server never sent.
-        known = request.known if lane.kind is not ResourceType.ENDPOINTS else {}
-        for name, version in known.items():
-            lane.sent[name] = lane.acked[name] = version
-            lane.due[name] = None
-        if is_first and lane.kind in WILD_KINDS and not (request.subscribe or request.unsubscribe):
-            self._widen(lane)
+        initial_versions = (
+            request.initial_versions if state.kind is not ResourceType.ENDPOINTS else {}
+        )
+        for name, version in initial_versions.items():
+            state.sent[name] = state.acked[name] = version
+            state.due[name] = None
+        if (
+            is_first
+            and state.kind in WILDCARD_TYPES
+            and not (request.subscribe or request.unsubscribe)
+        ):
+            self._subscribe_wildcard(state)
         for name in request.subscribe:
             if name == WILDCARD:
-                self._widen(lane)
+                self._subscribe_wildcard(state)
             else:
-                self._name(lane, name, knows=name in known)
+                self._subscribe(state, name, knows=name in initial_versions)
         if request.unsubscribe:
             for name in request.unsubscribe:
-                self._leave(lane, name)
-            self._forget()
-        return refusals
+                self._unsubscribe(state, name)
+            self._prune()
+        return nacks
 
-    def _leave(self, lane: Lane, name: str) -> None:
+    def _unsubscribe(self, state: AckState, name: str) -> None:
         if name == WILDCARD:
-            self._narrow(lane)
-        elif name in lane.named:
-            lane.named.discard(name)
-            if lane.wild:
+            self._unsubscribe_wildcard(state)
+        elif name in state.named:
+            state.named.discard(name)
+            if state.wildcard:
                 # The client cannot know whether the wildcard still covers this resource, so send or
                 # remove it explicitly.
-                lane.sent[name] = ABSENT
-                lane.due[name] = None
+                state.sent[name] = ABSENT
+                state.due[name] = None
             else:
-                lane.forget(name)
+                state.drop(name)
 
-    def _push(self, lane: Lane, *, losing: bool) -> Push | None:
+    def _push(self, state: AckState, *, may_remove: bool) -> Push | None:
         # The first response must be complete, because the client reports ready once it has it.
-        told, lost, waits = self._news(lane, losing=losing, at_once=lane.owes)
-        if not (told or lost or lane.owes) or (lane.owes and waits):
+        versions, removed, blocked = self._diff(
+            state, may_remove=may_remove, complete=state.response_owed
+        )
+        if not (versions or removed or state.response_owed) or (state.response_owed and blocked):
             return None
-        for name in lost:
-            lane.forget(name)
-        there = [name for name, version in told.items() if version != ABSENT]
-        lost += [name for name, version in told.items() if version == ABSENT]
-        return Push(lane.kind, self._launch(lane, told), there, lost)
+        for name in removed:
+            state.drop(name)
+        present = [name for name, version in versions.items() if version != ABSENT]
+        removed += [name for name, version in versions.items() if version == ABSENT]
+        return Push(state.kind, self._mark_sent(state, versions), present, removed)

@@ -5,23 +5,23 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "ALIKE_BYTES_MAX",
-    "ALIKE_KEPT",
-    "ARRIVALS_MANY",
-    "ARRIVING_S",
-    "MANY",
+    "CACHED_REQUEST_BYTES_MAX",
+    "REQUEST_CACHE_SIZE",
+    "BURST_CONNECTIONS",
+    "BURST_GAP_S",
+    "MANY_RESOURCES",
     "NAMES_MAX",
     "RESPONSE_BYTES_MAX",
-    "TOLD_IN_A_TURN",
-    "WORK_AMONG_ARRIVALS_S",
+    "NOTIFY_BATCH_SIZE",
+    "BURST_WORK_S",
     "WORK_S",
 )
 
-ALIKE_BYTES_MAX: Final = 256
+CACHED_REQUEST_BYTES_MAX: Final = 256
 """Requests up to this size are cached, so that identical ones are parsed only once."""
-ALIKE_KEPT: Final = 4_096
+REQUEST_CACHE_SIZE: Final = 4_096
 """Capacity of the request cache."""
-MANY: Final = 100
+MANY_RESOURCES: Final = 100
 """Threshold for two optimizations: a route table with this many clusters has them cached, and a
 client with at most this many resources is searched linearly."""
 NAMES_MAX: Final = 20_000
@@ -34,12 +34,12 @@ Further resources go in the next response. Initial responses, and state-of-the-w
 listener responses, are never split.
 """
 
-TOLD_IN_A_TURN: Final = 50
+NOTIFY_BATCH_SIZE: Final = 50
 """Clients notified per event loop iteration. Each send takes 0.1 ms."""
 WORK_S: Final = 0.003
 """Time slice for building resources."""
-WORK_AMONG_ARRIVALS_S: Final = 0.0003
+BURST_WORK_S: Final = 0.0003
 """Time slice for low-priority resources during a burst of connections."""
-ARRIVALS_MANY: Final = 20
-ARRIVING_S: Final = 0.05
-"""This many connections, each within `ARRIVING_S` of the last, constitute a burst."""
+BURST_CONNECTIONS: Final = 20
+BURST_GAP_S: Final = 0.05
+"""This many connections, each within `BURST_GAP_S` of the last, constitute a burst."""

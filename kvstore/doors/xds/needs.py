@@ -7,10 +7,10 @@ from typing import Final, Protocol, TypeAlias
 
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 
-__all__ = ("Look", "Needs", "Shown")
+__all__ = ("Lookup", "Dependencies", "VisibleResource")
 
 
-class Shown(Protocol):
+class VisibleResource(Protocol):
     """A resource as visible to the client."""
 
     @property
@@ -26,15 +26,15 @@ class Shown(Protocol):
         """The encoded size of the resource."""
 
 
-Look: TypeAlias = Callable[[Reference], Shown | None]
+Lookup: TypeAlias = Callable[[Reference], VisibleResource | None]
 """Looks up a resource, returning None if it has not been built yet."""
 
 
-class Needs:
+class Dependencies:
     """The resources that one client needs."""
 
-    def __init__(self, look: Look) -> None:
-        self._look = look
+    def __init__(self, lookup: Lookup) -> None:
+        self._lookup = lookup
         self.names: Final[Mapping[ResourceType, dict[str, None]]] = {
             kind: {} for kind in ResourceType
         }
@@ -42,7 +42,7 @@ class Needs:
         self._leads_to: dict[Reference, tuple[Reference, ...]] = {}
         self._missing: set[Reference] = set()
         """Resources that have not been built yet, so their dependencies are unknown."""
-        self.is_loose = False
+        self.may_have_unused = False
         """Whether the set may contain resources that are no longer needed."""
 
     @property
@@ -52,46 +52,46 @@ class Needs:
 
     def add(self, references: Iterable[Reference]) -> list[Reference]:
         """Adds resources and their transitive dependencies. Returns those that are new."""
-        ahead = [each for each in references if each.name not in self.names[each.type]]
+        pending = [each for each in references if each.name not in self.names[each.type]]
         new = []
-        while ahead:
-            each = ahead.pop()
+        while pending:
+            each = pending.pop()
             if each.name in self.names[each.type]:
                 continue
             self.names[each.type][each.name] = None
             new.append(each)
-            shown = self._look(each)
-            if shown is None:
+            resource = self._lookup(each)
+            if resource is None:
                 self._missing.add(each)
-            elif shown.refers_to:
-                self._leads_to[each] = shown.refers_to
-                ahead += shown.refers_to
+            elif resource.refers_to:
+                self._leads_to[each] = resource.refers_to
+                pending += resource.refers_to
         return new
 
-    def look_again(self, reference: Reference) -> list[Reference]:
+    def update(self, reference: Reference) -> list[Reference]:
         """Updates the set after a resource was built or rebuilt. Returns the newly needed
         resources."""
-        shown = self._look(reference)
-        if shown is None or reference.name not in self.names[reference.type]:
+        resource = self._lookup(reference)
+        if resource is None or reference.name not in self.names[reference.type]:
             return []
         self._missing.discard(reference)
         before = self._leads_to.get(reference, ())
-        if before == shown.refers_to:
+        if before == resource.refers_to:
             return []
-        self._leads_to[reference] = shown.refers_to
-        self.is_loose |= not set(shown.refers_to).issuperset(before)
-        return self.add(shown.refers_to)
+        self._leads_to[reference] = resource.refers_to
+        self.may_have_unused |= not set(resource.refers_to).issuperset(before)
+        return self.add(resource.refers_to)
 
-    def tidy(self, roots: Iterable[Reference]) -> list[Reference]:
+    def prune(self, roots: Iterable[Reference]) -> list[Reference]:
         """Removes and returns all resources that are unreachable from `roots`."""
-        self.is_loose = False
+        self.may_have_unused = False
         reached: set[Reference] = set()
-        ahead = list(roots)
-        while ahead:
-            each = ahead.pop()
+        pending = list(roots)
+        while pending:
+            each = pending.pop()
             if each not in reached:
                 reached.add(each)
-                ahead += self._leads_to.get(each, ())
+                pending += self._leads_to.get(each, ())
         dropped = [
             Reference(kind, name)
             for kind, names in self.names.items()

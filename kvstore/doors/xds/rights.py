@@ -12,16 +12,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, Code, EtcdError
-from kvstore.mesh.envoy.askers import Asker
-from kvstore.mesh.envoy.resources import Answer, ResourceType
+from kvstore.mesh.envoy.askers import XdsClient
+from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.model.names import SERVICES_PREFIX, ServiceName
 from kvstore.registry.rights import may_read
-from kvstore.store.node.users import Asker as User
-from kvstore.store.node.users import Rights, Users
+from kvstore.store.node.users import Principal as User
+from kvstore.store.node.users import UserPermissions, Users
 
-__all__ = ("Permits",)
+__all__ = ("ClientAccess",)
 
-_GUARDED: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)
+_RESTRICTED_TYPES: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)
 """The types that reveal instance addresses. Routes are sent to all clients, even if they name
 unreadable services, so that requests to those fail cleanly."""
 
@@ -31,67 +31,67 @@ class _Reader:
     """A predicate for the services that a user may read. Equal for users with the same
     permissions."""
 
-    rights: Rights
+    permissions: UserPermissions
 
     def __call__(self, service: ServiceName) -> bool:
-        return may_read(self.rights, service)
+        return may_read(self.permissions, service)
 
 
-class Permits:
+class ClientAccess:
     """The permissions of one xDS client."""
 
     def __init__(self, users: Users, user: User | None) -> None:
         """Raises EtcdError if authentication is enabled and there is no user."""
         self._users = users
         self.user = user
-        self._rights: Rights | None = None
-        self.is_free = True
+        self._permissions: UserPermissions | None = None
+        self.unrestricted = True
         """Whether the client is unrestricted."""
-        self._known: dict[ServiceName | str, bool] = {}
-        self.check_again()
+        self._cache: dict[ServiceName | str, bool] = {}
+        self.reauthorize()
 
-    def check_again(self) -> bool:
+    def reauthorize(self) -> bool:
         """Reloads the permissions after a change to users or roles. Returns whether they changed.
 
         Raises EtcdError if the user no longer exists. The client then keeps its configuration but
         receives no updates.
         """
         auth = self._users.state
-        before = self._rights
-        self._rights = auth.rights_to_watch(self.user) if auth.enabled else None
+        before = self._permissions
+        self._permissions = auth.watch_permissions(self.user) if auth.enabled else None
         if auth.enabled and (self.user is None or self.user.user not in auth.users):
             raise USER_EMPTY if self.user is None else PERMISSION_DENIED
-        self._known.clear()
-        self.is_free = self._rights is None
-        return self._rights is not before
+        self._cache.clear()
+        self.unrestricted = self._permissions is None
+        return self._permissions is not before
 
-    def permit(self, answer: Answer, kind: ResourceType) -> bool:
+    def permit(self, result: BuildResult, kind: ResourceType) -> bool:
         """Returns whether the client may receive a resource."""
-        if self.is_free:
+        if self.unrestricted:
             return True
-        allows, basis = self._allows, answer.basis
-        if answer.about is not None and not allows(answer.about):
+        allows, basis = self._allows, result.basis
+        if result.about is not None and not allows(result.about):
             return False
-        if kind not in _GUARDED:
+        if kind not in _RESTRICTED_TYPES:
             return True
         return all(map(allows, basis.services)) and all(map(allows, basis.namespaces))
 
     @property
     def reader(self) -> Callable[[ServiceName], bool] | None:
         """A predicate for the services that the client may read, or None if it may read all."""
-        return None if self._rights is None else _Reader(self._rights)
+        return None if self._permissions is None else _Reader(self._permissions)
 
-    def permit_being(self, client: Asker) -> None:
+    def check_identity(self, client: XdsClient) -> None:
         """Raises EtcdError unless the user may register the instance that the client claims to be.
 
         This is required for inbound configuration. The `app` label can claim another service, so
         that service is checked too.
         """
-        if self._rights is None:
+        if self._permissions is None:
             return
         for service in dict.fromkeys((client.service, client.caller.labels.get("app", ""))):
             key = SERVICES_PREFIX + f"{client.namespace}/{service}/{client.id}".encode()
-            if not self._rights.writing.covers(key, b""):
+            if not self._permissions.writable.covers(key, b""):
                 name = self.user.user if self.user else "nobody"
                 text = (
                     "discovery: cannot send the inbound configuration of "
@@ -106,19 +106,19 @@ class Permits:
         not read."""
         return sorted(
             str(each) if isinstance(each, ServiceName) else f"{each}/"
-            for each, allowed in self._known.items()
+            for each, allowed in self._cache.items()
             if not allowed
         )
 
-    def _allows(self, what: ServiceName | str) -> bool:
-        known = self._known.get(what)
-        if known is None:
-            assert self._rights is not None
-            if isinstance(what, ServiceName):
-                known = may_read(self._rights, what)
+    def _allows(self, target: ServiceName | str) -> bool:
+        allowed = self._cache.get(target)
+        if allowed is None:
+            assert self._permissions is not None
+            if isinstance(target, ServiceName):
+                allowed = may_read(self._permissions, target)
             else:
-                prefix = SERVICES_PREFIX + f"{what}/".encode()
+                prefix = SERVICES_PREFIX + f"{target}/".encode()
                 # "0" is the character after "/"
-                known = self._rights.reading.covers(prefix, prefix[:-1] + b"0")
-            self._known[what] = known
-        return known
+                allowed = self._permissions.readable.covers(prefix, prefix[:-1] + b"0")
+            self._cache[target] = allowed
+        return allowed

@@ -12,15 +12,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.loading import load
-from kvstore.doors.grpc.call import Outlet
+from kvstore.doors.grpc.call import StreamWriter
 from kvstore.doors.grpc.identities import carries_token
-from kvstore.doors.grpc.services.registration import Api
+from kvstore.doors.grpc.services.registration import GrpcApi
 from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
-    from kvstore.doors.xds.discovery import Discovery
-    from kvstore.doors.xds.stream import Stream
+    from kvstore.doors.xds.discovery import XdsServer
+    from kvstore.doors.xds.stream import XdsStream
 
 __all__ = ("DiscoveryService",)
 
@@ -37,29 +37,29 @@ _NOT_INSTALLED: Final = EtcdError(
 class DiscoveryService:
     """The ADS service of one member."""
 
-    def __init__(self, registry: RegistryService, api: Api) -> None:
+    def __init__(self, registry: RegistryService, api: GrpcApi) -> None:
         self._registry = registry
         self._api = api
-        self._discovery: Discovery | None = None
-        self.outlets: dict[Outlet, None] = {}
+        self._discovery: XdsServer | None = None
+        self.writers: dict[StreamWriter, None] = {}
         """The streams of all connected clients."""
-        api.identities.followers.append(self._check_again)
+        api.authenticator.subscribers.append(self._reauthorize)
 
     def register(self) -> None:
         """Registers the state-of-the-world and delta methods."""
-        for name, whole in (
+        for name, sotw in (
             ("StreamAggregatedResources", True),
             ("DeltaAggregatedResources", False),
         ):
-            session = partial(_Session, self, whole=whole)
-            self._api.guard.session(self._api.table, _SERVICE + name, session)
+            session = partial(_Session, self, sotw=sotw)
+            self._api.interceptors.session(self._api.table, _SERVICE + name, session)
 
     def close(self) -> None:
         """Disconnects all clients, so that they fail over to another member."""
-        for outlet in list(self.outlets):
-            outlet.finish(STOPPED)
+        for writer in list(self.writers):
+            writer.finish(STOPPED)
 
-    async def discovery(self) -> Discovery:
+    async def discovery(self) -> XdsServer:
         """Returns the xDS server, loading it on first use. Raises UNIMPLEMENTED if `xds-protos` is
         missing."""
         try:
@@ -68,59 +68,59 @@ class DiscoveryService:
             if error.name and error.name.startswith("kvstore"):
                 raise
             raise _NOT_INSTALLED from None
-        from kvstore.doors.xds.discovery import Discovery
+        from kvstore.doors.xds.discovery import XdsServer
 
         if self._discovery is None:
             registry, mesh = self._registry, self._api.mesh
             assert mesh is not None
             node = registry.node
-            self._discovery = Discovery(
+            self._discovery = XdsServer(
                 node.config.name,
                 registry.catalog,
                 registry.subscribers,
-                mesh.documents,
+                mesh.config,
                 node.users,
                 node.wall_ms,
             )
-            registry.subscribers.proxies = self._discovery.followers
-            mesh.proxies.here = self._discovery.proxies
+            registry.subscribers.proxies = self._discovery.endpoint_subscribers
+            mesh.proxies.local = self._discovery.proxies
             mesh.proxies.gateway_acks.local = self._discovery.gateway_acks
         await self._discovery.open()
         return self._discovery
 
-    async def connect(self, outlet: Outlet, *, whole: bool) -> Stream:
+    async def connect(self, writer: StreamWriter, *, sotw: bool) -> XdsStream:
         """Authenticates a client and creates its stream. Raises EtcdError."""
-        identities = self._api.identities
-        known = carries_token(outlet.metadata) or identities.auth.enabled
-        asker = await identities.wait(outlet) if known else None
+        authenticator = self._api.authenticator
+        needs_auth = carries_token(writer.metadata) or authenticator.auth.enabled
+        principal = await authenticator.wait(writer) if needs_auth else None
         discovery = await self.discovery()
-        return discovery.connect(asker, outlet, whole=whole)
+        return discovery.connect(principal, writer, sotw=sotw)
 
-    def _check_again(self) -> None:
+    def _reauthorize(self) -> None:
         if self._discovery is not None:
-            self._discovery.check_again()
+            self._discovery.reauthorize()
 
 
 class _Session:
     """An ADS stream. Requests are not read until the client has been authenticated."""
 
-    def __init__(self, service: DiscoveryService, outlet: Outlet, *, whole: bool) -> None:
-        self._outlet = outlet
+    def __init__(self, service: DiscoveryService, writer: StreamWriter, *, sotw: bool) -> None:
+        self._writer = writer
         self._service = service
-        service.outlets[outlet] = None
-        self._stream: Stream | None = None
-        self._connecting = asyncio.get_running_loop().create_task(self._connect(whole))
+        service.writers[writer] = None
+        self._stream: XdsStream | None = None
+        self._connecting = asyncio.get_running_loop().create_task(self._connect(sotw))
 
-    async def _connect(self, whole: bool) -> None:
+    async def _connect(self, sotw: bool) -> None:
         try:
-            self._stream = await self._service.connect(self._outlet, whole=whole)
+            self._stream = await self._service.connect(self._writer, sotw=sotw)
         except EtcdError as error:
-            self._outlet.finish(error)
+            self._writer.finish(error)
         except Exception as error:
             _LOG.exception("cannot start an xDS stream")
             text = f"discovery: internal error: {type(error).__name__}"
-            self._outlet.finish(EtcdError(Code.INTERNAL, text))
-        self._outlet.wake()
+            self._writer.finish(EtcdError(Code.INTERNAL, text))
+        self._writer.wake()
 
     @property
     def accepting(self) -> bool:
@@ -131,13 +131,13 @@ class _Session:
         self._stream.received(payload)
 
     def half_closed(self) -> None:
-        self._outlet.finish(None)
+        self._writer.finish(None)
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
         return [] if self._stream is None else self._stream.take(max_messages, max_bytes)
 
     def closed(self) -> None:
         self._connecting.cancel()
-        self._service.outlets.pop(self._outlet, None)
+        self._service.writers.pop(self._writer, None)
         if self._stream is not None:
             self._stream.close()

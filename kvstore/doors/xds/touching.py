@@ -19,13 +19,13 @@ from kvstore.mesh.routing import VirtualService
 from kvstore.mesh.traffic import DestinationRule
 from kvstore.model.names import ServiceName
 
-__all__ = ("Touched", "touched_by")
+__all__ = ("ChangeScope", "scope_of_change")
 
 
-_ABOUT_ACCESS: Final = (AuthorizationPolicy, RequestAuthentication)
+_AUTH_POLICIES: Final = (AuthorizationPolicy, RequestAuthentication)
 
 
-class Touched(NamedTuple):
+class ChangeScope(NamedTuple):
     """The scope of a configuration change. Hosts may be wildcards."""
 
     routes: frozenset[str]
@@ -39,7 +39,7 @@ class Touched(NamedTuple):
     """Whether authorization or request authentication policies changed."""
 
 
-def touched_by(before: Policies, after: Policies) -> Touched | None:
+def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
     """Compares two configurations.
 
     Returns None if anything may be affected, because other kinds of resource changed or clients are
@@ -55,7 +55,7 @@ def touched_by(before: Policies, after: Policies) -> Touched | None:
         if was == now:
             continue
         versions = [each for each in (was, now) if each is not None]
-        if isinstance(versions[0].spec, _ABOUT_ACCESS):
+        if isinstance(versions[0].spec, _AUTH_POLICIES):
             access = True
             continue
         if slices := of_kind(versions, EndpointSlice):
@@ -73,13 +73,13 @@ def touched_by(before: Policies, after: Policies) -> Touched | None:
     if traits_of(before) != traits_of(after):
         return None
     routes, rules = map(frozenset, touched.values())
-    return Touched(routes, rules, frozenset(regrouped), access)
+    return ChangeScope(routes, rules, frozenset(regrouped), access)
 
 
-def _hosts_of(document: AnyDocument) -> Iterable[str]:
+def _hosts_of(resource: AnyDocument) -> Iterable[str]:
     """Returns the hosts that a resource applies to. Empty for other kinds and for delegate
     VirtualServices."""
-    match document.spec:
+    match resource.spec:
         case VirtualService(hosts=hosts):
             return [host.name for host in hosts]
         case DestinationRule(host=host):

@@ -16,19 +16,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.doors.xds.dialogue import WILD_KINDS, WILDCARD, Dialogue, Dropped, Own, Push
-from kvstore.doors.xds.lanes import ABSENT, Lane, Refusal
-from kvstore.doors.xds.needs import Look
+from kvstore.doors.xds.dialogue import (
+    WILDCARD,
+    WILDCARD_TYPES,
+    DropCallback,
+    OwnListeners,
+    Push,
+    XdsSession,
+)
+from kvstore.doors.xds.lanes import ABSENT, AckState, Nack
+from kvstore.doors.xds.needs import Lookup
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 
-__all__ = ("WholeDialogue", "WholeRequest")
+__all__ = ("SotwSession", "SotwRequest")
 
 
 _ANY: Final = "?"
 """A placeholder version that matches no resource, used when the client's version is unknown."""
 
 
-class WholeRequest(NamedTuple):
+class SotwRequest(NamedTuple):
     """A state-of-the-world request. It ACKs or NACKs the last response and lists all
     subscriptions."""
 
@@ -40,81 +47,81 @@ class WholeRequest(NamedTuple):
     """The error message, if this is a NACK."""
 
 
-class WholeDialogue(Dialogue):
+class SotwSession(XdsSession):
     """The state-of-the-world xDS session of one gRPC client or Envoy."""
 
-    def __init__(self, look: Look, own: Own, dropped: Dropped) -> None:
-        super().__init__(look, own, dropped)
+    def __init__(self, lookup: Lookup, own: OwnListeners, dropped: DropCallback) -> None:
+        super().__init__(lookup, own, dropped)
         self._has_named: set[ResourceType] = set()
 
-    def ask(self, request: WholeRequest) -> list[Refusal]:
+    def handle_request(self, request: SotwRequest) -> list[Nack]:
         """Handles a request and returns the resources that it NACKs."""
-        lane = self.lanes[request.kind]
-        if lane.nonce and not request.nonce:
-            self._begin_again(lane)
-        elif lane.nonce and request.nonce != lane.nonce:
+        state = self.states[request.kind]
+        if state.nonce and not request.nonce:
+            self._restart(state)
+        elif state.nonce and request.nonce != state.nonce:
             # Stale nonce. The client sends its subscriptions again after it receives the last
             # response.
             return []
-        is_first, lane.opened = not lane.opened, True
-        is_answer = lane.flight is not None
-        refusals = lane.land(request.nonce, request.error)
+        is_first, state.opened = not state.opened, True
+        is_ack = state.in_flight is not None
+        nacks = state.handle_ack(request.nonce, request.error)
         names = set(request.names)
-        if lane.kind in WILD_KINDS:
-            self._set_wild(lane, names)
+        if state.kind in WILDCARD_TYPES:
+            self._set_wildcard(state, names)
         names.discard(WILDCARD)
-        if names != lane.named:
-            self._rename(lane, names)
-        elif not (is_first or is_answer or lane.kind in WILD_KINDS):
+        if names != state.named:
+            self._update_subscriptions(state, names)
+        elif not (is_first or is_ack or state.kind in WILDCARD_TYPES):
             # After a cluster update, Envoy waits for endpoints even though it already has them.
             for name in names:
-                lane.repeat(name)
-        return refusals
+                state.resend(name)
+        return nacks
 
-    def _begin_again(self, lane: Lane) -> None:
+    def _restart(self, state: AckState) -> None:
         """Marks everything to be resent, without removing resources that the client may still be
         using."""
-        lane.nonce, lane.flight, lane.owes = "", None, lane.wild
-        lane.acked.clear()
-        lane.sent.update(dict.fromkeys(lane.sent, _ANY))
-        lane.due.update(dict.fromkeys(lane.sent))
+        state.nonce, state.in_flight, state.response_owed = "", None, state.wildcard
+        state.acked.clear()
+        state.sent.update(dict.fromkeys(state.sent, _ANY))
+        state.due.update(dict.fromkeys(state.sent))
 
-    def _set_wild(self, lane: Lane, names: set[str]) -> None:
+    def _set_wildcard(self, state: AckState, names: set[str]) -> None:
         if names:
-            self._has_named.add(lane.kind)
+            self._has_named.add(state.kind)
         # A client that has never named a resource has a wildcard subscription.
-        is_wild = WILDCARD in names or not (names or lane.kind in self._has_named)
-        if is_wild and not lane.wild:
-            self._widen(lane)
-        elif lane.wild and not is_wild:
-            self._narrow(lane)
+        is_wild = WILDCARD in names or not (names or state.kind in self._has_named)
+        if is_wild and not state.wildcard:
+            self._subscribe_wildcard(state)
+        elif state.wildcard and not is_wild:
+            self._unsubscribe_wildcard(state)
 
-    def _rename(self, lane: Lane, names: set[str]) -> None:
-        for name in lane.named - names:
-            lane.named.discard(name)
-            lane.forget(name)
-            if lane.wild:
+    def _update_subscriptions(self, state: AckState, names: set[str]) -> None:
+        for name in state.named - names:
+            state.named.discard(name)
+            state.drop(name)
+            if state.wildcard:
                 # The client cannot know whether the wildcard still covers this resource, so respond
                 # explicitly.
-                lane.due[name] = None
-                lane.owes = True
-        for name in names - lane.named:
-            self._name(lane, name)
-        self.needs.is_loose = True
+                state.due[name] = None
+                state.response_owed = True
+        for name in names - state.named:
+            self._subscribe(state, name)
+        self.dependencies.may_have_unused = True
 
-    def _push(self, lane: Lane, *, losing: bool) -> Push | None:
-        is_full = lane.kind in WILD_KINDS
-        told, lost, waits = self._news(lane, losing=losing, at_once=is_full)
-        if (is_full and waits) or not (told or lost or lane.owes):
+    def _push(self, state: AckState, *, may_remove: bool) -> Push | None:
+        is_full = state.kind in WILDCARD_TYPES
+        versions, removed, blocked = self._diff(state, may_remove=may_remove, complete=is_full)
+        if (is_full and blocked) or not (versions or removed or state.response_owed):
             return None
-        for name in lost:
-            lane.forget(name)
+        for name in removed:
+            state.drop(name)
         # Resources that may not be removed yet are still in `sent`.
-        names = dict.fromkeys((*lane.named, *lane.sent, *told)) if is_full else told
-        there = [name for name in names if self._exists(lane, name)]
-        absent = [name for name, version in told.items() if version == ABSENT]
-        return Push(lane.kind, self._launch(lane, told), there, absent)
+        names = dict.fromkeys((*state.named, *state.sent, *versions)) if is_full else versions
+        present = [name for name in names if self._exists(state, name)]
+        absent = [name for name, version in versions.items() if version == ABSENT]
+        return Push(state.kind, self._mark_sent(state, versions), present, absent)
 
-    def _exists(self, lane: Lane, name: str) -> bool:
-        shown = self._look(Reference(lane.kind, name))
-        return shown is not None and shown.version != ABSENT
+    def _exists(self, state: AckState, name: str) -> bool:
+        resource = self._lookup(Reference(state.kind, name))
+        return resource is not None and resource.version != ABSENT

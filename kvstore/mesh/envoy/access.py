@@ -1,7 +1,7 @@
 """Translates AuthorizationPolicies into Envoy RBAC rules.
 
-`Guards` collects the authorization and JWT policies for one port. The sidecar evaluates CUSTOM
-policies first, then AUDIT, DENY and ALLOW, so an ALLOW policy cannot override a DENY policy.
+`InboundPolicies` collects the authorization and JWT policies for one port. The sidecar evaluates
+CUSTOM policies first, then AUDIT, DENY and ALLOW, so an ALLOW policy cannot override a DENY policy.
 
 A CUSTOM rule acts as DENY if its authorizer cannot be called, because the provider is unknown or
 the server is proxyless gRPC.
@@ -29,20 +29,20 @@ from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.access import (
-    AccessRule,
     Action,
     AuthorizationPolicy,
+    AuthorizationRule,
     Condition,
     Operation,
     Source,
 )
 from kvstore.mesh.envoy import principals
 from kvstore.mesh.envoy.askers import Inbound
-from kvstore.mesh.envoy.authorizers import Question, unchecked
+from kvstore.mesh.envoy.authorizers import ExternalCheck, unchecked
 from kvstore.mesh.envoy.matching import header_match, text_match
 from kvstore.mesh.envoy.messages import Message, packed
 from kvstore.mesh.envoy.tokens import authentication
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.model import Document
 from kvstore.mesh.precedence import (
     authorization_policies_of,
@@ -50,16 +50,16 @@ from kvstore.mesh.precedence import (
     request_authentications_of,
 )
 from kvstore.mesh.settings import Authorizer
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 from kvstore.model.names import ServiceName
 
 __all__ = (
-    "Guards",
-    "ONE_WAY",
-    "TRIAL",
-    "Rules",
+    "InboundPolicies",
+    "NORMALIZE_PATHS",
+    "DRY_RUN_PREFIX",
+    "RbacRules",
     "connection_rules",
-    "looks_at_paths",
+    "matches_on_paths",
     "rules_of",
 )
 
@@ -70,23 +70,23 @@ _TOKEN: Final = "request.auth."
 """Prefixes of the condition keys that need HTTP or JWT attributes."""
 
 
-class Rules:
+class RbacRules:
     """The enforced and dry-run rules with one action."""
 
     def __init__(self, action: Action) -> None:
         self.action = action
-        self.in_force: RBAC | None = None
-        self.on_trial: RBAC | None = None
+        self.enforced: RBAC | None = None
+        self.dry_run: RBAC | None = None
 
-    def of(self, is_on_trial: bool) -> RBAC:
+    def of(self, is_dry_run: bool) -> RBAC:
         """Returns the dry-run or enforced rule set, creating it if necessary."""
-        if is_on_trial:
-            if self.on_trial is None:
-                self.on_trial = RBAC(action=_ACTIONS[self.action])
-            return self.on_trial
-        if self.in_force is None:
-            self.in_force = RBAC(action=_ACTIONS[self.action])
-        return self.in_force
+        if is_dry_run:
+            if self.dry_run is None:
+                self.dry_run = RBAC(action=_ACTIONS[self.action])
+            return self.dry_run
+        if self.enforced is None:
+            self.enforced = RBAC(action=_ACTIONS[self.action])
+        return self.enforced
 
 
 def rules_of(
@@ -96,24 +96,24 @@ def rules_of(
     sees_requests: bool = True,
     sees_tokens: bool = True,
     denied: Mapping[str, Policy] = {},
-) -> list[Rules]:
+) -> list[RbacRules]:
     """Builds the rules for a workload port, in evaluation order. `denied` contains additional DENY
     rules by name."""
-    by_action = {action: Rules(action) for action in _ACTIONS}
+    by_action = {action: RbacRules(action) for action in _ACTIONS}
     for name, policy in denied.items():
-        by_action[Action.DENY].of(is_on_trial=False).policies[name].CopyFrom(policy)
+        by_action[Action.DENY].of(is_dry_run=False).policies[name].CopyFrom(policy)
     for each in documents:
-        asks = each.spec.action is Action.CUSTOM
-        among = by_action[Action.DENY if asks else each.spec.action].of(each.spec.dry_run)
+        is_custom = each.spec.action is Action.CUSTOM
+        rbac = by_action[Action.DENY if is_custom else each.spec.action].of(each.spec.dry_run)
         for at, rule in enumerate(each.spec.rules):
-            seen = _as_seen(rule, sees_requests, sees_requests and sees_tokens)
+            seen = _evaluable(rule, sees_requests, sees_requests and sees_tokens)
             if seen == rule or each.spec.action is not Action.ALLOW:
                 name = f"ns[{each.name.namespace}]-policy[{each.name.name}]-rule[{at}]"
-                among.policies[name].CopyFrom(_policy(seen, inbound, each.name.namespace))
-    return [each for each in by_action.values() if each.in_force or each.on_trial]
+                rbac.policies[name].CopyFrom(_policy(seen, inbound, each.name.namespace))
+    return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 
-def looks_at_paths(documents: Iterable[Document[AuthorizationPolicy]]) -> bool:
+def matches_on_paths(documents: Iterable[Document[AuthorizationPolicy]]) -> bool:
     """Returns whether any rule matches on paths, in which case paths must be normalized."""
     return any(
         operation.paths or operation.not_paths
@@ -126,24 +126,26 @@ def looks_at_paths(documents: Iterable[Document[AuthorizationPolicy]]) -> bool:
 # ---- individual rules ---------------------------------------------------------------------------
 
 
-def _policy(rule: AccessRule, inbound: Inbound, namespace: str) -> Policy:
-    what = [each for each in rule.conditions if each.key in _OF_REQUESTS]
-    who = [each for each in rule.conditions if each.key not in _OF_REQUESTS]
-    more = list(_asked(what, inbound))
-    known = list(_callers(who, namespace))
+def _policy(rule: AuthorizationRule, inbound: Inbound, namespace: str) -> Policy:
+    of_permissions = [each for each in rule.conditions if each.key in _OF_REQUESTS]
+    of_principals = [each for each in rule.conditions if each.key not in _OF_REQUESTS]
+    extra_permissions = list(_permissions(of_permissions, inbound))
+    extra_principals = list(_callers(of_principals, namespace))
     return Policy(
         permissions=[
-            _every([*_operation(each, inbound), *more])
+            _every([*_operation(each, inbound), *extra_permissions])
             for each in rule.operations or (Operation(),)
         ],
         principals=[
-            principals.every([*principals.fields(each), *known])
+            principals.every([*principals.fields(each), *extra_principals])
             for each in rule.sources or (Source(),)
         ],
     )
 
 
-def _as_seen(rule: AccessRule, sees_requests: bool, sees_tokens: bool) -> AccessRule:
+def _evaluable(
+    rule: AuthorizationRule, sees_requests: bool, sees_tokens: bool
+) -> AuthorizationRule:
     """Returns the rule without the conditions that the sidecar cannot evaluate."""
     if not sees_tokens:
         sources = (
@@ -171,30 +173,32 @@ def _one_of(found: Sequence[Permission]) -> Permission:
     return found[0] if len(found) == 1 else Permission(or_rules=Permission.Set(rules=found))
 
 
-def _twins(wanted: Sequence[Permission], unwanted: Sequence[Permission]) -> Iterator[Permission]:
-    if wanted:
-        yield _one_of(wanted)
-    if unwanted:
-        yield Permission(not_rule=_one_of(unwanted))
+def _with_negation(
+    included: Sequence[Permission], excluded: Sequence[Permission]
+) -> Iterator[Permission]:
+    if included:
+        yield _one_of(included)
+    if excluded:
+        yield Permission(not_rule=_one_of(excluded))
 
 
 def _operation(found: Operation, inbound: Inbound) -> Iterator[Permission]:
-    yield from _twins(
+    yield from _with_negation(
         [_header(":authority", each, ignore_case=True) for each in found.hosts],
         [_header(":authority", each, ignore_case=True) for each in found.not_hosts],
     )
-    yield from _twins(
+    yield from _with_negation(
         [_port(each, inbound) for each in found.ports],
         [_port(each, inbound) for each in found.not_ports],
     )
-    yield from _twins(
+    yield from _with_negation(
         [_header(":method", each) for each in found.methods],
         [_header(":method", each) for each in found.not_methods],
     )
-    yield from _twins(list(map(_path, found.paths)), list(map(_path, found.not_paths)))
+    yield from _with_negation(list(map(_path, found.paths)), list(map(_path, found.not_paths)))
 
 
-def _header(name: str, found: TextMatch, *, ignore_case: bool = False) -> Permission:
+def _header(name: str, found: StringMatch, *, ignore_case: bool = False) -> Permission:
     matcher = header_match(name, found)
     if ignore_case and found.how is not Match.PRESENT:
         matcher.string_match.ignore_case = True
@@ -205,11 +209,11 @@ def _port(number: int, inbound: Inbound) -> Permission:
     """Evaluates a port condition at translation time. A rule may name the port that callers use or
     the one that the application listens on. The sidecar's port does not match, because another
     application may use that number."""
-    known = number in (inbound.port, inbound.to.port)
-    return Permission(any=True) if known else Permission(not_rule=Permission(any=True))
+    is_match = number in (inbound.port, inbound.to.port)
+    return Permission(any=True) if is_match else Permission(not_rule=Permission(any=True))
 
 
-def _path(found: TextMatch) -> Permission:
+def _path(found: StringMatch) -> Permission:
     return Permission(url_path=PathMatcher(path=text_match(found)))
 
 
@@ -219,9 +223,9 @@ _OF_REQUESTS: Final = ("request.headers", "destination.ip", "destination.port", 
 """Condition keys that become RBAC permissions. The others become principals."""
 
 
-def _asked(found: Iterable[Condition], inbound: Inbound) -> Iterator[Permission]:
-    for key, names, wanted, unwanted in found:
-        make: Callable[[TextMatch], Permission]
+def _permissions(found: Iterable[Condition], inbound: Inbound) -> Iterator[Permission]:
+    for key, names, included, excluded in found:
+        make: Callable[[StringMatch], Permission]
         match key:
             case "request.headers":
                 make = partial(_header, names[0])
@@ -231,30 +235,30 @@ def _asked(found: Iterable[Condition], inbound: Inbound) -> Iterator[Permission]
                 make = partial(_port_like, inbound)
             case _:
                 make = _server_name
-        yield from _twins(list(map(make, wanted)), list(map(make, unwanted)))
+        yield from _with_negation(list(map(make, included)), list(map(make, excluded)))
 
 
-def _destination(value: TextMatch) -> Permission:
+def _destination(value: StringMatch) -> Permission:
     return Permission(destination_ip=principals.network(value.text))
 
 
-def _port_like(inbound: Inbound, value: TextMatch) -> Permission:
+def _port_like(inbound: Inbound, value: StringMatch) -> Permission:
     return _port(int(value.text), inbound)
 
 
-def _server_name(value: TextMatch) -> Permission:
+def _server_name(value: StringMatch) -> Permission:
     return Permission(requested_server_name=text_match(value))
 
 
 def _callers(found: Iterable[Condition], namespace: str) -> Iterator[Principal]:
     for each in found:
-        if wanted := [_caller(each, value, namespace) for value in each.values]:
-            yield principals.one_of(wanted)
-        if unwanted := [_caller(each, value, namespace) for value in each.not_values]:
-            yield principals.none_of(unwanted)
+        if included := [_caller(each, value, namespace) for value in each.values]:
+            yield principals.one_of(included)
+        if excluded := [_caller(each, value, namespace) for value in each.not_values]:
+            yield principals.none_of(excluded)
 
 
-def _caller(condition: Condition, value: TextMatch, namespace: str) -> Principal:
+def _caller(condition: Condition, value: StringMatch, namespace: str) -> Principal:
     match condition.key:
         case "source.ip":
             return Principal(direct_remote_ip=principals.network(value.text))
@@ -278,12 +282,12 @@ def _caller(condition: Condition, value: TextMatch, namespace: str) -> Principal
             return principals.request_principal(value)
 
 
-ONE_WAY: Final = {
+NORMALIZE_PATHS: Final = {
     "merge_slashes": True,
     "path_with_escaped_slashes_action": http.HttpConnectionManager.UNESCAPE_AND_FORWARD,
 }
 """Options that normalize `//admin` and `/%2Fadmin` to `/admin`, also for the application."""
-_ANOTHER_WAY: Final = Policy(
+_UNNORMALIZED_PATH: Final = Policy(
     permissions=[
         Permission(
             url_path=PathMatcher(
@@ -295,105 +299,105 @@ _ANOTHER_WAY: Final = Policy(
 )
 """Matches paths that these options would normalize. A connection opened before any rule matched on
 paths lacks the options, so a rule for `/admin` would miss `//admin`."""
-_PLAIN: Final = Policy(
+_PLAINTEXT: Final = Policy(
     permissions=[Permission(any=True)],
     principals=[principals.none_of([principals.WITH_CERTIFICATE])],
 )
 """Matches callers without a certificate, which may have connected before mutual TLS became
 required."""
-TRIAL: Final = "trial_"
+DRY_RUN_PREFIX: Final = "trial_"
 """The stat prefix of dry-run policies."""
 
 
-class Guards:
+class InboundPolicies:
     """The authorization and JWT policies for one inbound port of a proxy."""
 
-    def __init__(self, inquiry: Inquiry, inbound: Inbound) -> None:
-        self._inquiry = inquiry
+    def __init__(self, context: TranslationContext, inbound: Inbound) -> None:
+        self._context = context
         self._inbound = inbound
         self._documents = authorization_policies_of(
-            inquiry.world.policies, inquiry.asker.namespace, inquiry.caller.labels
+            context.world.policies, context.client.namespace, context.caller.labels
         )
         for each in self._documents:
-            inquiry.note(each)
+            context.depend_on(each)
 
     def rules(
         self, *, sees_requests: bool, is_strict: bool = False, is_split: bool = False
-    ) -> list[Rules]:
+    ) -> list[RbacRules]:
         """Returns the RBAC rules in evaluation order. `is_strict` means that callers need a
         certificate, and `is_split` that requirements differ by path."""
         denied = {}
         if is_strict:
-            denied["plain"] = _PLAIN
-        in_force = [
+            denied["plain"] = _PLAINTEXT
+        enforced = [
             each
             for each in self._documents
             if not each.spec.dry_run and each.spec.action is not Action.AUDIT
         ]
-        if sees_requests and (is_split or looks_at_paths(in_force)):
-            denied["another-way"] = _ANOTHER_WAY
+        if sees_requests and (is_split or matches_on_paths(enforced)):
+            denied["another-way"] = _UNNORMALIZED_PATH
         if sees_requests:
-            denied.update(unchecked(self.questions(sees_requests=True)))
+            denied.update(unchecked(self.external_checks(sees_requests=True)))
         documents = [each for each in self._documents if not self._authorizer(each, sees_requests)]
         return rules_of(documents, self._inbound, sees_requests=sees_requests, denied=denied)
 
-    def questions(self, *, sees_requests: bool) -> list[Question]:
+    def external_checks(self, *, sees_requests: bool) -> list[ExternalCheck]:
         """Returns the external authorization checks that run before the RBAC rules."""
-        asked: dict[str, tuple[Authorizer, list[Document[AuthorizationPolicy]]]] = {}
+        by_provider: dict[str, tuple[Authorizer, list[Document[AuthorizationPolicy]]]] = {}
         for each in self._documents:
             if found := self._authorizer(each, sees_requests):
-                asked.setdefault(each.spec.provider, (found, []))[1].append(each)
-        asker = self._inquiry.asker
-        own = ServiceName(asker.namespace, asker.service)
-        questions = []
-        for name, (found, documents) in sorted(asked.items()):
+                by_provider.setdefault(each.spec.provider, (found, []))[1].append(each)
+        client = self._context.client
+        own = ServiceName(client.namespace, client.service)
+        external_checks = []
+        for name, (found, documents) in sorted(by_provider.items()):
             # Requests to an authorizer cannot be checked by that same authorizer.
             if found.service.service != own:
                 (rules,) = rules_of(documents, self._inbound, sees_requests=sees_requests)
-                questions.append(Question(name, found, rules.of(is_on_trial=False)))
-        return questions
+                external_checks.append(ExternalCheck(name, found, rules.of(is_dry_run=False)))
+        return external_checks
 
     def _authorizer(
         self, document: Document[AuthorizationPolicy], sees_requests: bool
     ) -> Authorizer | None:
         """Returns the authorizer that a policy calls, or None if it has none or cannot call it."""
         spec = document.spec
-        settings = self._inquiry.world.policies.settings_document
+        settings = self._context.world.policies.settings_document
         if spec.action is not Action.CUSTOM or spec.dry_run or settings is None:
             return None
-        self._inquiry.note(settings)
-        return settings.spec.authorizer(spec.provider, sees_requests=sees_requests)
+        self._context.depend_on(settings)
+        return settings.spec.authorizer(spec.provider, is_http=sees_requests)
 
     @property
     def paths(self) -> dict[str, Message]:
         """The connection manager options for path normalization, if authorization depends on
         paths."""
-        return dict(ONE_WAY) if looks_at_paths(self._documents) else {}
+        return dict(NORMALIZE_PATHS) if matches_on_paths(self._documents) else {}
 
     def tokens(self) -> tuple[JwtAuthentication | None, list[str]]:
         """Returns the JWT filter configuration, if any, and the JWKS clusters that it needs."""
-        inquiry = self._inquiry
+        context = self._context
         documents = request_authentications_of(
-            inquiry.world.policies, inquiry.asker.namespace, inquiry.caller.labels
+            context.world.policies, context.client.namespace, context.caller.labels
         )
         for each in documents:
-            inquiry.note(each)
+            context.depend_on(each)
         ports = (self._inbound.port, self._inbound.to.port)
         rules = jwt_rules_of(
-            inquiry.world.policies, inquiry.asker.namespace, inquiry.caller.labels, ports
+            context.world.policies, context.client.namespace, context.caller.labels, ports
         )
         found = authentication(
-            rules.common, rules.by_host, agent_fetches=inquiry.asker.fetches_keys
+            rules.common, rules.by_host, agent_fetches=context.client.fetches_keys
         )
         return found or (None, [])
 
 
-def connection_rules(rules: Rules) -> Filter:
+def connection_rules(rules: RbacRules) -> Filter:
     """Builds the network RBAC filter for a TCP port."""
     config = stream_rules.RBAC(
         stat_prefix=f"{rules.action.lower()}_",
-        rules=rules.in_force,
-        shadow_rules=rules.on_trial,
-        shadow_rules_stat_prefix=TRIAL if rules.on_trial else "",
+        rules=rules.enforced,
+        shadow_rules=rules.dry_run,
+        shadow_rules_stat_prefix=DRY_RUN_PREFIX if rules.dry_run else "",
     )
     return Filter(name="envoy.filters.network.rbac", typed_config=packed(config))

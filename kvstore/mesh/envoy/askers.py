@@ -68,28 +68,28 @@ from kvstore.mesh.envoy.limits import (
     TRUSTED_HOPS_MAX,
 )
 from kvstore.mesh.envoy.names import CALL, port_number
-from kvstore.mesh.names import Scope, spell_host
+from kvstore.mesh.names import Scope, parse_host
 from kvstore.mesh.policies import Caller
 from kvstore.mesh.shapes import GATEWAY_LABELS
-from kvstore.model.names import DEFAULT_NAMESPACE, Invalid, ServiceName, check_label
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
 
 __all__ = (
     "Address",
-    "Asker",
-    "Called",
+    "XdsClient",
+    "Upstream",
     "Dialect",
     "GatewaySettings",
     "GATEWAY_LABELS",
     "Inbound",
-    "Listening",
+    "ListenAddress",
     "Network",
-    "Redirected",
+    "InterceptionSettings",
     "STDOUT",
-    "SYSTEM_AUTHORITIES",
+    "SYSTEM_CA_BUNDLE",
     "SpanFormat",
     "Tracing",
-    "asker_of_node",
-    "calling_too",
+    "client_of_node",
+    "with_announced_upstreams",
     "settings_of",
 )
 
@@ -102,7 +102,7 @@ class Address(NamedTuple):
 
     @classmethod
     def of(cls, text: Any) -> Address:
-        """Parses `10.0.0.5:8080` or `[::1]:8080`. Raises `Invalid`."""
+        """Parses `10.0.0.5:8080` or `[::1]:8080`. Raises `ValidationError`."""
         if isinstance(text, str):
             ip, _, port = text.rpartition(":")
             try:
@@ -111,13 +111,15 @@ class Address(NamedTuple):
                 port = ""
             if number := port_number(port):
                 return cls(ip, number)
-        raise Invalid(f"{text!r:.100} is not an IP address with a port, such as 127.0.0.1:8080")
+        raise ValidationError(
+            f"{text!r:.100} is not an IP address with a port, such as 127.0.0.1:8080"
+        )
 
 
 _WITHOUT_CLUSTER: Final = {"refuse": False, "allow": True}
 
 
-class Listening(NamedTuple):
+class ListenAddress(NamedTuple):
     """An address specified with `--listen`."""
 
     at: Address
@@ -135,7 +137,7 @@ class Listening(NamedTuple):
 class GatewaySettings:
     """A gateway's settings. Gateways with equal settings get equal resources."""
 
-    listen: tuple[Listening, ...]
+    listen: tuple[ListenAddress, ...]
     suffix: str
     """The suffix of built-in gateway host names, such as `lb.kvstore.local`."""
     is_open: bool = False
@@ -151,80 +153,82 @@ class GatewaySettings:
     """The request header size limit, or 0 for the default."""
 
 
-def settings_of(told: Mapping[str, Any]) -> GatewaySettings | None:
+def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
     """Parses the `gateway` object. Returns None if it is empty, meaning that the client is not a
-    gateway. Raises `Invalid`."""
-    if not told:
+    gateway. Raises `ValidationError`."""
+    if not fields:
         return None
-    listen, zone = told.get("listen"), told.get("zone")
+    listen, zone = fields.get("listen"), fields.get("zone")
     if not isinstance(listen, list) or not listen or len(listen) > GATEWAY_ADDRESSES_MAX:
-        raise Invalid(
+        raise ValidationError(
             f"kvstore.gateway.listen must be a list of 1 to {GATEWAY_ADDRESSES_MAX} addresses"
         )
     if not isinstance(zone, str) or not zone:
-        raise Invalid("kvstore.gateway.zone (the DNS suffix of service names) is required")
-    places = tuple(map(_listening, listen))
-    for each in places:
-        for other in places:
+        raise ValidationError("kvstore.gateway.zone (the DNS suffix of service names) is required")
+    addresses = tuple(map(_listening, listen))
+    for each in addresses:
+        for other in addresses:
             if each.at.port == other.at.port and each[1:] != other[1:]:
-                raise Invalid(
+                raise ValidationError(
                     f"kvstore.gateway.listen has conflicting TLS settings for port {each.at.port}"
                 )
-    without = told.get("without_cluster", "refuse")
+    without = fields.get("without_cluster", "refuse")
     if without not in _WITHOUT_CLUSTER:
-        raise Invalid(
+        raise ValidationError(
             f"invalid kvstore.gateway.without_cluster {without!r:.100}; expected refuse or allow"
         )
-    files = told.get("files", "")
+    files = fields.get("files", "")
     if not isinstance(files, str):
-        raise Invalid(f"invalid kvstore.gateway.files {files!r:.100}; expected a cluster name")
+        raise ValidationError(
+            f"invalid kvstore.gateway.files {files!r:.100}; expected a cluster name"
+        )
     suffix = f"lb.{zone.lower().strip('.')}"
     return GatewaySettings(
-        places,
-        spell_host(suffix, Scope(foreign=frozenset((suffix,)))).name,
-        told.get("open") is True,
+        addresses,
+        parse_host(suffix, Scope(foreign=frozenset((suffix,)))).name,
+        fields.get("open") is True,
         _WITHOUT_CLUSTER[without],
         files,
         trusted_hops=(
-            _count(told, "trusted_hops", TRUSTED_HOPS_MAX) if "trusted_hops" in told else None
+            _count(fields, "trusted_hops", TRUSTED_HOPS_MAX) if "trusted_hops" in fields else None
         ),
-        takes_proxy_protocol=told.get("proxy_protocol") is True,
-        headers_kib=_count(told, "headers_kib", HEADERS_KIB_MAX),
+        takes_proxy_protocol=fields.get("proxy_protocol") is True,
+        headers_kib=_count(fields, "headers_kib", HEADERS_KIB_MAX),
     )
 
 
-def _count(told: Mapping[str, Any], name: str, most: int) -> int:
-    found = told.get(name, 0)
+def _count(fields: Mapping[str, Any], name: str, maximum: int) -> int:
+    found = fields.get(name, 0)
     # Numbers in node metadata are floats.
-    if not isinstance(found, int | float) or not 0 <= found <= most:
-        raise Invalid(
-            f"invalid kvstore.gateway.{name} {found!r:.100}; expected a number from 0 to {most}"
+    if not isinstance(found, int | float) or not 0 <= found <= maximum:
+        raise ValidationError(
+            f"invalid kvstore.gateway.{name} {found!r:.100}; expected a number from 0 to {maximum}"
         )
     return int(found)
 
 
-def _listening(told: Any) -> Listening:
-    if not isinstance(told, Mapping):
-        raise Invalid(
-            f"invalid kvstore.gateway.listen entry {told!r:.100}; expected an object with `at`"
+def _listening(fields: Any) -> ListenAddress:
+    if not isinstance(fields, Mapping):
+        raise ValidationError(
+            f"invalid kvstore.gateway.listen entry {fields!r:.100}; expected an object with `at`"
         )
-    certificate, key = told.get("certificate") or "", told.get("key") or ""
+    certificate, key = fields.get("certificate") or "", fields.get("key") or ""
     if (
         not isinstance(certificate, str)
         or not isinstance(key, str)
         or bool(certificate) != bool(key)
     ):
-        raise Invalid(
+        raise ValidationError(
             "kvstore.gateway.listen: certificate and key must be file paths and must be set "
             "together"
         )
-    return Listening(Address.of(told.get("at")), certificate, key)
+    return ListenAddress(Address.of(fields.get("at")), certificate, key)
 
 
-_CALLED: Final = re.compile(r":[0-9]+$")
+_PORT_SUFFIX: Final = re.compile(r":[0-9]+$")
 STDOUT: Final = "-"
 """The file name that means standard output."""
-SYSTEM_AUTHORITIES: Final = "/etc/ssl/certs/ca-certificates.crt"
+SYSTEM_CA_BUNDLE: Final = "/etc/ssl/certs/ca-certificates.crt"
 
 
 class Dialect(StrEnum):
@@ -252,7 +256,7 @@ class Tracing(NamedTuple):
     sample_percent: float = 100.0
 
 
-class Called(NamedTuple):
+class Upstream(NamedTuple):
     """An upstream host, and the addresses on which the sidecar accepts traffic for it."""
 
     host: str
@@ -265,7 +269,7 @@ class Called(NamedTuple):
 Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-class Redirected(NamedTuple):
+class InterceptionSettings(NamedTuple):
     """Traffic interception settings of an application."""
 
     listen: tuple[Address, ...]
@@ -291,7 +295,7 @@ class Inbound(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Asker:
+class XdsClient:
     """An xDS client. Equal clients get equal resources."""
 
     namespace: str = DEFAULT_NAMESPACE
@@ -306,9 +310,9 @@ class Asker:
     identity: str = ""
     """The directory of its certificates. For gRPC, any non-empty string means that it has
     certificates."""
-    authorities: str = SYSTEM_AUTHORITIES
+    authorities: str = SYSTEM_CA_BUNDLE
     """The CA bundle on its host that verifies servers outside the mesh."""
-    calls: tuple[Called, ...] = ()
+    calls: tuple[Upstream, ...] = ()
     proxy: Address | None = None
     inbound: tuple[Inbound, ...] = ()
     tracing: Tracing | None = None
@@ -316,7 +320,7 @@ class Asker:
     """A file path or `STDOUT`. Empty disables access logging."""
     credentials: str = ""
     """The static SDS cluster that serves certificates by name, or empty if there is none."""
-    redirected: Redirected | None = None
+    redirected: InterceptionSettings | None = None
     """None if the application uses the addresses in `calls` or `proxy` instead."""
     reads_reports: bool = False
     """Whether an agent reads its Envoy's connection reports (`kvstore.mesh.lasting`)."""
@@ -340,74 +344,75 @@ class Asker:
         return Caller(self.namespace, dict(self.labels))
 
 
-def asker_of_node(
+def client_of_node(
     node_id: str,
     metadata: Mapping[str, Any],
     *,
     region: str = "",
     zone: str = "",
     dialect: Dialect = Dialect.ENVOY,
-) -> Asker:
-    """Parses an xDS node whose `metadata` is in JSON form. Raises `Invalid`."""
+) -> XdsClient:
+    """Parses an xDS node whose `metadata` is in JSON form. Raises `ValidationError`."""
     namespace, service, instance = _name(node_id)
-    told = _part(metadata, "kvstore", dict)
-    settings = settings_of(_part(told, "gateway", dict))
-    return Asker(
+    fields = _field(metadata, "kvstore", dict)
+    settings = settings_of(_field(fields, "gateway", dict))
+    return XdsClient(
         namespace=namespace,
         service=service,
         id=instance,
-        labels=_labels(service, told, GATEWAY_LABELS if settings else {}),
+        labels=_labels(service, fields, GATEWAY_LABELS if settings else {}),
         region=region,
         zone=zone,
         dialect=Dialect.GATEWAY if settings else dialect,
-        identity=_part(told, "identity", str),
-        authorities=_part(told, "authorities", str) or SYSTEM_AUTHORITIES,
-        calls=_calls(_part(told, "calls", dict), namespace),
-        proxy=Address.of(told["proxy"]) if told.get("proxy") else None,
-        inbound=_inbound(_part(told, "inbound", dict)),
-        tracing=_tracing(_part(told, "tracing", dict)),
-        access_log=_part(told, "access_log", str),
-        credentials=_part(told, "credentials", str),
-        secrets=_part(told, "secrets", str),
-        fetches_keys=_part(told, "fetches_keys", bool),
-        redirected=_redirected(_part(told, "redirected", dict)),
-        reads_reports=_part(told, "reads_reports", bool),
+        identity=_field(fields, "identity", str),
+        authorities=_field(fields, "authorities", str) or SYSTEM_CA_BUNDLE,
+        calls=_calls(_field(fields, "calls", dict), namespace),
+        proxy=Address.of(fields["proxy"]) if fields.get("proxy") else None,
+        inbound=_inbound(_field(fields, "inbound", dict)),
+        tracing=_tracing(_field(fields, "tracing", dict)),
+        access_log=_field(fields, "access_log", str),
+        credentials=_field(fields, "credentials", str),
+        secrets=_field(fields, "secrets", str),
+        fetches_keys=_field(fields, "fetches_keys", bool),
+        redirected=_redirected(_field(fields, "redirected", dict)),
+        reads_reports=_field(fields, "reads_reports", bool),
         gateway=settings,
     )
 
 
-def calling_too(asker: Asker, clusters: Iterable[str]) -> Asker:
+def with_announced_upstreams(client: XdsClient, clusters: Iterable[str]) -> XdsClient:
     """Returns the client with the upstreams that it announces by subscribing to clusters such as
     `call|240.240.0.1:8080|payment`. Other names are ignored."""
-    if asker.redirected is None:
-        return asker
-    found = {(each.host, each.port): each for each in asker.calls}
+    if client.redirected is None:
+        return client
+    found = {(each.host, each.port): each for each in client.calls}
     for name in clusters:
         at, _, host = name.removeprefix(CALL).partition("|")
         if not name.startswith(CALL) or len(found) >= CALLS_MAX:
             continue
         try:
             listen = Address.of(at)
-            spell_host(host, Scope(asker.namespace))
-        except Invalid:
+            parse_host(host, Scope(client.namespace))
+        except ValidationError:
             continue
-        found.setdefault((host, listen.port), Called(host, listen.port, (listen,)))
-    return asker if len(found) == len(asker.calls) else replace(asker, calls=(*found.values(),))
+        found.setdefault((host, listen.port), Upstream(host, listen.port, (listen,)))
+    return client if len(found) == len(client.calls) else replace(client, calls=(*found.values(),))
 
 
-def _redirected(told: Mapping[str, Any]) -> Redirected | None:
-    if not told:
+def _redirected(fields: Mapping[str, Any]) -> InterceptionSettings | None:
+    if not fields:
         return None
     try:
         virtual, own = (
-            tuple(map(ipaddress.ip_network, _part(told, name, list))) for name in ("virtual", "own")
+            tuple(map(ipaddress.ip_network, _field(fields, name, list)))
+            for name in ("virtual", "own")
         )
     except ValueError as error:
-        raise Invalid(f"kvstore.redirected: {error}") from None
-    listen = tuple(map(Address.of, _part(told, "listen", list)))
+        raise ValidationError(f"kvstore.redirected: {error}") from None
+    listen = tuple(map(Address.of, _field(fields, "listen", list)))
     if not listen:
-        raise Invalid("kvstore.redirected.listen is required")
-    return Redirected(listen, _part(told, "network", str), virtual, own)
+        raise ValidationError("kvstore.redirected.listen is required")
+    return InterceptionSettings(listen, _field(fields, "network", str), virtual, own)
 
 
 def _name(node_id: str) -> tuple[str, str, str]:
@@ -420,79 +425,79 @@ def _name(node_id: str) -> tuple[str, str, str]:
 
 
 def _labels(
-    service: str, told: Mapping[str, Any], usual: Mapping[str, str]
+    service: str, fields: Mapping[str, Any], defaults: Mapping[str, str]
 ) -> tuple[tuple[str, str], ...]:
     """Returns the same labels that `workloads.labels_of` returns for the instance."""
-    version = _part(told, "version", str)
+    version = _field(fields, "version", str)
     found = {
-        **usual,
+        **defaults,
         **({"app": service} if service else {}),
         **({"version": version} if version else {}),
-        **{str(tag): "true" for tag in _part(told, "tags", list)},
-        **{name: str(value) for name, value in _part(told, "metadata", dict).items()},
+        **{str(tag): "true" for tag in _field(fields, "tags", list)},
+        **{name: str(value) for name, value in _field(fields, "metadata", dict).items()},
     }
     _check_count("labels", found, LABELS_MAX)
     return tuple(sorted(found.items()))
 
 
-def _calls(told: Mapping[str, Any], namespace: str) -> tuple[Called, ...]:
-    _check_count("calls", told, CALLS_MAX)
-    found = [_called(_CALLED.sub("", name), at) for name, at in sorted(told.items())]
+def _calls(fields: Mapping[str, Any], namespace: str) -> tuple[Upstream, ...]:
+    _check_count("calls", fields, CALLS_MAX)
+    found = [_upstream(_PORT_SUFFIX.sub("", name), at) for name, at in sorted(fields.items())]
     for each in found:
-        spell_host(each.host, Scope(namespace))
+        parse_host(each.host, Scope(namespace))
     return tuple(found)
 
 
-def _called(host: str, at: Any) -> Called:
+def _upstream(host: str, at: Any) -> Upstream:
     if not isinstance(at, Mapping):
         listen = Address.of(at)
-        return Called(host, listen.port, (listen,))
-    found = tuple(map(Address.of, _part(at, "listen", list)))
+        return Upstream(host, listen.port, (listen,))
+    found = tuple(map(Address.of, _field(at, "listen", list)))
     port = at.get("port")
     # Numbers in node metadata are floats.
     if not found or not isinstance(port, int | float) or not 0 < port < 65_536:
-        raise Invalid(
+        raise ValidationError(
             f"invalid kvstore.calls entry {dict(at)!r:.200}; port and listen are required"
         )
-    return Called(host, int(port), found)
+    return Upstream(host, int(port), found)
 
 
-def _inbound(told: Mapping[str, Any]) -> tuple[Inbound, ...]:
-    _check_count("inbound", told, INBOUND_MAX)
+def _inbound(fields: Mapping[str, Any]) -> tuple[Inbound, ...]:
+    _check_count("inbound", fields, INBOUND_MAX)
     found = []
-    for port, at in told.items():
+    for port, at in fields.items():
         number = port_number(port)
         if not number or not isinstance(at, Mapping):
-            raise Invalid(
+            raise ValidationError(
                 f"invalid kvstore.inbound entry {port!r:.100}; expected a port number with its "
                 "addresses"
             )
         listen, to = Address.of(at.get("listen")), Address.of(at.get("to"))
-        found.append(Inbound(number, listen, to, _part(at, "name", str)))
+        found.append(Inbound(number, listen, to, _field(at, "name", str)))
     return tuple(sorted(found))
 
 
-def _tracing(told: Mapping[str, Any]) -> Tracing | None:
-    if not told:
+def _tracing(fields: Mapping[str, Any]) -> Tracing | None:
+    if not fields:
         return None
-    sample = told.get("sample", 100.0)
-    if told.get("format") not in tuple(SpanFormat) or not isinstance(sample, int | float):
-        raise Invalid(
-            f"invalid kvstore.tracing {dict(told)!r:.200}; format must be otlp or zipkin, and "
+    sample = fields.get("sample", 100.0)
+    if fields.get("format") not in tuple(SpanFormat) or not isinstance(sample, int | float):
+        raise ValidationError(
+            f"invalid kvstore.tracing {dict(fields)!r:.200}; format must be otlp or zipkin, and "
             "sample a number"
         )
-    return Tracing(SpanFormat(told["format"]), _part(told, "cluster", str), float(sample))
+    return Tracing(SpanFormat(fields["format"]), _field(fields, "cluster", str), float(sample))
 
 
-def _part(told: Mapping[str, Any], name: str, kind: type) -> Any:
-    found = told.get(name)
+def _field(fields: Mapping[str, Any], name: str, kind: type) -> Any:
+    found = fields.get(name)
     if found is None:
         return kind()
     if not isinstance(found, kind):
-        raise Invalid(f"invalid node metadata: {name} has the wrong type: {found!r:.100}")
+        raise ValidationError(f"invalid node metadata: {name} has the wrong type: {found!r:.100}")
     return found
 
 
-def _check_count(what: str, told: Mapping[str, Any], most: int) -> None:
-    if len(told) > most:
-        raise Invalid(f"node has too many {what}: {len(told)} (maximum {most})")
+def _check_count(what: str, fields: Mapping[str, Any], maximum: int) -> None:
+    if len(fields) > maximum:
+        raise ValidationError(f"node has too many {what}: {len(fields)} (maximum {maximum})")

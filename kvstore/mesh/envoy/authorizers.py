@@ -42,22 +42,28 @@ from kvstore.mesh.envoy.messages import Message, boolean, duration, packed, stru
 from kvstore.mesh.envoy.names import ClusterName, by_grpc
 from kvstore.mesh.envoy.principals import every, none_of
 from kvstore.mesh.settings import Authorizer, HttpAuthorizer
-from kvstore.mesh.shapes import TextMatch
+from kvstore.mesh.shapes import StringMatch
 
-__all__ = ("NOT_ASKED", "Question", "about_connections", "about_requests", "unchecked")
+__all__ = (
+    "NOT_CHECKED",
+    "ExternalCheck",
+    "network_authz_filters",
+    "http_authz_filters",
+    "unchecked",
+)
 
 _PREFIX: Final = "asked_"
-_NOTE: Final = f"{_PREFIX}shadow_effective_policy_id"
+_MATCHED_RULE_KEY: Final = f"{_PREFIX}shadow_effective_policy_id"
 """The metadata key under which the RBAC filter records the matching rule."""
 _EVALUATED: Final = "kvstore.authorizers"
 """The dynamic metadata namespace that has a key for each provider whose filters have run."""
 _HTTP: Final = "envoy.filters.http"
 _NETWORK: Final = "envoy.filters.network"
-NOT_ASKED: Final = AccessLogFilter(
+NOT_CHECKED: Final = AccessLogFilter(
     metadata_filter=MetadataFilter(
         matcher=MetadataMatcher(
             filter=f"{_HTTP}.rbac",
-            path=[MetadataMatcher.PathSegment(key=_NOTE)],
+            path=[MetadataMatcher.PathSegment(key=_MATCHED_RULE_KEY)],
             value=ValueMatcher(null_match=ValueMatcher.NullMatch()),
         ),
         match_if_key_not_found=boolean(True),
@@ -67,7 +73,7 @@ NOT_ASKED: Final = AccessLogFilter(
 equals null."""
 
 
-class Question(NamedTuple):
+class ExternalCheck(NamedTuple):
     """An authorizer and the rules that select the requests it checks."""
 
     name: str
@@ -82,18 +88,18 @@ class Question(NamedTuple):
         return found if isinstance(self.authorizer, HttpAuthorizer) else by_grpc(found)
 
     @property
-    def noting(self) -> RBAC:
+    def shadow_rules(self) -> RBAC:
         """The shadow rules, named `<provider>|<rule>`. Provider names cannot contain `|`."""
-        made = RBAC(action=RBAC.DENY)
+        config = RBAC(action=RBAC.DENY)
         for name, policy in self.about.policies.items():
-            made.policies[f"{self.name}|{name}"].CopyFrom(policy)
-        return made
+            config.policies[f"{self.name}|{name}"].CopyFrom(policy)
+        return config
 
-    def noted(self, kind: str) -> MetadataMatcher:
+    def matched(self, kind: str) -> MetadataMatcher:
         """Returns a matcher for traffic that matched one of these rules."""
         return MetadataMatcher(
             filter=f"{kind}.rbac",
-            path=[MetadataMatcher.PathSegment(key=_NOTE)],
+            path=[MetadataMatcher.PathSegment(key=_MATCHED_RULE_KEY)],
             value=ValueMatcher(string_match=StringMatcher(prefix=f"{self.name}|")),
         )
 
@@ -101,22 +107,24 @@ class Question(NamedTuple):
 # ---- requests -----------------------------------------------------------------------------------
 
 
-def about_requests(questions: Iterable[Question]) -> Iterator[TypedExtensionConfig]:
+def http_authz_filters(checks: Iterable[ExternalCheck]) -> Iterator[TypedExtensionConfig]:
     """Builds the HTTP filters for these checks. Only the last filter of a provider is
     asynchronous."""
-    for each in questions:
+    for each in checks:
         record = set_metadata.Metadata(
             metadata_namespace=_EVALUATED, allow_overwrite=True, value=struct({each.name: "yes"})
         )
         yield _config(f"{_HTTP}.set_metadata", set_metadata.Config(metadata=[record]))
-        noting = request_rules.RBAC(shadow_rules=each.noting, shadow_rules_stat_prefix=_PREFIX)
-        yield _config(f"{_HTTP}.rbac", noting)
-        yield _config(f"{_HTTP}.ext_authz", _asking(each))
+        shadow = request_rules.RBAC(
+            shadow_rules=each.shadow_rules, shadow_rules_stat_prefix=_PREFIX
+        )
+        yield _config(f"{_HTTP}.rbac", shadow)
+        yield _config(f"{_HTTP}.ext_authz", _ext_authz(each))
 
 
-def unchecked(questions: Iterable[Question]) -> Iterator[tuple[str, Policy]]:
+def unchecked(checks: Iterable[ExternalCheck]) -> Iterator[tuple[str, Policy]]:
     """Yields named rules that match requests which need a provider whose filters have not run."""
-    for each in questions:
+    for each in checks:
         record = MetadataMatcher(
             filter=_EVALUATED,
             path=[MetadataMatcher.PathSegment(key=each.name)],
@@ -132,17 +140,17 @@ def _config(name: str, config: Message) -> TypedExtensionConfig:
     return TypedExtensionConfig(name=name, typed_config=packed(config))
 
 
-def _asking(question: Question) -> ExtAuthz:
-    found = question.authorizer
-    made = ExtAuthz(
+def _ext_authz(check: ExternalCheck) -> ExtAuthz:
+    found = check.authorizer
+    config = ExtAuthz(
         transport_api_version=ApiVersion.V3,
         failure_mode_allow=found.fail_open,
         status_on_error=HttpStatus(code=found.status_on_error),
         clear_route_cache=found.clear_route_cache,
-        filter_enabled_metadata=question.noted(_HTTP),
+        filter_enabled_metadata=check.matched(_HTTP),
     )
     if body := found.include_request_body_in_check:
-        made.with_request_body.CopyFrom(
+        config.with_request_body.CopyFrom(
             BufferSettings(
                 max_request_bytes=body.max_request_bytes,
                 allow_partial_message=body.allow_partial_message,
@@ -150,12 +158,12 @@ def _asking(question: Question) -> ExtAuthz:
             )
         )
     if isinstance(found, HttpAuthorizer):
-        made.http_service.CopyFrom(_by_http(question.cluster, found))
+        config.http_service.CopyFrom(_by_http(check.cluster, found))
         if sent := found.include_request_headers_in_check:
-            made.allowed_headers.CopyFrom(_headers(sent))
+            config.allowed_headers.CopyFrom(_headers(sent))
     else:
-        made.grpc_service.CopyFrom(_by_grpc(question))
-    return made
+        config.grpc_service.CopyFrom(_by_grpc(check))
+    return config
 
 
 def _by_http(cluster: str, found: HttpAuthorizer) -> HttpService:
@@ -175,35 +183,35 @@ def _by_http(cluster: str, found: HttpAuthorizer) -> HttpService:
     )
 
 
-def _headers(found: Iterable[TextMatch]) -> ListStringMatcher | None:
+def _headers(found: Iterable[StringMatch]) -> ListStringMatcher | None:
     patterns = [text_match(each, ignore_case=True) for each in found]
     return ListStringMatcher(patterns=patterns) if patterns else None
 
 
-def _by_grpc(question: Question) -> GrpcService:
-    host = question.authorizer.service.name
+def _by_grpc(check: ExternalCheck) -> GrpcService:
+    host = check.authorizer.service.name
     return GrpcService(
-        envoy_grpc=GrpcService.EnvoyGrpc(cluster_name=question.cluster, authority=host),
-        timeout=duration(question.authorizer.timeout_ms),
+        envoy_grpc=GrpcService.EnvoyGrpc(cluster_name=check.cluster, authority=host),
+        timeout=duration(check.authorizer.timeout_ms),
     )
 
 
 # ---- connections --------------------------------------------------------------------------------
 
 
-def about_connections(questions: Iterable[Question]) -> Iterator[Filter]:
+def network_authz_filters(checks: Iterable[ExternalCheck]) -> Iterator[Filter]:
     """Builds the network filters for these checks on TCP ports. The authorizers must use gRPC."""
-    for each in questions:
+    for each in checks:
         prefix = f"{each.name}_"
-        noting = connection_rules.RBAC(
-            stat_prefix=prefix, shadow_rules=each.noting, shadow_rules_stat_prefix=_PREFIX
+        shadow = connection_rules.RBAC(
+            stat_prefix=prefix, shadow_rules=each.shadow_rules, shadow_rules_stat_prefix=_PREFIX
         )
-        asking = connections.ExtAuthz(
+        ext_authz = connections.ExtAuthz(
             stat_prefix=prefix,
             grpc_service=_by_grpc(each),
             failure_mode_allow=each.authorizer.fail_open,
             transport_api_version=ApiVersion.V3,
-            filter_enabled_metadata=each.noted(_NETWORK),
+            filter_enabled_metadata=each.matched(_NETWORK),
         )
-        yield Filter(name=f"{_NETWORK}.rbac", typed_config=packed(noting))
-        yield Filter(name=f"{_NETWORK}.ext_authz", typed_config=packed(asking))
+        yield Filter(name=f"{_NETWORK}.rbac", typed_config=packed(shadow))
+        yield Filter(name=f"{_NETWORK}.ext_authz", typed_config=packed(ext_authz))

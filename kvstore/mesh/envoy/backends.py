@@ -17,11 +17,11 @@ from typing import Final, NamedTuple
 
 from kvstore.mesh.endpoint_slices import EndpointSlice, targets_of, usable
 from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, ServiceEntry, lookup_of
-from kvstore.mesh.envoy.limits import ENDPOINTS_KEPT
-from kvstore.mesh.envoy.world import Inquiry, takes_mutual_tls
+from kvstore.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
+from kvstore.mesh.envoy.world import TranslationContext, accepts_mutual_tls
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
-from kvstore.mesh.shapes import Protocol, ServicePort, protocol_of, usual_ports
+from kvstore.mesh.shapes import Protocol, ServicePort, application_ports, protocol_of
 from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.mesh.workloads import identity_of
 from kvstore.model.instances import EDS_HEALTH, Instance, is_routable
@@ -49,8 +49,8 @@ class Port(NamedTuple):
     """A host's port, as callers address it."""
 
     number: int
-    spoken: Protocol = Protocol.HTTP
-    is_told: bool = False
+    protocol: Protocol = Protocol.HTTP
+    is_declared: bool = False
     """Whether the protocol is declared. Otherwise the caller's HTTP version is used."""
     target: int = 0
     """The target port of most instances."""
@@ -65,19 +65,19 @@ class Port(NamedTuple):
         ports = instance.ports
         if self.target in ports.values():
             return self.target
-        known_as = usual_ports(ports, instance.metadata)
-        if known_as is not ports:
-            for name, number in known_as.items():
+        app_ports = application_ports(ports, instance.metadata)
+        if app_ports is not ports:
+            for name, number in app_ports.items():
                 if number == self.target:
                     return ports[name]
         return ports.get(self.name, 0)
 
-    def known_at(self, instance: Instance) -> int:
+    def application_port(self, instance: Instance) -> int:
         """Returns the port on which the application listens, which policies refer to. An instance
         behind a sidecar is registered with a different one."""
         at, ports = self.at(instance), instance.ports
-        known_as = usual_ports(ports, instance.metadata)
-        return next((known_as[name] for name, number in ports.items() if number == at), at)
+        app_ports = application_ports(ports, instance.metadata)
+        return next((app_ports[name] for name, number in ports.items() if number == at), at)
 
 
 class Backend(NamedTuple):
@@ -102,15 +102,15 @@ class Backend(NamedTuple):
         added = (each.address for each, _ in self.endpoints)
         if not names and all(is_address(it) or it.startswith(SOCKET_FILE) for it in added):
             return Resolution.STATIC
-        turns = Resolution.DNS_ROUND_ROBIN  # Envoy allows only one name for this mode
+        round_robin = Resolution.DNS_ROUND_ROBIN  # Envoy allows only one name for this mode
         is_alone = len(self.instances) + len(self.endpoints) == 1
-        wanted = self.entry.resolution if self.entry else Resolution.DNS
-        return turns if is_alone and wanted is turns else Resolution.DNS
+        resolution = self.entry.resolution if self.entry else Resolution.DNS
+        return round_robin if is_alone and resolution is round_robin else Resolution.DNS
 
     def identities(self, *domains: str) -> list[str]:
         """Returns the identities that current and future endpoints may present, or an empty list if
         there are none."""
-        names = {each.name.of for each in self.instances if takes_mutual_tls(each)}
+        names = {each.name.of for each in self.instances if accepts_mutual_tls(each)}
         if self.host.service and not self.entry:
             names.add(self.host.service)
         accounts = {each.service_account for each, _ in self.endpoints} - {""}
@@ -118,37 +118,41 @@ class Backend(NamedTuple):
         return sorted(identity_of(each, domain) for domain in domains for each in names)
 
 
-def backend_of(inquiry: Inquiry, host: Host, called: int) -> Backend:
+def backend_of(context: TranslationContext, host: Host, called: int) -> Backend:
     """Returns the backend for callers that use the port `called`."""
-    if named := inquiry.world.policies.kubernetes_by_host.get(host.name):
-        inquiry.note(named)
+    if named := context.world.policies.kubernetes_by_host.get(host.name):
+        context.depend_on(named)
         namespace, selector = named.name.namespace, named.spec.selector
         found = (
-            inquiry.matching(namespace, selector) if selector else inquiry.instances(host.service)
+            context.matching(namespace, selector) if selector else context.instances(host.service)
         )
-        added = inquiry.workload_entries(namespace, selector or {"app": named.name.name})
-        backend = _documented(host, namespace, named.spec.ports, called, found, added)
-        return _with_slices(inquiry, named, backend)
-    found = inquiry.instances(host.service)
-    if not found and (document := inquiry.entry(host)):
-        return _described(inquiry, host, called, document)
+        added = context.workload_entries(namespace, selector or {"app": named.name.name})
+        backend = _declared_backend(host, namespace, named.spec.ports, called, found, added)
+        return _with_slices(context, named, backend)
+    found = context.instances(host.service)
+    if not found and (document := context.entry(host)):
+        return _entry_backend(context, host, called, document)
     if host.service is None:
         return foreign_backend(host, called)
     namespace, service = host.service
-    added = inquiry.workload_entries(namespace, {"app": service})
-    port = _written(added, called) if added and not found else _registered(found, called)
-    endpoints = [(each, _port_beside(found, each, port)) for each in added]
+    added = context.workload_entries(namespace, {"app": service})
+    port = (
+        _workload_entry_port(added, called)
+        if added and not found
+        else _registered_port(found, called)
+    )
+    endpoints = [(each, _extra_endpoint_port(found, each, port)) for each in added]
     return Backend(host, port, found, None, namespace, endpoints)
 
 
-def port_of(inquiry: Inquiry, host: Host, called: int) -> Port:
+def port_of(context: TranslationContext, host: Host, called: int) -> Port:
     """Returns the number and protocol of a port, which is all that routes need. Unlike
     `backend_of`, it does not evaluate a Service's selector, so routes are not rebuilt whenever an
     instance in the namespace changes."""
-    if named := inquiry.world.policies.kubernetes_by_host.get(host.name):
-        inquiry.note(named)
-        return _documented(host, named.name.namespace, named.spec.ports, called, (), ()).port
-    return backend_of(inquiry, host, called).port
+    if named := context.world.policies.kubernetes_by_host.get(host.name):
+        context.depend_on(named)
+        return _declared_backend(host, named.name.namespace, named.spec.ports, called, (), ()).port
+    return backend_of(context, host, called).port
 
 
 def slice_port(
@@ -160,21 +164,21 @@ def slice_port(
 
 
 def _with_slices(
-    inquiry: Inquiry, service: Document[KubernetesService], backend: Backend
+    context: TranslationContext, service: Document[KubernetesService], backend: Backend
 ) -> Backend:
     """Adds the endpoints of a Service's EndpointSlices."""
-    slices = [each.spec for each in inquiry.endpoint_slices(service)]
+    slices = [each.spec for each in context.endpoint_slices(service)]
     port = slice_port(service.spec, slices, backend.port.number)
     targets = list(targets_of(slices, port)) if port else []
     if not (port and targets):
         return backend
     is_alone = not (backend.instances or backend.endpoints)
     if is_alone and all(each.port.upgrades(port) for each in targets):
-        backend = backend._replace(port=backend.port._replace(spoken=Protocol.HTTP2))
+        backend = backend._replace(port=backend.port._replace(protocol=Protocol.HTTP2))
     has_others = bool(backend.endpoints) or any(
         is_routable(each.status, unknown=True) for each in backend.instances
     )
-    added = as_endpoints(inquiry.world.policies, service, usable(targets, has_others=has_others))
+    added = as_endpoints(context.world.policies, service, usable(targets, has_others=has_others))
     return backend._replace(endpoints=[*backend.endpoints, *added])
 
 
@@ -184,31 +188,31 @@ def foreign_backend(host: Host, port: int) -> Backend:
     return Backend(host, Port(port), (), ServiceEntry((host,), resolution=Resolution.DNS), "", own)
 
 
-def _described(
-    inquiry: Inquiry, host: Host, called: int, document: Document[ServiceEntry]
+def _entry_backend(
+    context: TranslationContext, host: Host, called: int, document: Document[ServiceEntry]
 ) -> Backend:
     """Returns the backend that a ServiceEntry describes."""
     entry, namespace = document.spec, document.name.namespace
     found: Sequence[Instance] = ()
     added: Sequence[Endpoint] = entry.endpoints
     if entry.workload_selector:
-        found = inquiry.matching(namespace, entry.workload_selector)
-        added = inquiry.workload_entries(namespace, entry.workload_selector)
+        found = context.matching(namespace, entry.workload_selector)
+        added = context.workload_entries(namespace, entry.workload_selector)
     elif not added and not host.is_pattern:
         added = (Endpoint(host.name),)
-    made = _documented(host, namespace, entry.ports, called, found, added)
-    return made._replace(entry=entry)
+    backend = _declared_backend(host, namespace, entry.ports, called, found, added)
+    return backend._replace(entry=entry)
 
 
-def _port_of(endpoint: Endpoint, told: ServicePort) -> int:
+def _port_of(endpoint: Endpoint, declared: ServicePort) -> int:
     """Returns an endpoint's port for a declared service port."""
-    own = endpoint.ports.get(told.name)
-    if isinstance(told.target, str):
-        return own or endpoint.ports.get(told.target) or told.number
-    return own or told.target or told.number
+    own = endpoint.ports.get(declared.name)
+    if isinstance(declared.target, str):
+        return own or endpoint.ports.get(declared.target) or declared.number
+    return own or declared.target or declared.number
 
 
-def _port_beside(found: Sequence[Instance], endpoint: Endpoint, port: Port) -> int:
+def _extra_endpoint_port(found: Sequence[Instance], endpoint: Endpoint, port: Port) -> int:
     """Returns the port of an endpoint that supplements registered instances. If it shares no port
     name with them, its first port is its main port, as for an instance."""
     if port.name in endpoint.ports:
@@ -224,13 +228,13 @@ def for_gateway(found: Backend, *, calls: bool) -> Backend:
     """Returns the backend with the upstream protocol fixed, independent of the gateway's clients.
     `calls` selects gRPC."""
     port = found.port
-    if not port.spoken.is_http:
+    if not port.protocol.is_http:
         return found
-    spoken = Protocol.GRPC if calls else port.spoken
-    return found._replace(port=port._replace(spoken=spoken, is_told=True))
+    protocol = Protocol.GRPC if calls else port.protocol
+    return found._replace(port=port._replace(protocol=protocol, is_declared=True))
 
 
-def _documented(
+def _declared_backend(
     host: Host,
     namespace: str,
     ports: Sequence[ServicePort],
@@ -240,52 +244,52 @@ def _documented(
 ) -> Backend:
     """Returns the backend of a host with declared ports. If there is only one port, any number
     refers to it."""
-    told = next((each for each in ports if each.number == called or len(ports) == 1), None)
-    if told is None:
-        port = Port(called, is_told=True, target=called)
+    declared = next((each for each in ports if each.number == called or len(ports) == 1), None)
+    if declared is None:
+        port = Port(called, is_declared=True, target=called)
         return Backend(host, port, found, None, namespace, [(each, called) for each in added])
-    endpoints = [(each, _port_of(each, told)) for each in added]
-    return Backend(host, _port_at(told, found), found, None, namespace, endpoints)
+    endpoints = [(each, _port_of(each, declared)) for each in added]
+    return Backend(host, _port_at(declared, found), found, None, namespace, endpoints)
 
 
-def _port_at(told: ServicePort, found: Sequence[Instance]) -> Port:
-    target = told.target or told.number
+def _port_at(declared: ServicePort, found: Sequence[Instance]) -> Port:
+    target = declared.target or declared.number
     if isinstance(target, str):
-        return Port(told.number, told.protocol, True, 0, target)
+        return Port(declared.number, declared.protocol, True, 0, target)
     name = _name_of(target, found)
     # Instances without this port number are reached on their main port.
-    return Port(told.number, told.protocol, True, target if name or not found else 0, name)
+    return Port(declared.number, declared.protocol, True, target if name or not found else 0, name)
 
 
-def _registered(found: Sequence[Instance], called: int) -> Port:
+def _registered_port(found: Sequence[Instance], called: int) -> Port:
     """Resolves a port from the instances' port names."""
     name = _name_of(called, found)
     if name:
-        return Port(called, protocol_of(name), _tells(name), called, name)
-    numbers = {next(iter(usual_ports(each.ports, each.metadata).values())) for each in found}
+        return Port(called, protocol_of(name), _declares_protocol(name), called, name)
+    numbers = {next(iter(application_ports(each.ports, each.metadata).values())) for each in found}
     main = next(iter(found[0].ports)) if found else ""
-    usual = numbers.pop() if len(numbers) == 1 else called
-    return Port(usual or called, protocol_of(main), _tells(main))
+    common_port = numbers.pop() if len(numbers) == 1 else called
+    return Port(common_port or called, protocol_of(main), _declares_protocol(main))
 
 
-def _written(added: Iterable[Endpoint], called: int) -> Port:
+def _workload_entry_port(added: Iterable[Endpoint], called: int) -> Port:
     """Resolves a port from the WorkloadEntries of a service without instances."""
     ports = [pair for each in added for pair in each.ports.items()]
     name, number = next((pair for pair in ports if pair[1] == called), (ports or [("", called)])[0])
-    return Port(number, protocol_of(name), _tells(name), name=name)
+    return Port(number, protocol_of(name), _declares_protocol(name), name=name)
 
 
 def _name_of(number: int, found: Sequence[Instance]) -> str:
     names = (
         name
         for each in found
-        for name, port in usual_ports(each.ports, each.metadata).items()
+        for name, port in application_ports(each.ports, each.metadata).items()
         if port == number
     )
     return next(names, "")
 
 
-def _tells(name: str) -> bool:
+def _declares_protocol(name: str) -> bool:
     """Returns whether a port name declares a protocol."""
     return protocol_of(name) is not Protocol.HTTP or name.lower().split("-")[0] == _HTTP
 
@@ -293,7 +297,7 @@ def _tells(name: str) -> bool:
 _HTTP: Final = "http"
 
 
-@lru_cache(maxsize=ENDPOINTS_KEPT)
+@lru_cache(maxsize=ENDPOINT_CACHE_SIZE)
 def is_address(text: str) -> bool:
     """Returns whether a string is an IP address rather than a host name."""
     try:
@@ -323,10 +327,10 @@ class Outline(NamedTuple):
 
 def outline_of(instance: Instance) -> Outline:
     """Returns the outline of an instance."""
-    ports = usual_ports(instance.ports, instance.metadata)
-    told = tuple(ports.items()), takes_mutual_tls(instance)
+    ports = application_ports(instance.ports, instance.metadata)
+    common = tuple(ports.items()), accepts_mutual_tls(instance)
     if is_address(instance.address):
-        return Outline(*told, "", 0, 0)
+        return Outline(*common, "", 0, 0)
     return Outline(
-        *told, instance.address, instance.weight, EDS_HEALTH[instance.status], instance.stale
+        *common, instance.address, instance.weight, EDS_HEALTH[instance.status], instance.stale
     )

@@ -16,27 +16,27 @@ from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpPro
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.credentials import Credential
 from kvstore.mesh.entries import Resolution
-from kvstore.mesh.envoy.askers import Address, Asker, Inbound
+from kvstore.mesh.envoy.askers import Address, Inbound, XdsClient
 from kvstore.mesh.envoy.backends import Backend, Port
 from kvstore.mesh.envoy.endpoints import IN_MESH
 from kvstore.mesh.envoy.filters import DNS_CACHE
 from kvstore.mesh.envoy.limits import CONNECT_TIMEOUT_MS, DNS_REFRESH_MS
 from kvstore.mesh.envoy.messages import ADS, duration, packed, socket_address, struct
 from kvstore.mesh.envoy.names import PASSTHROUGH, ClusterName, stat_name
-from kvstore.mesh.envoy.tls import as_told, calling, plain
+from kvstore.mesh.envoy.tls import custom_tls, plaintext, upstream_mutual_tls
 from kvstore.mesh.envoy.tokens import KeyServer
 from kvstore.mesh.envoy.traffic_policy import (
-    as_the_caller,
     balance,
     circuit_breakers,
     connection_options,
+    downstream_protocol,
     error_statuses,
     hash_policy,
     http_options,
     outlier_detection,
     panic_threshold,
 )
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.precedence import mutual_tls_of
 from kvstore.mesh.shapes import Protocol, protocol_of
 from kvstore.mesh.traffic import (
@@ -49,29 +49,29 @@ from kvstore.mesh.traffic import (
 
 __all__ = ("inbound_cluster", "key_cluster", "outbound_cluster", "passthrough_cluster")
 
-_AS_TOLD: Final = (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
-_PROVING: Final = struct(IN_MESH)
+_CUSTOM_TLS_MODES: Final = (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
+_MUTUAL_TLS_MATCH: Final = struct(IN_MESH)
 _ANY: Final = struct({})
-_PLAIN: Final = plain()
+_PLAINTEXT: Final = plaintext()
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 
 
 def outbound_cluster(
-    inquiry: Inquiry,
+    context: TranslationContext,
     name: str,
-    means: ClusterName,
-    found: Backend,
+    cluster_name: ClusterName,
+    backend: Backend,
     looked_up: ClusterLoadAssignment | None,
     certificate: Credential | None = None,
 ) -> Cluster:
-    """Builds the cluster for a host's instances. `means` names its endpoints, and `looked_up`
-    contains those that Envoy must resolve through DNS. `certificate` is a Gateway's client
-    certificate."""
-    policy = inquiry.policy(found.host, means.subset, found.port.number)
+    """Builds the cluster for a host's instances. `cluster_name` names its endpoints, and
+    `looked_up` contains those that Envoy must resolve through DNS. `certificate` is a Gateway's
+    client certificate."""
+    policy = context.policy(backend.host, cluster_name.subset, backend.port.number)
     pool = policy.connection_pool or ConnectionPool()
     cluster = Cluster(
         name=name,
-        alt_stat_name=stat_name(means),
+        alt_stat_name=stat_name(cluster_name),
         connect_timeout=duration(pool.tcp.connect_timeout_ms),
         circuit_breakers=circuit_breakers(pool, policy.retry_budget),
         common_lb_config=Cluster.CommonLbConfig(
@@ -79,18 +79,18 @@ def outbound_cluster(
         ),
     )
     balance(cluster, policy.load_balancer or LoadBalancer())
-    if policy.tls and _lacks_certificate(policy.tls, inquiry.asker, certificate):
+    if policy.tls and _lacks_certificate(policy.tls, context.client, certificate):
         # Without the certificate, leave the cluster empty rather than fall back to plaintext.
         cluster.type = Cluster.STATIC
         return cluster
-    _find(cluster, means, found.lookup, looked_up)
+    _find(cluster, cluster_name, backend.lookup, looked_up)
     if pool.tcp.tcp_keepalive:
         cluster.upstream_connection_options.CopyFrom(connection_options(pool.tcp.tcp_keepalive))
     if policy.outlier_detection:
         cluster.outlier_detection.CopyFrom(outlier_detection(policy.outlier_detection))
-    _encrypt(cluster, inquiry, means, found, policy.tls, certificate)
-    if found.port.spoken.is_http:
-        options = _http_options(inquiry, found, policy)
+    _encrypt(cluster, context, cluster_name, backend, policy.tls, certificate)
+    if backend.port.protocol.is_http:
+        options = _http_options(context, backend, policy)
         cluster.typed_extension_protocol_options[_HTTP_OPTIONS].CopyFrom(packed(options))
     return cluster
 
@@ -100,7 +100,7 @@ def outbound_cluster(
 
 def _find(
     cluster: Cluster,
-    means: ClusterName,
+    cluster_name: ClusterName,
     lookup: Resolution,
     looked_up: ClusterLoadAssignment | None,
 ) -> None:
@@ -109,7 +109,7 @@ def _find(
     elif looked_up is None:
         cluster.type = Cluster.EDS
         cluster.eds_cluster_config.eds_config.CopyFrom(ADS)
-        cluster.eds_cluster_config.service_name = str(means)
+        cluster.eds_cluster_config.service_name = str(cluster_name)
     else:
         _look_up(cluster, lookup, looked_up)
 
@@ -138,20 +138,22 @@ def _find_by_request(cluster: Cluster) -> None:
 # ---- protocol options ---------------------------------------------------------------------------
 
 
-def _http_options(inquiry: Inquiry, found: Backend, policy: TrafficPolicy) -> HttpProtocolOptions:
-    options = http_options(found.port, policy.connection_pool or ConnectionPool())
+def _http_options(
+    context: TranslationContext, backend: Backend, policy: TrafficPolicy
+) -> HttpProtocolOptions:
+    options = http_options(backend.port, policy.connection_pool or ConnectionPool())
     hashed = policy.load_balancer and policy.load_balancer.consistent_hash
     if hashed:
         # Routes also get this policy, because Envoy before 1.40 reads it only there.
-        options.hash_policy.append(hash_policy(hashed, inquiry.asker))
+        options.hash_policy.append(hash_policy(hashed, context.client))
     outliers = policy.outlier_detection
     if outliers and outliers.outlier_detection_http_error_codes:
         codes = outliers.outlier_detection_http_error_codes
         options.outlier_detection.CopyFrom(error_statuses(codes))
     tls = policy.tls
-    if tls and tls.mode in _AS_TOLD and not tls.sni:
+    if tls and tls.mode in _CUSTOM_TLS_MODES and not tls.sni:
         options.upstream_http_protocol_options.auto_sni = True
-        checks_host = not (tls.insecure_skip_verify or _names(found, tls))
+        checks_host = not (tls.insecure_skip_verify or _names(backend, tls))
         options.upstream_http_protocol_options.auto_san_validation = checks_host
     return options
 
@@ -161,61 +163,61 @@ def _http_options(inquiry: Inquiry, found: Backend, policy: TrafficPolicy) -> Ht
 
 def _encrypt(
     cluster: Cluster,
-    inquiry: Inquiry,
-    means: ClusterName,
-    found: Backend,
+    context: TranslationContext,
+    cluster_name: ClusterName,
+    backend: Backend,
     tls: ClientTls | None,
     certificate: Credential | None,
 ) -> None:
-    if tls and tls.mode in _AS_TOLD:
-        is_http = found.port.spoken.is_http
+    if tls and tls.mode in _CUSTOM_TLS_MODES:
+        is_http = backend.port.protocol.is_http
         # An HTTP request supplies its own host name. For TCP, only the destination host is known.
-        names = _names(found, tls) or (() if is_http else (found.host.name,))
-        sni = tls.sni or ("" if is_http else found.host.name)
-        protocols = ("h2",) if found.port.spoken.is_http2 else ("http/1.1",) if is_http else ()
+        names = _names(backend, tls) or (() if is_http else (backend.host.name,))
+        sni = tls.sni or ("" if is_http else backend.host.name)
+        protocols = ("h2",) if backend.port.protocol.is_http2 else ("http/1.1",) if is_http else ()
         cluster.transport_socket.CopyFrom(
-            as_told(tls, names, sni, protocols, inquiry.asker, certificate)
+            custom_tls(tls, names, sni, protocols, context.client, certificate)
         )
         return
     if tls and tls.mode is ClientTlsMode.DISABLE:
         return
-    accounts = found.identities(*inquiry.world.policies.domains)
-    sni = f"outbound_.{means.port}_.{means.subset}_.{means.host}"
-    mutual = calling(inquiry.asker.identity, accounts, sni)
+    accounts = backend.identities(*context.world.policies.domains)
+    sni = f"outbound_.{cluster_name.port}_.{cluster_name.subset}_.{cluster_name.host}"
+    mutual = upstream_mutual_tls(context.client.identity, accounts, sni)
     if tls:
         cluster.transport_socket.CopyFrom(mutual)
-    elif accounts and inquiry.asker.identity and not _is_plain(inquiry, found):
+    elif accounts and context.client.identity and not _is_plaintext(context, backend):
         cluster.transport_socket_matches.add(
-            name="mutual-tls", match=_PROVING, transport_socket=mutual
+            name="mutual-tls", match=_MUTUAL_TLS_MATCH, transport_socket=mutual
         )
-        cluster.transport_socket_matches.add(name="plain", match=_ANY, transport_socket=_PLAIN)
+        cluster.transport_socket_matches.add(name="plain", match=_ANY, transport_socket=_PLAINTEXT)
 
 
-def _lacks_certificate(tls: ClientTls, asker: Asker, certificate: Credential | None) -> bool:
+def _lacks_certificate(tls: ClientTls, client: XdsClient, certificate: Credential | None) -> bool:
     """Returns whether the caller lacks the required certificate or CA bundle."""
     if tls.mode is ClientTlsMode.ISTIO_MUTUAL:
-        return not asker.identity
+        return not client.identity
     if tls.mode is not ClientTlsMode.SIMPLE:
         certificate = None
     if tls.is_unresolved or (certificate and not certificate.name):
         return True
-    if asker.secrets:
+    if client.secrets:
         return False
-    is_unknown = bool(tls.ca_credential_name) and not asker.credentials
+    is_unknown = bool(tls.ca_credential_name) and not client.credentials
     return bool(tls.credential_name or certificate) or is_unknown
 
 
-def _names(found: Backend, tls: ClientTls) -> tuple[str, ...]:
+def _names(backend: Backend, tls: ClientTls) -> tuple[str, ...]:
     """Returns the configured subject alternative names, if any."""
-    return tls.subject_alt_names or (found.entry.subject_alt_names if found.entry else ())
+    return tls.subject_alt_names or (backend.entry.subject_alt_names if backend.entry else ())
 
 
-def _is_plain(inquiry: Inquiry, found: Backend) -> bool:
+def _is_plaintext(context: TranslationContext, backend: Backend) -> bool:
     """Returns whether automatic mutual TLS is off for all instances. If it is off only for some,
     their endpoint metadata selects the transport."""
-    if found.entry and found.entry.is_external:
+    if backend.entry and backend.entry.is_external:
         return True
-    policies, namespace = inquiry.world.policies, found.namespace
+    policies, namespace = context.world.policies, backend.namespace
     return mutual_tls_of(policies, namespace) is MutualTls.DISABLE and not any(
         each.spec.selector and each.name.namespace == namespace
         for each in policies.peer_authentications
@@ -235,17 +237,17 @@ def inbound_cluster(name: str, inbound: Inbound) -> Cluster:
             cluster_name=name, endpoints=[LocalityLbEndpoints(lb_endpoints=[endpoint])]
         ),
     )
-    options = as_the_caller(Http2ProtocolOptions())
+    options = downstream_protocol(Http2ProtocolOptions())
     if protocol_of(inbound.name) is Protocol.GRPC_WEB:
         # Browsers may use HTTP/1.1, but gRPC requires HTTP/2.
         options = http_options(
-            Port(inbound.port, Protocol.GRPC_WEB, is_told=True), ConnectionPool()
+            Port(inbound.port, Protocol.GRPC_WEB, is_declared=True), ConnectionPool()
         )
     cluster.typed_extension_protocol_options[_HTTP_OPTIONS].CopyFrom(packed(options))
     return cluster
 
 
-def key_cluster(name: str, server: KeyServer, asker: Asker) -> Cluster:
+def key_cluster(name: str, server: KeyServer, client: XdsClient) -> Cluster:
     """Builds the cluster for a JWKS server."""
     endpoint = LbEndpoint()
     endpoint.endpoint.address.CopyFrom(socket_address(Address(server.host, server.port)))
@@ -259,7 +261,7 @@ def key_cluster(name: str, server: KeyServer, asker: Asker) -> Cluster:
     )
     if server.scheme == "https":
         names = (server.host,)
-        secure = as_told(ClientTls(ClientTlsMode.SIMPLE), names, server.host, (), asker)
+        secure = custom_tls(ClientTls(ClientTlsMode.SIMPLE), names, server.host, (), client)
         cluster.transport_socket.CopyFrom(secure)
     return cluster
 

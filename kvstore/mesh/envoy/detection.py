@@ -16,15 +16,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvstore.mesh.access import AccessRule, Action, AuthorizationPolicy
+from kvstore.mesh.access import Action, AuthorizationPolicy, AuthorizationRule
 from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, backend_of
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of, request_authentications_of
 from kvstore.mesh.protocols import WellKnown, declares_protocol, well_known_name, well_known_port
-from kvstore.mesh.routing import Destination, Target, shares
+from kvstore.mesh.routing import Destination, Target, weighted_targets
 from kvstore.mesh.shapes import Labels, ServicePort
 from kvstore.mesh.traffic import ClientTlsMode
 
@@ -64,24 +64,24 @@ def detection_at(name: str, number: int) -> Detection | None:
     return Detection(named or well_known_port(number), is_named=named is not None)
 
 
-def detection_of(inquiry: Inquiry, backend: Backend) -> Detection | None:
+def detection_of(context: TranslationContext, backend: Backend) -> Detection | None:
     """Returns the detection at a caller's sidecar, or None if the protocol is declared."""
-    described = service_port(inquiry, backend)
-    if described.is_explicit if described else backend.port.is_told:
+    described = service_port(context, backend)
+    if described.is_explicit if described else backend.port.is_declared:
         return None
-    return detection_at(port_name(inquiry, backend), backend.port.number)
+    return detection_at(port_name(context, backend), backend.port.number)
 
 
-def service_port(inquiry: Inquiry, backend: Backend) -> ServicePort | None:
+def service_port(context: TranslationContext, backend: Backend) -> ServicePort | None:
     """Returns the backend's port as a Service or ServiceEntry describes it, if one does."""
-    service = inquiry.world.policies.kubernetes_by_host.get(backend.host.name)
+    service = context.world.policies.kubernetes_by_host.get(backend.host.name)
     ports = service.spec.ports if service else backend.entry.ports if backend.entry else ()
     return next((each for each in ports if each.number == backend.port.number), None)
 
 
-def port_name(inquiry: Inquiry, backend: Backend) -> str:
+def port_name(context: TranslationContext, backend: Backend) -> str:
     """Returns the port name that selects the protocol at a caller's sidecar."""
-    if described := service_port(inquiry, backend):
+    if described := service_port(context, backend):
         return described.name
     return backend.port.name or next((name for it in backend.instances for name in it.ports), "")
 
@@ -89,31 +89,31 @@ def port_name(inquiry: Inquiry, backend: Backend) -> str:
 # ---- the caller's sidecar ------------------------------------------------------------------------
 
 
-def outbound_obstacle(inquiry: Inquiry, backend: Backend, detection: Detection) -> str:
+def outbound_obstacle(context: TranslationContext, backend: Backend, detection: Detection) -> str:
     """Returns why the caller's sidecar has no TCP fallback; empty if it has one."""
-    routes = inquiry.routes(backend.host, backend.port.number)
+    routes = context.routes(backend.host, backend.port.number)
     if routes.http and not routes.tcp and not detection.is_named:
         return "TCP would bypass the HTTP routes"
     targets = routes.tcp[0].route if routes.tcp else (Target(Destination(backend.host)),)
-    for each, subset in target_backends(inquiry, targets, backend.port.number):
+    for each, subset in target_backends(context, targets, backend.port.number):
         if each.lookup is Resolution.DYNAMIC_DNS:
             return f"only an HTTP request names a host within {each.host}"
-        if each.port.spoken.is_http and originates_tls(inquiry, each, subset):
+        if each.port.protocol.is_http and originates_tls(context, each, subset):
             return f"the certificate of {each.host} is verified against the host of an HTTP request"
     return ""
 
 
 def target_backends(
-    inquiry: Inquiry, targets: Sequence[Target], port: int
+    context: TranslationContext, targets: Sequence[Target], port: int
 ) -> list[tuple[Backend, str]]:
     """Returns the backend and subset of each target that receives connections."""
-    destinations = (target.destination for target, _ in shares(tuple(targets)))
-    return [(backend_of(inquiry, it.host, it.port or port), it.subset) for it in destinations]
+    destinations = (target.destination for target, _ in weighted_targets(tuple(targets)))
+    return [(backend_of(context, it.host, it.port or port), it.subset) for it in destinations]
 
 
-def originates_tls(inquiry: Inquiry, backend: Backend, subset: str) -> bool:
+def originates_tls(context: TranslationContext, backend: Backend, subset: str) -> bool:
     """Whether a DestinationRule has the caller use TLS other than the mesh's own."""
-    tls = inquiry.policy(backend.host, subset, backend.port.number).tls
+    tls = context.policy(backend.host, subset, backend.port.number).tls
     return tls is not None and tls.mode in (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
 
 
@@ -132,12 +132,12 @@ def fallback_policies(
     for each in authorization_policies_of(policies, namespace, labels):
         rules = map(_without_remote_address, each.spec.rules)
         is_allow = each.spec.action is Action.ALLOW
-        kept = tuple(rule for rule in rules if not is_allow or rule in each.spec.rules)
-        result.append(replace(each, spec=replace(each.spec, rules=kept)))
+        applicable = tuple(rule for rule in rules if not is_allow or rule in each.spec.rules)
+        result.append(replace(each, spec=replace(each.spec, rules=applicable)))
     return result
 
 
-def _without_remote_address(rule: AccessRule) -> AccessRule:
+def _without_remote_address(rule: AuthorizationRule) -> AuthorizationRule:
     sources = (replace(it, remote_ip_blocks=(), not_remote_ip_blocks=()) for it in rule.sources)
     conditions = (each for each in rule.conditions if each.key != "remote.ip")
     return replace(rule, sources=tuple(sources), conditions=tuple(conditions))

@@ -31,16 +31,17 @@ from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, Localit
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.mesh.access import MutualTls
-from kvstore.mesh.entries import NOWHERE, Place, Resolution
-from kvstore.mesh.envoy.askers import Asker, Dialect
+from kvstore.mesh.entries import NO_LOCALITY, Resolution
+from kvstore.mesh.entries import Locality as Place
+from kvstore.mesh.envoy.askers import Dialect, XdsClient
 from kvstore.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
-from kvstore.mesh.envoy.limits import ENDPOINTS_KEPT, UNLIMITED
+from kvstore.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.mesh.envoy.messages import embedded, number, struct
 from kvstore.mesh.envoy.names import ClusterName
-from kvstore.mesh.envoy.world import GATEWAY, TLS_MODE, Inquiry, takes_mutual_tls
+from kvstore.mesh.envoy.world import GATEWAY, TLS_MODE, TranslationContext, accepts_mutual_tls
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
-from kvstore.mesh.shapes import Labels, fits
+from kvstore.mesh.shapes import Labels, matches_labels
 from kvstore.mesh.traffic import Distribution, LocalityBalance
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable
@@ -51,14 +52,14 @@ __all__ = (
     "WEIGHT_SCALE",
     "assignment",
     "assignment_of",
-    "closed_up",
+    "consecutive_priorities",
     "distance",
     "distributed",
     "distribution_for",
     "encoded",
-    "spelled",
+    "canonical_address",
     "subset_of",
-    "unlikeness",
+    "label_distance",
 )
 
 IN_MESH: Final = {"tlsMode": "istio"}
@@ -74,46 +75,56 @@ _USED: Final = (_HEALTHY, EDS_HEALTH[Status.UNKNOWN])
 no others."""
 
 
-def subset_of(means: ClusterName, found: Backend, inquiry: Inquiry) -> Labels | None:
+def subset_of(
+    cluster_name: ClusterName, found: Backend, context: TranslationContext
+) -> Labels | None:
     """Returns the labels of a subset, or None if there is no such subset."""
-    if not means.subset:
+    if not cluster_name.subset:
         return {}
-    rule = inquiry.rule(found.host)
+    rule = context.rule(found.host)
     subsets = rule.subsets if rule else ()
-    return next((each.labels for each in subsets if each.name == means.subset), None)
+    return next((each.labels for each in subsets if each.name == cluster_name.subset), None)
 
 
 def assignment_of(
-    name: str, means: ClusterName, labels: Labels, found: Backend, inquiry: Inquiry
+    name: str,
+    cluster_name: ClusterName,
+    labels: Labels,
+    found: Backend,
+    context: TranslationContext,
 ) -> bytes:
     """Returns a serialized `ClusterLoadAssignment` with this caller's locality settings."""
-    near = inquiry.policy(found.host, means.subset, found.port.number).nearness
-    return assignment(name, found, labels, inquiry, near)
+    settings = context.policy(found.host, cluster_name.subset, found.port.number).locality_settings
+    return assignment(name, found, labels, context, settings)
 
 
 def assignment(
-    name: str, found: Backend, labels: Labels, inquiry: Inquiry, balance: LocalityBalance
+    name: str, found: Backend, labels: Labels, context: TranslationContext, balance: LocalityBalance
 ) -> bytes:
     """Returns a serialized `ClusterLoadAssignment` of the endpoints that have these labels."""
-    groups = _Groups(inquiry.asker, balance)
+    groups = _Groups(context.client, balance)
     if found.instances:
-        _add_instances(groups, found, labels, inquiry)
+        _add_instances(groups, found, labels, context)
     if found.endpoints:
-        _add_endpoints(groups, found, labels, inquiry)
+        _add_endpoints(groups, found, labels, context)
     return groups.encoded(name)
 
 
-def _add_instances(groups: _Groups, found: Backend, labels: Labels, inquiry: Inquiry) -> None:
+def _add_instances(
+    groups: _Groups, found: Backend, labels: Labels, context: TranslationContext
+) -> None:
     """Adds registered instances. There may be thousands, so the loop is optimized."""
-    policies = inquiry.world.policies
+    policies = context.world.policies
     chosen = found.instances
     if labels:
-        chosen = [each for each in chosen if fits(labels, labels_of(each))]
+        chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
     chosen = _drain_standby(chosen, found.port)
-    revives = inquiry.asker.dialect is Dialect.GRPC and not any(
+    promote_degraded = context.client.dialect is Dialect.GRPC and not any(
         EDS_HEALTH[each.status] in _USED and each.weight for each in chosen
     )
-    revives = revives and not found.endpoints  # configured endpoints are always healthy
+    promote_degraded = (
+        promote_degraded and not found.endpoints
+    )  # configured endpoints are always healthy
     port_at, group_of, health_of = found.port.at, groups.of, EDS_HEALTH
     mark, mode = TLS_MODE
     addresses = {each.address for each in chosen}
@@ -126,13 +137,15 @@ def _add_instances(groups: _Groups, found: Backend, labels: Labels, inquiry: Inq
             health = health_of[each.status]
             in_mesh = each.metadata.get(mark) == mode
             if in_mesh and each.service == GATEWAY:
-                in_mesh = takes_mutual_tls(each)
-            if in_mesh and policies.turn_tls_off:
-                known_at = found.port.known_at(each)
+                in_mesh = accepts_mutual_tls(each)
+            if in_mesh and policies.disables_mutual_tls:
+                known_at = found.port.application_port(each)
                 in_mesh = _takes_tls(policies, each.namespace, labels_of(each), known_at)
             group = group_of(each.region, each.zone, labels_of(each) if groups.by_labels else None)
             group.weight += weight or 1
-            group.parts.append(encoded(each.address, port, health, weight, in_mesh, revives))
+            group.parts.append(
+                encoded(each.address, port, health, weight, in_mesh, promote_degraded)
+            )
 
 
 def _drain_standby(instances: Sequence[Instance], port: Port) -> Sequence[Instance]:
@@ -152,13 +165,13 @@ def _drain_standby(instances: Sequence[Instance], port: Port) -> Sequence[Instan
 
 def _distinct(instances: Iterable[Instance], port: Port) -> list[Instance]:
     """Returns one instance per address and port."""
-    places: dict[tuple[str, int], Instance] = {}
+    by_address: dict[tuple[str, int], Instance] = {}
     for each in instances:
-        place = spelled(each.address), port.at(each)
-        other = places.setdefault(place, each)
-        if other is not each and _fitness(each) > _fitness(other):
-            places[place] = each
-    return list(places.values())
+        address = canonical_address(each.address), port.at(each)
+        other = by_address.setdefault(address, each)
+        if other is not each and _rank(each) > _rank(other):
+            by_address[address] = each
+    return list(by_address.values())
 
 
 _BEST_LAST: Final = tuple(
@@ -167,7 +180,7 @@ _BEST_LAST: Final = tuple(
 )
 
 
-def _fitness(instance: Instance) -> tuple[int, int]:
+def _rank(instance: Instance) -> tuple[int, int]:
     """Returns a rank for instances that share an address. The highest is used."""
     health = EDS_HEALTH[instance.status]
     if health == _HEALTHY and not instance.weight:
@@ -181,25 +194,31 @@ def _takes_tls(policies: Policies, namespace: str, labels: Labels, port: int) ->
     return mutual_tls_of(policies, namespace, labels, port) is not MutualTls.DISABLE
 
 
-def _add_endpoints(groups: _Groups, found: Backend, labels: Labels, inquiry: Inquiry) -> None:
+def _add_endpoints(
+    groups: _Groups, found: Backend, labels: Labels, context: TranslationContext
+) -> None:
     """Adds configured endpoints. A registered instance at the same address takes precedence,
     because its health is known."""
-    told = {
-        (spelled(each.address), found.port.at(each))
+    seen = {
+        (canonical_address(each.address), found.port.at(each))
         for each in found.instances
-        if fits(labels, labels_of(each))
+        if matches_labels(labels, labels_of(each))
     }
-    takes_files = inquiry.asker.dialect is not Dialect.GRPC and found.lookup is Resolution.STATIC
+    takes_files = context.client.dialect is not Dialect.GRPC and found.lookup is Resolution.STATIC
     for each, port in found.endpoints:
-        place = spelled(each.address), port
+        address = canonical_address(each.address), port
         is_file = each.address.startswith(SOCKET_FILE)
-        if place in told or not fits(labels, each.labels) or (is_file and not takes_files):
+        if (
+            address in seen
+            or not matches_labels(labels, each.labels)
+            or (is_file and not takes_files)
+        ):
             continue  # one unsupported Unix socket would make the client reject all endpoints
-        told.add(place)
+        seen.add(address)
         group = groups.of(*each.place[:2], each.labels, each.place.subzone)
         group.weight += each.weight or 1
-        in_mesh = each.proves_identity and _takes_tls(
-            inquiry.world.policies, found.namespace, each.labels, port
+        in_mesh = each.has_identity and _takes_tls(
+            context.world.policies, found.namespace, each.labels, port
         )
         group.parts.append(encoded(each.address, port, _HEALTHY, each.weight or 1, in_mesh))
 
@@ -217,73 +236,77 @@ class _Group:
 class _Groups:
     """Endpoints grouped by priority and locality."""
 
-    def __init__(self, asker: Asker, balance: LocalityBalance) -> None:
-        self._own = (dict(asker.labels), Place(asker.region, asker.zone))
+    def __init__(self, client: XdsClient, balance: LocalityBalance) -> None:
+        self._own = (dict(client.labels), Place(client.region, client.zone))
         self._balance = balance
         self.by_labels = balance.failover_priority if balance.enabled else ()
         """The labels that determine priority."""
         self._found: dict[tuple[int, Place], _Group] = {}
-        self._places: dict[tuple[str, str, str], _Group] = {}
+        self._by_locality: dict[tuple[str, str, str], _Group] = {}
 
     def of(self, region: str, zone: str, labels: Labels | None, subzone: str = "") -> _Group:
         """Returns the group to which an endpoint belongs."""
         if self.by_labels:
-            place = Place(region, zone, subzone)
-            step = unlikeness(self.by_labels, self._own, (labels or {}, place))
-            return self._found.setdefault((step, place), _Group())
-        group = self._places.get((region, zone, subzone))
+            locality = Place(region, zone, subzone)
+            step = label_distance(self.by_labels, self._own, (labels or {}, locality))
+            return self._found.setdefault((step, locality), _Group())
+        group = self._by_locality.get((region, zone, subzone))
         if group is None:
-            place = Place(region, zone, subzone)
-            group = self._places[place] = _Group()
-            self._found[distance(self._own[1], place, self._balance), place] = group
+            locality = Place(region, zone, subzone)
+            group = self._by_locality[locality] = _Group()
+            self._found[distance(self._own[1], locality, self._balance), locality] = group
         return group
 
     def encoded(self, name: str) -> bytes:
         """Serializes all groups around their already serialized endpoints."""
         body: bytes = ClusterLoadAssignment(cluster_name=name).SerializeToString()
         weights = {key: group.weight for key, group in self._found.items()}
-        if told := distribution_for(self._own[1], self._balance):
-            shares = distributed(told.to, {place: weight for (_, place), weight in weights.items()})
+        if distribution := distribution_for(self._own[1], self._balance):
+            shares = distributed(
+                distribution.to, {locality: weight for (_, locality), weight in weights.items()}
+            )
             weights = {key: shares[key[1]] for key in weights if key[1] in shares}
             priorities = dict.fromkeys((step for step, _ in weights), 0)
         else:
-            priorities = closed_up(step for step, _ in weights)
-        for step, place in sorted(weights):
+            priorities = consecutive_priorities(step for step, _ in weights)
+        for step, locality in sorted(weights):
             head = LocalityLbEndpoints(
-                locality=Locality(region=place.region, zone=place.zone, sub_zone=place.subzone),
-                load_balancing_weight=number(min(weights[step, place], UNLIMITED)),
+                locality=Locality(
+                    region=locality.region, zone=locality.zone, sub_zone=locality.subzone
+                ),
+                load_balancing_weight=number(min(weights[step, locality], UNLIMITED)),
                 priority=priorities[step],
             )
             found = head.SerializeToString(deterministic=True)
-            found += b"".join(self._found[step, place].parts)
+            found += b"".join(self._found[step, locality].parts)
             body += embedded(ClusterLoadAssignment.ENDPOINTS_FIELD_NUMBER, found)
         return body
 
 
-@lru_cache(maxsize=ENDPOINTS_KEPT)
-def spelled(address: str) -> str:
+@lru_cache(maxsize=ENDPOINT_CACHE_SIZE)
+def canonical_address(address: str) -> str:
     """Returns the canonical form of an IP address. Other strings are returned unchanged."""
     return str(ipaddress.ip_address(address)) if is_address(address) else address
 
 
-@lru_cache(maxsize=ENDPOINTS_KEPT)
+@lru_cache(maxsize=ENDPOINT_CACHE_SIZE)
 def encoded(
-    address: str, port: int, health: int, weight: int, in_mesh: bool, revives: bool = False
+    address: str, port: int, health: int, weight: int, in_mesh: bool, promote_degraded: bool = False
 ) -> bytes:
     """Serializes an endpoint as an entry of its locality's list.
 
-    With `revives`, a degraded endpoint is sent as healthy, because there are no others and the
-    client would not use it otherwise.
+    With `promote_degraded`, a degraded endpoint is sent as healthy, because there are no others and
+    the client would not use it otherwise.
     """
     if health == _HEALTHY and not weight:
         health = _DEGRADED
-    if revives and health == _DEGRADED:
+    if promote_degraded and health == _DEGRADED:
         health = _HEALTHY
     at: dict[str, dict[str, str | int]]
     if address.startswith(SOCKET_FILE):
         at = {"pipe": {"path": address.removeprefix(SOCKET_FILE)}}
     else:
-        at = {"socket_address": {"address": spelled(address), "port_value": port}}
+        at = {"socket_address": {"address": canonical_address(address), "port_value": port}}
     # Nested dicts are twice as fast as nested messages.
     body = LbEndpoint(
         health_status=health,
@@ -308,7 +331,7 @@ WEIGHT_SCALE: Final = 10_000
 def distance(own: Place, other: Place, balance: LocalityBalance) -> int:
     """Returns a locality's priority, where lower is closer. If the caller's locality is unknown,
     all are equal."""
-    if not balance.enabled or own == NOWHERE:
+    if not balance.enabled or own == NO_LOCALITY:
         return 0
     if own.region == other.region:
         if own.zone != other.zone:
@@ -318,12 +341,12 @@ def distance(own: Place, other: Place, balance: LocalityBalance) -> int:
     return 4 if named and other.region not in named else 3
 
 
-def unlikeness(
-    wanted: Iterable[str], own: tuple[Labels, Place], other: tuple[Labels, Place]
+def label_distance(
+    priority_labels: Iterable[str], own: tuple[Labels, Place], other: tuple[Labels, Place]
 ) -> int:
     """Returns the number of priority labels from the first mismatch with the caller to the end of
     the list."""
-    labels = list(wanted)
+    labels = list(priority_labels)
     for at, label in enumerate(labels):
         name, equals, value = label.partition("=")
         if _label(name, *other) != (value if equals else _label(name, *own)):
@@ -331,13 +354,13 @@ def unlikeness(
     return 0
 
 
-def _label(name: str, labels: Labels, place: Place) -> str | None:
+def _label(name: str, labels: Labels, locality: Place) -> str | None:
     if name in _TOPOLOGY:
-        return str(getattr(place, _TOPOLOGY[name]))
+        return str(getattr(locality, _TOPOLOGY[name]))
     return labels.get(name)
 
 
-def closed_up(steps: Iterable[int]) -> dict[int, int]:
+def consecutive_priorities(steps: Iterable[int]) -> dict[int, int]:
     """Renumbers priorities consecutively, because Envoy rejects gaps."""
     return {step: at for at, step in enumerate(sorted(set(steps)))}
 
@@ -346,22 +369,26 @@ def distribution_for(own: Place, balance: LocalityBalance) -> Distribution | Non
     """Returns the traffic distribution for callers in a locality, or None if none is configured."""
     if not balance.enabled:
         return None
-    return next((each for each in balance.distribute if _lies_in(own, each.origin)), None)
+    return next((each for each in balance.distribute if _matches_locality(own, each.origin)), None)
 
 
 def distributed(to: Mapping[str, int], weights: Mapping[Place, int]) -> dict[Place, int]:
     """Divides each percentage among its localities by weight. Unlisted localities get nothing."""
     shares = {}
     for pattern, percent in to.items():
-        meant = {place: weight for place, weight in weights.items() if _lies_in(place, pattern)}
-        total = sum(meant.values())
-        for place, weight in meant.items():
-            shares[place] = max(percent * WEIGHT_SCALE * weight // total, 1)
+        matching = {
+            locality: weight
+            for locality, weight in weights.items()
+            if _matches_locality(locality, pattern)
+        }
+        total = sum(matching.values())
+        for locality, weight in matching.items():
+            shares[locality] = max(percent * WEIGHT_SCALE * weight // total, 1)
     return shares
 
 
-def _lies_in(place: Place, pattern: str) -> bool:
+def _matches_locality(locality: Place, pattern: str) -> bool:
     """Returns whether a locality matches a `region/zone/subzone` pattern, which may be shorter or
     end in `*`."""
     parts = pattern.removesuffix("*").rstrip("/").split("/")
-    return parts == [""] or list(place[: len(parts)]) == parts
+    return parts == [""] or list(locality[: len(parts)]) == parts

@@ -37,7 +37,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 from envoy.type.v3.percent_pb2 import Percent
 
-from kvstore.mesh.envoy.askers import STDOUT, Asker, SpanFormat
+from kvstore.mesh.envoy.askers import STDOUT, SpanFormat, XdsClient
 from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, ON_DEMAND_MS
 from kvstore.mesh.envoy.messages import ADS, Message, boolean, duration, number, packed, struct
 from kvstore.mesh.envoy.names import KEY_FILTER, flat
@@ -49,7 +49,7 @@ __all__ = (
     "manager",
     "on_demand",
     "outbound_filters",
-    "passing_through",
+    "passthrough_filter",
     "request_log",
     "tracing",
 )
@@ -66,12 +66,12 @@ def http_filter(name: str, config: Message) -> http.HttpFilter:
 def outbound_filters() -> list[http.HttpFilter]:
     """Builds the outbound filters. They are inactive unless a route configures them, except for the
     one that counts gRPC errors, whose HTTP status is 200."""
-    figures = GrpcStats(stats_for_all_methods=boolean(False))
+    stats = GrpcStats(stats_for_all_methods=boolean(False))
     web = grpc_web()
     web.disabled = True
     return [
         web,
-        http_filter("grpc_stats", figures),
+        http_filter("grpc_stats", stats),
         http_filter("fault", HTTPFault()),
         http_filter("cors", Cors()),
     ]
@@ -88,13 +88,13 @@ def on_demand() -> http.HttpFilter:
     return http_filter("on_demand", OnDemand(odcds=odcds))
 
 
-def passing_through() -> http.HttpFilter:
+def passthrough_filter() -> http.HttpFilter:
     """Builds the filter that resolves hosts outside the mesh."""
     return http_filter("dynamic_forward_proxy", FilterConfig(dns_cache_config=DNS_CACHE))
 
 
 def manager(
-    asker: Asker,
+    client: XdsClient,
     name: str,
     routes: str | RouteConfiguration,
     filters: Iterable[http.HttpFilter],
@@ -105,7 +105,7 @@ def manager(
     name."""
     settings = {
         "stream_idle_timeout": duration(0),
-        "access_log": request_log(asker),
+        "access_log": request_log(client),
         "max_request_headers_kb": number(HEADERS_KIB_MAX),
         # Legacy clients use HTTP/1.0, as does Python for CONNECT requests.
         "http_protocol_options": Http1ProtocolOptions(
@@ -121,7 +121,7 @@ def manager(
         upgrade_configs=[
             http.HttpConnectionManager.UpgradeConfig(upgrade_type=each) for each in upgrades
         ],
-        tracing=tracing(asker),
+        tracing=tracing(client),
         **settings,
     )
     if isinstance(routes, str):
@@ -131,19 +131,19 @@ def manager(
     return Filter(name="envoy.filters.network.http_connection_manager", typed_config=packed(found))
 
 
-def tracing(asker: Asker) -> http.HttpConnectionManager.Tracing | None:
+def tracing(client: XdsClient) -> http.HttpConnectionManager.Tracing | None:
     """Returns the tracing configuration, or None if tracing is disabled."""
-    told = asker.tracing
-    if told is None:
+    settings = client.tracing
+    if settings is None:
         return None
-    if told.format is SpanFormat.OTLP:
-        service = GrpcService(envoy_grpc=GrpcService.EnvoyGrpc(cluster_name=told.cluster))
-        name = f"{asker.service}.{asker.namespace}"
+    if settings.format is SpanFormat.OTLP:
+        service = GrpcService(envoy_grpc=GrpcService.EnvoyGrpc(cluster_name=settings.cluster))
+        name = f"{client.service}.{client.namespace}"
         config = OpenTelemetryConfig(grpc_service=service, service_name=name)
         provider = Tracer.Http(name="envoy.tracers.opentelemetry", typed_config=packed(config))
     else:
         config = ZipkinConfig(
-            collector_cluster=told.cluster,
+            collector_cluster=settings.cluster,
             collector_endpoint="/api/v2/spans",
             collector_endpoint_version=ZipkinConfig.HTTP_JSON,
             trace_id_128bit=True,
@@ -152,7 +152,7 @@ def tracing(asker: Asker) -> http.HttpConnectionManager.Tracing | None:
         provider = Tracer.Http(name="envoy.tracers.zipkin", typed_config=packed(config))
     return http.HttpConnectionManager.Tracing(
         provider=provider,
-        random_sampling=Percent(value=told.sample_percent),
+        random_sampling=Percent(value=settings.sample_percent),
     )
 
 
@@ -189,12 +189,12 @@ _INSIDE: Final = _line(
 ignores the original-host and original-path headers, which an earlier proxy may have set."""
 
 
-def request_log(asker: Asker) -> list[AccessLog]:
+def request_log(client: XdsClient) -> list[AccessLog]:
     """Returns the access log configuration, which is empty if logging is disabled."""
-    if not asker.access_log:
+    if not client.access_log:
         return []
-    line = _AT_GATEWAY if asker.gateway else _INSIDE
-    if asker.access_log == STDOUT:
+    line = _AT_GATEWAY if client.gateway else _INSIDE
+    if client.access_log == STDOUT:
         return [AccessLog(name="stdout", typed_config=packed(StdoutAccessLog(log_format=line)))]
-    config = FileAccessLog(path=asker.access_log, log_format=line)
+    config = FileAccessLog(path=client.access_log, log_format=line)
     return [AccessLog(name="file", typed_config=packed(config))]

@@ -22,26 +22,26 @@ from envoy.extensions.string_matcher.lua.v3.lua_pb2 import Lua
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from xds.core.v3.extension_pb2 import TypedExtensionConfig
 
-from kvstore.mesh.envoy.access import Rules
+from kvstore.mesh.envoy.access import RbacRules
 from kvstore.mesh.envoy.messages import packed
 
-__all__ = ("denies_all", "lets_in", "lets_in_anybody", "may_match")
+__all__ = ("denies_all", "allowed_identities", "allows_unauthenticated", "may_match")
 
 Condition: TypeAlias = bool | str
 Identity: TypeAlias = Callable[[StringMatcher], Condition]
 """Builds the condition for a matcher on the caller's identity."""
 
-_PIECE: Final = re.compile(r"\\(.)|(%)", re.DOTALL)
+_LUA_ESCAPES: Final = re.compile(r"\\(.)|(%)", re.DOTALL)
 """Matches the parts of `principals` patterns that need Lua escaping."""
 
 
-def lets_in(rules: Iterable[Rules], *domains: str) -> StringMatcher:
+def allowed_identities(rules: Iterable[RbacRules], *domains: str) -> StringMatcher:
     """Returns a matcher for the identities in these trust domains that the rules may allow."""
-    ours = [StringMatcher(prefix=f"spiffe://{each}/") for each in domains]
-    found = _may_call(rules, _fits)
-    if found is True and len(ours) == 1:
-        return ours[0]
-    condition = _every([_any(map(_fits, ours)), found])
+    trusted = [StringMatcher(prefix=f"spiffe://{each}/") for each in domains]
+    found = _may_call(rules, _lua_match)
+    if found is True and len(trusted) == 1:
+        return trusted[0]
+    condition = _every([_any(map(_lua_match, trusted)), found])
     source = f"function envoy_match(name) return {str(condition).lower()} end"
     return StringMatcher(
         custom=TypedExtensionConfig(
@@ -51,36 +51,39 @@ def lets_in(rules: Iterable[Rules], *domains: str) -> StringMatcher:
     )
 
 
-def lets_in_anybody(rules: Iterable[Rules]) -> bool:
+def allows_unauthenticated(rules: Iterable[RbacRules]) -> bool:
     """Returns whether the rules may allow a caller without an identity."""
     return _may_call(rules, lambda _: False) is True
 
 
-def denies_all(rules: Iterable[Rules]) -> bool:
+def denies_all(rules: Iterable[RbacRules]) -> bool:
     """Whether the rules deny every caller, whatever its identity and address."""
-    return _may_call(rules, _fits) is False
+    return _may_call(rules, _lua_match) is False
 
 
 def may_match(rules: RBAC) -> bool:
     """Whether a rule can match any connection. One that names only other ports cannot."""
-    return any(_policy(each, _fits, is_sure=False) is not False for each in rules.policies.values())
+    return any(
+        _policy(each, _lua_match, is_sure=False) is not False for each in rules.policies.values()
+    )
 
 
-def _may_call(rules: Iterable[Rules], identity: Identity) -> Condition:
+def _may_call(rules: Iterable[RbacRules], identity: Identity) -> Condition:
     """Returns False only for callers that are certainly denied."""
     found: list[Condition] = []
     for each in rules:
-        if each.in_force is None or each.in_force.action == RBAC.LOG:
+        if each.enforced is None or each.enforced.action == RBAC.LOG:
             continue
-        is_denied = each.in_force.action == RBAC.DENY
-        policies = each.in_force.policies.values()
-        fits = _any([_policy(policy, identity, is_sure=is_denied) for policy in policies])
-        found.append(_not(fits) if is_denied else fits)
+        is_denied = each.enforced.action == RBAC.DENY
+        policies = each.enforced.policies.values()
+        is_match = _any([_policy(policy, identity, is_sure=is_denied) for policy in policies])
+        found.append(_not(is_match) if is_denied else is_match)
     return _every(found)
 
 
 # ---- rule evaluation -----------------------------------------------------------------------------
-# Conditions on attributes other than the identity are false if `is_sure` is set, otherwise true.
+# Conditions on attributes other than the identity are false if `is_resolved` is set, otherwise
+# true.
 
 
 def _policy(policy: Policy, identity: Identity, *, is_sure: bool) -> Condition:
@@ -145,21 +148,23 @@ def _not(found: Condition) -> Condition:
     return not found if isinstance(found, bool) else f"(not {found})"
 
 
-def _fits(name: StringMatcher) -> Condition:
+def _lua_match(name: StringMatcher) -> Condition:
     match name.WhichOneof("match_pattern"):
         case "exact":
-            return f"(name == {_text(name.exact)})"
+            return f"(name == {_lua_string(name.exact)})"
         case "prefix":
-            return f"(name:sub(1, {len(name.prefix.encode())}) == {_text(name.prefix)})"
+            return f"(name:sub(1, {len(name.prefix.encode())}) == {_lua_string(name.prefix)})"
         case "suffix":
             length = len(name.suffix.encode())
-            return f"(name:sub(-{length}) == {_text(name.suffix)})" if length else True
+            return f"(name:sub(-{length}) == {_lua_string(name.suffix)})" if length else True
         case _:
-            pattern = _PIECE.sub(lambda piece: f"%{piece[1] or piece[2]}", name.safe_regex.regex)
-            return f"(name:find({_text(f'^{pattern}$')}) ~= nil)"
+            pattern = _LUA_ESCAPES.sub(
+                lambda match: f"%{match[1] or match[2]}", name.safe_regex.regex
+            )
+            return f"(name:find({_lua_string(f'^{pattern}$')}) ~= nil)"
 
 
-def _text(text: str) -> str:
+def _lua_string(text: str) -> str:
     """Returns a Lua string literal."""
     letters = (
         chr(byte) if chr(byte).isalnum() and byte < 128 else f"\\{byte:03}"

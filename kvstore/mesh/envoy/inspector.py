@@ -15,7 +15,7 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.extensions.filters.listener.http_inspector.v3.http_inspector_pb2 import HttpInspector
 from envoy.extensions.filters.network.set_filter_state.v3 import set_filter_state_pb2
 
-from kvstore.mesh.envoy.access import Rules, rules_of
+from kvstore.mesh.envoy.access import RbacRules, rules_of
 from kvstore.mesh.envoy.askers import Inbound
 from kvstore.mesh.envoy.backends import Backend
 from kvstore.mesh.envoy.detection import (
@@ -26,10 +26,15 @@ from kvstore.mesh.envoy.detection import (
     token_obstacle,
 )
 from kvstore.mesh.envoy.handshakes import denies_all
-from kvstore.mesh.envoy.limits import DETECTION_MS, GREETING_MS, HANDSHAKE_MS, SILENT_MS
+from kvstore.mesh.envoy.limits import (
+    DETECTION_MS,
+    GREETING_MS,
+    HANDSHAKE_MS,
+    PLAINTEXT_DETECTION_MS,
+)
 from kvstore.mesh.envoy.messages import duration, packed
 from kvstore.mesh.envoy.tls import MESH_PROTOCOL
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.protocols import declares_protocol
 from kvstore.mesh.routing import Target
 
@@ -49,7 +54,7 @@ def add_inspector(listener: Listener, detection: Detection) -> None:
     ahead of its first request would lose its routes.
     """
     if listener.listener_filters:
-        timeout_ms = SILENT_MS if detection.is_server_first else HANDSHAKE_MS
+        timeout_ms = PLAINTEXT_DETECTION_MS if detection.is_server_first else HANDSHAKE_MS
     else:
         timeout_ms = GREETING_MS if detection.is_server_first else DETECTION_MS
     listener.listener_filters.append(_INSPECTOR)
@@ -62,13 +67,13 @@ _INSPECTOR: Final = ListenerFilter(
 )
 
 
-def announcement(inquiry: Inquiry, targets: Sequence[Target], port: int) -> list[Filter]:
+def announcement(context: TranslationContext, targets: Sequence[Target], port: int) -> list[Filter]:
     """Returns the filter that announces TCP to the targets' sidecars, if any of them needs it."""
-    if not inquiry.asker.identity:
+    if not context.client.identity:
         return []
-    backends = target_backends(inquiry, targets, port)
+    backends = target_backends(context, targets, port)
     # The filter replaces the ALPN list, which a server outside the mesh may reject.
-    if any(originates_tls(inquiry, each, subset) for each, subset in backends):
+    if any(originates_tls(context, each, subset) for each, subset in backends):
         return []
     return [_ANNOUNCE] if any(_may_detect(each) for each, _ in backends) else []
 
@@ -93,7 +98,7 @@ _ANNOUNCE: Final = Filter(
 def _may_detect(backend: Backend) -> bool:
     """Whether a sidecar of the backend may detect the protocol. It knows only its own port names,
     not what a Service declares."""
-    if not backend.port.is_told or backend.endpoints:
+    if not backend.port.is_declared or backend.endpoints:
         return True
     return any(
         number == backend.port.at(each) and not declares_protocol(name)
@@ -102,14 +107,14 @@ def _may_detect(backend: Backend) -> bool:
     )
 
 
-def fallback_rules(inquiry: Inquiry, inbound: Inbound) -> Sequence[Rules] | None:
+def fallback_rules(context: TranslationContext, inbound: Inbound) -> Sequence[RbacRules] | None:
     """Returns the authorization rules of a port's TCP fallback, or None if it must parse HTTP.
 
     As in Istio, an ALLOW rule with HTTP-only fields never matches a connection, and a DENY rule
     matches without them. A CUSTOM rule is treated as a DENY rule: its provider would see no request
     and might allow a connection whose requests it would deny.
     """
-    workload = inquiry.world.policies, inquiry.asker.namespace, inquiry.caller.labels
+    workload = context.world.policies, context.client.namespace, context.caller.labels
     if token_obstacle(*workload):
         return None
     rules = rules_of(fallback_policies(*workload), inbound, sees_requests=False)

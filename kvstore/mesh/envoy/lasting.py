@@ -17,16 +17,20 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import TcpProxy
 
-from kvstore.mesh.envoy.askers import Asker
+from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.filters import request_log
 from kvstore.mesh.envoy.messages import Message, duration, packed, struct
-from kvstore.mesh.lasting import PLACE
-from kvstore.mesh.limits import LASTING_HOST_CHARS, LASTING_PATH_CHARS, LASTING_S
+from kvstore.mesh.lasting import LOCATION_FIELD
+from kvstore.mesh.limits import (
+    REPORT_HOST_CHARS_MAX,
+    REPORT_PATH_CHARS_MAX,
+    STREAM_REPORT_INTERVAL_S,
+)
 
 __all__ = ("connection_reports", "request_reports")
 
-_OFTEN: Final = duration(int(LASTING_S * 1_000))
-_REPEATED: Final = (AccessLogType.DownstreamPeriodic, AccessLogType.TcpPeriodic)
+_INTERVAL: Final = duration(int(STREAM_REPORT_INTERVAL_S * 1_000))
+_PERIODIC: Final = (AccessLogType.DownstreamPeriodic, AccessLogType.TcpPeriodic)
 _CONNECTION: Final = {
     "near": "%DOWNSTREAM_DIRECT_LOCAL_ADDRESS%",
     "far": "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%",
@@ -37,48 +41,48 @@ _CONNECTION: Final = {
 _REQUEST: Final = {
     **_CONNECTION,
     "method": "%REQ(:METHOD):32%",
-    "host": f"%REQ(:AUTHORITY):{LASTING_HOST_CHARS}%",
-    "path": f"%PATH(NQ:PATH):{LASTING_PATH_CHARS}%",
+    "host": f"%REQ(:AUTHORITY):{REPORT_HOST_CHARS_MAX}%",
+    "path": f"%PATH(NQ:PATH):{REPORT_PATH_CHARS_MAX}%",
 }
 _AT_GATEWAY: Final = {
     **_REQUEST,
-    "host": f"%REQ(X-ENVOY-ORIGINAL-HOST?:AUTHORITY):{LASTING_HOST_CHARS}%",
-    "path": f"%PATH(NQ):{LASTING_PATH_CHARS}%",
+    "host": f"%REQ(X-ENVOY-ORIGINAL-HOST?:AUTHORITY):{REPORT_HOST_CHARS_MAX}%",
+    "path": f"%PATH(NQ):{REPORT_PATH_CHARS_MAX}%",
 }
 """A gateway reports the original host and path, because rules apply before rewrites. A sidecar
 cannot, because its caller may have set those headers."""
 
 
-def request_reports(asker: Asker, table: str) -> dict[str, Message]:
+def request_reports(client: XdsClient, table: str) -> dict[str, Message]:
     """Returns the reporting options for an inbound HTTP connection manager."""
-    if not asker.reads_reports:
+    if not client.reads_reports:
         return {}
-    often = http.HttpConnectionManager.HcmAccessLogOptions(access_log_flush_interval=_OFTEN)
-    fields = _AT_GATEWAY if asker.gateway else _REQUEST
-    return {"access_log": _logs(asker, table, fields), "access_log_options": often}
+    options = http.HttpConnectionManager.HcmAccessLogOptions(access_log_flush_interval=_INTERVAL)
+    fields = _AT_GATEWAY if client.gateway else _REQUEST
+    return {"access_log": _logs(client, table, fields), "access_log_options": options}
 
 
-def connection_reports(asker: Asker, listener: str) -> dict[str, Message]:
+def connection_reports(client: XdsClient, listener: str) -> dict[str, Message]:
     """Returns the reporting options for an inbound TCP proxy."""
-    if not asker.reads_reports:
-        return {"access_log": request_log(asker)}
-    often = TcpProxy.TcpAccessLogOptions(access_log_flush_interval=_OFTEN)
-    return {"access_log": _logs(asker, listener, _CONNECTION), "access_log_options": often}
+    if not client.reads_reports:
+        return {"access_log": request_log(client)}
+    options = TcpProxy.TcpAccessLogOptions(access_log_flush_interval=_INTERVAL)
+    return {"access_log": _logs(client, listener, _CONNECTION), "access_log_options": options}
 
 
-def _logs(asker: Asker, place: str, fields: dict[str, str]) -> list[AccessLog]:
+def _logs(client: XdsClient, location: str, fields: dict[str, str]) -> list[AccessLog]:
     """Returns the report log and the regular access log, which excludes periodic entries."""
-    usual = request_log(asker)
-    for each in usual:
-        each.filter.CopyFrom(_only_repeated(exclude=True))
-    line = SubstitutionFormatString(json_format=struct({PLACE: place, **fields}))
+    access_logs = request_log(client)
+    for each in access_logs:
+        each.filter.CopyFrom(_periodic_filter(exclude=True))
+    line = SubstitutionFormatString(json_format=struct({LOCATION_FIELD: location, **fields}))
     reports = AccessLog(
         name="lasting",
-        filter=_only_repeated(exclude=False),
+        filter=_periodic_filter(exclude=False),
         typed_config=packed(StderrAccessLog(log_format=line)),
     )
-    return [*usual, reports]
+    return [*access_logs, reports]
 
 
-def _only_repeated(*, exclude: bool) -> AccessLogFilter:
-    return AccessLogFilter(log_type_filter=LogTypeFilter(types=_REPEATED, exclude=exclude))
+def _periodic_filter(*, exclude: bool) -> AccessLogFilter:
+    return AccessLogFilter(log_type_filter=LogTypeFilter(types=_PERIODIC, exclude=exclude))

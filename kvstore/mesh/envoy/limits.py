@@ -5,26 +5,26 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "AGENT_AGAIN_MS",
+    "AGENT_RETRY_MS",
     "AGENT_KEYS_MS",
     "AGENT_MS",
     "AHEAD_BUSY_CALLS",
     "AHEAD_BUSY_MS",
     "AHEAD_KEYS_MAX",
     "AHEAD_MS",
-    "AHEAD_TOLD",
-    "BASES_KEPT",
-    "BASIS_KEPT_NAMES",
+    "AHEAD_REPORT_BATCH",
+    "BASIS_CACHE_SIZE",
+    "BASIS_CACHE_NAMES_MAX",
     "CALLS_MAX",
-    "CHAINS_KEPT",
+    "CHAIN_CACHE_SIZE",
     "CONNECT_TIMEOUT_MS",
     "DETECTION_MS",
     "DNS_REFRESH_MS",
     "EARLY_BYTES",
-    "ENDPOINTS_KEPT",
+    "ENDPOINT_CACHE_SIZE",
     "GATEWAY_ADDRESSES_MAX",
     "GATEWAY_HEADERS_MS",
-    "GATEWAY_HOSTS_KEPT",
+    "GATEWAY_HOST_CACHE_SIZE",
     "GATEWAY_IDLE_MS",
     "GREETING_MS",
     "HANDSHAKE_MS",
@@ -32,15 +32,15 @@ __all__ = (
     "HEADERS_KIB_MAX",
     "INBOUND_MAX",
     "LABELS_MAX",
-    "KEPT_BYTES",
-    "KEY_ANSWER_MS",
-    "KEY_PAUSE_MS",
+    "RETRY_BUFFER_BYTES",
+    "KEY_CHECK_TIMEOUT_MS",
+    "KEY_BACKOFF_MS",
     "KEY_TRIES",
     "KEY_TRY_MS",
     "MAINTENANCE_S",
     "ON_DEMAND_MS",
     "SERVICES_IN_A_STEP",
-    "SILENT_MS",
+    "PLAINTEXT_DETECTION_MS",
     "SORTED_IN_A_STEP",
     "TRUSTED_HOPS_MAX",
     "UNLIMITED",
@@ -48,16 +48,16 @@ __all__ = (
 
 AGENT_KEYS_MS: Final = 60_000
 """How long Envoy caches an issuer's keys from its agent."""
-AGENT_AGAIN_MS: Final = 5_000
+AGENT_RETRY_MS: Final = 5_000
 """Retry interval while the keys are unavailable. Each request with such a token also triggers a
 fetch."""
 AGENT_MS: Final = 1_000
 """Added to the issuer's timeout to get Envoy's timeout for the agent."""
-BASES_KEPT: Final = 16_384
+BASIS_CACHE_SIZE: Final = 16_384
 """Number of distinct dependency sets to cache."""
-BASIS_KEPT_NAMES: Final = 16
+BASIS_CACHE_NAMES_MAX: Final = 16
 """Dependency sets with more names are not cached."""
-CHAINS_KEPT: Final = 4_096
+CHAIN_CACHE_SIZE: Final = 4_096
 """Number of sidecar filter chains to cache, at about 1 KB each."""
 CALLS_MAX: Final = 1_024
 """Maximum number of upstream hosts per sidecar."""
@@ -65,7 +65,7 @@ INBOUND_MAX: Final = 32
 """Maximum number of inbound ports per application."""
 LABELS_MAX: Final = 1_024
 """Maximum number of labels (tags and metadata) per proxy."""
-ENDPOINTS_KEPT: Final = 65_536
+ENDPOINT_CACHE_SIZE: Final = 65_536
 """Number of serialized endpoints to cache, at about 200 bytes each."""
 UNLIMITED: Final = 2**32 - 1
 """Envoy's largest value, for fields whose default would impose a limit."""
@@ -80,9 +80,9 @@ CONNECT_TIMEOUT_MS: Final = 10_000
 """Connect timeout for the local application and for hosts outside the mesh."""
 EARLY_BYTES: Final = 65_536
 """Data buffered from a client while the upstream connection is being established."""
-KEPT_BYTES: Final = 16_384
+RETRY_BUFFER_BYTES: Final = 16_384
 """Request size up to which an inbound sidecar buffers a request so that it can retry it."""
-SILENT_MS: Final = 3_000
+PLAINTEXT_DETECTION_MS: Final = 3_000
 """Time after which a client that has sent nothing is assumed to use plaintext."""
 DETECTION_MS: Final = 3_600_000
 """Protocol detection waits this long for a client's first bytes: Envoy's HTTP idle timeout."""
@@ -95,7 +95,7 @@ DNS_REFRESH_MS: Final = 60_000
 
 GATEWAY_ADDRESSES_MAX: Final = 32
 """Maximum number of `--listen` addresses per gateway."""
-GATEWAY_HOSTS_KEPT: Final = 65_536
+GATEWAY_HOST_CACHE_SIZE: Final = 65_536
 """Number of serialized gateway virtual hosts to cache, at about 500 bytes each."""
 SERVICES_IN_A_STEP: Final = 10
 """Number of built-in virtual hosts to build before yielding. An uncached one takes 0.1 ms."""
@@ -110,12 +110,12 @@ AHEAD_BUSY_MS: Final = 100
 """A key is busy if one worker thread gets this many requests with it in this interval."""
 AHEAD_MS: Final = 250
 """Lifetime of a pre-authorization for a busy key."""
-AHEAD_TOLD: Final = 4
+AHEAD_REPORT_BATCH: Final = 4
 """Number of pre-authorized requests after which they are reported without waiting for a
 response."""
 AHEAD_KEYS_MAX: Final = 5_000
 """Number of keys, valid or not, that a worker thread tracks."""
-KEY_ANSWER_MS: Final = 4_000
+KEY_CHECK_TIMEOUT_MS: Final = 4_000
 """Timeout of an API key check. It allows for a leader election."""
 KEY_TRY_MS: Final = 1_000
 """Timeout of one attempt, after which another member is tried."""
@@ -123,5 +123,5 @@ KEY_TRIES: Final = 6
 """Includes attempts that fail immediately because a member is unreachable."""
 MAINTENANCE_S: Final = 60
 """The `Retry-After` value for a service under maintenance."""
-KEY_PAUSE_MS: Final = 1
+KEY_BACKOFF_MS: Final = 1
 """Initial backoff before trying another member. It grows exponentially."""

@@ -1,6 +1,6 @@
 """Builds a sidecar's outbound and inbound listeners.
 
-`StreamMaker` routes TCP and TLS connections. HTTP requests use the route configurations in
+`TcpChainBuilder` routes TCP and TLS connections. HTTP requests use the route configurations in
 `routes`. A port that declares no protocol has filter chains for both (`detection`).
 """
 
@@ -31,9 +31,9 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import (
 )
 
 from kvstore.mesh.access import MutualTls
-from kvstore.mesh.envoy.access import Guards, Rules, connection_rules
-from kvstore.mesh.envoy.askers import Address, Asker, Inbound
-from kvstore.mesh.envoy.authorizers import Question, about_connections
+from kvstore.mesh.envoy.access import InboundPolicies, RbacRules, connection_rules
+from kvstore.mesh.envoy.askers import Address, Inbound, XdsClient
+from kvstore.mesh.envoy.authorizers import ExternalCheck, network_authz_filters
 from kvstore.mesh.envoy.backends import backend_of
 from kvstore.mesh.envoy.detection import detection_at, detection_of, outbound_obstacle
 from kvstore.mesh.envoy.filters import (
@@ -41,10 +41,10 @@ from kvstore.mesh.envoy.filters import (
     manager,
     on_demand,
     outbound_filters,
-    passing_through,
+    passthrough_filter,
     request_log,
 )
-from kvstore.mesh.envoy.handshakes import lets_in, lets_in_anybody, may_match
+from kvstore.mesh.envoy.handshakes import allowed_identities, allows_unauthenticated, may_match
 from kvstore.mesh.envoy.inspector import (
     HTTP_ALPN,
     TCP_ALPN,
@@ -53,11 +53,11 @@ from kvstore.mesh.envoy.inspector import (
     fallback_rules,
 )
 from kvstore.mesh.envoy.lasting import connection_reports, request_reports
-from kvstore.mesh.envoy.limits import CHAINS_KEPT, EARLY_BYTES, SILENT_MS
+from kvstore.mesh.envoy.limits import CHAIN_CACHE_SIZE, EARLY_BYTES, PLAINTEXT_DETECTION_MS
 from kvstore.mesh.envoy.messages import Message, duration, number, packed, socket_address
 from kvstore.mesh.envoy.names import PROXY, ClusterName, flat, inbound_name
 from kvstore.mesh.envoy.request_rules import (
-    add_questions,
+    add_external_checks,
     add_rules,
     add_tokens,
     authorizer_filters,
@@ -66,20 +66,20 @@ from kvstore.mesh.envoy.request_rules import (
     token_filter,
 )
 from kvstore.mesh.envoy.resources import Reference, ResourceType
-from kvstore.mesh.envoy.routes import program_table
-from kvstore.mesh.envoy.tls import MESH_PROTOCOL, accepting
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.routes import application_table
+from kvstore.mesh.envoy.tls import MESH_PROTOCOL, downstream_mutual_tls
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.names import Host
 from kvstore.mesh.precedence import (
     mode_of,
     peer_authentication_of,
 )
 from kvstore.mesh.protocols import sends_greeting
-from kvstore.mesh.routing import Destination, Target, shares
+from kvstore.mesh.routing import Destination, Target, weighted_targets
 from kvstore.mesh.shapes import Protocol, protocol_of
 
 __all__ = (
-    "StreamMaker",
+    "TcpChainBuilder",
     "after_providers",
     "forward",
     "inbound_listener",
@@ -93,28 +93,28 @@ __all__ = (
 # ---- TCP and TLS connections ---------------------------------------------------------------------
 
 
-class StreamMaker:
+class TcpChainBuilder:
     """A builder for a host's TCP filter chains that records the clusters they use."""
 
-    def __init__(self, inquiry: Inquiry, name: str, port: int) -> None:
-        self._inquiry = inquiry
+    def __init__(self, context: TranslationContext, name: str, port: int) -> None:
+        self._context = context
         self._name = name
         self._port = port
-        asker = inquiry.asker
+        client = context.client
         # A sidecar's outbound connections are not re-authorized, so they need no reports.
-        is_asked = asker.gateway is not None
+        is_gateway = client.gateway is not None
         self._logs = (
-            connection_reports(asker, name) if is_asked else {"access_log": request_log(asker)}
+            connection_reports(client, name) if is_gateway else {"access_log": request_log(client)}
         )
         self.clusters: dict[str, None] = {}
 
     def chains(self, host: Host) -> Iterator[FilterChain]:
         """Builds a chain for each TLS route and a default chain. Without a route, connections go to
         the host's instances."""
-        found = backend_of(self._inquiry, host, self._port)
-        routes = self._inquiry.routes(host, found.port.number)
+        found = backend_of(self._context, host, self._port)
+        routes = self._context.routes(host, found.port.number)
         taken: set[str] = set()
-        for route in routes.tls if found.port.spoken.is_encrypted else ():
+        for route in routes.tls if found.port.protocol.is_encrypted else ():
             names = [name for match in route.match for name in match.sni_hosts]
             free = [name for name in dict.fromkeys(names) if name not in taken]
             taken.update(free)
@@ -126,28 +126,28 @@ class StreamMaker:
 
     def filters(self, route: tuple[Target, ...]) -> list[Filter]:
         """Returns the filters that forward connections to these targets as TCP."""
-        return [*announcement(self._inquiry, route, self._port), self.proxy(route)]
+        return [*announcement(self._context, route, self._port), self.proxy(route)]
 
     def proxy(self, route: tuple[Target, ...]) -> Filter:
         """Builds a TCP proxy that splits connections among these targets."""
-        made = TcpProxy(stat_prefix=flat(self._name), **self._logs)
-        targets = shares(route)
+        built = TcpProxy(stat_prefix=flat(self._name), **self._logs)
+        targets = weighted_targets(route)
         for target, weight in targets:
             host, subset, port = target.destination
-            number = port or backend_of(self._inquiry, host, self._port).port.number
+            number = port or backend_of(self._context, host, self._port).port.number
             name = str(ClusterName(host.name, number, subset))
             self.clusters[name] = None
             if len(targets) == 1:
-                made.cluster = name
+                built.cluster = name
             else:
-                made.weighted_clusters.clusters.add(name=name, weight=weight)
-            pool = self._inquiry.policy(host, subset, number).connection_pool
+                built.weighted_clusters.clusters.add(name=name, weight=weight)
+            pool = self._context.policy(host, subset, number).connection_pool
             if pool and pool.tcp.idle_timeout_ms is not None:
-                made.idle_timeout.CopyFrom(duration(pool.tcp.idle_timeout_ms))
+                built.idle_timeout.CopyFrom(duration(pool.tcp.idle_timeout_ms))
             if pool and pool.tcp.max_connection_duration_ms:
                 longest = duration(pool.tcp.max_connection_duration_ms)
-                made.max_downstream_connection_duration.CopyFrom(longest)
-        return _filter(made)
+                built.max_downstream_connection_duration.CopyFrom(longest)
+        return _filter(built)
 
 
 def forward(name: str, cluster: str, **options: Message) -> Filter:
@@ -164,13 +164,13 @@ def forward(name: str, cluster: str, **options: Message) -> Filter:
     )
 
 
-def after_providers(proxy: Filter, questions: Iterable[Question]) -> Filter:
+def after_providers(proxy: Filter, checks: Iterable[ExternalCheck]) -> Filter:
     """Returns a TCP proxy that does not connect until the CUSTOM providers have allowed it.
 
     Envoy calls a provider when the client first sends data, and withholds that data until the
     response. So this is not for ports on which the client waits for a greeting.
     """
-    if not any(may_match(each.about) for each in questions):
+    if not any(may_match(each.about) for each in checks):
         return proxy
     config = TcpProxy.FromString(proxy.typed_config.value)
     config.upstream_connect_mode = UpstreamConnectMode.ON_DOWNSTREAM_DATA
@@ -184,7 +184,7 @@ def _filter(proxy: TcpProxy) -> Filter:
 
 # ---- listeners -----------------------------------------------------------------------------------
 
-_NOBODY: Final = (
+_DENY_ALL: Final = (
     Filter(
         name="envoy.filters.network.rbac",
         typed_config=packed(stream_rules.RBAC(stat_prefix="nobody_", rules=RBAC())),
@@ -197,215 +197,233 @@ _NOBODY: Final = (
 
 
 def outbound_listener(
-    inquiry: Inquiry, name: str, at: Sequence[Address], host: Host, port: int
+    context: TranslationContext, name: str, at: Sequence[Address], host: Host, port: int
 ) -> tuple[Listener, list[Reference]]:
     """Builds the outbound listener for one host, and returns its dependencies."""
-    backend = backend_of(inquiry, host, port)
-    maker = StreamMaker(inquiry, name, port)
+    backend = backend_of(context, host, port)
+    maker = TcpChainBuilder(context, name, port)
     needed = []
-    if backend.port.spoken.is_http:
-        made = request_listener(name, at, inquiry.asker)
+    if backend.port.protocol.is_http:
+        built = request_listener(name, at, context.client)
         needed.append(Reference(ResourceType.ROUTES, name))
     else:
-        made = stream_listener(name, at, host, maker)
-    if detection := detection_of(inquiry, backend):
-        (requests,) = made.filter_chains
-        if outbound_obstacle(inquiry, backend, detection):
-            made.filter_chains.add(filters=requests.filters)
+        built = stream_listener(name, at, host, maker)
+    if detection := detection_of(context, backend):
+        (requests,) = built.filter_chains
+        if outbound_obstacle(context, backend, detection):
+            built.filter_chains.add(filters=requests.filters)
         else:
-            made.filter_chains.extend(maker.chains(host))
+            built.filter_chains.extend(maker.chains(host))
         requests.filter_chain_match.application_protocols.extend(HTTP_ALPN)
-        add_inspector(made, detection)
-    return made, [*needed, *(Reference(ResourceType.CLUSTER, each) for each in maker.clusters)]
+        add_inspector(built, detection)
+    return built, [*needed, *(Reference(ResourceType.CLUSTER, each) for each in maker.clusters)]
 
 
-def request_listener(name: str, at: Sequence[Address], asker: Asker) -> Listener:
+def request_listener(name: str, at: Sequence[Address], client: XdsClient) -> Listener:
     """Builds an outbound HTTP listener that uses the route configuration of the same name."""
-    if asker.tracing or asker.access_log:
-        chain = FilterChain(filters=[manager(asker, name, name, outbound_filters())])
+    if client.tracing or client.access_log:
+        chain = FilterChain(filters=[manager(client, name, name, outbound_filters())])
     else:
-        chain = _silent_chain(name)
+        chain = _shared_chain(name)
     return _listener(name, at, TrafficDirection.OUTBOUND, [chain])
 
 
-@lru_cache(CHAINS_KEPT)
-def _silent_chain(name: str) -> FilterChain:
+@lru_cache(CHAIN_CACHE_SIZE)
+def _shared_chain(name: str) -> FilterChain:
     """Builds the shared filter chain for sidecars without access logging or tracing."""
-    return FilterChain(filters=[manager(Asker(), name, name, outbound_filters())])
+    return FilterChain(filters=[manager(XdsClient(), name, name, outbound_filters())])
 
 
-def stream_listener(name: str, at: Sequence[Address], host: Host, maker: StreamMaker) -> Listener:
+def stream_listener(
+    name: str, at: Sequence[Address], host: Host, maker: TcpChainBuilder
+) -> Listener:
     """Builds an outbound TCP listener for one host."""
     return _listener(name, at, TrafficDirection.OUTBOUND, list(maker.chains(host)))
 
 
-def proxy_listener(at: Address, asker: Asker) -> Listener:
+def proxy_listener(at: Address, client: XdsClient) -> Listener:
     """Builds the listener for applications that use `http_proxy`."""
-    filters = [*outbound_filters(), on_demand(), passing_through()]
-    told = manager(asker, PROXY, PROXY, filters, upgrades=("websocket", "CONNECT"))
-    return _listener(PROXY, (at,), TrafficDirection.OUTBOUND, [FilterChain(filters=[told])])
+    filters = [*outbound_filters(), on_demand(), passthrough_filter()]
+    connection_manager = manager(client, PROXY, PROXY, filters, upgrades=("websocket", "CONNECT"))
+    return _listener(
+        PROXY, (at,), TrafficDirection.OUTBOUND, [FilterChain(filters=[connection_manager])]
+    )
 
 
 # ---- inbound ------------------------------------------------------------------------------------
 
 
-def inbound_listener(inquiry: Inquiry, inbound: Inbound) -> tuple[Listener, list[Reference]]:
+def inbound_listener(
+    context: TranslationContext, inbound: Inbound
+) -> tuple[Listener, list[Reference]]:
     """Builds the listener for an inbound port, and returns its dependencies."""
-    asker = inquiry.asker
-    accepted = _accepted(inquiry, inbound)
-    spoken = protocol_of(inbound.name)
+    client = context.client
+    accepted = _accepted(context, inbound)
+    protocol = protocol_of(inbound.name)
     name = inbound_name(inbound.port)
-    guards = Guards(inquiry, inbound)
-    rules: Sequence[Rules] = ()
+    policies = InboundPolicies(context, inbound)
+    rules: Sequence[RbacRules] = ()
     needed = [Reference(ResourceType.CLUSTER, f"{name}||")]
-    if spoken.is_http:
+    if protocol.is_http:
         needed.append(Reference(ResourceType.ROUTES, name))
-        first = [grpc_web()] if spoken is Protocol.GRPC_WEB else []
-        filters = [_to_program(inquiry, name, guards, first)]
+        first = [grpc_web()] if protocol is Protocol.GRPC_WEB else []
+        filters = [_inbound_manager(context, name, policies, first)]
     else:
-        rules = guards.rules(sees_requests=False)
-        questions = guards.questions(sees_requests=False)
-        needed += (Reference(ResourceType.CLUSTER, each.cluster) for each in questions)
-        proxy = forward(name, f"{name}||", **connection_reports(asker, name))
+        rules = policies.rules(sees_requests=False)
+        checks = policies.external_checks(sees_requests=False)
+        needed += (Reference(ResourceType.CLUSTER, each.cluster) for each in checks)
+        proxy = forward(name, f"{name}||", **connection_reports(client, name))
         if not sends_greeting(inbound.name, inbound.port):
-            proxy = after_providers(proxy, questions)
-        filters = [*about_connections(questions), *map(connection_rules, rules), proxy]
+            proxy = after_providers(proxy, checks)
+        filters = [*network_authz_filters(checks), *map(connection_rules, rules), proxy]
     detection = None
-    if accepted is MutualTls.STRICT and not asker.identity:
-        chains = [FilterChain(name="nobody", filters=_NOBODY)]
+    if accepted is MutualTls.STRICT and not client.identity:
+        chains = [FilterChain(name="nobody", filters=_DENY_ALL)]
     elif detection := detection_at(inbound.name, inbound.port):
-        chains = list(_detecting_chains(inquiry, inbound, accepted, filters))
+        chains = list(_detecting_chains(context, inbound, accepted, filters))
     else:
         # HTTP callers may always connect, because they get an error response if they are denied.
-        chains = list(_chains(inquiry, accepted, spoken, filters, rules))
-    made = _listener(name, (inbound.listen,), TrafficDirection.INBOUND, chains)
+        chains = list(_chains(context, accepted, protocol, filters, rules))
+    built = _listener(name, (inbound.listen,), TrafficDirection.INBOUND, chains)
     if detection:
-        add_inspector(made, detection)
-    elif made.listener_filters and not spoken.is_http:
+        add_inspector(built, detection)
+    elif built.listener_filters and not protocol.is_http:
         # A client that waits for a greeting sends nothing, which shows that it uses plaintext.
-        made.listener_filters_timeout.CopyFrom(duration(SILENT_MS))
-        made.continue_on_listener_filters_timeout = True
-    if spoken.is_http and not asker.reads_reports:
-        mark(made, guards.rules(sees_requests=True))
-    return made, needed
+        built.listener_filters_timeout.CopyFrom(duration(PLAINTEXT_DETECTION_MS))
+        built.continue_on_listener_filters_timeout = True
+    if protocol.is_http and not client.reads_reports:
+        mark(built, policies.rules(sees_requests=True))
+    return built, needed
 
 
-def inbound_table(inquiry: Inquiry, inbound: Inbound) -> tuple[RouteConfiguration, list[str]]:
+def inbound_table(
+    context: TranslationContext, inbound: Inbound
+) -> tuple[RouteConfiguration, list[str]]:
     """Builds the route configuration for an inbound port, and returns the clusters that it
     needs."""
     name = inbound_name(inbound.port)
-    made = program_table(name, f"{name}||", inquiry)
-    guards = Guards(inquiry, inbound)
-    tokens, key_servers = guards.tokens()
+    built = application_table(name, f"{name}||", context)
+    policies = InboundPolicies(context, inbound)
+    tokens, key_servers = policies.tokens()
     if tokens:
-        add_tokens(made, tokens)
-    is_strict = _accepted(inquiry, inbound) is MutualTls.STRICT
-    add_rules(made, guards.rules(sees_requests=True, is_strict=is_strict))
-    questions = guards.questions(sees_requests=True)
-    add_questions(made, questions)
-    return made, [f"{name}||", *key_servers, *(each.cluster for each in questions)]
+        add_tokens(built, tokens)
+    is_strict = _accepted(context, inbound) is MutualTls.STRICT
+    add_rules(built, policies.rules(sees_requests=True, is_strict=is_strict))
+    checks = policies.external_checks(sees_requests=True)
+    add_external_checks(built, checks)
+    return built, [f"{name}||", *key_servers, *(each.cluster for each in checks)]
 
 
-def _accepted(inquiry: Inquiry, inbound: Inbound) -> MutualTls:
+def _accepted(context: TranslationContext, inbound: Inbound) -> MutualTls:
     """Returns the port's mutual TLS mode."""
     port = inbound.to.port
-    labels = inquiry.caller.labels
+    labels = context.caller.labels
     found = peer_authentication_of(
-        inquiry.world.policies, inquiry.asker.namespace, labels, port
+        context.world.policies, context.client.namespace, labels, port
     ).document
     if found is None:
         return MutualTls.PERMISSIVE
-    inquiry.note(found)
+    context.depend_on(found)
     return mode_of(found.spec, port)
 
 
 def _chains(
-    inquiry: Inquiry,
+    context: TranslationContext,
     accepted: MutualTls,
-    spoken: Protocol,
+    protocol: Protocol,
     filters: Sequence[Filter],
-    rules: Sequence[Rules],
+    rules: Sequence[RbacRules],
 ) -> Iterator[FilterChain]:
     """Yields the mutual TLS and plaintext chains. `rules` are enforced during the handshake."""
-    identity = inquiry.asker.identity
+    identity = context.client.identity
     is_mutual = bool(identity) and accepted is not MutualTls.DISABLE
     if is_mutual:
         # The application's own TLS passes through.
-        protocols = (MESH_PROTOCOL,) if spoken.is_encrypted else ()
+        protocols = (MESH_PROTOCOL,) if protocol.is_encrypted else ()
         yield FilterChain(
             name="mutual-tls",
             filter_chain_match=FilterChainMatch(
                 transport_protocol="tls", application_protocols=protocols
             ),
             filters=filters,
-            transport_socket=accepting(identity, lets_in(rules, *inquiry.world.policies.domains)),
+            transport_socket=downstream_mutual_tls(
+                identity, allowed_identities(rules, *context.world.policies.domains)
+            ),
         )
     if accepted is not MutualTls.STRICT:
-        plain = FilterChain(name="plain", filters=filters if lets_in_anybody(rules) else _NOBODY)
-        if is_mutual and not spoken.is_encrypted:
-            plain.filter_chain_match.transport_protocol = "raw_buffer"
-        yield plain
+        plaintext = FilterChain(
+            name="plain", filters=filters if allows_unauthenticated(rules) else _DENY_ALL
+        )
+        if is_mutual and not protocol.is_encrypted:
+            plaintext.filter_chain_match.transport_protocol = "raw_buffer"
+        yield plaintext
 
 
 def _detecting_chains(
-    inquiry: Inquiry, inbound: Inbound, accepted: MutualTls, http_filters: Sequence[Filter]
+    context: TranslationContext,
+    inbound: Inbound,
+    accepted: MutualTls,
+    http_filters: Sequence[Filter],
 ) -> Iterator[FilterChain]:
     """Yields the chains for HTTP, then those for the fallback.
 
     The fallback has the standard chain names, by which agents find the rules for TCP connections.
     """
-    for chain in _chains(inquiry, accepted, Protocol.HTTP, http_filters, ()):
+    for chain in _chains(context, accepted, Protocol.HTTP, http_filters, ()):
         chain.name += "-http"
         if not chain.HasField("transport_socket"):
             chain.filter_chain_match.application_protocols.extend(HTTP_ALPN)
         yield chain
-    asker, name = inquiry.asker, inbound_name(inbound.port)
-    rules = fallback_rules(inquiry, inbound)
+    client, name = context.client, inbound_name(inbound.port)
+    rules = fallback_rules(context, inbound)
     filters = http_filters
     if rules is not None:
-        proxy = forward(name, f"{name}||", **connection_reports(asker, name))
+        proxy = forward(name, f"{name}||", **connection_reports(client, name))
         filters = [*map(connection_rules, rules), proxy]
-    for chain in _chains(inquiry, accepted, Protocol.TCP, filters, rules or ()):
+    for chain in _chains(context, accepted, Protocol.TCP, filters, rules or ()):
         if chain.HasField("transport_socket"):
             chain.filter_chain_match.application_protocols.append(TCP_ALPN)
         yield chain
 
 
-def _to_program(
-    inquiry: Inquiry, name: str, guards: Guards, first: Sequence[http.HttpFilter]
+def _inbound_manager(
+    context: TranslationContext,
+    name: str,
+    policies: InboundPolicies,
+    first: Sequence[http.HttpFilter],
 ) -> Filter:
     """Builds the inbound HTTP connection manager."""
     details = http.HttpConnectionManager.SetCurrentClientCertDetails(uri=True)
     return manager(
-        inquiry.asker,
+        context.client,
         name,
         name,
         [
             *first,
-            *authorizer_filters(len(guards.questions(sees_requests=True))),
+            *authorizer_filters(len(policies.external_checks(sees_requests=True))),
             token_filter(),
             *rule_filters(),
         ],
         forward_client_cert_details=http.HttpConnectionManager.SANITIZE_SET,
         set_current_client_cert_details=details,
-        **request_reports(inquiry.asker, name),
-        **guards.paths,
+        **request_reports(context.client, name),
+        **policies.paths,
     )
 
 
 def _listener(
     name: str, at: Sequence[Address], direction: TrafficDirection, chains: Iterable[FilterChain]
 ) -> Listener:
-    made = Listener(
+    built = Listener(
         name=name,
         address=socket_address(at[0]),
         additional_addresses=[AdditionalAddress(address=socket_address(each)) for each in at[1:]],
         traffic_direction=direction,
         filter_chains=chains,
     )
-    if any(each.filter_chain_match.transport_protocol for each in made.filter_chains):
+    if any(each.filter_chain_match.transport_protocol for each in built.filter_chains):
         inspector = ListenerFilter(
             name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
         )
-        made.listener_filters.append(inspector)
-    return made
+        built.listener_filters.append(inspector)
+    return built

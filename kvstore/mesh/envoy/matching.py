@@ -16,14 +16,14 @@ from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.envoy.messages import boolean
 from kvstore.mesh.routing import HttpMatch
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
-_STARS: Final = {"{*}": "[^/]+", "{**}": ".*"}
+_WILDCARDS: Final = {"{*}": "[^/]+", "{**}": ".*"}
 
 __all__ = ("below", "header_match", "route_match", "text_match", "without_prefix")
 
 
-def text_match(found: TextMatch, *, before: str = "", ignore_case: bool = False) -> StringMatcher:
+def text_match(found: StringMatch, *, before: str = "", ignore_case: bool = False) -> StringMatcher:
     """Builds a string matcher. `before` is prepended to exact and prefix values."""
     how, text = found
     match how:
@@ -58,10 +58,10 @@ def _of_template(text: str) -> str:
     """Converts a template such as `/users/{*}/orders` to a regular expression. `{*}` matches one
     segment, and `{**}` any number."""
     parts = re.split(r"(\{\*\*?\})", text)
-    return "".join(_STARS.get(part) or re.escape(part) for part in parts)
+    return "".join(_WILDCARDS.get(part) or re.escape(part) for part in parts)
 
 
-def header_match(name: str, found: TextMatch) -> HeaderMatcher:
+def header_match(name: str, found: StringMatch) -> HeaderMatcher:
     """Builds a header matcher. A presence match also accepts an empty value."""
     if found.how is Match.PRESENT:
         return HeaderMatcher(name=name, present_match=True)
@@ -79,7 +79,7 @@ def route_match(found: HttpMatch) -> RouteMatch:
             for name, value in sorted(found.query_params.items())
         ],
     )
-    uri = found.uri or TextMatch(Match.PREFIX, "/")
+    uri = found.uri or StringMatch(Match.PREFIX, "/")
     match uri.how:
         case Match.EXACT:
             match.path = uri.text
@@ -96,8 +96,8 @@ def route_match(found: HttpMatch) -> RouteMatch:
 
 def _headers(found: HttpMatch) -> Iterator[HeaderMatcher]:
     pseudo = {":authority": found.authority, ":method": found.method, ":scheme": found.scheme}
-    wanted = [*found.headers.items(), *((name, value) for name, value in pseudo.items() if value)]
-    for name, value in sorted(wanted):
+    matchers = [*found.headers.items(), *((name, value) for name, value in pseudo.items() if value)]
+    for name, value in sorted(matchers):
         yield header_match(name, value)
     for name, value in sorted(found.without_headers.items()):
         matcher = header_match(name, value)

@@ -27,7 +27,7 @@ import re
 from typing import Final, NamedTuple
 
 from kvstore.mesh.names import Host
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
 __all__ = (
     "CALL",
@@ -94,10 +94,12 @@ class ClusterName(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> ClusterName:
-        """Parses the string form. Raises `Invalid`."""
+        """Parses the string form. Raises `ValidationError`."""
         direction, *parts = text.split("|")
         if direction != OUTBOUND or len(parts) != 3:
-            raise Invalid(f"invalid cluster name {text!r:.300}; expected outbound|PORT|SUBSET|HOST")
+            raise ValidationError(
+                f"invalid cluster name {text!r:.300}; expected outbound|PORT|SUBSET|HOST"
+            )
         port, subset, host = parts
         return cls(host, _port(port, text), subset)
 
@@ -118,10 +120,12 @@ class ListenerName(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> ListenerName:
-        """Parses the string form. Raises `Invalid`."""
+        """Parses the string form. Raises `ValidationError`."""
         direction, *parts = text.split("|")
         if direction != OUTBOUND or len(parts) != 2:
-            raise Invalid(f"invalid listener name {text!r:.300}; expected outbound|PORT|HOST")
+            raise ValidationError(
+                f"invalid listener name {text!r:.300}; expected outbound|PORT|HOST"
+            )
         port, host = parts
         return cls(host, _port(port, text))
 
@@ -149,7 +153,7 @@ def flat(name: str) -> str:
 
 def split_authority(text: str) -> tuple[str, int]:
     """Splits an authority such as `payment:8080` into host and port. The port defaults to 80.
-    Raises `Invalid` for an invalid port."""
+    Raises `ValidationError` for an invalid port."""
     host, colon, port = text.rpartition(":")
     if not colon or "]" in port or (":" in host and not host.endswith("]")):
         return text.strip("[]"), DEFAULT_PORT
@@ -162,8 +166,8 @@ def port_number(text: str) -> int:
     return found if found <= _PORT_MAX else 0
 
 
-def _port(text: str, whole: str) -> int:
+def _port(text: str, name: str) -> int:
     found = port_number(text)
     if not found:
-        raise Invalid(f"invalid port in {whole!r:.300}; must be between 1 and {_PORT_MAX}")
+        raise ValidationError(f"invalid port in {name!r:.300}; must be between 1 and {_PORT_MAX}")
     return found

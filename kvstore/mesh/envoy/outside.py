@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
-from kvstore.mesh.outside import Outside, OutsideCalls
-from kvstore.mesh.precedence import outside_calls_of
+from kvstore.mesh.outside import EgressPolicy, OutboundMode
+from kvstore.mesh.precedence import egress_policy_of
 from kvstore.mesh.settings import MeshSettings
 
-__all__ = ("closing",)
+__all__ = ("blocking_policy",)
 
 
-def closing(
-    inquiry: Inquiry, host: Host | None = None
-) -> Document[OutsideCalls] | Document[MeshSettings] | None:
+def blocking_policy(
+    context: TranslationContext, host: Host | None = None
+) -> Document[EgressPolicy] | Document[MeshSettings] | None:
     """Returns the resource that blocks egress to a host or, without `host`, to all undeclared
     hosts. Returns None if egress is allowed."""
-    document = outside_calls_of(inquiry.world.policies, inquiry.caller)
+    document = egress_policy_of(context.world.policies, context.caller)
     if document is None or (host and host.service):
         return None
-    inquiry.note(document)
-    is_open = document.spec.outbound_traffic_policy is not Outside.REGISTRY_ONLY
-    return None if is_open or (host and inquiry.entry(host)) else document
+    context.depend_on(document)
+    is_open = document.spec.outbound_traffic_policy is not OutboundMode.REGISTRY_ONLY
+    return None if is_open or (host and context.entry(host)) else document

@@ -22,7 +22,7 @@ from envoy.type.matcher.v3.value_pb2 import ListMatcher, OrMatcher, ValueMatcher
 from kvstore.mesh.access import Source
 from kvstore.mesh.envoy.matching import text_match
 from kvstore.mesh.envoy.messages import number
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 from kvstore.model.names import ServiceName
 
 __all__ = (
@@ -53,7 +53,7 @@ WITH_CERTIFICATE: Final = Principal(
 """Matches any caller that presented a certificate. Envoy sets this header and strips
 client-supplied values."""
 ValueT = TypeVar("ValueT")
-_ANY: Final = TextMatch(Match.PRESENT)
+_ANY: Final = StringMatch(Match.PRESENT)
 
 
 # ---- combinators --------------------------------------------------------------------------------
@@ -81,42 +81,44 @@ def none_of(found: Sequence[Principal]) -> Principal:
 
 def fields(found: Source) -> Iterator[Principal]:
     """Yields one principal for each set field of a source. All of them must match."""
-    yield from _twins(found.principals, found.not_principals, peer)
-    yield from _twins(found.request_principals, found.not_request_principals, request_principal)
-    yield from _twins(found.namespaces, found.not_namespaces, namespace)
-    yield from _twins(found.service_accounts, found.not_service_accounts, account)
-    yield from _twins(found.trust_domains, found.not_trust_domains, trust_domain)
-    yield from _twins(
+    yield from _with_negation(found.principals, found.not_principals, peer)
+    yield from _with_negation(
+        found.request_principals, found.not_request_principals, request_principal
+    )
+    yield from _with_negation(found.namespaces, found.not_namespaces, namespace)
+    yield from _with_negation(found.service_accounts, found.not_service_accounts, account)
+    yield from _with_negation(found.trust_domains, found.not_trust_domains, trust_domain)
+    yield from _with_negation(
         found.ip_blocks,
         found.not_ip_blocks,
         lambda block: Principal(direct_remote_ip=network(block)),
     )
-    yield from _twins(
+    yield from _with_negation(
         found.remote_ip_blocks,
         found.not_remote_ip_blocks,
         lambda block: Principal(remote_ip=network(block)),
     )
 
 
-def _twins(
-    wanted: Iterable[ValueT], unwanted: Iterable[ValueT], make: Callable[[ValueT], Principal]
+def _with_negation(
+    included: Iterable[ValueT], excluded: Iterable[ValueT], make: Callable[[ValueT], Principal]
 ) -> Iterator[Principal]:
-    if values := [make(each) for each in wanted]:
+    if values := [make(each) for each in included]:
         yield one_of(values)
-    if values := [make(each) for each in unwanted]:
+    if values := [make(each) for each in excluded]:
         yield none_of(values)
 
 
-def peer(found: TextMatch) -> Principal:
+def peer(found: StringMatch) -> Principal:
     """Matches the identity in the caller's certificate."""
     if found.how is Match.SUFFIX:
         return _authenticated(text_match(found))
     if found.how is Match.PRESENT:
-        found = TextMatch(Match.PREFIX)
+        found = StringMatch(Match.PREFIX)
     return _authenticated(text_match(found, before=_SPIFFE))
 
 
-def namespace(found: TextMatch) -> Principal:
+def namespace(found: StringMatch) -> Principal:
     """Matches the caller's namespace."""
     return _pattern(f"[^/]+/ns/{_part(found)}/sa/.+")
 
@@ -126,18 +128,18 @@ def account(found: ServiceName) -> Principal:
     return _pattern(f"[^/]+/ns/{re.escape(found.namespace)}/sa/{re.escape(found.service)}")
 
 
-def account_like(found: TextMatch, own: str) -> Principal:
+def account_like(found: StringMatch, own: str) -> Principal:
     """Matches the calling service against `order` or `shop/order`, which may contain a wildcard."""
     if found.how is Match.PRESENT:
         return namespace(found)
     space, slash, name = found.text.rpartition("/")
     if slash and found.how is Match.SUFFIX:  # the wildcard belongs to the namespace
-        return _pattern(f"[^/]+/ns/{_part(TextMatch(found.how, space))}/sa/{re.escape(name)}")
+        return _pattern(f"[^/]+/ns/{_part(StringMatch(found.how, space))}/sa/{re.escape(name)}")
     space = re.escape(space if slash else own)
-    return _pattern(f"[^/]+/ns/{space}/sa/{_part(TextMatch(found.how, name))}")
+    return _pattern(f"[^/]+/ns/{space}/sa/{_part(StringMatch(found.how, name))}")
 
 
-def trust_domain(found: TextMatch) -> Principal:
+def trust_domain(found: StringMatch) -> Principal:
     """Matches the caller's trust domain."""
     return _pattern(f"{_part(found)}/.+")
 
@@ -148,7 +150,7 @@ def network(block: str) -> CidrRange:
     return CidrRange(address_prefix=str(found.network_address), prefix_len=number(found.prefixlen))
 
 
-def _part(found: TextMatch) -> str:
+def _part(found: StringMatch) -> str:
     """Returns a regular expression for one segment of an identity."""
     text = re.escape(found.text)
     match found.how:
@@ -173,7 +175,7 @@ def _authenticated(name: StringMatcher) -> Principal:
 # ---- tokens -------------------------------------------------------------------------------------
 
 
-def request_principal(found: TextMatch) -> Principal:
+def request_principal(found: StringMatch) -> Principal:
     """Matches the verified token's `issuer/subject`. Both may contain slashes, so every slash is
     tried as the separator.
 
@@ -183,25 +185,25 @@ def request_principal(found: TextMatch) -> Principal:
     if how is Match.PRESENT:
         return _token(found, found)
     # The wildcard may also cover the separator.
-    ways = [_token(found, _ANY)] if how is Match.PREFIX else []
-    ways += [_token(_ANY, found)] if how is Match.SUFFIX else []
+    alternatives = [_token(found, _ANY)] if how is Match.PREFIX else []
+    alternatives += [_token(_ANY, found)] if how is Match.SUFFIX else []
     inside = text.find("://") + 3 if "://" in text else 0
     for at in (at for at, letter in enumerate(text) if letter == "/" and at >= inside):
         issuer = _side(Match.SUFFIX if how is Match.SUFFIX else Match.EXACT, text[:at])
         subject = _side(Match.PREFIX if how is Match.PREFIX else Match.EXACT, text[at + 1 :])
-        ways.append(_token(issuer, subject))
-    return one_of(ways) if ways else none_of([Principal(any=True)])
+        alternatives.append(_token(issuer, subject))
+    return one_of(alternatives) if alternatives else none_of([Principal(any=True)])
 
 
-def _side(how: Match, text: str) -> TextMatch:
-    return TextMatch(how, text) if text or how is Match.EXACT else _ANY
+def _side(how: Match, text: str) -> StringMatch:
+    return StringMatch(how, text) if text or how is Match.EXACT else _ANY
 
 
-def _token(issuer: TextMatch, subject: TextMatch) -> Principal:
+def _token(issuer: StringMatch, subject: StringMatch) -> Principal:
     return every([claim(("iss",), issuer), claim(("sub",), subject)])
 
 
-def claim(path: Sequence[str], found: TextMatch) -> Principal:
+def claim(path: Sequence[str], found: StringMatch) -> Principal:
     """Matches a claim of the verified token, which may be a string or a list of strings."""
     text = ValueMatcher(string_match=text_match(found))
     among = ValueMatcher(list_match=ListMatcher(one_of=text))

@@ -31,14 +31,14 @@ from envoy.config.listener.v3.listener_pb2 import AdditionalAddress, Listener
 from envoy.extensions.filters.listener.original_dst.v3.original_dst_pb2 import OriginalDst
 from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import TcpProxy
 
-from kvstore.mesh.envoy.askers import Address, Asker, Network, Redirected
+from kvstore.mesh.envoy.askers import Address, InterceptionSettings, Network, XdsClient
 from kvstore.mesh.envoy.filters import request_log
 from kvstore.mesh.envoy.limits import CONNECT_TIMEOUT_MS
 from kvstore.mesh.envoy.messages import boolean, duration, number, packed, socket_address
 from kvstore.mesh.envoy.names import ORIGINAL, REDIRECTED, ListenerName
-from kvstore.mesh.envoy.outside import closing
+from kvstore.mesh.envoy.outside import blocking_policy
 from kvstore.mesh.envoy.traffic_policy import circuit_breakers
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.shapes import Protocol, is_visible
 from kvstore.mesh.traffic import ConnectionPool
@@ -56,29 +56,31 @@ _NOWHERE: Final = "nowhere"
 """A nonexistent cluster, so that connections to it are closed."""
 
 
-def redirected_listener(inquiry: Inquiry, told: Redirected) -> Listener:
+def redirected_listener(
+    context: TranslationContext, interception: InterceptionSettings
+) -> Listener:
     """Builds the listener that accepts all intercepted connections and hands them to more specific
     listeners. The outbound traffic policy may block undeclared hosts."""
-    asker = inquiry.asker
-    first, *others = (_within(each, told.network) for each in told.listen)
-    if closing(inquiry):
-        described = _described(inquiry)
-        always = (*told.own, *described.pop(0, ()))
+    client = context.client
+    first, *others = (_within(each, interception.network) for each in interception.listen)
+    if blocking_policy(context):
+        described = _described(context)
+        always = (*interception.own, *described.pop(0, ()))
         # Envoy matches on the port first and does not fall back to chains without one.
         chains = [
-            _chain(ORIGINAL, asker, always),
-            *(_chain(ORIGINAL, asker, (*always, *described[it]), it) for it in sorted(described)),
-            _chain(_NOWHERE, asker),
+            _chain(ORIGINAL, client, always),
+            *(_chain(ORIGINAL, client, (*always, *described[it]), it) for it in sorted(described)),
+            _chain(_NOWHERE, client),
         ]
     else:
         # Virtual addresses do not exist, so a port without a listener is closed.
-        chains = [_chain(_NOWHERE, asker, told.virtual), _chain(ORIGINAL, asker)]
+        chains = [_chain(_NOWHERE, client, interception.virtual), _chain(ORIGINAL, client)]
     return Listener(
         name=REDIRECTED,
         address=first,
         additional_addresses=[AdditionalAddress(address=each) for each in others],
         # Without a separate network namespace, connections are redirected by NAT.
-        transparent=boolean(bool(told.network)),
+        transparent=boolean(bool(interception.network)),
         use_original_dst=boolean(True),
         traffic_direction=TrafficDirection.OUTBOUND,
         listener_filters=[
@@ -103,31 +105,31 @@ def addressed(policies: Policies, namespace: str) -> list[str]:
     return [*dict.fromkeys(found)]
 
 
-def _described(inquiry: Inquiry) -> dict[int, list[Network]]:
+def _described(context: TranslationContext) -> dict[int, list[Network]]:
     """Returns the ServiceEntry addresses by port. An entry without ports is listed under 0, which
     means every port."""
     found: dict[int, list[Network]] = {}
-    for each in inquiry.world.policies.service_entries:
-        if each.spec.addresses and is_visible(each.spec.export_to, inquiry.asker.namespace):
-            inquiry.note(each)
+    for each in context.world.policies.service_entries:
+        if each.spec.addresses and is_visible(each.spec.export_to, context.client.namespace):
+            context.depend_on(each)
             for port in {port.number for port in each.spec.ports} or {0}:
                 found.setdefault(port, []).extend(map(ip_network, each.spec.addresses))
     return found
 
 
 def _chain(
-    cluster: str, asker: Asker, ranges: Iterable[Network] = (), port: int = 0
+    cluster: str, client: XdsClient, ranges: Iterable[Network] = (), port: int = 0
 ) -> FilterChain:
     """Builds a chain that forwards connections to a cluster, optionally only for some address
     ranges and one port."""
     proxy = TcpProxy(
         stat_prefix=cluster,
         cluster=cluster,
-        access_log=request_log(asker),
+        access_log=request_log(client),
         idle_timeout=duration(0),  # idle connections would stay open without a sidecar, too
     )
-    sending = Filter(name="envoy.filters.network.tcp_proxy", typed_config=packed(proxy))
-    chain = FilterChain(name=f"{cluster}:{port}" if port else cluster, filters=[sending])
+    tcp_proxy = Filter(name="envoy.filters.network.tcp_proxy", typed_config=packed(proxy))
+    chain = FilterChain(name=f"{cluster}:{port}" if port else cluster, filters=[tcp_proxy])
     if port:
         chain.filter_chain_match.destination_port.value = port
     for each in dict.fromkeys(ranges):
@@ -171,11 +173,11 @@ def call_cluster(name: str) -> Cluster:
     return Cluster(name=name, type=Cluster.STATIC, connect_timeout=duration(CONNECT_TIMEOUT_MS))
 
 
-def inward(cluster: Cluster, told: Redirected) -> Cluster:
+def inward(cluster: Cluster, interception: InterceptionSettings) -> Cluster:
     """Makes the inbound cluster connect from within the application's network namespace, if it has
     one."""
-    if not told.network:
+    if not interception.network:
         return cluster
-    source = _within(Address("127.0.0.1", 0), told.network)
+    source = _within(Address("127.0.0.1", 0), interception.network)
     cluster.upstream_bind_config.CopyFrom(BindConfig(source_address=source.socket_address))
     return cluster

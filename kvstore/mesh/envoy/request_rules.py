@@ -38,13 +38,13 @@ from xds.core.v3.extension_pb2 import TypedExtensionConfig as Extension
 from xds.type.matcher.v3.matcher_pb2 import Matcher
 
 from kvstore.mesh.access import Action
-from kvstore.mesh.envoy.access import TRIAL, Rules
-from kvstore.mesh.envoy.authorizers import Question, about_requests
+from kvstore.mesh.envoy.access import DRY_RUN_PREFIX, RbacRules
+from kvstore.mesh.envoy.authorizers import ExternalCheck, http_authz_filters
 from kvstore.mesh.envoy.messages import Message, packed, struct
 from kvstore.mesh.envoy.principals import TOKEN_FILTER
 
 __all__ = (
-    "add_questions",
+    "add_external_checks",
     "add_rules",
     "add_tokens",
     "authorizer_filter",
@@ -77,7 +77,7 @@ def authorizer_filters(providers: int) -> list[http.HttpFilter]:
 def authorizer_filter(slot: int = 0) -> http.HttpFilter:
     """Builds the filter that calls one provider. It is disabled unless the route configuration
     fills its slot."""
-    found = _as_told(_slot_name(slot))
+    found = _composite_filter(_slot_name(slot))
     found.disabled = True
     return found
 
@@ -86,22 +86,22 @@ def _slot_name(slot: int) -> str:
     return f"{_AUTHORIZERS}.{slot}" if slot else _AUTHORIZERS
 
 
-def add_questions(table: RouteConfiguration, questions: Iterable[Question]) -> None:
+def add_external_checks(table: RouteConfiguration, checks: Iterable[ExternalCheck]) -> None:
     """Adds external authorization checks to a route configuration."""
-    for slot, question in enumerate(questions):
-        chain = FilterChainConfiguration(typed_config=about_requests([question]))
-        _tell(table, _slot_name(slot), ExecuteFilterAction(filter_chain=chain))
+    for slot, check in enumerate(checks):
+        chain = FilterChainConfiguration(typed_config=http_authz_filters([check]))
+        _set_action(table, _slot_name(slot), ExecuteFilterAction(filter_chain=chain))
 
 
 def token_filter(default: JwtAuthentication | None = None) -> http.HttpFilter:
     """Builds the filter that verifies tokens with the route configuration's settings. If there are
     none, the filter uses `default`, or does nothing."""
-    return _as_told(_TOKENS, _verifying(default) if default else None)
+    return _composite_filter(_TOKENS, _verifying(default) if default else None)
 
 
 def add_tokens(table: RouteConfiguration, found: JwtAuthentication) -> None:
     """Adds JWT verification to a route configuration."""
-    _tell(table, _TOKENS, _verifying(found))
+    _set_action(table, _TOKENS, _verifying(found))
 
 
 def disable_tokens(table: RouteConfiguration) -> None:
@@ -114,7 +114,7 @@ def _verifying(found: JwtAuthentication) -> ExecuteFilterAction:
     return ExecuteFilterAction(typed_config=checking)
 
 
-def _as_told(name: str, default: ExecuteFilterAction | None = None) -> http.HttpFilter:
+def _composite_filter(name: str, default: ExecuteFilterAction | None = None) -> http.HttpFilter:
     """Builds a composite filter whose action is set by the route configuration."""
     config = ExtensionWithMatcher(
         xds_matcher=_always("check", default) if default else _always("skip", SkipFilter()),
@@ -123,7 +123,7 @@ def _as_told(name: str, default: ExecuteFilterAction | None = None) -> http.Http
     return http.HttpFilter(name=name, typed_config=packed(config))
 
 
-def _tell(table: RouteConfiguration, name: str, action: ExecuteFilterAction) -> None:
+def _set_action(table: RouteConfiguration, name: str, action: ExecuteFilterAction) -> None:
     config = ExtensionWithMatcherPerRoute(xds_matcher=_always("check", action))
     table.typed_per_filter_config[name].CopyFrom(packed(config))
 
@@ -139,25 +139,25 @@ def rule_filters() -> list[http.HttpFilter]:
     return [http.HttpFilter(name=_NAMES[action], typed_config=packed(RBAC())) for action in _ORDER]
 
 
-def add_rules(table: RouteConfiguration, rules: Iterable[Rules]) -> None:
+def add_rules(table: RouteConfiguration, rules: Iterable[RbacRules]) -> None:
     """Adds RBAC rules to a route configuration."""
     for each in rules:
-        told = RBAC(
-            rules=each.in_force,
-            shadow_rules=each.on_trial,
-            shadow_rules_stat_prefix=TRIAL if each.on_trial else "",
+        rbac = RBAC(
+            rules=each.enforced,
+            shadow_rules=each.dry_run,
+            shadow_rules_stat_prefix=DRY_RUN_PREFIX if each.dry_run else "",
         )
-        table.typed_per_filter_config[_NAMES[each.action]].CopyFrom(packed(RBACPerRoute(rbac=told)))
+        table.typed_per_filter_config[_NAMES[each.action]].CopyFrom(packed(RBACPerRoute(rbac=rbac)))
 
 
-def mark(listener: Listener, rules: Iterable[Rules]) -> None:
+def mark(listener: Listener, rules: Iterable[RbacRules]) -> None:
     """Stamps a listener's filter chains with a hash of the rules, so that Envoy drains all
     connections within ten minutes of a change. This is for older agents that do not close denied
     connections."""
     found = RouteConfiguration()
     add_rules(found, rules)
     digest = blake2b(found.SerializeToString(deterministic=True), digest_size=8)
-    told = struct({"rules": digest.hexdigest()})
+    metadata = struct({"rules": digest.hexdigest()})
     for chain in (*listener.filter_chains, listener.default_filter_chain):
         if chain.filters:
-            chain.metadata.filter_metadata["kvstore"].CopyFrom(told)
+            chain.metadata.filter_metadata["kvstore"].CopyFrom(metadata)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from kvstore.mesh.model import AnyDocument
 from kvstore.model.names import ServiceName
 
-__all__ = ("ANY_HOST", "Answer", "Basis", "Reference", "Resource", "ResourceType", "resource")
+__all__ = ("ANY_HOST", "BuildResult", "Basis", "Reference", "Resource", "ResourceType", "resource")
 
 _VERSION_BYTES: Final = 8
 
@@ -74,7 +74,7 @@ class Basis(NamedTuple):
         return service in self.services or service.namespace in self.namespaces
 
 
-class Answer(NamedTuple):
+class BuildResult(NamedTuple):
     """The result of building one resource."""
 
     resource: Resource | None

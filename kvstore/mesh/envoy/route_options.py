@@ -23,7 +23,7 @@ __all__ = ("cors_policy", "http_fault", "retry_policy", "share")
 
 _HOST_ATTEMPTS: Final = 5
 """How many times Envoy reselects a host to find one that has not failed."""
-_PLACE_ATTEMPTS: Final = 2
+_PRIORITY_ATTEMPTS: Final = 2
 """Number of failed attempts after which Envoy tries other priorities."""
 
 
@@ -32,27 +32,27 @@ def retry_policy(retries: Retries, *, is_hashed: bool) -> RetryPolicy | None:
     consistent hashing is used."""
     if not retries.attempts:
         return None
-    made = RetryPolicy(
+    message = RetryPolicy(
         retry_on=",".join(retries.retry_on),
         num_retries=number(retries.attempts),
         retriable_status_codes=retries.retry_codes,
     )
     if retries.per_try_timeout_ms:
-        made.per_try_timeout.CopyFrom(duration(retries.per_try_timeout_ms))
+        message.per_try_timeout.CopyFrom(duration(retries.per_try_timeout_ms))
     if retries.backoff_ms:
-        made.retry_back_off.base_interval.CopyFrom(duration(retries.backoff_ms))
-    elsewhere = retries.retry_ignore_previous_hosts
-    if not is_hashed if elsewhere is None else elsewhere:
-        made.retry_host_predicate.add(
+        message.retry_back_off.base_interval.CopyFrom(duration(retries.backoff_ms))
+    avoid_previous = retries.retry_ignore_previous_hosts
+    if not is_hashed if avoid_previous is None else avoid_previous:
+        message.retry_host_predicate.add(
             name="envoy.retry_host_predicates.previous_hosts",
             typed_config=packed(PreviousHostsPredicate()),
         )
-        made.host_selection_retry_max_attempts = _HOST_ATTEMPTS
+        message.host_selection_retry_max_attempts = _HOST_ATTEMPTS
     if retries.retry_remote_localities:
-        made.retry_priority.name = "envoy.retry_priorities.previous_priorities"
-        config = PreviousPrioritiesConfig(update_frequency=_PLACE_ATTEMPTS)
-        made.retry_priority.typed_config.CopyFrom(packed(config))
-    return made
+        message.retry_priority.name = "envoy.retry_priorities.previous_priorities"
+        config = PreviousPrioritiesConfig(update_frequency=_PRIORITY_ATTEMPTS)
+        message.retry_priority.typed_config.CopyFrom(packed(config))
+    return message
 
 
 def share(per_million: int) -> FractionalPercent:
@@ -62,9 +62,9 @@ def share(per_million: int) -> FractionalPercent:
 
 def http_fault(fault: Fault) -> HTTPFault:
     """Builds a fault injection configuration."""
-    made = HTTPFault()
+    message = HTTPFault()
     if fault.delay and fault.delay.per_million:
-        made.delay.CopyFrom(
+        message.delay.CopyFrom(
             FaultDelay(
                 fixed_delay=duration(fault.delay.fixed_delay_ms),
                 percentage=share(fault.delay.per_million),
@@ -76,13 +76,13 @@ def http_fault(fault: Fault) -> HTTPFault:
             abort.grpc_status = fault.abort.grpc_status
         else:
             abort.http_status = fault.abort.http_status
-        made.abort.CopyFrom(abort)
-    return made
+        message.abort.CopyFrom(abort)
+    return message
 
 
 def cors_policy(policy: CorsPolicy) -> WireCorsPolicy:
     """Builds a CORS policy."""
-    made = WireCorsPolicy(
+    message = WireCorsPolicy(
         allow_origin_string_match=map(text_match, policy.allow_origins),
         allow_methods=",".join(policy.allow_methods),
         allow_headers=",".join(policy.allow_headers),
@@ -91,7 +91,7 @@ def cors_policy(policy: CorsPolicy) -> WireCorsPolicy:
         forward_not_matching_preflights=boolean(policy.forward_unmatched_preflights),
     )
     if policy.max_age_ms is not None:
-        made.max_age = str(policy.max_age_ms // 1_000)
+        message.max_age = str(policy.max_age_ms // 1_000)
     if policy.allow_credentials is not None:
-        made.allow_credentials.value = policy.allow_credentials
-    return made
+        message.allow_credentials.value = policy.allow_credentials
+    return message

@@ -1,6 +1,6 @@
 """Builds a sidecar's route configurations (RDS).
 
-`RouteMaker` translates the HTTP routes of a VirtualService into Envoy routes, and the table
+`RouteBuilder` translates the HTTP routes of a VirtualService into Envoy routes, and the table
 functions assemble them.
 
 If a host has its own listener, the listener identifies the host and the `Host` header is ignored.
@@ -35,14 +35,14 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.wrappers_pb2 import UInt64Value
 
 from kvstore.mesh.envoy.backends import Port, port_of
-from kvstore.mesh.envoy.limits import KEPT_BYTES
+from kvstore.mesh.envoy.limits import RETRY_BUFFER_BYTES
 from kvstore.mesh.envoy.matching import header_match, route_match, without_prefix
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed
 from kvstore.mesh.envoy.names import DEFAULT_PORT, INTERNAL_CLUSTERS, PASSTHROUGH, ClusterName
 from kvstore.mesh.envoy.resources import ANY_HOST
 from kvstore.mesh.envoy.route_options import cors_policy, http_fault, retry_policy, share
 from kvstore.mesh.envoy.traffic_policy import hash_policy
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.limits import BODY_BYTES_MAX
 from kvstore.mesh.names import DOMAIN, Host, covers, host_of_service
 from kvstore.mesh.routing import (
@@ -56,16 +56,16 @@ from kvstore.mesh.routing import (
     RedirectPort,
     Retries,
     Target,
-    shares,
+    weighted_targets,
 )
-from kvstore.mesh.shapes import EVERY_MILLIONTH, Match, Protocol, TextMatch, is_visible
+from kvstore.mesh.shapes import ONE_MILLION, Match, Protocol, StringMatch, is_visible
 from kvstore.mesh.traffic import ConsistentHash
 from kvstore.model.names import ServiceName
 
 __all__ = (
-    "RouteMaker",
+    "RouteBuilder",
     "host_table",
-    "program_table",
+    "application_table",
     "proxy_table",
     "span_name",
     "table",
@@ -83,15 +83,15 @@ def table(name: str, hosts: Iterable[VirtualHost]) -> RouteConfiguration:
     )
 
 
-def host_table(name: str, host: Host, port: int, maker: RouteMaker) -> RouteConfiguration:
+def host_table(name: str, host: Host, port: int, maker: RouteBuilder) -> RouteConfiguration:
     """Builds the route configuration for one host's listener."""
     routes = list(maker.routes_of(host))
-    names = _names(host, maker.inquiry)
+    names = _names(host, maker.context)
     for route in routes:
         route.decorator.CopyFrom(span_name(host, port))
         for header in route.match.headers:
             if header.name in _HOST_HEADERS:
-                _let_address_fit(header, [*names, *(f"{name}:{port}" for name in names)])
+                _match_local_address(header, [*names, *(f"{name}:{port}" for name in names)])
         if route.HasField("route") and not route.route.host_rewrite_literal:
             if host.service is None:
                 route.route.host_rewrite_literal = host.name
@@ -103,22 +103,22 @@ def host_table(name: str, host: Host, port: int, maker: RouteMaker) -> RouteConf
 _HOST_HEADERS: Final = (":authority", "host")
 
 
-def _let_address_fit(header: HeaderMatcher, names: Iterable[str]) -> None:
+def _match_local_address(header: HeaderMatcher, names: Iterable[str]) -> None:
     """Extends a matcher on the host name to also match the listener's loopback address."""
     import re2  # imported lazily: few resources match on the host
 
-    wanted = header.string_match
-    match wanted.WhichOneof("match_pattern"):
+    matcher = header.string_match
+    match matcher.WhichOneof("match_pattern"):
         case "exact":
-            pattern = re.escape(wanted.exact)
+            pattern = re.escape(matcher.exact)
         case "prefix":
-            pattern = f"{re.escape(wanted.prefix)}.*"
+            pattern = f"{re.escape(matcher.prefix)}.*"
         case "safe_regex":
-            pattern = f"(?:{wanted.safe_regex.regex})"
+            pattern = f"(?:{matcher.safe_regex.regex})"
         case _:
             return
     if any(re2.fullmatch(pattern, name) for name in names):
-        wanted.safe_regex.regex = rf"{pattern}|127\.[0-9.]+(?::[0-9]+)?"
+        matcher.safe_regex.regex = rf"{pattern}|127\.[0-9.]+(?::[0-9]+)?"
 
 
 def span_name(host: Host, port: int) -> Decorator:
@@ -130,9 +130,13 @@ def _named(host: Host, service: ServiceName, port: int) -> str:
     """Returns a host rewrite that replaces a sidecar listener's address or DNS name with the
     service name. Any other `Host` is preserved."""
     name = host.name if port == DEFAULT_PORT else f"{host.name}:{port}"
-    ours = ("127.", f"{service.service}.mesh.", f"{service.service}.{service.namespace}.mesh.")
-    is_ours = " || ".join(f"request.host.startsWith('{each}')" for each in ours)
-    return f"%CEL({is_ours} ? '{name}' : request.host)%"
+    local_prefixes = (
+        "127.",
+        f"{service.service}.mesh.",
+        f"{service.service}.{service.namespace}.mesh.",
+    )
+    is_local = " || ".join(f"request.host.startsWith('{each}')" for each in local_prefixes)
+    return f"%CEL({is_local} ? '{name}' : request.host)%"
 
 
 # ---- inbound ------------------------------------------------------------------------------------
@@ -145,7 +149,7 @@ def translate_web_calls(route: Route) -> None:
     route.typed_per_filter_config["envoy.filters.http.grpc_web"].CopyFrom(_TRANSLATED)
 
 
-_KEPT_ALIVE: Final = Retries(retry_on=("reset-before-request",))
+_KEEPALIVE_RETRIES: Final = Retries(retry_on=("reset-before-request",))
 """An application may close an idle connection just as a request is sent."""
 _CALLER_ADDRESS: Final = HeaderValueOption(
     header=HeaderValue(
@@ -157,15 +161,15 @@ _CALLER_ADDRESS: Final = HeaderValueOption(
 _BY_GRPC: Final = RouteMatch(prefix="/", grpc=RouteMatch.GrpcRouteMatchOptions())
 
 
-def program_table(name: str, cluster: str, inquiry: Inquiry) -> RouteConfiguration:
+def application_table(name: str, cluster: str, context: TranslationContext) -> RouteConfiguration:
     """Builds the inbound route configuration.
 
     gRPC calls are retried by the caller's sidecar, not here. Otherwise the start of each stream
     would stay buffered for its whole lifetime.
     """
-    asker = inquiry.asker
-    own = host_of_service(ServiceName(asker.namespace, asker.service), inquiry.world.domain)
-    retries = retry_policy(_KEPT_ALIVE, is_hashed=True)
+    client = context.client
+    own = host_of_service(ServiceName(client.namespace, client.service), context.world.domain)
+    retries = retry_policy(_KEEPALIVE_RETRIES, is_hashed=True)
     routes = [
         Route(
             name=kind,
@@ -183,7 +187,7 @@ def program_table(name: str, cluster: str, inquiry: Inquiry) -> RouteConfigurati
         domains=["*"],
         routes=routes,
         request_headers_to_add=[_CALLER_ADDRESS],
-        request_body_buffer_limit=UInt64Value(value=KEPT_BYTES),
+        request_body_buffer_limit=UInt64Value(value=RETRY_BUFFER_BYTES),
     )
     return table(name, [host])
 
@@ -191,66 +195,66 @@ def program_table(name: str, cluster: str, inquiry: Inquiry) -> RouteConfigurati
 # ---- http_proxy ---------------------------------------------------------------------------------
 
 
-def proxy_table(name: str, inquiry: Inquiry) -> tuple[RouteConfiguration, list[str]]:
+def proxy_table(name: str, context: TranslationContext) -> tuple[RouteConfiguration, list[str]]:
     """Builds the route configuration for `http_proxy`. Also returns the mirror clusters, which
     cannot be fetched on demand."""
     mirrors: dict[str, None] = {}
     hosts = []
     taken: set[str] = set()
-    for host in _told_hosts(inquiry):
-        for port, domains in _domains(host, inquiry):
+    for host in _configured_hosts(context):
+        for port, domains in _domains(host, context):
             free = [domain for domain in domains if domain not in taken]
             if not free:
                 continue
             taken.update(free)
-            maker = RouteMaker(inquiry, port)
+            maker = RouteBuilder(context, port)
             routes = [_TUNNEL, *maker.routes_of(host)]
             hosts.append(VirtualHost(name=f"{host.name}:{port}", domains=free, routes=routes))
             mirrors.update(maker.mirrors)
-    namespaces = {inquiry.asker.namespace, *(each.namespace for each in inquiry.service_names())}
-    service = _service_route(namespaces, inquiry.world.domain, inquiry.retries)
-    rest = [_TUNNEL, *_reserved_routes(service), service, _ELSEWHERE]
+    namespaces = {context.client.namespace, *(each.namespace for each in context.service_names())}
+    service = _service_route(namespaces, context.world.domain, context.retries)
+    rest = [_TUNNEL, *_reserved_routes(service), service, _PASSTHROUGH_ROUTE]
     hosts.append(VirtualHost(name="others", domains=["*"], routes=rest))
     return table(name, hosts), list(mirrors)
 
 
-def _told_hosts(inquiry: Inquiry) -> list[Host]:
+def _configured_hosts(context: TranslationContext) -> list[Host]:
     """Returns the hosts whose configuration needs its own routes."""
-    policies, may_read = inquiry.world.policies, inquiry.asker.may_read
-    inquiry.routes_of.add(ANY_HOST)
+    policies, may_read = context.world.policies, context.client.may_read
+    context.routes_of.add(ANY_HOST)
     hosts = {
         host.name: host
         for documents in (policies.virtual_services, policies.service_entries)
         for each in documents
-        if is_visible(each.spec.export_to, inquiry.asker.namespace)
+        if is_visible(each.spec.export_to, context.client.namespace)
         for host in each.spec.hosts
         if not (may_read and host.service) or may_read(host.service)
     }
-    end = f".svc.{inquiry.world.domain}"
+    end = f".svc.{context.world.domain}"
     patterns = [hosts.pop(name) for name in [*hosts] if name[0] == "*" and name.endswith(end)]
     if patterns:
         # A wildcard would not match the short service names that callers use.
-        for service in inquiry.service_names():
-            host = host_of_service(service, inquiry.world.domain)
+        for service in context.service_names():
+            host = host_of_service(service, context.world.domain)
             if any(covers(each.name, host.name) for each in patterns):
                 hosts.setdefault(host.name, host)
     return [hosts[name] for name in sorted(hosts)]
 
 
-def _domains(host: Host, inquiry: Inquiry) -> Iterator[tuple[int, list[str]]]:
+def _domains(host: Host, context: TranslationContext) -> Iterator[tuple[int, list[str]]]:
     """Yields the authorities that refer to a host, grouped by port."""
-    entry = None if inquiry.instances(host.service) else inquiry.entry(host)
+    entry = None if context.instances(host.service) else context.entry(host)
     if entry:
         single = [each for each in entry.spec.addresses if "/" not in each]
         names = [host.name, *(f"[{each}]" if ":" in each else each for each in single)]
         for number in (port.number for port in entry.spec.ports if port.protocol.is_http):
-            plain = names if number == DEFAULT_PORT else []
-            yield number, [*plain, *(f"{name}:{number}" for name in names)]
+            without_port = names if number == DEFAULT_PORT else []
+            yield number, [*without_port, *(f"{name}:{number}" for name in names)]
         return
-    routes = inquiry.routes(host, 0).http
+    routes = context.routes(host, 0).http
     if not routes:
         return
-    names = _names(host, inquiry)
+    names = _names(host, context)
     ports = {match.port for route in routes for match in route.match}
     for port in sorted(ports - {0, DEFAULT_PORT}):
         yield port, [f"{name}:{port}" for name in names]
@@ -258,14 +262,14 @@ def _domains(host: Host, inquiry: Inquiry) -> Iterator[tuple[int, list[str]]]:
     yield DEFAULT_PORT, [*names, *others]
 
 
-def _names(host: Host, inquiry: Inquiry) -> list[str]:
+def _names(host: Host, context: TranslationContext) -> list[str]:
     if host.service is None:
         return [host.name]
     namespace, service = host.service
     longer = f"{service}.{namespace}"
-    near = [service] if namespace == inquiry.asker.namespace else []
+    short = [service] if namespace == context.client.namespace else []
     ends = dict.fromkeys((host.name, f"{longer}.svc.{DOMAIN}"))
-    return [*near, longer, f"{longer}.svc", *ends]
+    return [*short, longer, f"{longer}.svc", *ends]
 
 
 def _service_route(namespaces: Iterable[str], domain: str, retries: Retries) -> Route:
@@ -275,7 +279,7 @@ def _service_route(namespaces: Iterable[str], domain: str, retries: Retries) -> 
     ends = "|".join(rf"\.{re.escape(each)}" for each in dict.fromkeys((domain, DOMAIN)))
     longer = rf"({spaces})|[a-z0-9-]+\.svc({ends})?"
     name = rf"(?i)[a-z0-9-]+(\.({longer}))?(:[0-9]+)?"
-    called = header_match(":authority", TextMatch(Match.REGEX, name))
+    called = header_match(":authority", StringMatch(Match.REGEX, name))
     action = RouteAction(
         cluster_header=":authority",
         timeout=duration(0),
@@ -289,11 +293,11 @@ def _reserved_routes(service: Route) -> Iterator[Route]:
     """Builds routes for hosts that have the name of an internal cluster. The `service` route would
     select that cluster, so these must precede it."""
     for name in INTERNAL_CLUSTERS:
-        host = header_match(":authority", TextMatch(Match.EXACT, name))
+        host = header_match(":authority", StringMatch(Match.EXACT, name))
         match = RouteMatch(prefix="/", headers=[host])
-        made = Route(name=f"service.{name}", match=match, route=service.route)
-        made.route.cluster = f"{name}:{DEFAULT_PORT}"
-        yield made
+        built = Route(name=f"service.{name}", match=match, route=service.route)
+        built.route.cluster = f"{name}:{DEFAULT_PORT}"
+        yield built
 
 
 _TUNNEL: Final = Route(
@@ -309,7 +313,7 @@ _TUNNEL: Final = Route(
         ],
     ),
 )
-_ELSEWHERE: Final = Route(
+_PASSTHROUGH_ROUTE: Final = Route(
     name="elsewhere",
     match=RouteMatch(prefix="/"),
     route=RouteAction(cluster=PASSTHROUGH, timeout=duration(0)),
@@ -326,14 +330,14 @@ _REDIRECTS: Final = {
 _SCHEME_PORTS: Final = {"http": 80, "https": 443}
 
 
-class RouteMaker:
+class RouteBuilder:
     """A builder for one caller's routes on a port that records the clusters they use."""
 
-    def __init__(self, inquiry: Inquiry, port: int) -> None:
-        self.inquiry = inquiry
+    def __init__(self, context: TranslationContext, port: int) -> None:
+        self.context = context
         self._port = port
         self._ports: dict[tuple[Host, int], Port] = {}
-        self._retries = inquiry.retries
+        self._retries = context.retries
         self.clusters: dict[str, None] = {}
         """The clusters that receive requests."""
         self.mirrors: dict[str, None] = {}
@@ -342,51 +346,55 @@ class RouteMaker:
     def routes_of(self, host: Host) -> Iterator[Route]:
         """Builds all routes of a host. Without a VirtualService, all requests go to its
         instances."""
-        found = self.inquiry.routes(host, self._port_of(Destination(host))).http
-        usual = HttpRoute("default", route=(Target(Destination(host)),), retries=self._retries)
-        for route in found or (usual,):
+        found = self.context.routes(host, self._port_of(Destination(host))).http
+        default_route = HttpRoute(
+            "default", route=(Target(Destination(host)),), retries=self._retries
+        )
+        for route in found or (default_route,):
             yield from self.routes(route)
 
     def idle(self, host: Host) -> Iterator[str]:
         """Yields the clusters that the host's routes name but that currently have no weight."""
-        for route in self.inquiry.routes(host, self._port_of(Destination(host))).http:
-            used = {target.destination for target, _ in shares(route.route)}
+        for route in self.context.routes(host, self._port_of(Destination(host))).http:
+            used = {target.destination for target, _ in weighted_targets(route.route)}
             for target in route.route:
                 if target.destination not in used:
                     yield self._cluster(target.destination, self.clusters)
 
     def routes(self, route: HttpRoute) -> Iterator[Route]:
         """Builds one Envoy route per match."""
-        for target, _ in shares(route.route):
+        for target, _ in weighted_targets(route.route):
             # Proxies keep the cluster of a missing backend, so it is ready for its first instance.
             self._cluster(target.destination, self.clusters)
-        route = self.inquiry.resolved(route)
+        route = self.context.resolved(route)
         for match in route.match or (HttpMatch(),):
-            made = Route(
+            built = Route(
                 name=".".join(name for name in (route.name, match.name) if name),
                 match=route_match(match),
                 stat_prefix=match.stat_prefix,
             )
             if route.redirect:
-                made.redirect.CopyFrom(self._redirect(route.redirect, match))
+                built.redirect.CopyFrom(self._redirect(route.redirect, match))
             elif route.direct_response:
-                made.direct_response.CopyFrom(_response(route.direct_response))
+                built.direct_response.CopyFrom(_response(route.direct_response))
             else:
-                made.route.CopyFrom(self._action(route, match))
+                built.route.CopyFrom(self._action(route, match))
                 if any(map(self._takes_web_calls, route.route)):
-                    translate_web_calls(made)
-            if not _differ(route):
-                headers = _joined(route.headers, *(it.headers for it, _ in shares(route.route)))
-                _change_headers(made, headers)
+                    translate_web_calls(built)
+            if not _headers_differ(route):
+                headers = _combined(
+                    route.headers, *(it.headers for it, _ in weighted_targets(route.route))
+                )
+                _change_headers(built, headers)
             if route.fault:
-                made.typed_per_filter_config["envoy.filters.http.fault"].CopyFrom(
+                built.typed_per_filter_config["envoy.filters.http.fault"].CopyFrom(
                     packed(http_fault(route.fault))
                 )
             if route.cors_policy:
-                made.typed_per_filter_config["envoy.filters.http.cors"].CopyFrom(
+                built.typed_per_filter_config["envoy.filters.http.cors"].CopyFrom(
                     packed(cors_policy(route.cors_policy))
                 )
-            yield made
+            yield built
 
     # ---- route actions -------------------------------------------------------------------------
 
@@ -395,7 +403,7 @@ class RouteMaker:
         action = RouteAction(
             timeout=duration(route.timeout_ms),
             retry_policy=retry_policy(route.retries, is_hashed=bool(hashes)),
-            hash_policy=[hash_policy(each, self.inquiry.asker) for each in dict.fromkeys(hashes)],
+            hash_policy=[hash_policy(each, self.context.client) for each in dict.fromkeys(hashes)],
             request_mirror_policies=[
                 RouteAction.RequestMirrorPolicy(
                     cluster=self._cluster(mirror.destination, self.mirrors),
@@ -410,18 +418,18 @@ class RouteMaker:
         return action
 
     def _targets(self, action: RouteAction, route: HttpRoute) -> None:
-        targets = shares(route.route)
+        targets = weighted_targets(route.route)
         if len(targets) == 1:
             action.cluster = self._cluster(targets[0][0].destination, self.clusters)
             return
         for target, weight in targets:
-            made = WeightedCluster.ClusterWeight(
+            built = WeightedCluster.ClusterWeight(
                 name=self._cluster(target.destination, self.clusters), weight=number(weight)
             )
-            if _differ(route):
-                _change_headers(made, _joined(route.headers, target.headers))
-                made.host_rewrite_literal = target.headers.host
-            action.weighted_clusters.clusters.append(made)
+            if _headers_differ(route):
+                _change_headers(built, _combined(route.headers, target.headers))
+                built.host_rewrite_literal = target.headers.host
+            action.weighted_clusters.clusters.append(built)
 
     def _cluster(self, destination: Destination, among: dict[str, None]) -> str:
         port = self._port_of(destination)
@@ -435,57 +443,57 @@ class RouteMaker:
     def _found(self, destination: Destination) -> Port:
         key = destination.host, destination.port or self._port
         if key not in self._ports:
-            self._ports[key] = port_of(self.inquiry, *key)
+            self._ports[key] = port_of(self.context, *key)
         return self._ports[key]
 
     def _takes_web_calls(self, target: Target) -> bool:
-        return self._found(target.destination).spoken is Protocol.GRPC_WEB
+        return self._found(target.destination).protocol is Protocol.GRPC_WEB
 
     def _hash(self, destination: Destination) -> ConsistentHash | None:
         host, subset, _ = destination
-        balancer = self.inquiry.policy(host, subset, self._port_of(destination)).load_balancer
+        balancer = self.context.policy(host, subset, self._port_of(destination)).load_balancer
         return balancer.consistent_hash if balancer else None
 
     # ---- redirects -----------------------------------------------------------------------------
 
     def _redirect(self, redirect: Redirect, match: HttpMatch) -> RedirectAction:
-        made = RedirectAction(
+        built = RedirectAction(
             host_redirect=redirect.authority, response_code=_REDIRECTS[redirect.redirect_code]
         )
         if redirect.uri:
-            made.path_redirect = redirect.uri
+            built.path_redirect = redirect.uri
         elif redirect.prefix_rewrite == "/" and match.uri and match.uri.how is Match.PATH:
-            made.regex_rewrite.CopyFrom(without_prefix(match.uri.text))
+            built.regex_rewrite.CopyFrom(without_prefix(match.uri.text))
         elif redirect.prefix_rewrite:
-            made.prefix_rewrite = redirect.prefix_rewrite
+            built.prefix_rewrite = redirect.prefix_rewrite
         if redirect.scheme:
-            made.scheme_redirect = redirect.scheme
+            built.scheme_redirect = redirect.scheme
         from_request = redirect.derive_port is RedirectPort.FROM_REQUEST_PORT
         port = self._port if from_request else redirect.port
         if port != _SCHEME_PORTS[redirect.scheme or "http"] or redirect.replaces_port:
-            made.port_redirect = port
-        return made
+            built.port_redirect = port
+        return built
 
 
 def _response(response: DirectResponse) -> DirectResponseAction:
-    made = DirectResponseAction(status=response.status)
+    built = DirectResponseAction(status=response.status)
     try:
         if response.body:
-            made.body.inline_string = response.body.decode()
+            built.body.inline_string = response.body.decode()
     except UnicodeDecodeError:
-        made.body.inline_bytes = response.body
-    return made
+        built.body.inline_bytes = response.body
+    return built
 
 
 def _fraction(per_million: int) -> RuntimeFractionalPercent | None:
-    if per_million == EVERY_MILLIONTH:
+    if per_million == ONE_MILLION:
         return None
     return RuntimeFractionalPercent(default_value=share(per_million))
 
 
 def _rewrite(action: RouteAction, route: HttpRoute, match: HttpMatch) -> None:
     rewrite = route.rewrite
-    targets = shares(route.route)
+    targets = weighted_targets(route.route)
     single = targets[0][0].headers.host if len(targets) == 1 else ""
     host = route.headers.host or single or (rewrite.authority if rewrite else "")
     if host:
@@ -507,12 +515,14 @@ def _rewrite(action: RouteAction, route: HttpRoute, match: HttpMatch) -> None:
 # ---- headers ------------------------------------------------------------------------------------
 
 
-def _differ(route: HttpRoute) -> bool:
+def _headers_differ(route: HttpRoute) -> bool:
     """Returns whether a route's header operations depend on the selected target."""
-    return len(shares(route.route)) > 1 and any(each.headers != Headers() for each in route.route)
+    return len(weighted_targets(route.route)) > 1 and any(
+        each.headers != Headers() for each in route.route
+    )
 
 
-def _joined(first: Headers, *others: Headers) -> Headers:
+def _combined(first: Headers, *others: Headers) -> Headers:
     """Combines header operations that apply in sequence."""
     for each in others:
         request = _after(first.request, each.request)
@@ -523,11 +533,13 @@ def _joined(first: Headers, *others: Headers) -> Headers:
 def _after(first: HeaderChanges, second: HeaderChanges) -> HeaderChanges:
     """Combines two sets of operations. Envoy removes headers before it sets any, so headers that
     the second removes are dropped from the first."""
-    gone = set(second.remove)
-    kept = {name: value for name, value in first.set.items() if name not in gone}
-    added = {name: value for name, value in first.add.items() if name not in gone | {*second.set}}
+    removed = set(second.remove)
+    retained = {name: value for name, value in first.set.items() if name not in removed}
+    added = {
+        name: value for name, value in first.add.items() if name not in removed | {*second.set}
+    }
     return HeaderChanges(
-        {**kept, **second.set}, {**added, **second.add}, first.remove + second.remove
+        {**retained, **second.set}, {**added, **second.add}, first.remove + second.remove
     )
 
 

@@ -36,11 +36,19 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.credentials import Credential
-from kvstore.mesh.envoy.askers import Asker
+from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.messages import boolean, packed
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 
-__all__ = ("AUTHORITIES", "accepting", "as_told", "calling", "kept_by", "named", "plain")
+__all__ = (
+    "AUTHORITIES",
+    "downstream_mutual_tls",
+    "custom_tls",
+    "upstream_mutual_tls",
+    "agent_secret",
+    "named",
+    "plaintext",
+)
 
 AUTHORITIES: Final = "authorities"
 """The prefix of legacy SDS names for CA bundles."""
@@ -53,14 +61,14 @@ detect the application protocol."""
 _PARAMETERS: Final = TlsParameters(tls_minimum_protocol_version=TlsParameters.TLSv1_2)
 
 
-def calling(identity: str, accounts: Iterable[str], sni: str) -> TransportSocket:
+def upstream_mutual_tls(identity: str, accounts: Iterable[str], sni: str) -> TransportSocket:
     """Builds the upstream mutual TLS socket, which accepts servers with one of these identities
     (`spiffe://…`)."""
     common = _with_identity(identity, map(named, accounts), (MESH_PROTOCOL,))
     return _socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
 
 
-def accepting(identity: str, callers: StringMatcher) -> TransportSocket:
+def downstream_mutual_tls(identity: str, callers: StringMatcher) -> TransportSocket:
     """Builds the downstream mutual TLS socket, which accepts callers whose identity matches."""
     names = SubjectAltNameMatcher(san_type=SubjectAltNameMatcher.URI, matcher=callers)
     common = _with_identity(identity, (names,), ("h2", "http/1.1"))
@@ -69,19 +77,19 @@ def accepting(identity: str, callers: StringMatcher) -> TransportSocket:
     )
 
 
-def plain() -> TransportSocket:
+def plaintext() -> TransportSocket:
     """Builds a plaintext transport socket."""
     return TransportSocket(
         name="envoy.transport_sockets.raw_buffer", typed_config=packed(RawBuffer())
     )
 
 
-def as_told(
+def custom_tls(
     tls: ClientTls,
     names: Iterable[str],
     sni: str,
     protocols: Iterable[str],
-    asker: Asker,
+    client: XdsClient,
     default_certificate: Credential | None = None,
 ) -> TransportSocket:
     """Builds an upstream TLS socket with the credentials that a resource names, instead of a mesh
@@ -91,9 +99,9 @@ def as_told(
     """
     common = CommonTlsContext(tls_params=_PARAMETERS, alpn_protocols=protocols)
     certificate, ca = tls.client_credential or default_certificate, tls.ca_credential
-    if certificate and asker.secrets:
+    if certificate and client.secrets:
         common.tls_certificate_sds_secret_configs.append(
-            kept_by(asker.secrets, certificate.sds_name)
+            agent_secret(client.secrets, certificate.sds_name)
         )
     elif tls.mode is ClientTlsMode.MUTUAL:
         common.tls_certificates.append(
@@ -102,15 +110,15 @@ def as_told(
                 private_key=DataSource(filename=tls.private_key),
             )
         )
-    if ca and (asker.secrets or ca.name):
+    if ca and (client.secrets or ca.name):
         combined = common.combined_validation_context
         combined.default_validation_context.match_typed_subject_alt_names.extend(map(named, names))
-        name = ca.sds_name if asker.secrets else ca.legacy_sds_name
-        trusted = kept_by(asker.secrets or asker.credentials, name)
+        name = ca.sds_name if client.secrets else ca.legacy_sds_name
+        trusted = agent_secret(client.secrets or client.credentials, name)
         combined.validation_context_sds_secret_config.CopyFrom(trusted)
     elif not tls.insecure_skip_verify:
         checked = common.validation_context
-        checked.trusted_ca.filename = tls.ca_certificates or asker.authorities
+        checked.trusted_ca.filename = tls.ca_certificates or client.authorities
         checked.match_typed_subject_alt_names.extend(map(named, names))
         if tls.ca_crl:
             checked.crl.filename = tls.ca_crl
@@ -137,7 +145,7 @@ def _with_identity(
     )
 
 
-def kept_by(agent: str, name: str) -> SdsSecretConfig:
+def agent_secret(agent: str, name: str) -> SdsSecretConfig:
     """Returns a reference to a secret served by an agent. `agent` is the agent's cluster."""
     source = ApiConfigSource(
         api_type=ApiConfigSource.DELTA_GRPC,

@@ -24,14 +24,14 @@ from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import (
 from google.protobuf.empty_pb2 import Empty
 
 from kvstore.mesh.access import JwtRule
-from kvstore.mesh.envoy.limits import AGENT_AGAIN_MS, AGENT_KEYS_MS, AGENT_MS
+from kvstore.mesh.envoy.limits import AGENT_KEYS_MS, AGENT_MS, AGENT_RETRY_MS
 from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import duration
 from kvstore.mesh.envoy.names import port_number
 from kvstore.mesh.envoy.principals import TOKEN_PAYLOAD
-from kvstore.mesh.issuers import ISSUERS, Question
-from kvstore.mesh.shapes import TextMatch
-from kvstore.model.names import Invalid
+from kvstore.mesh.issuers import ISSUERS, KeyRequest
+from kvstore.mesh.shapes import StringMatch
+from kvstore.model.names import ValidationError
 
 __all__ = ("KEYS", "KeyServer", "authentication")
 
@@ -51,10 +51,10 @@ class KeyServer(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> KeyServer:
-        """Parses the string form. Raises `Invalid`."""
+        """Parses the string form. Raises `ValidationError`."""
         parts = text.split("|")
         if len(parts) != 4 or parts[0] != KEYS or not port_number(parts[1]):
-            raise Invalid(f"invalid JWKS cluster name {text!r:.300}")
+            raise ValidationError(f"invalid JWKS cluster name {text!r:.300}")
         return cls(parts[2], parts[3], int(parts[1]))
 
     @classmethod
@@ -66,7 +66,7 @@ class KeyServer(NamedTuple):
 
 def authentication(
     rules: Iterable[JwtRule],
-    by_host: Sequence[tuple[TextMatch, Sequence[JwtRule]]] = (),
+    by_host: Sequence[tuple[StringMatch, Sequence[JwtRule]]] = (),
     *,
     agent_fetches: bool = False,
 ) -> tuple[JwtAuthentication, list[str]] | None:
@@ -80,18 +80,18 @@ def authentication(
     """
     common = list(rules)
     scoped = {id(rule): rule for _, own in by_host for rule in own}.values()
-    known = sorted((each for each in (*common, *scoped) if each.has_keys), key=_by_issuer)
-    if not known:
+    usable = sorted((each for each in (*common, *scoped) if each.has_keys), key=_by_issuer)
+    if not usable:
         return None
-    made = JwtAuthentication(bypass_cors_preflight=True)
-    for at, rule in enumerate(known):
-        made.providers[f"issuer-{at}"].CopyFrom(_provider(rule, agent_fetches))
+    config = JwtAuthentication(bypass_cors_preflight=True)
+    for at, rule in enumerate(usable):
+        config.providers[f"issuer-{at}"].CopyFrom(_provider(rule, agent_fetches))
     for host, own in (*by_host, (None, ())):
         match = RouteMatch(prefix="/", headers=[header_match(":authority", host)] if host else ())
-        names = [f"issuer-{at}" for at, rule in enumerate(known) if rule in common or rule in own]
-        made.rules.append(RequirementRule(match=match, requires=_optional_token(names)))
-    servers = (str(KeyServer.of_url(each.jwks_uri)) for each in known if each.jwks_uri)
-    return made, [] if agent_fetches else list(dict.fromkeys(servers))
+        names = [f"issuer-{at}" for at, rule in enumerate(usable) if rule in common or rule in own]
+        config.rules.append(RequirementRule(match=match, requires=_optional_token(names)))
+    servers = (str(KeyServer.of_url(each.jwks_uri)) for each in usable if each.jwks_uri)
+    return config, [] if agent_fetches else list(dict.fromkeys(servers))
 
 
 def _optional_token(providers: Sequence[str]) -> JwtRequirement | None:
@@ -108,7 +108,7 @@ def _by_issuer(rule: JwtRule) -> tuple[str, str]:
 
 
 def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
-    made = JwtProvider(
+    config = JwtProvider(
         issuer=rule.issuer,
         audiences=rule.audiences,
         forward=rule.forward_original_token,
@@ -124,27 +124,27 @@ def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
             for header, claim in sorted(rule.output_claim_to_headers.items())
         ],
     )
-    made.normalize_payload_in_metadata.space_delimited_claims.extend(
+    config.normalize_payload_in_metadata.space_delimited_claims.extend(
         dict.fromkeys(("scope", "permission", *rule.space_delimited_claims))
     )
     if rule.jwks:
-        made.local_jwks.inline_string = rule.jwks
+        config.local_jwks.inline_string = rule.jwks
     else:
-        made.remote_jwks.CopyFrom(_remote_keys(rule, agent_fetches))
-    return made
+        config.remote_jwks.CopyFrom(_remote_keys(rule, agent_fetches))
+    return config
 
 
 def _remote_keys(rule: JwtRule, agent_fetches: bool) -> RemoteJwks:
     # Fetch keys in the background so that no request waits for them.
-    made = RemoteJwks(async_fetch=JwksAsyncFetch(fast_listener=True))
+    config = RemoteJwks(async_fetch=JwksAsyncFetch(fast_listener=True))
     if rule.is_discovered or agent_fetches:
-        question = Question(rule.jwks_uri or rule.issuer, rule.timeout_ms, bool(rule.jwks_uri))
-        patience = duration(rule.timeout_ms + AGENT_MS)
-        made.http_uri.CopyFrom(HttpUri(uri=question.url, cluster=ISSUERS, timeout=patience))
-        made.cache_duration.CopyFrom(duration(AGENT_KEYS_MS))
-        made.async_fetch.failed_refetch_duration.CopyFrom(duration(AGENT_AGAIN_MS))
+        request = KeyRequest(rule.jwks_uri or rule.issuer, rule.timeout_ms, bool(rule.jwks_uri))
+        timeout = duration(rule.timeout_ms + AGENT_MS)
+        config.http_uri.CopyFrom(HttpUri(uri=request.url, cluster=ISSUERS, timeout=timeout))
+        config.cache_duration.CopyFrom(duration(AGENT_KEYS_MS))
+        config.async_fetch.failed_refetch_duration.CopyFrom(duration(AGENT_RETRY_MS))
     else:
         server = str(KeyServer.of_url(rule.jwks_uri))
-        patience = duration(rule.timeout_ms)
-        made.http_uri.CopyFrom(HttpUri(uri=rule.jwks_uri, cluster=server, timeout=patience))
-    return made
+        timeout = duration(rule.timeout_ms)
+        config.http_uri.CopyFrom(HttpUri(uri=rule.jwks_uri, cluster=server, timeout=timeout))
+    return config

@@ -29,7 +29,7 @@ from envoy.type.matcher.v3.regex_pb2 import RegexMatchAndSubstitute, RegexMatche
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.v3.percent_pb2 import Percent
 
-from kvstore.mesh.envoy.askers import Asker, Dialect
+from kvstore.mesh.envoy.askers import Dialect, XdsClient
 from kvstore.mesh.envoy.backends import Port
 from kvstore.mesh.envoy.limits import UNLIMITED
 from kvstore.mesh.envoy.messages import duration, number
@@ -47,7 +47,7 @@ from kvstore.mesh.traffic import (
 )
 
 __all__ = (
-    "as_the_caller",
+    "downstream_protocol",
     "balance",
     "circuit_breakers",
     "connection_options",
@@ -84,12 +84,12 @@ def balance(cluster: Cluster, balancer: LoadBalancer) -> None:
                 cluster.round_robin_lb_config.slow_start_config.CopyFrom(started)
             else:
                 cluster.least_request_lb_config.slow_start_config.CopyFrom(started)
-    near = balancer.locality_lb_setting
-    if near and near.enabled and near.distribute:
+    locality = balancer.locality_lb_setting
+    if locality and locality.enabled and locality.distribute:
         cluster.common_lb_config.locality_weighted_lb_config.SetInParent()
 
 
-def hash_policy(found: ConsistentHash, asker: Asker) -> RouteAction.HashPolicy:
+def hash_policy(found: ConsistentHash, client: XdsClient) -> RouteAction.HashPolicy:
     """Builds the hash policy for consistent hashing. For `useSourceIp`, a sidecar hashes its own
     name instead, because all its requests come from loopback."""
     if found.http_header_name:
@@ -108,9 +108,9 @@ def hash_policy(found: ConsistentHash, asker: Asker) -> RouteAction.HashPolicy:
     if found.http_query_parameter_name:
         parameter = HashPolicy.QueryParameter(name=found.http_query_parameter_name)
         return HashPolicy(query_parameter=parameter)
-    if asker.dialect is Dialect.GATEWAY:
+    if client.dialect is Dialect.GATEWAY:
         return HashPolicy(connection_properties=HashPolicy.ConnectionProperties(source_ip=True))
-    constant = RegexMatchAndSubstitute(pattern=RegexMatcher(regex=".*"), substitution=asker.name)
+    constant = RegexMatchAndSubstitute(pattern=RegexMatcher(regex=".*"), substitution=client.name)
     return HashPolicy(header=HashPolicy.Header(header_name=":method", regex_rewrite=constant))
 
 
@@ -200,8 +200,8 @@ def is_http2(port: Port, pool: HttpPool) -> bool:
     """Whether requests are always sent as HTTP/2."""
     if pool.use_client_protocol:
         return False
-    upgraded = pool.h2_upgrade_policy is Upgrade.UPGRADE and port.spoken.is_http
-    return port.spoken.is_http2 or upgraded
+    upgraded = pool.h2_upgrade_policy is Upgrade.UPGRADE and port.protocol.is_http
+    return port.protocol.is_http2 or upgraded
 
 
 def http_options(port: Port, pool: ConnectionPool) -> UpstreamOptions:
@@ -221,9 +221,9 @@ def http_options(port: Port, pool: ConnectionPool) -> UpstreamOptions:
         explicit = UpstreamOptions.ExplicitHttpConfig(http2_protocol_options=http2)
         found = UpstreamOptions(explicit_http_config=explicit)
     elif http.use_client_protocol or not (
-        port.is_told or http.h2_upgrade_policy is Upgrade.DO_NOT_UPGRADE
+        port.is_declared or http.h2_upgrade_policy is Upgrade.DO_NOT_UPGRADE
     ):
-        found = as_the_caller(http2)
+        found = downstream_protocol(http2)
     else:
         explicit = UpstreamOptions.ExplicitHttpConfig(http_protocol_options=Http1ProtocolOptions())
         found = UpstreamOptions(explicit_http_config=explicit)
@@ -240,7 +240,7 @@ def http_options(port: Port, pool: ConnectionPool) -> UpstreamOptions:
     return found
 
 
-def as_the_caller(http2: Http2ProtocolOptions) -> UpstreamOptions:
+def downstream_protocol(http2: Http2ProtocolOptions) -> UpstreamOptions:
     """Builds options that use the downstream HTTP version, so that gRPC works without
     configuration."""
     return UpstreamOptions(

@@ -15,11 +15,11 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy import clusters, listeners, redirected, routes
-from kvstore.mesh.envoy.askers import Address, Asker, Dialect, Inbound
+from kvstore.mesh.envoy.askers import Address, Dialect, Inbound, XdsClient
 from kvstore.mesh.envoy.backends import Backend, backend_of, for_gateway, foreign_backend
 from kvstore.mesh.envoy.endpoints import assignment_of, subset_of
 from kvstore.mesh.envoy.gateway.client_certificates import split_cluster_name
-from kvstore.mesh.envoy.gateway.entrances import Entrance, entrances_of
+from kvstore.mesh.envoy.gateway.entrances import GatewayPort, gateway_ports_of
 from kvstore.mesh.envoy.gateway.listeners import gateway_listener
 from kvstore.mesh.envoy.gateway.tables import closed_table, gateway_table
 from kvstore.mesh.envoy.messages import finished
@@ -40,25 +40,25 @@ from kvstore.mesh.envoy.names import (
     listener_name,
     split_authority,
 )
-from kvstore.mesh.envoy.outside import closing
-from kvstore.mesh.envoy.resources import Answer, Reference, ResourceType, resource
-from kvstore.mesh.envoy.routes import RouteMaker
+from kvstore.mesh.envoy.outside import blocking_policy
+from kvstore.mesh.envoy.resources import BuildResult, Reference, ResourceType, resource
+from kvstore.mesh.envoy.routes import RouteBuilder
 from kvstore.mesh.envoy.tokens import KEYS, KeyServer
-from kvstore.mesh.envoy.world import Inquiry, Service, World
+from kvstore.mesh.envoy.world import PushContext, RegisteredService, TranslationContext
 from kvstore.mesh.grpc.dialect import grpc_cluster, server_listener, target_listener
 from kvstore.mesh.grpc.dialect import routes_of as grpc_routes
-from kvstore.mesh.grpc.named import Named
+from kvstore.mesh.grpc.named import InstanceClusterName
 from kvstore.mesh.names import DOMAIN, Host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
 from kvstore.mesh.routing import HttpMatch, StreamMatch
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
-from kvstore.model.names import DEFAULT_NAMESPACE, Invalid, ServiceName
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 
-__all__ = ("Traits", "Translation", "traits_of")
+__all__ = ("CallerTraits", "Translation", "traits_of")
 
-_NOTHING: Final = Answer(None)
-_ALIKE: Final = {
+_NOTHING: Final = BuildResult(None)
+_IRRELEVANT: Final = {
     "calls": (),
     "proxy": None,
     "inbound": (),
@@ -83,300 +83,312 @@ class Translation:
     def __init__(
         self,
         policies: Policies,
-        services: Mapping[ServiceName, Service],
+        services: Mapping[ServiceName, RegisteredService],
         domain: str = DOMAIN,
         vacant: Container[ServiceName] = (),
     ) -> None:
-        self._world = World(policies, services, domain, vacant)
+        self._world = PushContext(policies, services, domain, vacant)
         self._traits = traits_of(policies)
-        self._calls: tuple[Asker | None, Mapping[tuple[Host, int], tuple[Address, ...]]]
+        self._calls: tuple[XdsClient | None, Mapping[tuple[Host, int], tuple[Address, ...]]]
         self._calls = None, {}
         """The last client's listener addresses by upstream host and port."""
-        self._shared: tuple[Asker | None, dict[tuple[ResourceType, bool], Asker]] = None, {}
+        self._shared: tuple[XdsClient | None, dict[tuple[ResourceType, bool], XdsClient]] = None, {}
         """The results of `sharing` for the last client."""
-        self._entrances: tuple[Asker | None, Mapping[str, Entrance]] = None, {}
+        self._gateway_ports: tuple[XdsClient | None, Mapping[str, GatewayPort]] = None, {}
         """The ports of the last gateway."""
 
-    def own(self, asker: Asker) -> tuple[Reference, ...]:
+    def own(self, client: XdsClient) -> tuple[Reference, ...]:
         """Returns the listeners for a proxy's wildcard subscription. With their dependencies they
         are all that it needs; it requests other resources by name on demand."""
         names = [
-            listener_name(self._world.host(each.host, asker.namespace), each.port)
-            for each in asker.calls
+            listener_name(self._world.host(each.host, client.namespace), each.port)
+            for each in client.calls
         ]
-        names += [inbound_name(each.port) for each in asker.inbound]
-        if asker.proxy:
+        names += [inbound_name(each.port) for each in client.inbound]
+        if client.proxy:
             names.append(PROXY)
-        if asker.redirected:
+        if client.redirected:
             names.append(REDIRECTED)
-            names += redirected.addressed(self._world.policies, asker.namespace)
-        names += self._entrances_of(asker)
+            names += redirected.addressed(self._world.policies, client.namespace)
+        names += self._gateway_ports_of(client)
         return tuple(Reference(ResourceType.LISTENER, name) for name in names)
 
-    def answer(self, kind: ResourceType, name: str, asker: Asker) -> Answer:
+    def build(self, kind: ResourceType, name: str, client: XdsClient) -> BuildResult:
         """Builds one resource. The result is empty for an unknown name."""
         if kind is ResourceType.ROUTES and name.startswith(EDGE):
-            return _end_of(self.steps(kind, name, asker))
-        inquiry = Inquiry(self._world, asker)
+            return _end_of(self.steps(kind, name, client))
+        context = TranslationContext(self._world, client)
         try:
             match kind:
                 case ResourceType.CLUSTER:
-                    return self._cluster(name, inquiry)
+                    return self._cluster(name, context)
                 case ResourceType.ENDPOINTS:
-                    return self._endpoints(name, inquiry)
+                    return self._endpoints(name, context)
                 case ResourceType.LISTENER:
-                    return self._listener(name, inquiry)
+                    return self._listener(name, context)
                 case ResourceType.ROUTES:
-                    return self._routes(name, inquiry)
-        except Invalid:
+                    return self._routes(name, context)
+        except ValidationError:
             return _NOTHING
 
-    def steps(self, kind: ResourceType, name: str, asker: Asker) -> Generator[None, None, Answer]:
-        """Like `answer`, but yields periodically so that the event loop can run other work."""
+    def steps(
+        self, kind: ResourceType, name: str, client: XdsClient
+    ) -> Generator[None, None, BuildResult]:
+        """Like `build`, but yields periodically so that the event loop can run other work."""
         if kind is not ResourceType.ROUTES or not name.startswith(EDGE):
-            return self.answer(kind, name, asker)
+            return self.build(kind, name, client)
         try:
-            return (yield from self._gateway_routes(name, Inquiry(self._world, asker)))
-        except Invalid:
+            return (yield from self._gateway_routes(name, TranslationContext(self._world, client)))
+        except ValidationError:
             return _NOTHING
 
-    def sharing(self, kind: ResourceType, name: str, asker: Asker) -> Asker:
+    def sharing(self, kind: ResourceType, name: str, client: XdsClient) -> XdsClient:
         """Returns the client reduced to the attributes that a resource depends on. Clients that are
         then equal share the result."""
         if kind is ResourceType.ROUTES and name.startswith(EDGE):
-            alike = replace(asker, id="", region="", zone="", identity="", authorities="")
-            return replace(alike, tracing=None, access_log="", credentials="", reads_reports=False)
-        if kind is ResourceType.ROUTES and (inbound := _inbound(name, asker)):
+            reduced = replace(client, id="", region="", zone="", identity="", authorities="")
+            return replace(
+                reduced, tracing=None, access_log="", credentials="", reads_reports=False
+            )
+        if kind is ResourceType.ROUTES and (inbound := _inbound(name, client)):
             # All instances of a service have the same rules, regardless of their addresses.
-            alike = self._without(kind, asker, is_full=False)
-            alike = replace(alike, service=asker.service, labels=asker.labels)
-            return replace(alike, inbound=(inbound._replace(listen=inbound.to),))
-        is_target = asker.dialect is Dialect.GRPC and not name.startswith(INBOUND)
-        if _inbound(name.removesuffix("||"), asker) or (
+            reduced = self._without(kind, client, is_full=False)
+            reduced = replace(reduced, service=client.service, labels=client.labels)
+            return replace(reduced, inbound=(inbound._replace(listen=inbound.to),))
+        is_target = client.dialect is Dialect.GRPC and not name.startswith(INBOUND)
+        if _inbound(name.removesuffix("||"), client) or (
             kind is ResourceType.LISTENER and not is_target
         ):
-            return asker
-        is_full = "|" in name and not self._is_told_of(name.rpartition("|")[2])
-        if self._shared[0] is not asker:
-            self._shared = asker, {}
-        known = self._shared[1]
-        if (kind, is_full) not in known:
-            alike = self._without(kind, asker, is_full=is_full)
+            return client
+        is_full = "|" in name and not self._is_configured(name.rpartition("|")[2])
+        if self._shared[0] is not client:
+            self._shared = client, {}
+        cached = self._shared[1]
+        if (kind, is_full) not in cached:
+            reduced = self._without(kind, client, is_full=is_full)
             if kind is ResourceType.CLUSTER and self._world.policies.gateway_api.encryption:
-                alike = replace(alike, credentials=asker.credentials)
-            known[kind, is_full] = alike
-        return known[kind, is_full]
+                reduced = replace(reduced, credentials=client.credentials)
+            cached[kind, is_full] = reduced
+        return cached[kind, is_full]
 
-    def _without(self, kind: ResourceType, asker: Asker, *, is_full: bool) -> Asker:
+    def _without(self, kind: ResourceType, client: XdsClient, *, is_full: bool) -> XdsClient:
         """Returns the client without irrelevant attributes. `is_full` means that the resource name
         resolves identically in every namespace."""
         # Copy only once: thousands of clients reconnect together when a member fails.
-        alike: dict[str, Any] = dict(_ALIKE)
+        reduced: dict[str, Any] = dict(_IRRELEVANT)
         if not self._traits.labels:
-            alike["labels"] = ()
+            reduced["labels"] = ()
         if not self._traits.names:
-            alike |= {"service": "", "id": ""}
+            reduced |= {"service": "", "id": ""}
         if is_full:
-            alike["namespace"] = DEFAULT_NAMESPACE
+            reduced["namespace"] = DEFAULT_NAMESPACE
         if kind in (ResourceType.ROUTES, ResourceType.LISTENER):
-            alike |= {"region": "", "zone": "", "identity": "", "authorities": ""}
+            reduced |= {"region": "", "zone": "", "identity": "", "authorities": ""}
         elif kind is ResourceType.ENDPOINTS:
-            usual = Dialect.GRPC if asker.dialect is Dialect.GRPC else Dialect.ENVOY
-            alike |= {"identity": "", "authorities": "", "dialect": usual}
-        return replace(asker, **alike)
+            dialect = Dialect.GRPC if client.dialect is Dialect.GRPC else Dialect.ENVOY
+            reduced |= {"identity": "", "authorities": "", "dialect": dialect}
+        return replace(client, **reduced)
 
-    def _is_told_of(self, host: str) -> bool:
+    def _is_configured(self, host: str) -> bool:
         """Returns whether any resource names a host, even if only for some namespaces."""
         policies = self._world.policies
         about = (policies.routes_by_host, policies.rules_by_host, policies.entries_by_host)
         return host in policies.entries_by_address or any(each.of(host) for each in about)
 
-    def _is_ours(self, host: Host) -> bool:
+    def _is_mesh_service(self, host: Host) -> bool:
         """Returns whether a host without instances is certainly a mesh service. Its requests must
         then not go to another host with that name, least of all in plaintext."""
-        if host.service is None or self._is_told_of(host.name):
+        if host.service is None or self._is_configured(host.name):
             return True
         accepted = mutual_tls_of(self._world.policies, host.service.namespace)
         return accepted is MutualTls.STRICT
 
     # ---- clusters and endpoints ----------------------------------------------------------------
 
-    def _backend(self, name: str, inquiry: Inquiry) -> tuple[ClusterName, Backend]:
+    def _backend(self, name: str, context: TranslationContext) -> tuple[ClusterName, Backend]:
         """Resolves a full cluster name or an authority to its backend. The resulting port is the
         one that policies refer to."""
         if "|" in name:
-            told = ClusterName.of(name)
-            host = self._world.host(told.host, inquiry.asker.namespace)
-            found = backend_of(inquiry, host, told.port)
-            return told._replace(port=found.port.number), found
-        host, port = self._world.authority(name, inquiry.asker.namespace)
-        found = backend_of(inquiry, host, port)
+            parsed = ClusterName.of(name)
+            host = self._world.host(parsed.host, context.client.namespace)
+            found = backend_of(context, host, parsed.port)
+            return parsed._replace(port=found.port.number), found
+        host, port = self._world.authority(name, context.client.namespace)
+        found = backend_of(context, host, port)
         if not (found.instances or found.endpoints or found.entry):
-            inquiry.routes_of.add(host.name)
-            inquiry.rules_of.add(host.name)
-            if not self._is_ours(host):
+            context.routes_of.add(host.name)
+            context.rules_of.add(host.name)
+            if not self._is_mesh_service(host):
                 # Not a mesh service, so it may be a host on the local network.
                 found = foreign_backend(Host(split_authority(name)[0]), port)
         return ClusterName(found.host.name, found.port.number), found
 
-    def _cluster(self, name: str, inquiry: Inquiry) -> Answer:
+    def _cluster(self, name: str, context: TranslationContext) -> BuildResult:
         if name == PASSTHROUGH:
-            made = clusters.passthrough_cluster()
-            return Answer(finished(ResourceType.CLUSTER, name, made))
+            built = clusters.passthrough_cluster()
+            return BuildResult(finished(ResourceType.CLUSTER, name, built))
         if name == ORIGINAL:
-            return Answer(finished(ResourceType.CLUSTER, name, redirected.original_cluster()))
+            return BuildResult(finished(ResourceType.CLUSTER, name, redirected.original_cluster()))
         if name.startswith(CALL):
-            return Answer(finished(ResourceType.CLUSTER, name, redirected.call_cluster(name)))
-        if inbound := _inbound(name.removesuffix("||"), inquiry.asker):
-            made = clusters.inbound_cluster(name, inbound)
-            if inquiry.asker.redirected:
-                made = redirected.inward(made, inquiry.asker.redirected)
-            return Answer(finished(ResourceType.CLUSTER, name, made))
+            return BuildResult(finished(ResourceType.CLUSTER, name, redirected.call_cluster(name)))
+        if inbound := _inbound(name.removesuffix("||"), context.client):
+            built = clusters.inbound_cluster(name, inbound)
+            if context.client.redirected:
+                built = redirected.inward(built, context.client.redirected)
+            return BuildResult(finished(ResourceType.CLUSTER, name, built))
         if name.startswith(f"{KEYS}|"):
-            made = clusters.key_cluster(name, KeyServer.of(name), inquiry.asker)
-            return Answer(finished(ResourceType.CLUSTER, name, made))
+            built = clusters.key_cluster(name, KeyServer.of(name), context.client)
+            return BuildResult(finished(ResourceType.CLUSTER, name, built))
         if name in INTERNAL_CLUSTERS:
             return _NOTHING
-        whole, certificate = split_cluster_name(Named.of(name).cluster)
-        means, found = self._backend(whole.replace(GRPC, f"{OUTBOUND}|", 1), inquiry)
-        if inquiry.asker.dialect is Dialect.GATEWAY or name.startswith(GRPC):
+        base_name, certificate = split_cluster_name(InstanceClusterName.of(name).cluster)
+        cluster_name, found = self._backend(base_name.replace(GRPC, f"{OUTBOUND}|", 1), context)
+        if context.client.dialect is Dialect.GATEWAY or name.startswith(GRPC):
             found = for_gateway(found, calls=name.startswith(GRPC))
-        labels = subset_of(means, found, inquiry)
+        labels = subset_of(cluster_name, found, context)
         if labels is None:
-            return inquiry.answer(None)
+            return context.result(None)
         looked_up = None
         if found.lookup in (Resolution.DNS, Resolution.DNS_ROUND_ROBIN):
-            body = assignment_of(name, means, labels, found, inquiry)
+            body = assignment_of(name, cluster_name, labels, found, context)
             looked_up = ClusterLoadAssignment.FromString(body)
-        if inquiry.asker.dialect is Dialect.GRPC:
-            made = grpc_cluster(inquiry, name, means, found, looked_up)
+        if context.client.dialect is Dialect.GRPC:
+            built = grpc_cluster(context, name, cluster_name, found, looked_up)
         else:
-            made = clusters.outbound_cluster(inquiry, name, means, found, looked_up, certificate)
-        refers_to = [Reference(ResourceType.ENDPOINTS, str(means))] if made.type == made.EDS else ()
-        return inquiry.answer(finished(ResourceType.CLUSTER, name, made), refers_to)
+            built = clusters.outbound_cluster(
+                context, name, cluster_name, found, looked_up, certificate
+            )
+        refers_to = (
+            [Reference(ResourceType.ENDPOINTS, str(cluster_name))]
+            if built.type == built.EDS
+            else ()
+        )
+        return context.result(finished(ResourceType.CLUSTER, name, built), refers_to)
 
-    def _endpoints(self, name: str, inquiry: Inquiry) -> Answer:
-        means, found = self._backend(name, inquiry)
-        labels = subset_of(means, found, inquiry)
+    def _endpoints(self, name: str, context: TranslationContext) -> BuildResult:
+        cluster_name, found = self._backend(name, context)
+        labels = subset_of(cluster_name, found, context)
         if labels is None or found.lookup is not Resolution.STATIC:
-            return inquiry.answer(None)
-        body = assignment_of(name, means, labels, found, inquiry)
-        return inquiry.answer(resource(ResourceType.ENDPOINTS, name, body))
+            return context.result(None)
+        body = assignment_of(name, cluster_name, labels, found, context)
+        return context.result(resource(ResourceType.ENDPOINTS, name, body))
 
     # ---- listeners and routes ------------------------------------------------------------------
 
-    def _listener(self, name: str, inquiry: Inquiry) -> Answer:
-        asker = inquiry.asker
+    def _listener(self, name: str, context: TranslationContext) -> BuildResult:
+        client = context.client
         about = None
         refers_to: Iterable[Reference]
-        if asker.dialect is Dialect.GRPC:
-            return self._target(name, inquiry)
-        if name == PROXY and asker.proxy:
-            made = listeners.proxy_listener(asker.proxy, asker)
+        if client.dialect is Dialect.GRPC:
+            return self._target(name, context)
+        if name == PROXY and client.proxy:
+            built = listeners.proxy_listener(client.proxy, client)
             refers_to = (*_clusters([PASSTHROUGH]), Reference(ResourceType.ROUTES, PROXY))
-        elif name == REDIRECTED and asker.redirected:
-            made = redirected.redirected_listener(inquiry, asker.redirected)
+        elif name == REDIRECTED and client.redirected:
+            built = redirected.redirected_listener(context, client.redirected)
             refers_to = _clusters([ORIGINAL])
-        elif inbound := _inbound(name, asker):
-            made, refers_to = listeners.inbound_listener(inquiry, inbound)
-        elif entrance := self._entrances_of(asker).get(name):
-            listener, refers_to = gateway_listener(inquiry, entrance)
+        elif inbound := _inbound(name, client):
+            built, refers_to = listeners.inbound_listener(context, inbound)
+        elif gateway_port := self._gateway_ports_of(client).get(name):
+            listener, refers_to = gateway_listener(context, gateway_port)
             if listener is None:
-                return inquiry.answer(None)
-            made = listener
+                return context.result(None)
+            built = listener
         else:
-            told = ListenerName.of(name)
-            host, at = self._called(told, asker)
+            parsed = ListenerName.of(name)
+            host, at = self._called(parsed, client)
             if not at:
                 return _NOTHING
-            if asker.redirected and closing(inquiry, host):
-                return inquiry.answer(None)
+            if client.redirected and blocking_policy(context, host):
+                return context.result(None)
             about = host.service
-            made, refers_to = listeners.outbound_listener(inquiry, name, at, host, told.port)
-            if asker.redirected:
-                made = redirected.unbound(made)
-        return inquiry.answer(finished(ResourceType.LISTENER, name, made), refers_to, about)
+            built, refers_to = listeners.outbound_listener(context, name, at, host, parsed.port)
+            if client.redirected:
+                built = redirected.unbound(built)
+        return context.result(finished(ResourceType.LISTENER, name, built), refers_to, about)
 
-    def _target(self, name: str, inquiry: Inquiry) -> Answer:
+    def _target(self, name: str, context: TranslationContext) -> BuildResult:
         """Builds a proxyless gRPC client or server listener."""
         if name.startswith(INBOUND):
-            server = server_listener(name, inquiry)
-            return inquiry.answer(finished(ResourceType.LISTENER, name, server))
-        host, port = self._world.authority(name, inquiry.asker.namespace)
-        maker = RouteMaker(inquiry, port)
-        made = target_listener(name, grpc_routes(maker, host))
-        listener = finished(ResourceType.LISTENER, name, made)
-        return inquiry.answer(listener, _clusters(maker.clusters), host.service)
+            server = server_listener(name, context)
+            return context.result(finished(ResourceType.LISTENER, name, server))
+        host, port = self._world.authority(name, context.client.namespace)
+        maker = RouteBuilder(context, port)
+        built = target_listener(name, grpc_routes(maker, host))
+        listener = finished(ResourceType.LISTENER, name, built)
+        return context.result(listener, _clusters(maker.clusters), host.service)
 
-    def _called(self, told: ListenerName, asker: Asker) -> tuple[Host, tuple[Address, ...]]:
+    def _called(self, parsed: ListenerName, client: XdsClient) -> tuple[Host, tuple[Address, ...]]:
         """Returns a host and the addresses on which the application reaches it, which are empty if
         it is not an upstream."""
-        if self._calls[0] is not asker:
+        if self._calls[0] is not client:
             # A proxy requests all its listeners in sequence.
-            places = {
-                (self._world.host(each.host, asker.namespace), each.port): each.listen
-                for each in asker.calls
+            by_key = {
+                (self._world.host(each.host, client.namespace), each.port): each.listen
+                for each in client.calls
             }
-            self._calls = asker, places
-        host = self._world.host(told.host, asker.namespace)
-        if asker.redirected and told.host in self._world.policies.entries_by_address:
-            return host, (Address(told.host, told.port),)
-        return host, self._calls[1].get((host, told.port), ())
+            self._calls = client, by_key
+        host = self._world.host(parsed.host, client.namespace)
+        if client.redirected and parsed.host in self._world.policies.entries_by_address:
+            return host, (Address(parsed.host, parsed.port),)
+        return host, self._calls[1].get((host, parsed.port), ())
 
-    def _routes(self, name: str, inquiry: Inquiry) -> Answer:
+    def _routes(self, name: str, context: TranslationContext) -> BuildResult:
         if name == PROXY:
-            made, mirrors = routes.proxy_table(name, inquiry)
-            return inquiry.answer(finished(ResourceType.ROUTES, name, made), _clusters(mirrors))
-        if inbound := _inbound(name, inquiry.asker):
-            made, needed = listeners.inbound_table(inquiry, inbound)
-            return inquiry.answer(finished(ResourceType.ROUTES, name, made), _clusters(needed))
-        told = ListenerName.of(name)
-        host = self._world.host(told.host, inquiry.asker.namespace)
-        maker = RouteMaker(inquiry, told.port)
-        made = routes.host_table(name, host, told.port, maker)
+            built, mirrors = routes.proxy_table(name, context)
+            return context.result(finished(ResourceType.ROUTES, name, built), _clusters(mirrors))
+        if inbound := _inbound(name, context.client):
+            built, needed = listeners.inbound_table(context, inbound)
+            return context.result(finished(ResourceType.ROUTES, name, built), _clusters(needed))
+        parsed = ListenerName.of(name)
+        host = self._world.host(parsed.host, context.client.namespace)
+        maker = RouteBuilder(context, parsed.port)
+        built = routes.host_table(name, host, parsed.port, maker)
         leads_to = _clusters([*maker.clusters, *maker.mirrors])
-        return inquiry.answer(finished(ResourceType.ROUTES, name, made), leads_to, host.service)
+        return context.result(finished(ResourceType.ROUTES, name, built), leads_to, host.service)
 
     # ---- gateways ------------------------------------------------------------------------------
 
-    def _entrances_of(self, asker: Asker) -> Mapping[str, Entrance]:
+    def _gateway_ports_of(self, client: XdsClient) -> Mapping[str, GatewayPort]:
         """Returns a gateway's ports by listener name. A sidecar has none."""
-        if self._entrances[0] is not asker:
-            self._entrances = asker, entrances_of(self._world.policies, asker)
-        return self._entrances[1]
+        if self._gateway_ports[0] is not client:
+            self._gateway_ports = client, gateway_ports_of(self._world.policies, client)
+        return self._gateway_ports[1]
 
-    def _gateway_routes(self, name: str, inquiry: Inquiry) -> Generator[None, None, Answer]:
-        places = self._entrances_of(inquiry.asker).values()
-        entrance = next((each for each in places if name in each.tables), None)
-        if entrance is None:
+    def _gateway_routes(
+        self, name: str, context: TranslationContext
+    ) -> Generator[None, None, BuildResult]:
+        ports = self._gateway_ports_of(context.client).values()
+        gateway_port = next((each for each in ports if name in each.tables), None)
+        if gateway_port is None:
             # Clients may still be connected to a server that has been removed.
-            gone = finished(ResourceType.ROUTES, name, closed_table(name))
-            return inquiry.answer(gone if inquiry.asker.gateway else None)
-        body, leads_to = yield from gateway_table(inquiry, entrance, name)
+            closed = finished(ResourceType.ROUTES, name, closed_table(name))
+            return context.result(closed if context.client.gateway else None)
+        body, leads_to = yield from gateway_table(context, gateway_port, name)
         yield
-        made = resource(ResourceType.ROUTES, name, body)
+        built = resource(ResourceType.ROUTES, name, body)
         yield
-        return inquiry.answer(made, leads_to)
+        return context.result(built, leads_to)
 
 
-def _end_of(steps: Generator[None, None, Answer]) -> Answer:
+def _end_of(steps: Generator[None, None, BuildResult]) -> BuildResult:
     while True:
         try:
             next(steps)
         except StopIteration as end:
-            found: Answer = end.value
+            found: BuildResult = end.value
             return found
 
 
-def _inbound(name: str, asker: Asker) -> Inbound | None:
-    return next((each for each in asker.inbound if inbound_name(each.port) == name), None)
+def _inbound(name: str, client: XdsClient) -> Inbound | None:
+    return next((each for each in client.inbound if inbound_name(each.port) == name), None)
 
 
 def _clusters(names: Iterable[str]) -> Iterable[Reference]:
     return (Reference(ResourceType.CLUSTER, name) for name in names)
 
 
-class Traits(NamedTuple):
+class CallerTraits(NamedTuple):
     """The caller attributes that the configuration depends on."""
 
     labels: bool
@@ -385,16 +397,16 @@ class Traits(NamedTuple):
     """Whether any resource uses the caller's name, as consistent hashing by source does."""
 
 
-def traits_of(policies: Policies) -> Traits:
+def traits_of(policies: Policies) -> CallerTraits:
     """Returns the caller attributes that any resource uses."""
-    return Traits(_look_at_labels(policies), any(map(_look_at_names, _policies(policies))))
+    return CallerTraits(_uses_labels(policies), any(map(_uses_names, _policies(policies))))
 
 
-def _look_at_labels(policies: Policies) -> bool:
+def _uses_labels(policies: Policies) -> bool:
     return (
         any(match.source_labels for match in _matches(policies))
         or any(each.spec.workload_selector for each in policies.destination_rules)
-        or any(map(_are_near_by_labels, _policies(policies)))
+        or any(map(_has_failover_priority, _policies(policies)))
     )
 
 
@@ -418,11 +430,11 @@ def _all_of(rule: DestinationRule) -> Iterator[TrafficPolicy]:
             yield from policy.port_level_settings.values()
 
 
-def _are_near_by_labels(policy: TrafficPolicy) -> bool:
-    near = policy.load_balancer and policy.load_balancer.locality_lb_setting
-    return bool(near and near.failover_priority)
+def _has_failover_priority(policy: TrafficPolicy) -> bool:
+    locality = policy.load_balancer and policy.load_balancer.locality_lb_setting
+    return bool(locality and locality.failover_priority)
 
 
-def _look_at_names(policy: TrafficPolicy) -> bool:
+def _uses_names(policy: TrafficPolicy) -> bool:
     hashed = policy.load_balancer and policy.load_balancer.consistent_hash
     return bool(hashed and hashed.use_source_ip)

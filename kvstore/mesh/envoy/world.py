@@ -10,15 +10,15 @@ from typing import Any, Final, Protocol
 
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
-from kvstore.mesh.envoy.askers import Asker, Dialect
-from kvstore.mesh.envoy.limits import BASES_KEPT, BASIS_KEPT_NAMES
+from kvstore.mesh.envoy.askers import Dialect, XdsClient
+from kvstore.mesh.envoy.limits import BASIS_CACHE_NAMES_MAX, BASIS_CACHE_SIZE
 from kvstore.mesh.envoy.names import split_authority
-from kvstore.mesh.envoy.resources import ANY_HOST, Answer, Basis, Reference, Resource
+from kvstore.mesh.envoy.resources import ANY_HOST, Basis, BuildResult, Reference, Resource
 from kvstore.mesh.gateway_api.existence import backend_exists
 from kvstore.mesh.gateway_api.merging import restricted_to
 from kvstore.mesh.merging import traffic_policy_of
 from kvstore.mesh.model import AnyDocument, Document
-from kvstore.mesh.names import DOMAIN, Host, Scope, spell_host
+from kvstore.mesh.names import DOMAIN, Host, Scope, parse_host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import (
     Routes,
@@ -29,27 +29,27 @@ from kvstore.mesh.precedence import (
     workload_entries_of,
 )
 from kvstore.mesh.routing import HttpRoute, Retries
-from kvstore.mesh.shapes import TLS_MODE, Labels, fits, is_visible, usual_ports
+from kvstore.mesh.shapes import TLS_MODE, Labels, application_ports, is_visible, matches_labels
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import Instance
-from kvstore.model.names import Invalid, ServiceName
+from kvstore.model.names import ServiceName, ValidationError
 
 __all__ = (
     "GATEWAY",
     "TLS_MODE",
-    "Inquiry",
-    "Service",
-    "World",
+    "TranslationContext",
+    "RegisteredService",
+    "PushContext",
     "is_in_mesh",
-    "takes_mutual_tls",
+    "accepts_mutual_tls",
 )
 
 GATEWAY: Final = "gateway"
 """The service name under which gateways register."""
 
 
-class Service(Protocol):
+class RegisteredService(Protocol):
     """The part of a registered service that the translation needs."""
 
     def instances(self) -> Iterable[Instance]:
@@ -61,29 +61,29 @@ def is_in_mesh(instance: Instance) -> bool:
     return instance.metadata.get(TLS_MODE[0]) == TLS_MODE[1]
 
 
-def takes_mutual_tls(instance: Instance) -> bool:
+def accepts_mutual_tls(instance: Instance) -> bool:
     """Returns whether an instance accepts inbound mutual TLS.
 
     A gateway uses its identity only for upstream connections. Its inbound TLS is configured by a
     Gateway resource, which selects it by the `istio` label, even for mesh clients.
     """
-    is_called_plainly = instance.service == GATEWAY and "istio" in instance.metadata
-    return is_in_mesh(instance) and not is_called_plainly
+    is_ingress_gateway = instance.service == GATEWAY and "istio" in instance.metadata
+    return is_in_mesh(instance) and not is_ingress_gateway
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class PushContext:
     """A snapshot of the active resources and the registered services."""
 
     policies: Policies
-    services: Mapping[ServiceName, Service]
+    services: Mapping[ServiceName, RegisteredService]
     """The services that have at least one instance."""
     domain: str = DOMAIN
     vacant: Container[ServiceName] = ()
     """The services that once had instances and now have none."""
 
     def host(self, text: str, namespace: str) -> Host:
-        """Resolves a host name as a caller in a namespace would. Raises `Invalid`.
+        """Resolves a host name as a caller in a namespace would. Raises `ValidationError`.
 
         `httpbin.org` is parsed as a service unless a ServiceEntry declares it. An IP address may
         refer to the host of a ServiceEntry.
@@ -94,32 +94,33 @@ class World:
                 return entry.spec.hosts[0]
         named = name.count(".") == 1 and self.policies.entries_by_host.of(name)
         foreign = frozenset(host for host, _ in named or () if host == name)
-        return spell_host(text, Scope(namespace, self.domain, foreign))
+        return parse_host(text, Scope(namespace, self.domain, foreign))
 
     def authority(self, text: str, namespace: str) -> tuple[Host, int]:
-        """Resolves an authority such as `payment:8080` to a host and port. Raises `Invalid`."""
+        """Resolves an authority such as `payment:8080` to a host and port. Raises
+        `ValidationError`."""
         name, port = split_authority(text)
         host = self.host(name, namespace)
         if host.is_pattern:
-            raise Invalid(f"{text!r:.100} is not a single host")
+            raise ValidationError(f"{text!r:.100} is not a single host")
         return host, port
 
 
-@lru_cache(BASES_KEPT)
-def _kept(*parts: Any) -> Basis:
+@lru_cache(BASIS_CACHE_SIZE)
+def _interned_basis(*parts: Any) -> Basis:
     """Returns an interned `Basis`, because clients have thousands of resources with the same
     dependencies."""
     return Basis(*parts)
 
 
-class Inquiry:
+class TranslationContext:
     """The context for building one resource. It records every input that is read, so that the
     result can be invalidated when one changes."""
 
-    def __init__(self, world: World, asker: Asker) -> None:
+    def __init__(self, world: PushContext, client: XdsClient) -> None:
         self.world = world
-        self.asker = asker
-        self.caller = asker.caller
+        self.client = client
+        self.caller = client.caller
         self._services: set[ServiceName] = set()
         self._namespaces: set[str] = set()
         self._documents: dict[bytes, AnyDocument] = {}
@@ -128,18 +129,18 @@ class Inquiry:
         self.rules_of: set[str] = set()
         """The hosts whose VirtualServices and DestinationRules were looked up."""
 
-    def answer(
+    def result(
         self,
         resource: Resource | None,
         refers_to: Iterable[Reference] = (),
         about: ServiceName | None = None,
-    ) -> Answer:
+    ) -> BuildResult:
         """Returns a resource with its recorded dependencies. `about` is the service whose traffic
         it configures."""
-        if self.asker.gateway:  # gateways look up resources by more than the host
+        if self.client.gateway:  # gateways look up resources by more than the host
             self.routes_of = self.rules_of = {ANY_HOST}
         looked_up = len(self._services) + len(self.routes_of) + len(self.rules_of)
-        make = _kept if looked_up <= BASIS_KEPT_NAMES else Basis
+        make = _interned_basis if looked_up <= BASIS_CACHE_NAMES_MAX else Basis
         basis = make(
             frozenset(self._services),
             frozenset(self._namespaces),
@@ -148,9 +149,9 @@ class Inquiry:
             frozenset(self.rules_of),
         )
         documents = tuple(self._documents.values())
-        return Answer(resource, basis, tuple(dict.fromkeys(refers_to)), about, documents)
+        return BuildResult(resource, basis, tuple(dict.fromkeys(refers_to)), about, documents)
 
-    def note(self, document: AnyDocument) -> None:
+    def depend_on(self, document: AnyDocument) -> None:
         """Records a dependency on a resource, or on the resources that it was generated from."""
         for each in document.parts or (document,):
             self._documents[each.key] = each
@@ -165,7 +166,7 @@ class Inquiry:
         service = self.world.services.get(name)
         return [] if service is None else list(service.instances())
 
-    def example(self, name: ServiceName) -> Instance | None:
+    def any_instance(self, name: ServiceName) -> Instance | None:
         """Returns an arbitrary instance of a service. Instances normally share the same ports."""
         self._services.add(name)
         service = self.world.services.get(name)
@@ -179,12 +180,12 @@ class Inquiry:
             for name, service in self.world.services.items()
             if name.namespace == namespace
             for instance in service.instances()
-            if fits(labels, labels_of(instance))
+            if matches_labels(labels, labels_of(instance))
         ]
 
     def service_names(self) -> Iterable[ServiceName]:
         """Returns the names of all services that the client may read."""
-        return filter(self.asker.may_read or (lambda _: True), self.all_names())
+        return filter(self.client.may_read or (lambda _: True), self.all_names())
 
     def all_names(self) -> Iterable[ServiceName]:
         """Returns the names of all services. The caller must check the client's permissions."""
@@ -197,14 +198,14 @@ class Inquiry:
         """Returns the ServiceEntry that describes a host."""
         found = service_entry_of(self.world.policies, host, self.caller).document
         if found:
-            self.note(found)
+            self.depend_on(found)
         return found
 
     def workload_entries(self, namespace: str, labels: Labels) -> list[Endpoint]:
         """Returns the WorkloadEntries in a namespace that have these labels."""
         found = workload_entries_of(self.world.policies, namespace, labels)
         for each in found:
-            self.note(each)
+            self.depend_on(each)
         return [each.spec for each in found]
 
     def endpoint_slices(
@@ -214,7 +215,7 @@ class Inquiry:
         self.rules_of.add(service.spec.host.name)
         found = self.world.policies.endpoint_slices.get(service.name, [])
         for each in found:
-            self.note(each)
+            self.depend_on(each)
         return found
 
     def rule(self, host: Host) -> DestinationRule | None:
@@ -223,27 +224,27 @@ class Inquiry:
         found = destination_rule_of(self.world.policies, host, self.caller).document
         if found is None:
             return None
-        self.note(found)
+        self.depend_on(found)
         return found.spec
 
     def policy(self, host: Host, subset: str, port: int) -> TrafficPolicy:
         """Returns this caller's traffic policy for a subset and port."""
         found = traffic_policy_of(self.rule(host), subset, port)
-        if found.tls or self.asker.dialect is not Dialect.GATEWAY:
+        if found.tls or self.client.dialect is not Dialect.GATEWAY:
             return found
         by_port = self.world.policies.gateway_api.encryption.get(host.name, {})
         document = by_port.get(self._name_of(host, port)) or by_port.get("") if by_port else None
         if document is None:
             return found
-        self.note(document)
+        self.depend_on(document)
         return replace(found, tls=document.spec.tls)
 
     def _name_of(self, host: Host, port: int) -> str:
         """Returns a port's name, or an empty string."""
         if named := self.world.policies.kubernetes_by_host.get(host.name):
             return next((each.name for each in named.spec.ports if each.number == port), "")
-        example = self.example(host.service) if host.service else None
-        ports = usual_ports(example.ports, example.metadata) if example else {}
+        instance = self.any_instance(host.service) if host.service else None
+        ports = application_ports(instance.ports, instance.metadata) if instance else {}
         return next((name for name, number in ports.items() if number == port), "")
 
     @property
@@ -251,27 +252,27 @@ class Inquiry:
         """The retry policy for hosts without a configured route."""
         document = self.world.policies.settings_document
         if document and document.spec.default_http_retry_policy:
-            self.note(document)
+            self.depend_on(document)
         return self.world.policies.retries
 
     @property
     def trusted_hops(self) -> int:
         """The number of proxies in front of this gateway that are trusted to report the client
         address."""
-        own = self.asker.gateway.trusted_hops if self.asker.gateway else 0
+        own = self.client.gateway.trusted_hops if self.client.gateway else 0
         document = self.world.policies.settings_document
         if own is not None or document is None:
             return own or 0
-        self.note(document)
+        self.depend_on(document)
         return document.spec.num_trusted_proxies
 
     def exists(self, host: Host) -> bool:
         """Returns whether a backend exists. A service that the client may not read is reported as
         existing."""
-        name, may_read = host.service, self.asker.may_read
+        name, may_read = host.service, self.client.may_read
         if name and may_read and not may_read(name):
             return True
-        registered = (name,) if name and self.example(name) else self.world.vacant
+        registered = (name,) if name and self.any_instance(name) else self.world.vacant
         return backend_exists(self.world.policies, registered, host, self.caller.namespace)
 
     def resolved(self, route: HttpRoute) -> HttpRoute:
@@ -288,5 +289,5 @@ class Inquiry:
         found = virtual_service_of(self.world.policies, host, self.caller).document
         if found is None:
             return Routes()
-        self.note(found)
+        self.depend_on(found)
         return routes_for(found.spec, self.caller, port)

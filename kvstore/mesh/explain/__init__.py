@@ -6,7 +6,7 @@ It uses the same functions that translate resources for proxies.
 from __future__ import annotations
 
 from kvstore.mesh.explain.explaining import Explanation, explain
-from kvstore.mesh.explain.findings import Finding
-from kvstore.mesh.explain.ways import Goal, Way
+from kvstore.mesh.explain.findings import ExplainFinding
+from kvstore.mesh.explain.ways import DestinationSummary, RouteSummary
 
-__all__ = ("Explanation", "Finding", "Goal", "Way", "explain")
+__all__ = ("Explanation", "ExplainFinding", "DestinationSummary", "RouteSummary", "explain")

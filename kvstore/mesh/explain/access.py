@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 
 from kvstore.mesh.access import Action, AuthorizationPolicy, MutualTls
 from kvstore.mesh.envoy.backends import Backend
-from kvstore.mesh.envoy.world import Inquiry, takes_mutual_tls
-from kvstore.mesh.explain.findings import Finding, by_instance
+from kvstore.mesh.envoy.world import TranslationContext, accepts_mutual_tls
+from kvstore.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.mesh.explain.rules import Attributes, Truth, evaluate
-from kvstore.mesh.explain.wording import rule_words
-from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.explain.wording import describe_rule
+from kvstore.mesh.lint.advice import format_list
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import DOMAIN, identity_of
 from kvstore.mesh.precedence import (
@@ -31,7 +31,7 @@ from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.names import ServiceName
 
-__all__ = ("Admission", "Connecting", "admission")
+__all__ = ("Admission", "ConnectionAnalysis", "admission")
 
 _MUTUAL: Final = "mutual TLS"
 
@@ -46,75 +46,82 @@ class _Callee(NamedTuple):
     labels: Labels
     ports: tuple[int, int]
     """The port that callers connect to, and the application's port."""
-    proves: bool
+    has_identity: bool
     """Whether it has a mesh identity."""
 
 
-def _callees(found: Backend) -> Iterator[_Callee]:
-    for each in found.instances:
-        ports = found.port.at(each), found.port.known_at(each)
-        told = each.namespace, labels_of(each), ports, takes_mutual_tls(each)
-        yield _Callee(each.id, str(each.name), *told)
-    if found.entry and found.entry.is_external:
+def _callees(backend: Backend) -> Iterator[_Callee]:
+    for each in backend.instances:
+        ports = backend.port.at(each), backend.port.application_port(each)
+        attributes = each.namespace, labels_of(each), ports, accepts_mutual_tls(each)
+        yield _Callee(each.id, str(each.name), *attributes)
+    if backend.entry and backend.entry.is_external:
         return  # no policy is enforced at external hosts
-    for endpoint, port in found.endpoints:
-        told = found.namespace, endpoint.labels, (port, port), endpoint.proves_identity
-        yield _Callee(endpoint.address, "", *told)
+    for endpoint, port in backend.endpoints:
+        attributes = backend.namespace, endpoint.labels, (port, port), endpoint.has_identity
+        yield _Callee(endpoint.address, "", *attributes)
 
 
 class _Connection(NamedTuple):
     """The connection from a caller to one instance."""
 
-    proves: bool
+    has_identity: bool
     """Whether the caller presents its identity."""
     passes: bool
     text: str
 
 
-class Connecting:
+class ConnectionAnalysis:
     """Analysis of a caller's connections to the instances of a service."""
 
     def __init__(
-        self, inquiry: Inquiry, found: Backend, tls: ClientTls | None, caller: ServiceName | None
+        self,
+        context: TranslationContext,
+        backend: Backend,
+        tls: ClientTls | None,
+        caller: ServiceName | None,
     ) -> None:
         """Initializes the analysis. `tls` is the caller's configured TLS policy. A `caller` of None
         means any mesh workload."""
-        self._inquiry = inquiry
-        self._policies = inquiry.world.policies
-        self._found = found
+        self._context = context
+        self._policies = context.world.policies
+        self._backend = backend
         self._tls = tls
         self._caller = caller
         self._name = f"{caller.service}.{caller.namespace}" if caller else "the caller"
-        self._callees = [(each, self._connection(each)) for each in _callees(found)]
+        self._callees = [(each, self._connection(each)) for each in _callees(backend)]
         self._by_id = {each.id: connection for each, connection in self._callees}
 
-    def encryption(self) -> list[Finding]:
+    def encryption(self) -> list[ExplainFinding]:
         """Describes the encryption of the connection to each instance."""
         return by_instance(
             "encryption", ((it.id, found.passes, found.text) for it, found in self._callees)
         )
 
-    def access(self) -> list[Finding]:
+    def access(self) -> list[ExplainFinding]:
         """Describes which callers are authorized or, for a specific caller, whether it is."""
         found: list[tuple[str, bool, str]] = []
         for instance, connection in self._callees:
-            documents = self._guards(instance)
+            documents = self._policies_of(instance)
             if self._caller is None:
-                texts = [f"{doc} {text}" for doc in documents for text in _rules(doc)]
-                text = "; ".join(texts) or "all callers are allowed: no AuthorizationPolicy applies"
+                descriptions = [f"{doc} {text}" for doc in documents for text in _rules(doc)]
+                text = (
+                    "; ".join(descriptions)
+                    or "all callers are allowed: no AuthorizationPolicy applies"
+                )
                 found.append((instance.id, True, text))
                 continue
             passes, why = admission(
                 documents,
-                self._caller if connection.proves else None,
-                (self._found.port.number, instance.ports[0]),
-                domain=self._inquiry.world.domain,
-                sees_requests=self._found.port.spoken.is_http,
+                self._caller if connection.has_identity else None,
+                (self._backend.port.number, instance.ports[0]),
+                domain=self._context.world.domain,
+                sees_requests=self._backend.port.protocol.is_http,
                 settings=self._policies.settings,
             )
-            if documents and not connection.proves:
+            if documents and not connection.has_identity:
                 why += f"; {self._name} presents no identity"
-            denied = "is denied (403)" if self._found.port.spoken.is_http else "cannot connect"
+            denied = "is denied (403)" if self._backend.port.protocol.is_http else "cannot connect"
             may = {True: "is allowed", None: "is allowed for some requests", False: denied}
             found.append((instance.id, passes is not False, f"{self._name} {may[passes]}: {why}"))
         return by_instance("access", found)
@@ -124,32 +131,36 @@ class Connecting:
         fails, if it does. The principal is empty for plaintext, and None for an unnamed caller."""
         connection = self._by_id[instance_id]
         problem = "" if connection.passes else connection.text
-        if not connection.proves:
+        if not connection.has_identity:
             return "", problem
         caller = self._caller
-        return _principal(caller, self._inquiry.world.domain) if caller else None, problem
+        return _principal(caller, self._context.world.domain) if caller else None, problem
 
-    def guards(self, sidecars: Container[str]) -> Iterator[Finding]:
+    def unenforced(self, sidecars: Container[str]) -> Iterator[ExplainFinding]:
         """Reports instances whose policies are not enforced. An instance with an identity has a
         sidecar or enforces policies itself."""
-        open_ = [
+        unprotected = [
             instance.id
             for instance, _ in self._callees
-            if not instance.proves and instance.name not in sidecars and self._is_guarded(instance)
+            if not instance.has_identity
+            and instance.name not in sidecars
+            and self._has_policy(instance)
         ]
-        if open_:
-            text = f"policies are not enforced at {listed(open_)}: no sidecar is connected"
-            yield Finding("guards", False, text)
+        if unprotected:
+            text = (
+                f"policies are not enforced at {format_list(unprotected)}: no sidecar is connected"
+            )
+            yield ExplainFinding("guards", False, text)
 
-    def _guards(self, instance: _Callee) -> list[Document[AuthorizationPolicy]]:
+    def _policies_of(self, instance: _Callee) -> list[Document[AuthorizationPolicy]]:
         found = authorization_policies_of(self._policies, instance.namespace, instance.labels)
         for each in found:
-            self._inquiry.note(each)
+            self._context.depend_on(each)
         return found
 
-    def _is_guarded(self, instance: _Callee) -> bool:
+    def _has_policy(self, instance: _Callee) -> bool:
         accepted = mutual_tls_of(self._policies, instance.namespace, instance.labels)
-        return accepted is MutualTls.STRICT or bool(self._guards(instance))
+        return accepted is MutualTls.STRICT or bool(self._policies_of(instance))
 
     # ---- encryption ----------------------------------------------------------------------------
 
@@ -160,43 +171,43 @@ class Connecting:
         ).document
         accepted = mode_of(document.spec, port) if document else MutualTls.PERMISSIVE
         if document:
-            self._inquiry.note(document)
+            self._context.depend_on(document)
         mode = self._tls.mode if self._tls else None
         if mode in (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL):
             return _Connection(False, True, f"TLS configured by a DestinationRule ({mode})")
-        turned_off = f"{document} disables mutual TLS" if accepted is MutualTls.DISABLE else ""
-        why_plain = self._why_plain(instance, turned_off)
-        if mode is ClientTlsMode.ISTIO_MUTUAL and why_plain:
+        disabled_by = f"{document} disables mutual TLS" if accepted is MutualTls.DISABLE else ""
+        plaintext_reason = self._plaintext_reason(instance, disabled_by)
+        if mode is ClientTlsMode.ISTIO_MUTUAL and plaintext_reason:
             return _Connection(
-                False, False, f"a DestinationRule requires {_MUTUAL}, but {why_plain}"
+                False, False, f"a DestinationRule requires {_MUTUAL}, but {plaintext_reason}"
             )
-        if accepted is MutualTls.STRICT and why_plain:
-            text = f"{document} requires {_MUTUAL}, but {why_plain}: connections are closed"
+        if accepted is MutualTls.STRICT and plaintext_reason:
+            text = f"{document} requires {_MUTUAL}, but {plaintext_reason}: connections are closed"
             return _Connection(False, False, text)
-        if why_plain:
-            return _Connection(False, True, f"plaintext: {why_plain}")
-        if turned_off:
+        if plaintext_reason:
+            return _Connection(False, True, f"plaintext: {plaintext_reason}")
+        if disabled_by:
             text = f"a DestinationRule requires {_MUTUAL}, but {document} disables it"
-            is_http = self._found.port.spoken.is_http
+            is_http = self._backend.port.protocol.is_http
             effect = "requests get a 503" if is_http else "connections are closed"
             return _Connection(False, False, f"{text}: {effect}")
         only = f", required by {document}" if accepted is MutualTls.STRICT else ""
         return _Connection(True, True, f"{_MUTUAL}{only}")
 
-    def _why_plain(self, instance: _Callee, turned_off: str) -> str:
-        """Returns why mutual TLS is not used, or an empty string if it is. `turned_off` names the
+    def _plaintext_reason(self, instance: _Callee, disabled_by: str) -> str:
+        """Returns why mutual TLS is not used, or an empty string if it is. `disabled_by` names the
         policy that disables it at the instance, which a DestinationRule may contradict."""
         if self._tls and self._tls.mode is ClientTlsMode.DISABLE:
             return "a DestinationRule sets tls mode DISABLE"
-        if not self._inquiry.asker.identity:
+        if not self._context.client.identity:
             return f"{self._name} has no identity"
-        if not instance.proves:
+        if not instance.has_identity:
             return "the instance has no identity"
         if self._tls:
             return ""
-        if self._found.entry and self._found.entry.is_external:
+        if self._backend.entry and self._backend.entry.is_external:
             return "a ServiceEntry declares the host as external"
-        return turned_off
+        return disabled_by
 
 
 def _rules(document: Document[AuthorizationPolicy]) -> Iterator[str]:
@@ -211,7 +222,7 @@ def _rules(document: Document[AuthorizationPolicy]) -> Iterator[str]:
     if not document.spec.rules:
         yield "denies all requests"
     for rule in document.spec.rules:
-        yield f"{verb} {rule_words(rule)}"
+        yield f"{verb} {describe_rule(rule)}"
 
 
 class Admission(NamedTuple):
@@ -248,15 +259,15 @@ def admission(
         if each.spec.dry_run or each.spec.action is Action.AUDIT:
             continue
         allows, name = each.spec.action is Action.ALLOW, each.spec.provider
-        asks = bool(name and settings.authorizer(name, sees_requests=sees_requests))
-        verb = "allows" if allows else f"calls {name} for" if asks else "denies"
-        why = f" (provider {name} is unavailable)" if name and not asks else ""
+        is_delegated = bool(name and settings.authorizer(name, is_http=sees_requests))
+        verb = "allows" if allows else f"calls {name} for" if is_delegated else "denies"
+        why = f" (provider {name} is unavailable)" if name and not is_delegated else ""
         if allows:
             allowing.append(str(each))
         for rule in each.spec.rules:
             truth = evaluate(each, rule, seen)
-            text = f"{each} {verb} {rule_words(rule)}{why}"
-            if truth and not (allows or asks):
+            text = f"{each} {verb} {describe_rule(rule)}{why}"
+            if truth and not (allows or is_delegated):
                 return Admission(False, text)
             if truth is not False:
                 (allowed if allows else denied).append(text)

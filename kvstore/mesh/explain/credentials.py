@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvstore.mesh.credential_references import backend_references, listener_references
-from kvstore.mesh.envoy.world import GATEWAY, World
-from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.envoy.world import GATEWAY, PushContext
+from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.gateway import Gateway, Server
 from kvstore.mesh.gateway_reports import running_gateways
 from kvstore.mesh.model import Document
@@ -17,8 +17,8 @@ __all__ = ("unusable_credentials",)
 
 
 def unusable_credentials(
-    world: World, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
-) -> Iterator[Finding]:
+    world: PushContext, host: Host, listeners: Iterable[tuple[Document[Gateway], Server]]
+) -> Iterator[ExplainFinding]:
     """Yields a finding for each unusable credential. `listeners` are those with a route to the
     host."""
     running = running_gateways(
@@ -31,4 +31,4 @@ def unusable_credentials(
     for gateway, server in listeners:
         references += listener_references(policies, gateway, server, running)
     errors = (f"{error} ({each.document})" for each in references if (error := each.error))
-    return (Finding("certificates", False, text) for text in dict.fromkeys(errors))
+    return (ExplainFinding("certificates", False, text) for text in dict.fromkeys(errors))

@@ -6,24 +6,24 @@ from collections.abc import Iterator
 
 from kvstore.mesh.endpoint_slices import targets_of
 from kvstore.mesh.envoy.backends import Backend, slice_port
-from kvstore.mesh.envoy.world import Inquiry
-from kvstore.mesh.explain.findings import Finding
-from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.envoy.world import TranslationContext
+from kvstore.mesh.explain.findings import ExplainFinding
+from kvstore.mesh.lint.advice import format_list
 
 __all__ = ("slice_findings",)
 
 
-def slice_findings(inquiry: Inquiry, backend: Backend) -> Iterator[Finding]:
+def slice_findings(context: TranslationContext, backend: Backend) -> Iterator[ExplainFinding]:
     """Yields one finding for each slice of the Service."""
-    service = inquiry.world.policies.kubernetes_by_host.get(backend.host.name)
+    service = context.world.policies.kubernetes_by_host.get(backend.host.name)
     if service is None:
         return
-    for resource in inquiry.endpoint_slices(service):
+    for resource in context.endpoint_slices(service):
         port = slice_port(service.spec, [resource.spec], backend.port.number)
         targets = list(targets_of([resource.spec], port)) if port else []
         if not targets:
             text = f"{resource} has no endpoints for port {backend.port.number}"
-            yield Finding("endpoints", not resource.spec.endpoints, text)
+            yield ExplainFinding("endpoints", not resource.spec.endpoints, text)
             continue
         unready = [
             f"{each.address} ({'terminating' if each.is_draining else 'not ready'})"
@@ -32,4 +32,6 @@ def slice_findings(inquiry: Inquiry, backend: Backend) -> Iterator[Finding]:
         ]
         ready = f"{len(targets) - len(unready)} of {len(targets)} ready"
         text = f"{resource}: {ready} on port {targets[0].port.number}"
-        yield Finding("endpoints", True, f"{text}; {listed(unready)}" if unready else text)
+        yield ExplainFinding(
+            "endpoints", True, f"{text}; {format_list(unready)}" if unready else text
+        )

@@ -8,11 +8,11 @@ from dataclasses import replace
 from typing import Final
 
 from kvstore.mesh.access import MutualTls
-from kvstore.mesh.envoy.askers import Address, Asker, GatewaySettings, Listening
+from kvstore.mesh.envoy.askers import Address, GatewaySettings, ListenAddress, XdsClient
 from kvstore.mesh.envoy.backends import Backend, is_address
-from kvstore.mesh.envoy.gateway.entrances import Entrance, Served, entrances_of
-from kvstore.mesh.envoy.world import GATEWAY, Inquiry, is_in_mesh
-from kvstore.mesh.explain.access import Connecting
+from kvstore.mesh.envoy.gateway.entrances import BoundServer, GatewayPort, gateway_ports_of
+from kvstore.mesh.envoy.world import GATEWAY, TranslationContext, is_in_mesh
+from kvstore.mesh.explain.access import ConnectionAnalysis
 from kvstore.mesh.explain.request import Request
 from kvstore.mesh.explain.rules import Attributes
 from kvstore.mesh.explain.verdicts import Enforcer, Outcome, Verdict, decide, grouped
@@ -36,11 +36,15 @@ class RequestCheck:
     """Evaluation of one request at the instances of one service."""
 
     def __init__(
-        self, inquiry: Inquiry, backend: Backend, connecting: Connecting, request: Request
+        self,
+        context: TranslationContext,
+        backend: Backend,
+        analysis: ConnectionAnalysis,
+        request: Request,
     ) -> None:
-        self._policies = inquiry.world.policies
+        self._policies = context.world.policies
         self._backend = backend
-        self._connecting = connecting
+        self._analysis = analysis
         self._request = request
 
     def verdicts(self, port: int, sidecars: Container[str]) -> tuple[Verdict, ...]:
@@ -70,17 +74,17 @@ class RequestCheck:
         )
 
     def _at_sidecar(self, instance: Instance) -> Verdict:
-        request, port = self._request, self._backend.port.known_at(instance)
+        request, port = self._request, self._backend.port.application_port(instance)
         principal, sni = request.principal, request.sni or None
         if principal is None:
-            principal, problem = self._connecting.client_principal(instance.id)
+            principal, problem = self._analysis.client_principal(instance.id)
         else:
             sni, problem = request.sni, self._handshake_problem(instance, port, principal)
         if problem:
             return Verdict(Outcome.CLOSED, problem)
         connection = Attributes(
             frozenset((self._backend.port.number, port)),
-            self._backend.port.spoken.is_http,
+            self._backend.port.protocol.is_http,
             principal,
             sni="" if principal == "" else sni,
         )
@@ -111,7 +115,7 @@ class RequestCheck:
             each.server.protocol.is_encrypted for each in listener.servers
         )
         connection = Attributes(
-            frozenset((listener.usual or listener.called, listener.port)),
+            frozenset((listener.well_known or listener.called, listener.port)),
             served.is_http if served else True,
             principal,
             sni=(request.sni or None) if is_encrypted else "",
@@ -123,23 +127,25 @@ class RequestCheck:
         )
         return decide(enforcer, request)
 
-    def _gateway_listener(self, instance: Instance, port: int) -> Entrance | None:
+    def _gateway_listener(self, instance: Instance, port: int) -> GatewayPort | None:
         """Returns the gateway's TCP listener on a port. A gateway registers its `--listen` ports as
         `http` and `https`."""
         listen = tuple(
-            Listening(Address(instance.address, number), name if name.startswith("https") else "")
+            ListenAddress(
+                Address(instance.address, number), name if name.startswith("https") else ""
+            )
             for name, number in instance.ports.items()
         )
         labels = tuple(labels_of(instance).items())
-        proxy = Asker(
+        proxy = XdsClient(
             instance.namespace, GATEWAY, labels=labels, gateway=GatewaySettings(listen, "")
         )
-        listeners = entrances_of(self._policies, proxy).values() if listen else ()
-        matching = (each for each in listeners if port in (each.port, each.usual))
-        return next((each for each in matching if not each.takes_datagrams), None)
+        listeners = gateway_ports_of(self._policies, proxy).values() if listen else ()
+        matching = (each for each in listeners if port in (each.port, each.well_known))
+        return next((each for each in matching if not each.is_udp), None)
 
 
-def _server_for(listener: Entrance, name: str) -> Served | None:
+def _server_for(listener: GatewayPort, name: str) -> BoundServer | None:
     """Returns the server that handles connections for a host name. None stands for the gateway's
     own HTTP listener."""
     for each in listener.servers:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.lint.advice import format_list
 
-__all__ = ("Finding", "by_instance")
+__all__ = ("ExplainFinding", "by_instance")
 
 
-class Finding(NamedTuple):
+class ExplainFinding(NamedTuple):
     """One fact that affects a caller."""
 
     topic: str
@@ -20,13 +20,13 @@ class Finding(NamedTuple):
     text: str
 
 
-def by_instance(topic: str, found: Iterable[tuple[str, bool, str]]) -> list[Finding]:
+def by_instance(topic: str, found: Iterable[tuple[str, bool, str]]) -> list[ExplainFinding]:
     """Converts per-instance results (ID, passes, text) to findings, merging instances with the same
     text."""
     groups: dict[tuple[bool, str], list[str]] = {}
     for id_, passes, text in found:
         groups.setdefault((passes, text), []).append(id_)
     return [
-        Finding(topic, passes, text if len(groups) == 1 else f"{listed(ids)}: {text}")
+        ExplainFinding(topic, passes, text if len(groups) == 1 else f"{format_list(ids)}: {text}")
         for (passes, text), ids in groups.items()
     ]

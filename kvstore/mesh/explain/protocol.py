@@ -17,13 +17,13 @@ from kvstore.mesh.envoy.detection import (
     service_port,
     token_obstacle,
 )
-from kvstore.mesh.envoy.world import Inquiry, is_in_mesh
-from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.envoy.world import TranslationContext, is_in_mesh
+from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.explain.rules import Attributes, evaluate
-from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.lint.advice import format_list
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.protocols import declares_protocol
-from kvstore.mesh.shapes import USUAL_PORTS, protocol_of
+from kvstore.mesh.shapes import APP_PORTS_KEY, protocol_of
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import Instance
 
@@ -32,40 +32,42 @@ __all__ = ("protocol",)
 _TOPIC: Final = "protocol"
 
 
-def protocol(inquiry: Inquiry, backend: Backend) -> Iterator[Finding]:
+def protocol(context: TranslationContext, backend: Backend) -> Iterator[ExplainFinding]:
     """Yields the decision of the caller's sidecar, then whatever restricts it to HTTP."""
-    if not (backend.instances or backend.endpoints or service_port(inquiry, backend)):
+    if not (backend.instances or backend.endpoints or service_port(context, backend)):
         return
-    detection = detection_of(inquiry, backend)
-    spoken = backend.port.spoken
+    detection = detection_of(context, backend)
+    app_protocol = backend.port.protocol
     if detection is None:
-        yield Finding(_TOPIC, True, f"{spoken}: {_declaration(inquiry, backend)}")
-        if spoken.is_http:
+        yield ExplainFinding(_TOPIC, True, f"{app_protocol}: {_declaration(context, backend)}")
+        if app_protocol.is_http:
             return
     # HTTP-only handling is a failure where the application probably does not speak HTTP.
     passes = detection is not None and detection.expected is None
     if detection:
-        reason = _reason(detection, port_name(inquiry, backend), backend.port.number)
-        if obstacle := outbound_obstacle(inquiry, backend, detection):
-            yield Finding(_TOPIC, passes, _http_only(reason, obstacle))
+        reason = _reason(detection, port_name(context, backend), backend.port.number)
+        if obstacle := outbound_obstacle(context, backend, detection):
+            yield ExplainFinding(_TOPIC, passes, _http_only(reason, obstacle))
             return
-    obstacles, is_everywhere = _inbound_obstacles(inquiry, backend)
+    obstacles, is_everywhere = _inbound_obstacles(context, backend)
     if detection and not is_everywhere:
-        silent = ", even if the client sends nothing" if detection.is_server_first else ""
-        yield Finding(_TOPIC, True, f"HTTP if detected, otherwise TCP{silent}: {reason}")
+        server_first = ", even if the client sends nothing" if detection.is_server_first else ""
+        yield ExplainFinding(
+            _TOPIC, True, f"HTTP if detected, otherwise TCP{server_first}: {reason}"
+        )
     for obstacle, ids in obstacles.items():
         if not (detection and is_everywhere):
-            reason = f"the port name of {listed(ids)} declares no protocol"
-        yield Finding(_TOPIC, passes, _http_only(reason, obstacle))
+            reason = f"the port name of {format_list(ids)} declares no protocol"
+        yield ExplainFinding(_TOPIC, passes, _http_only(reason, obstacle))
 
 
-def _declaration(inquiry: Inquiry, backend: Backend) -> str:
-    described = service_port(inquiry, backend)
+def _declaration(context: TranslationContext, backend: Backend) -> str:
+    described = service_port(context, backend)
     kind = "ServiceEntry" if backend.entry else "Service"
     if described and described.is_explicit:
         return f"the {kind} declares it"
-    name = port_name(inquiry, backend)
-    if declares_protocol(name) and protocol_of(name) is backend.port.spoken:
+    name = port_name(context, backend)
+    if declares_protocol(name) and protocol_of(name) is backend.port.protocol:
         return f"the port is named {name}"
     return f"the {kind} does not list this port"
 
@@ -81,17 +83,19 @@ def _http_only(reason: str, obstacle: str) -> str:
     return f"HTTP only, unless the port is named tcp: {reason}, and {obstacle}"
 
 
-def _inbound_obstacles(inquiry: Inquiry, backend: Backend) -> tuple[dict[str, list[str]], bool]:
+def _inbound_obstacles(
+    context: TranslationContext, backend: Backend
+) -> tuple[dict[str, list[str]], bool]:
     """Returns the IDs of the instances whose sidecars have no TCP fallback, by the reason, and
     whether these are all instances."""
     found: dict[str, list[str]] = {}
     for each in backend.instances:
-        at, port = backend.port.at(each), backend.port.known_at(each)
+        at, port = backend.port.at(each), backend.port.application_port(each)
         name = next((name for name, number in each.ports.items() if number == at), None)
-        has_sidecar = is_in_mesh(each) or USUAL_PORTS in each.metadata
+        has_sidecar = is_in_mesh(each) or APP_PORTS_KEY in each.metadata
         if name is None or not has_sidecar or detection_at(name, port) is None:
             continue
-        if obstacle := _inbound_obstacle(inquiry.world.policies, each, port):
+        if obstacle := _inbound_obstacle(context.world.policies, each, port):
             found.setdefault(obstacle, []).append(each.id)
     restricted = sum(map(len, found.values()))
     return found, 0 < restricted == len(backend.instances) + len(backend.endpoints)

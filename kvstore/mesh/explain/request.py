@@ -14,7 +14,7 @@ from urllib.parse import parse_qs
 
 from kvstore.mesh.access import JwtRule, TokenHeader
 from kvstore.mesh.explain.rules import claim_values
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
 __all__ = ("Authentication", "Request", "authenticate", "normalized_path", "parse_claims")
 
@@ -30,7 +30,7 @@ _BEARER: Final = TokenHeader("authorization", "Bearer ")
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request as received by a sidecar or gateway. Raises `Invalid`."""
+    """A request as received by a sidecar or gateway. Raises `ValidationError`."""
 
     method: str = "GET"
     host: str = ""
@@ -52,11 +52,11 @@ class Request:
     def __post_init__(self) -> None:
         size = len(f"{self.method}{self.host}{self.path}{self.headers}{self.claims}{self.sni}")
         if size > _CHARS_MAX:
-            raise Invalid(f"request is too large: {size} characters (maximum {_CHARS_MAX})")
+            raise ValidationError(f"request is too large: {size} characters (maximum {_CHARS_MAX})")
         if not self.path.startswith("/"):
-            raise Invalid(f"invalid path {self.path!r:.100}: must start with a slash")
+            raise ValidationError(f"invalid path {self.path!r:.100}: must start with a slash")
         if self.principal and not _PRINCIPAL.fullmatch(self.principal):
-            raise Invalid(
+            raise ValidationError(
                 f"invalid principal {self.principal!r:.100}: expected the form "
                 "cluster.local/ns/shop/sa/order"
             )
@@ -66,17 +66,17 @@ class Request:
             text = (
                 f"invalid source IP {self.source_ip!r:.100}: expected an address such as 10.1.2.3"
             )
-            raise Invalid(text) from None
+            raise ValidationError(text) from None
 
 
 def parse_claims(text: str | bytes) -> dict[str, Any]:
-    """Parses the payload of a token. Raises Invalid."""
+    """Parses the payload of a token. Raises ValidationError."""
     try:
         claims = json.loads(text)
     except (ValueError, RecursionError):
         claims = None
     if not isinstance(claims, dict):
-        raise Invalid(f"invalid claims {text!r:.100}: expected a JSON object")
+        raise ValidationError(f"invalid claims {text!r:.100}: expected a JSON object")
     return claims
 
 
@@ -175,7 +175,7 @@ def _payload(token: str) -> Mapping[str, Any] | None:
     parts = token.split(".")
     try:
         return parse_claims(urlsafe_b64decode(parts[1] + "==")) if len(parts) == 3 else None
-    except (Invalid, binascii.Error, ValueError):
+    except (ValidationError, binascii.Error, ValueError):
         return None
 
 

@@ -12,15 +12,15 @@ from ipaddress import ip_address, ip_network
 from typing import Any, Final, TypeAlias
 
 from kvstore.mesh.access import (
-    AccessRule,
     Action,
     AuthorizationPolicy,
+    AuthorizationRule,
     Condition,
     Operation,
     Source,
 )
 from kvstore.mesh.model import Document
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("Attributes", "Truth", "claim_values", "evaluate", "matches", "missing_attributes")
 
@@ -62,7 +62,9 @@ def _every(truths: Iterable[Truth]) -> Truth:
     return False if False in found else None if None in found else True
 
 
-def evaluate(policy: Document[AuthorizationPolicy], rule: AccessRule, seen: Attributes) -> Truth:
+def evaluate(
+    policy: Document[AuthorizationPolicy], rule: AuthorizationRule, seen: Attributes
+) -> Truth:
     """Whether a rule of a policy matches.
 
     On a TCP port, an ALLOW rule with any HTTP field never matches. Other actions ignore the field.
@@ -83,7 +85,7 @@ def evaluate(policy: Document[AuthorizationPolicy], rule: AccessRule, seen: Attr
     )
 
 
-def missing_attributes(rule: AccessRule, seen: Attributes) -> list[str]:
+def missing_attributes(rule: AuthorizationRule, seen: Attributes) -> list[str]:
     """Returns the keys in a rule whose values are not known, such as `source.ip`."""
     unknown = (each.key for each in _all_conditions(rule) if _holds(each, seen, "") is None)
     return list(dict.fromkeys(unknown))
@@ -92,7 +94,7 @@ def missing_attributes(rule: AccessRule, seen: Attributes) -> list[str]:
 # ---- fields of `from` and `to` as conditions ----------------------------------------------------
 
 
-def _all_conditions(rule: AccessRule) -> Iterator[Condition]:
+def _all_conditions(rule: AuthorizationRule) -> Iterator[Condition]:
     for source in rule.sources:
         yield from _of_source(source)
     for operation in rule.operations:
@@ -124,13 +126,13 @@ def _field(key: str, values: Sequence[object], not_values: Sequence[object]) -> 
         yield Condition(key, (), tuple(map(_pattern, values)), tuple(map(_pattern, not_values)))
 
 
-def _pattern(value: object) -> TextMatch:
-    return value if isinstance(value, TextMatch) else TextMatch(Match.EXACT, str(value))
+def _pattern(value: object) -> StringMatch:
+    return value if isinstance(value, StringMatch) else StringMatch(Match.EXACT, str(value))
 
 
 # ---- conditions ---------------------------------------------------------------------------------
 
-_Test: TypeAlias = Callable[[TextMatch], bool]
+_Test: TypeAlias = Callable[[StringMatch], bool]
 
 
 def _holds(condition: Condition, seen: Attributes, policy_namespace: str) -> Truth:
@@ -226,7 +228,7 @@ def _contains(address: str | None) -> _Test | None:
     return lambda it: ip_address(address) in ip_network(it.text, strict=False)
 
 
-def matches(pattern: TextMatch, value: str) -> bool:
+def matches(pattern: StringMatch, value: str) -> bool:
     """Compares a value with a pattern. An empty value, such as the principal of a plaintext client,
     matches nothing."""
     if not value:
@@ -247,7 +249,7 @@ def matches(pattern: TextMatch, value: str) -> bool:
             return value == pattern.text
 
 
-def _is_account(pattern: TextMatch, namespace: str, service: str, policy_namespace: str) -> bool:
+def _is_account(pattern: StringMatch, namespace: str, service: str, policy_namespace: str) -> bool:
     """Whether `order` or `shop/order`, perhaps with a wildcard, names this service."""
     prefix, slash, name = pattern.text.rpartition("/")
     if pattern.how is Match.PRESENT:
@@ -255,4 +257,4 @@ def _is_account(pattern: TextMatch, namespace: str, service: str, policy_namespa
     if slash and pattern.how is Match.SUFFIX:  # the wildcard belongs to the namespace
         return service == name and namespace.endswith(prefix)
     is_there = namespace == (prefix if slash else policy_namespace)
-    return is_there and matches(TextMatch(pattern.how, name), service)
+    return is_there and matches(StringMatch(pattern.how, name), service)

@@ -13,11 +13,11 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.mesh.access import Action, AuthorizationPolicy
-from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.explain.request import Request, authenticate, normalized_path
 from kvstore.mesh.explain.rules import Attributes, Truth, evaluate, matches, missing_attributes
-from kvstore.mesh.explain.wording import rule_words
-from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.explain.wording import describe_rule
+from kvstore.mesh.lint.advice import format_list
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
 from kvstore.mesh.precedence import JwtRules
@@ -93,7 +93,7 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     undecided = ""
     for name in sorted({each.spec.provider for each in custom}):
         own = [each for each in custom if each.spec.provider == name]
-        authorizer = at.settings.authorizer(name, sees_requests=seen.is_http)
+        authorizer = at.settings.authorizer(name, is_http=seen.is_http)
         if authorizer is None:
             denying += own
         elif authorizer.service != at.host:  # it is not consulted about requests to itself
@@ -113,7 +113,7 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     if denied.truth:
         return verdict(Outcome.DENIED, denied.reason, _FORBIDDEN)
     if allowing and allowed.truth is False:
-        reason = f"it matches no rule of {listed(map(str, allowing))}"
+        reason = f"it matches no rule of {format_list(map(str, allowing))}"
         return verdict(Outcome.NOT_ALLOWED, reason, _FORBIDDEN)
     undecided = next((it.reason for it in (denied, allowed) if it.truth is None), undecided)
     if undecided:
@@ -128,14 +128,16 @@ def _first_match(policies: Iterable[_Policy], seen: Attributes) -> _Match:
             truth = evaluate(policy, rule, seen)
             if truth is False:
                 continue
-            title = f"{policy.spec.action} rule of {policy} ({rule_words(rule)})"
+            title = f"{policy.spec.action} rule of {policy} ({describe_rule(rule)})"
             if truth and policy.spec.provider:
                 return _Match(
                     True, f"{title} matches, and {policy.spec.provider} cannot be consulted"
                 )
             if truth:
                 return _Match(True, f"{title} matches")
-            result = _Match(None, f"{title} depends on {listed(missing_attributes(rule, seen))}")
+            result = _Match(
+                None, f"{title} depends on {format_list(missing_attributes(rule, seen))}"
+            )
     return result
 
 
@@ -168,7 +170,7 @@ def grouped(verdicts: Iterable[tuple[str, Verdict]]) -> tuple[Verdict, ...]:
     return tuple(each._replace(instances=tuple(ids)) for each, ids in groups.items())
 
 
-def finding_of(verdict: Verdict, *, names_instances: bool) -> Finding:
+def finding_of(verdict: Verdict, *, names_instances: bool) -> ExplainFinding:
     """Describes a verdict in one line."""
     passes = verdict.outcome in (Outcome.ALLOWED, Outcome.UNKNOWN)
     if passes:
@@ -178,5 +180,5 @@ def finding_of(verdict: Verdict, *, names_instances: bool) -> Finding:
     if verdict.providers:
         providers = ", then ".join(verdict.providers)
         result += f" unless rejected by {providers}" if passes else f" after consulting {providers}"
-    where = f"{listed(verdict.instances)}: " if names_instances else ""
-    return Finding("request", passes, f"{where}{result}: {verdict.reason}")
+    where = f"{format_list(verdict.instances)}: " if names_instances else ""
+    return ExplainFinding("request", passes, f"{where}{result}: {verdict.reason}")

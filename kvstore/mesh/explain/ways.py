@@ -8,31 +8,31 @@ from typing import Final, NamedTuple
 from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, backend_of
 from kvstore.mesh.envoy.detection import detection_of, outbound_obstacle
-from kvstore.mesh.envoy.world import Inquiry
-from kvstore.mesh.explain.findings import Finding
+from kvstore.mesh.envoy.world import TranslationContext
+from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.explain.wording import (
-    connection_words,
-    duration_words,
-    extra_words,
-    percent_words,
-    request_words,
-    retry_words,
+    describe_actions,
+    describe_http_match,
+    describe_retries,
+    describe_stream_match,
+    format_duration_ms,
+    format_percent,
 )
-from kvstore.mesh.lint.advice import listed
+from kvstore.mesh.lint.advice import format_list
 from kvstore.mesh.precedence import Routes
-from kvstore.mesh.routing import Destination, HttpRoute, Target, shares
-from kvstore.mesh.shapes import Labels, fits
+from kvstore.mesh.routing import Destination, HttpRoute, Target, weighted_targets
+from kvstore.mesh.shapes import Labels, matches_labels
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.routability import routable
 
-__all__ = ("Goal", "Way", "missing", "ways_of")
+__all__ = ("DestinationSummary", "RouteSummary", "missing", "summarize_routes")
 
 _NOT_HTTP: Final = "not HTTP"
 """The condition of the TCP fallback on a port with protocol detection."""
 
 
-class Goal(NamedTuple):
+class DestinationSummary(NamedTuple):
     """A host or subset that receives part of the traffic."""
 
     host: str
@@ -50,12 +50,12 @@ class Goal(NamedTuple):
     """The HTTP status returned in that case."""
 
 
-class Way(NamedTuple):
+class RouteSummary(NamedTuple):
     """A route: a class of requests and its destinations."""
 
     calls: str
     """A description of the matched requests. Empty means all remaining ones."""
-    goals: tuple[Goal, ...] = ()
+    goals: tuple[DestinationSummary, ...] = ()
     timeout: str = ""
     """Empty if there is no timeout."""
     retries: str = ""
@@ -63,58 +63,63 @@ class Way(NamedTuple):
     """Other actions of the route."""
 
 
-def ways_of(inquiry: Inquiry, found: Backend, routes: Routes) -> list[Way]:
+def summarize_routes(
+    context: TranslationContext, backend: Backend, routes: Routes
+) -> list[RouteSummary]:
     """Returns all routes in the order in which a proxy evaluates them."""
-    if found.port.spoken.is_http:
-        target = Target(Destination(found.host))
-        http = routes.http or (HttpRoute(route=(target,), retries=inquiry.retries),)
-        ways = [_http_way(inquiry, found, each) for each in http]
-        detection = detection_of(inquiry, found) if routes.tcp or routes.http else None
-        if detection and not outbound_obstacle(inquiry, found, detection):
+    if backend.port.protocol.is_http:
+        target = Target(Destination(backend.host))
+        http = routes.http or (HttpRoute(route=(target,), retries=context.retries),)
+        summaries = [_http_summary(context, backend, each) for each in http]
+        detection = detection_of(context, backend) if routes.tcp or routes.http else None
+        if detection and not outbound_obstacle(context, backend, detection):
             others = routes.tcp[0].route if routes.tcp else (target,)
-            ways.insert(0, Way(_NOT_HTTP, _goals(inquiry, found, others)))
-        return ways
-    ways = [
-        Way(_either(map(connection_words, each.match)), _goals(inquiry, found, each.route))
-        for each in (routes.tls if found.port.spoken.is_encrypted else ())
+            summaries.insert(0, RouteSummary(_NOT_HTTP, _destinations(context, backend, others)))
+        return summaries
+    summaries = [
+        RouteSummary(
+            _either(map(describe_stream_match, each.match)),
+            _destinations(context, backend, each.route),
+        )
+        for each in (routes.tls if backend.port.protocol.is_encrypted else ())
     ]
-    others = routes.tcp[0].route if routes.tcp else (Target(Destination(found.host)),)
-    return [*ways, Way("", _goals(inquiry, found, others))]
+    others = routes.tcp[0].route if routes.tcp else (Target(Destination(backend.host)),)
+    return [*summaries, RouteSummary("", _destinations(context, backend, others))]
 
 
-def missing(ways: Iterable[Way], *, is_http: bool = True) -> Iterator[Finding]:
+def missing(summaries: Iterable[RouteSummary], *, is_http: bool = True) -> Iterator[ExplainFinding]:
     """Reports the traffic that reaches no instance."""
-    for way in ways:
-        for goal in way.goals:
-            if goal.problem:
-                is_tcp = not is_http or way.calls == _NOT_HTTP
+    for summary in summaries:
+        for destination in summary.goals:
+            if destination.problem:
+                is_tcp = not is_http or summary.calls == _NOT_HTTP
                 what, effect = (
                     ("connections", "are closed")
                     if is_tcp
-                    else ("requests", f"get a {goal.status}")
+                    else ("requests", f"get a {destination.status}")
                 )
-                share = "" if goal.share == 1 else f"{percent_words(goal.share)} of "
-                which = f" ({way.calls})" if way.calls else ""
-                text = f"{goal.problem}, so {share}{what}{which} {effect}"
-                yield Finding("instances", False, text)
+                share = "" if destination.share == 1 else f"{format_percent(destination.share)} of "
+                which = f" ({summary.calls})" if summary.calls else ""
+                text = f"{destination.problem}, so {share}{what}{which} {effect}"
+                yield ExplainFinding("instances", False, text)
 
 
-def _http_way(inquiry: Inquiry, found: Backend, route: HttpRoute) -> Way:
-    goals = _goals(inquiry, found, route.route)
+def _http_summary(context: TranslationContext, backend: Backend, route: HttpRoute) -> RouteSummary:
+    goals = _destinations(context, backend, route.route)
     if status := route.invalid_backend_status:
-        hosts = (target.destination.host for target, _ in shares(route.route))
+        hosts = (target.destination.host for target, _ in weighted_targets(route.route))
         goals = tuple(
-            goal
-            if inquiry.exists(host)
-            else goal._replace(problem=f"{host} does not exist", status=status)
-            for goal, host in zip(goals, hosts, strict=True)
+            destination
+            if context.exists(host)
+            else destination._replace(problem=f"{host} does not exist", status=status)
+            for destination, host in zip(goals, hosts, strict=True)
         )
-    return Way(
-        _either(map(request_words, route.match)),
+    return RouteSummary(
+        _either(map(describe_http_match, route.match)),
         goals,
-        duration_words(route.timeout_ms) if route.timeout_ms else "",
-        retry_words(route.retries) if goals else "",
-        tuple(extra_words(route)),
+        format_duration_ms(route.timeout_ms) if route.timeout_ms else "",
+        describe_retries(route.retries) if goals else "",
+        tuple(describe_actions(route)),
     )
 
 
@@ -127,27 +132,37 @@ def _either(matches: Iterable[str]) -> str:
 # ---- instances ----------------------------------------------------------------------------------
 
 
-def _goals(inquiry: Inquiry, found: Backend, route: tuple[Target, ...]) -> tuple[Goal, ...]:
-    targets = shares(route)
-    whole = sum(weight for _, weight in targets)
-    return tuple(_goal(inquiry, found, each, weight / whole) for each, weight in targets)
+def _destinations(
+    context: TranslationContext, backend: Backend, route: tuple[Target, ...]
+) -> tuple[DestinationSummary, ...]:
+    targets = weighted_targets(route)
+    total = sum(weight for _, weight in targets)
+    return tuple(_destination(context, backend, each, weight / total) for each, weight in targets)
 
 
-def _goal(inquiry: Inquiry, found: Backend, target: Target, share: float) -> Goal:
+def _destination(
+    context: TranslationContext, backend: Backend, target: Target, share: float
+) -> DestinationSummary:
     host, subset, port = target.destination
-    there = found if host == found.host else backend_of(inquiry, host, port or found.port.number)
-    chosen: Sequence[Instance] = there.instances
+    upstream = (
+        backend if host == backend.host else backend_of(context, host, port or backend.port.number)
+    )
+    chosen: Sequence[Instance] = upstream.instances
     labels: Labels = {}
     if subset:
-        rule = inquiry.rule(host)
+        rule = context.rule(host)
         named = next((s.labels for s in rule.subsets if s.name == subset), None) if rule else None
         if named is None:
-            return Goal(str(host), subset, share, (), (), f"{host} has no subset {subset}")
+            return DestinationSummary(
+                str(host), subset, share, (), (), f"{host} has no subset {subset}"
+            )
         labels = named
-        chosen = [each for each in chosen if fits(labels, labels_of(each))]
-    if there.lookup is Resolution.DYNAMIC_DNS:
-        return Goal(str(host), subset, share, (host.name,))
-    added = tuple(each.address for each, _ in there.endpoints if fits(labels, each.labels))
+        chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
+    if upstream.lookup is Resolution.DYNAMIC_DNS:
+        return DestinationSummary(str(host), subset, share, (host.name,))
+    added = tuple(
+        each.address for each, _ in upstream.endpoints if matches_labels(labels, each.labels)
+    )
     used = _used(chosen, are_alone=not added)
     names = {each.name for each in used}
     others = tuple(f"{each.id} ({_state(each)})" for each in chosen if each.name not in names)
@@ -155,9 +170,9 @@ def _goal(inquiry: Inquiry, found: Backend, target: Target, share: float) -> Goa
     problem = ""
     if not (used or added):
         problem = f"{name} has no routable instance"
-        problem += f": {listed(others)}" if others else ""
-    getting = (*(each.id for each in used), *added)
-    return Goal(str(host), subset, share, getting, others, problem)
+        problem += f": {format_list(others)}" if others else ""
+    receiving = (*(each.id for each in used), *added)
+    return DestinationSummary(str(host), subset, share, receiving, others, problem)
 
 
 def _state(instance: Instance) -> str:

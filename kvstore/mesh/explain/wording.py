@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvstore.mesh.access import AccessRule, Condition, Operation, Source
+from kvstore.mesh.access import AuthorizationRule, Condition, Operation, Source
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
@@ -22,24 +22,24 @@ from kvstore.mesh.routing import (
     VirtualService,
 )
 from kvstore.mesh.settings import MeshSettings
-from kvstore.mesh.shapes import EVERY_MILLIONTH, Labels, Match, TextMatch
+from kvstore.mesh.shapes import ONE_MILLION, Labels, Match, StringMatch
 from kvstore.mesh.traffic import ConnectionPool, DestinationRule, LoadBalancer, TrafficPolicy
 
 __all__ = (
-    "connection_words",
-    "duration_words",
-    "extra_words",
-    "labels_words",
-    "percent_words",
-    "request_words",
-    "retry_words",
-    "rule_words",
-    "subject_words",
-    "treatment_words",
+    "describe_stream_match",
+    "format_duration_ms",
+    "describe_actions",
+    "format_labels",
+    "format_percent",
+    "describe_http_match",
+    "describe_retries",
+    "describe_rule",
+    "describe_subject",
+    "describe_traffic_policy",
 )
 
 _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
-_HOW: Final = {
+_MATCH_FORMATS: Final = {
     Match.EXACT: "is {}",
     Match.PREFIX: "starts with {}",
     Match.PATH: "is {} or below it",
@@ -50,7 +50,7 @@ _HOW: Final = {
 }
 
 
-def duration_words(ms: int) -> str:
+def format_duration_ms(ms: int) -> str:
     """Formats a duration as in a manifest: `1m30s`."""
     text = ""
     for unit_ms, name in _UNITS:
@@ -59,17 +59,17 @@ def duration_words(ms: int) -> str:
     return text or "0s"
 
 
-def percent_words(share: float) -> str:
+def format_percent(share: float) -> str:
     """Formats a fraction between 0 and 1 as a percentage."""
     return f"{share * 100:.4g}%"
 
 
-def labels_words(labels: Labels) -> str:
+def format_labels(labels: Labels) -> str:
     """Formats labels as `version=v1, blue=true`."""
     return ", ".join(f"{name}={value}" for name, value in labels.items())
 
 
-def subject_words(document: AnyDocument) -> str:
+def describe_subject(document: AnyDocument) -> str:
     """Describes the hosts or workloads to which a resource applies."""
     spec = document.spec
     if isinstance(spec, VirtualService):
@@ -90,19 +90,19 @@ def subject_words(document: AnyDocument) -> str:
     if isinstance(spec, MeshSettings):
         return "the whole mesh"
     if isinstance(spec, Namespace):
-        return labels_words(spec.labels)
-    everybody = "the whole mesh" if document.name.namespace == ROOT_NAMESPACE else "all instances"
-    return labels_words(spec.selector) or everybody
+        return format_labels(spec.labels)
+    default = "the whole mesh" if document.name.namespace == ROOT_NAMESPACE else "all instances"
+    return format_labels(spec.selector) or default
 
 
-def _text(found: TextMatch) -> str:
-    return _HOW[found.how].format(found.text or '""')
+def _text(found: StringMatch) -> str:
+    return _MATCH_FORMATS[found.how].format(found.text or '""')
 
 
 # ---- requests -----------------------------------------------------------------------------------
 
 
-def request_words(match: HttpMatch) -> str:
+def describe_http_match(match: HttpMatch) -> str:
     """Describes an HTTP match. Returns an empty string if it matches everything."""
     return " and ".join(_conditions(match))
 
@@ -111,39 +111,39 @@ def _conditions(match: HttpMatch) -> Iterator[str]:
     if match.uri and not (match.uri.how is Match.PREFIX and match.uri.text in ("", "/")):
         yield f"path {_text(match.uri)}"
     for name in ("method", "authority", "scheme"):
-        if wanted := getattr(match, name):
-            yield f"{'host' if name == 'authority' else name} {_text(wanted)}"
-    for name, wanted in match.headers.items():
-        yield f"{name} {_text(wanted)}"
-    for name, wanted in match.without_headers.items():
-        yield f"not: {name} {_text(wanted)}"
-    for name, wanted in match.query_params.items():
-        yield f"?{name} {_text(wanted)}"
-    for path, wanted in match.claims.items():
-        yield f"claim {'.'.join(path)} {_text(wanted)}"
-    for path, wanted in match.without_claims.items():
-        yield f"not: claim {'.'.join(path)} {_text(wanted)}"
+        if matcher := getattr(match, name):
+            yield f"{'host' if name == 'authority' else name} {_text(matcher)}"
+    for name, matcher in match.headers.items():
+        yield f"{name} {_text(matcher)}"
+    for name, matcher in match.without_headers.items():
+        yield f"not: {name} {_text(matcher)}"
+    for name, matcher in match.query_params.items():
+        yield f"?{name} {_text(matcher)}"
+    for path, matcher in match.claims.items():
+        yield f"claim {'.'.join(path)} {_text(matcher)}"
+    for path, matcher in match.without_claims.items():
+        yield f"not: claim {'.'.join(path)} {_text(matcher)}"
 
 
-def connection_words(match: StreamMatch) -> str:
+def describe_stream_match(match: StreamMatch) -> str:
     """Describes a connection match. Returns an empty string if it matches everything."""
     return f"for {' or '.join(match.sni_hosts)}" if match.sni_hosts else ""
 
 
-def retry_words(retries: Retries) -> str:
+def describe_retries(retries: Retries) -> str:
     """Formats a retry policy as `2, on connect-failure`, omitting defaults."""
     if not retries.attempts:
         return "none"
     words = [str(retries.attempts)]
     if retries.per_try_timeout_ms:
-        words.append(f"{duration_words(retries.per_try_timeout_ms)} each")
+        words.append(f"{format_duration_ms(retries.per_try_timeout_ms)} each")
     if retries.retry_on != DEFAULT_RETRY_ON or retries.retry_codes:
         conditions = [each for each in retries.retry_on if each != "retriable-status-codes"]
         words.append(f"on {', '.join([*conditions, *map(str, retries.retry_codes)])}")
     return ", ".join(words)
 
 
-def extra_words(route: HttpRoute) -> Iterator[str]:
+def describe_actions(route: HttpRoute) -> Iterator[str]:
     """Describes a route's redirect, direct response, faults, mirrors and rewrite."""
     if route.redirect:
         found = route.redirect
@@ -153,17 +153,17 @@ def extra_words(route: HttpRoute) -> Iterator[str]:
         yield f"direct response with status {route.direct_response.status}"
     if route.fault and route.fault.delay:
         delay = route.fault.delay
-        share = percent_words(delay.per_million / EVERY_MILLIONTH)
-        yield f"{share} delayed by {duration_words(delay.fixed_delay_ms)} (fault injection)"
+        share = format_percent(delay.per_million / ONE_MILLION)
+        yield f"{share} delayed by {format_duration_ms(delay.fixed_delay_ms)} (fault injection)"
     if route.fault and route.fault.abort:
         abort = route.fault.abort
         status = abort.http_status or f"gRPC status {abort.grpc_status}"
         yield (
-            f"{percent_words(abort.per_million / EVERY_MILLIONTH)} aborted with {status} (fault "
+            f"{format_percent(abort.per_million / ONE_MILLION)} aborted with {status} (fault "
             "injection)"
         )
     for mirror in route.mirrors:
-        share = percent_words(mirror.per_million / EVERY_MILLIONTH)
+        share = format_percent(mirror.per_million / ONE_MILLION)
         yield f"{share} mirrored to {mirror.destination.host}"
     if route.rewrite:
         yield "path or host is rewritten"
@@ -172,18 +172,18 @@ def extra_words(route: HttpRoute) -> Iterator[str]:
 # ---- traffic policies ---------------------------------------------------------------------------
 
 
-def treatment_words(policy: TrafficPolicy) -> Iterator[str]:
+def describe_traffic_policy(policy: TrafficPolicy) -> Iterator[str]:
     """Describes a traffic policy, omitting defaults."""
     if policy.load_balancer:
         yield from _balancer(policy.load_balancer)
     if policy.connection_pool:
         yield from _limits(policy.connection_pool)
-    if policy.nearness.enabled:
+    if policy.locality_settings.enabled:
         yield "nearby instances are preferred"
     if found := policy.outlier_detection:
         errors = found.consecutive5xx_errors or found.consecutive_gateway_errors
         if errors:
-            out = duration_words(found.base_ejection_time_ms)
+            out = format_duration_ms(found.base_ejection_time_ms)
             yield f"an instance is ejected for {out} after {errors} consecutive errors"
     if policy.tls:
         yield f"tls {policy.tls.mode}"
@@ -200,24 +200,24 @@ def _balancer(found: LoadBalancer) -> Iterator[str]:
 
 
 def _limits(pool: ConnectionPool) -> Iterator[str]:
-    for most, what in (
+    for limit, what in (
         (pool.tcp.max_connections, "connections"),
         (pool.http.http1_max_pending_requests, "pending requests"),
         (pool.http.http2_max_requests, "requests in flight"),
     ):
-        if most:
-            yield f"at most {most} {what}"
+        if limit:
+            yield f"at most {limit} {what}"
 
 
 # ---- authorization rules ------------------------------------------------------------------------
 
 
-def rule_words(rule: AccessRule) -> str:
+def describe_rule(rule: AuthorizationRule) -> str:
     """Formats a rule as `order.shop: GET /api/*`."""
-    who = " or ".join(filter(None, map(_source, rule.sources))) or "any caller"
+    sources = " or ".join(filter(None, map(_source, rule.sources))) or "any caller"
     what = " or ".join(filter(None, map(_operation, rule.operations)))
     more = " and ".join(map(_condition, rule.conditions))
-    return who + (f": {what}" if what else "") + (f", if {more}" if more else "")
+    return sources + (f": {what}" if what else "") + (f", if {more}" if more else "")
 
 
 def _source(found: Source) -> str:
@@ -228,17 +228,17 @@ def _source(found: Source) -> str:
         _listed(f"namespace {_pattern(each)}" for each in found.namespaces),
         _listed(f"domain {_pattern(each)}" for each in found.trust_domains),
         _listed((*found.ip_blocks, *found.remote_ip_blocks)),
-        _but(f"{each.service}.{each.namespace}" for each in found.not_service_accounts),
-        _but(map(_principal, found.not_principals)),
-        _but(_pattern(each) for each in found.not_request_principals),
-        _but(f"namespace {_pattern(each)}" for each in found.not_namespaces),
-        _but(f"domain {_pattern(each)}" for each in found.not_trust_domains),
-        _but((*found.not_ip_blocks, *found.not_remote_ip_blocks)),
+        _except(f"{each.service}.{each.namespace}" for each in found.not_service_accounts),
+        _except(map(_principal, found.not_principals)),
+        _except(_pattern(each) for each in found.not_request_principals),
+        _except(f"namespace {_pattern(each)}" for each in found.not_namespaces),
+        _except(f"domain {_pattern(each)}" for each in found.not_trust_domains),
+        _except((*found.not_ip_blocks, *found.not_remote_ip_blocks)),
     ]
     return " ".join(filter(None, parts))
 
 
-def _principal(found: TextMatch) -> str:
+def _principal(found: StringMatch) -> str:
     """Shortens `cluster.local/ns/shop/sa/order` to `order.shop`."""
     parts = found.text.split("/")
     if found.how is Match.EXACT and len(parts) == 5 and parts[1::2] == ["ns", "sa"]:
@@ -246,7 +246,7 @@ def _principal(found: TextMatch) -> str:
     return _pattern(found)
 
 
-def _pattern(found: TextMatch) -> str:
+def _pattern(found: StringMatch) -> str:
     """Formats a matcher with wildcards, as in a manifest."""
     match found.how:
         case Match.PREFIX:
@@ -265,25 +265,25 @@ def _operation(found: Operation) -> str:
         _listed(map(_pattern, found.hosts)),
         _listed(map(_pattern, found.paths)),
         _listed(f"port {each}" for each in found.ports),
-        _but(map(_pattern, found.not_methods)),
-        _but(map(_pattern, found.not_hosts)),
-        _but(map(_pattern, found.not_paths)),
-        _but(f"port {each}" for each in found.not_ports),
+        _except(map(_pattern, found.not_methods)),
+        _except(map(_pattern, found.not_hosts)),
+        _except(map(_pattern, found.not_paths)),
+        _except(f"port {each}" for each in found.not_ports),
     ]
     return " ".join(filter(None, parts))
 
 
 def _condition(found: Condition) -> str:
     key = found.key + "".join(f"[{name}]" for name in found.names)
-    wanted = [f"is {_listed(map(_pattern, found.values))}"] if found.values else []
-    unwanted = [f"is not {_listed(map(_pattern, found.not_values))}"] if found.not_values else []
-    return f"{key} {' and '.join(wanted + unwanted)}"
+    included = [f"is {_listed(map(_pattern, found.values))}"] if found.values else []
+    excluded = [f"is not {_listed(map(_pattern, found.not_values))}"] if found.not_values else []
+    return f"{key} {' and '.join(included + excluded)}"
 
 
 def _listed(words: Iterable[str]) -> str:
     return ", ".join(words)
 
 
-def _but(words: Iterable[str]) -> str:
+def _except(words: Iterable[str]) -> str:
     listed = _listed(words)
     return f"except {listed}" if listed else ""

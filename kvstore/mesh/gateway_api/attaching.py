@@ -22,14 +22,14 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.mesh.entries import KubernetesService
-from kvstore.mesh.gateway import EdgeNotes, Gateway, ServerTlsMode
-from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, Condition
+from kvstore.mesh.gateway import Gateway, GatewayAnnotations, ServerTlsMode
+from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
 from kvstore.mesh.gateway_api.encrypting import Encryption, encryption_of
 from kvstore.mesh.gateway_api.grants import Grants
-from kvstore.mesh.gateway_api.listening import Place, Places
+from kvstore.mesh.gateway_api.listening import BoundListener, ListenerIndex
 from kvstore.mesh.gateway_api.merging import (
     Attached,
-    Usable,
+    BackendValidator,
     connections_to,
     http_routes,
     no_route,
@@ -39,7 +39,7 @@ from kvstore.mesh.gateway_api.values import GROUP, Parent, Route, Rule
 from kvstore.mesh.model import AnyDocument, Document, Kind, by_age, of_kind
 from kvstore.mesh.names import DocumentName, Host, covers
 from kvstore.mesh.routing import HttpMatch, HttpRoute, StreamMatch, StreamRoute, VirtualService
-from kvstore.mesh.shapes import EVERYBODY, Protocol
+from kvstore.mesh.shapes import ALL_NAMESPACES, Protocol
 
 __all__ = ("Translated", "translated")
 
@@ -54,8 +54,8 @@ class Translated(NamedTuple):
     at_gateways: tuple[Document[VirtualService], ...] = ()
     gateways: tuple[Document[Gateway], ...] = ()
     encryption: Encryption = MappingProxyType({})
-    conditions: tuple[Condition, ...] = ()
-    listeners: tuple[Place, ...] = ()
+    conditions: tuple[ResourceCondition, ...] = ()
+    listeners: tuple[BoundListener, ...] = ()
     """All listeners, served or not."""
     attached: Mapping[DocumentName, Sequence[Document[Route]]] = MappingProxyType({})
     """The accepted routes, by the name of the listener."""
@@ -69,7 +69,7 @@ def translated(documents: Iterable[AnyDocument]) -> Translated:
     documents = list(documents)
     if not any(each.kind in _KINDS for each in documents):
         return _NOTHING
-    return _Attaching(documents).translated()
+    return _Translator(documents).translated()
 
 
 _KINDS: Final = frozenset(
@@ -88,16 +88,16 @@ class _AtListener(NamedTuple):
     hosts: tuple[str, ...]
 
 
-class _Attaching:
+class _Translator:
     """The state of one translation."""
 
     def __init__(self, documents: list[AnyDocument]) -> None:
         self._documents = documents
         self._grants = Grants(documents)
-        self._places = Places(documents, self._grants)
+        self._listeners = ListenerIndex(documents, self._grants)
         self._routes = of_kind(documents, Route)
         self._services = {each.name: each for each in of_kind(documents, KubernetesService)}
-        self._conditions: list[Condition] = []
+        self._conditions: list[ResourceCondition] = []
         self._at: dict[tuple[DocumentName, Kind], list[_AtListener]] = defaultdict(list)
         """Routes by listener name and route kind."""
         self._inside: dict[tuple[Host, str], list[tuple[Document[Route], int]]]
@@ -124,26 +124,29 @@ class _Attaching:
         return Translated(
             inside,
             tuple(
-                made for each in self._places.all if each.is_served for made in self._served(each)
+                generated
+                for each in self._listeners.all
+                if each.is_served
+                for generated in self._served(each)
             ),
-            tuple(self._places.gateways()),
+            tuple(self._listeners.gateways()),
             encryption,
-            (*self._places.conditions, *self._conditions, *invalid, *conditions),
-            tuple(self._places.all),
+            (*self._listeners.conditions, *self._conditions, *invalid, *conditions),
+            tuple(self._listeners.all),
             attached,
         )
 
-    def _tell(
+    def _record_accepted(
         self, route: AnyDocument, parent: Parent, field: str, reason: str, text: str = ""
     ) -> None:
         """Records a route's `Accepted` condition for a parent."""
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
-        is_taken = reason == "Accepted"
+        is_accepted = reason == "Accepted"
         self._conditions.append(
-            Condition(route.key, about, ACCEPTED, is_taken, reason, text, field)
+            ResourceCondition(route.key, about, ACCEPTED, is_accepted, reason, text, field)
         )
 
-    def _tell_of_backends(self, usable: Usable, parent: Parent) -> None:
+    def _record_resolved_refs(self, usable: BackendValidator, parent: Parent) -> None:
         """Records a route's `ResolvedRefs` condition for a parent."""
         about = str(parent.to) + (f", {parent.section}" if parent.section else "")
         found = [
@@ -158,88 +161,98 @@ class _Attaching:
             is_http = usable.document.kind is Kind.HTTP_ROUTE
             outcome = "requests gets a 500" if is_http else "traffic is rejected"
             text = f"{problem}, so its share of the {outcome}"
-            self._conditions.append(Condition(key, about, RESOLVED, False, reason, text, field))
+            self._conditions.append(
+                ResourceCondition(key, about, RESOLVED, False, reason, text, field)
+            )
         if not found:
-            self._conditions.append(Condition(key, about, RESOLVED, True, "ResolvedRefs"))
+            self._conditions.append(ResourceCondition(key, about, RESOLVED, True, "ResolvedRefs"))
 
     # ---- at gateways ---------------------------------------------------------------------------
 
     def _attach_to_listeners(self, route: Document[Route], parent: Parent, field: str) -> None:
         name = DocumentName(parent.to.namespace, parent.to.name)
-        places = [
+        candidates = [
             each
-            for each in self._places.of(parent.to.kind, name)
+            for each in self._listeners.of(parent.to.kind, name)
             if parent.section in ("", each.listener.name) and parent.port in (0, each.listener.port)
         ]
-        if not places:
+        if not candidates:
             which = " with this name or port" if parent.section or parent.port else ""
             text = f"{parent.to} does not exist or has no listener{which}"
-            self._tell(route, parent, field, "NoMatchingParent", text)
+            self._record_accepted(route, parent, field, "NoMatchingParent", text)
             return
-        allowed = [each for each in places if self._allows(each, route)]
+        allowed = [each for each in candidates if self._allows(each, route)]
         if not allowed:
             text = (
                 f"allowedRoutes does not allow {route.kind} from namespace {route.name.namespace}"
             )
-            self._tell(route, parent, field, "NotAllowedByListeners", text)
+            self._record_accepted(route, parent, field, "NotAllowedByListeners", text)
             return
-        met = [(each, hosts) for each in allowed if (hosts := _common(each, route))]
-        if not met:
+        overlapping = [(each, hosts) for each in allowed if (hosts := _common(each, route))]
+        if not overlapping:
             text = "no listener matches the route's hostnames"
-            self._tell(route, parent, field, "NoMatchingListenerHostname", text)
+            self._record_accepted(route, parent, field, "NoMatchingListenerHostname", text)
             return
-        free = [(each, hosts) for each, hosts in met if not self._rival(each, route, hosts)]
+        free = [
+            (each, hosts)
+            for each, hosts in overlapping
+            if not self._conflicting_route(each, route, hosts)
+        ]
         if not free:
-            each, hosts = met[0]
+            each, hosts = overlapping[0]
             text = (
-                f"the older {self._rival(each, route, hosts)} has the same hostnames on this "
-                "listener"
+                f"the older {self._conflicting_route(each, route, hosts)} has the same hostnames "
+                "on this listener"
             )
-            self._tell(route, parent, field, "Conflicted", text)
+            self._record_accepted(route, parent, field, "Conflicted", text)
             return
-        for place, hosts in free:
-            known = self._at[place.name, route.kind]
-            if not known or known[-1].document is not route:
-                known.append(_AtListener(route, hosts))
-        self._tell(route, parent, field, "Accepted")
-        self._tell_of_backends(Usable(route, self._grants), parent)
+        for bound, hosts in free:
+            attached_routes = self._at[bound.name, route.kind]
+            if not attached_routes or attached_routes[-1].document is not route:
+                attached_routes.append(_AtListener(route, hosts))
+        self._record_accepted(route, parent, field, "Accepted")
+        self._record_resolved_refs(BackendValidator(route, self._grants), parent)
 
-    def _allows(self, place: Place, route: AnyDocument) -> bool:
-        listener = place.listener
-        return route.kind in listener.kinds and self._places.admits(
-            listener.namespaces, route, place.owner
+    def _allows(self, bound: BoundListener, route: AnyDocument) -> bool:
+        listener = bound.listener
+        return route.kind in listener.kinds and self._listeners.admits(
+            listener.namespaces, route, bound.owner
         )
 
-    def _rival(self, place: Place, route: Document[Route], hosts: tuple[str, ...]) -> str:
+    def _conflicting_route(
+        self, bound: BoundListener, route: Document[Route], hosts: tuple[str, ...]
+    ) -> str:
         """Returns the name of an older route that conflicts with this one, or an empty string. An
         HTTPRoute and a GRPCRoute cannot share a hostname on a listener."""
         for kind in _OF_REQUESTS if route.kind in _OF_REQUESTS else ():
-            for each in self._at[place.name, kind] if kind is not route.kind else ():
-                if any(_meet(one, other) for one in hosts for other in each.hosts):
+            for each in self._at[bound.name, kind] if kind is not route.kind else ():
+                if any(_overlap(one, other) for one in hosts for other in each.hosts):
                     return str(each.document)
         return ""
 
-    def _served(self, place: Place) -> Iterator[Document[VirtualService]]:
+    def _served(self, bound: BoundListener) -> Iterator[Document[VirtualService]]:
         """Yields the VirtualServices of a listener, by hostname."""
-        listener = place.listener
-        routes = [each for kind in listener.kinds for each in self._at[place.name, Kind(kind)]]
+        listener = bound.listener
+        routes = [each for kind in listener.kinds for each in self._at[bound.name, Kind(kind)]]
         if listener.protocol.is_http or listener.protocol is Protocol.HTTPS:
-            yield from self._for_requests(place, routes)
+            yield from self._for_requests(bound, routes)
             return
         for route, hosts in routes:
-            targets = connections_to(Usable(route, self._grants), route.spec.rules[0])
+            targets = connections_to(BackendValidator(route, self._grants), route.spec.rules[0])
             passes = listener.tls and listener.tls.mode is ServerTlsMode.PASSTHROUGH
             named = StreamRoute((StreamMatch(hosts),) if passes else (), targets)
             tls, tcp = ((named,), ()) if passes else ((), (named,))
             names = tuple(map(Host, hosts))
-            yield _made([route], VirtualService(names, (place.name,), tls=tls, tcp=tcp))
+            yield _generated_resource(
+                [route], VirtualService(names, (bound.name,), tls=tls, tcp=tcp)
+            )
 
     def _for_requests(
-        self, place: Place, routes: list[_AtListener]
+        self, bound: BoundListener, routes: list[_AtListener]
     ) -> Iterator[Document[VirtualService]]:
-        listener = place.listener
+        listener = bound.listener
         scheme = "https" if listener.protocol.is_encrypted else "http"
-        others = [each.hostname or "*" for each in self._places.beside(place)]
+        others = [each.hostname or "*" for each in self._listeners.siblings(bound)]
         own = listener.hostname or "*"
         by_host: dict[str, list[Document[Route]]] = defaultdict(list)
         for each in routes:
@@ -249,18 +262,20 @@ class _Attaching:
             if any(covers(other, host) and covers(own, other) and other != own for other in others):
                 continue  # another listener has a more specific hostname
             attached: dict[bytes, Attached] = {}
-            for rank, name in enumerate(_names_over(host)):
+            for rank, name in enumerate(_covering_names(host)):
                 for document in by_host.get(name, ()):
-                    usable = Usable(document, self._grants)
+                    usable = BackendValidator(document, self._grants)
                     found = Attached(usable, 0, rank, scheme, listener.port)
                     attached.setdefault(document.key, found)
             documents: list[AnyDocument] = [each.usable.document for each in attached.values()]
             routes_here = http_routes(attached.values())
             if not attached and any(covers(other, host) for other in others):
                 # Otherwise the less specific listener would get these requests.
-                documents, routes_here = [place.gateway], (no_route(),)
+                documents, routes_here = [bound.gateway], (no_route(),)
             if documents:
-                yield _made(documents, VirtualService((Host(host),), (place.name,), routes_here))
+                yield _generated_resource(
+                    documents, VirtualService((Host(host),), (bound.name,), routes_here)
+                )
 
     # ---- in the mesh ---------------------------------------------------------------------------
 
@@ -269,7 +284,7 @@ class _Attaching:
     ) -> None:
         if route.kind is Kind.UDP_ROUTE:
             text = "sidecars do not proxy UDP; applications send datagrams directly to the service"
-            self._tell(route, parent, field, "UnsupportedValue", text)
+            self._record_accepted(route, parent, field, "UnsupportedValue", text)
             return
         port = parent.port
         if parent.section:
@@ -280,15 +295,15 @@ class _Attaching:
                 text = (
                     f"no Service resource defines a port named {parent.section}; set port instead"
                 )
-                self._tell(route, parent, field, "NoMatchingParent", text)
+                self._record_accepted(route, parent, field, "NoMatchingParent", text)
                 return
         self._parent_fields[route.key, host, port] = field
         is_own = parent.to.namespace == route.name.namespace
         self._inside[host, "" if is_own else route.name.namespace].append((route, port))
-        self._tell(route, parent, field, "Accepted")
-        self._tell_of_backends(Usable(route), parent)
+        self._record_accepted(route, parent, field, "Accepted")
+        self._record_resolved_refs(BackendValidator(route), parent)
 
-    def _tell_of_calls(self, host: Host, found: list[tuple[Document[Route], int]]) -> None:
+    def _record_grpc_conflicts(self, host: Host, found: list[tuple[Document[Route], int]]) -> None:
         """Records a conflict for each HTTPRoute that shares a port with a GRPCRoute."""
         calls = {port: route for route, port in found if route.kind is Kind.GRPC_ROUTE}
         for route, port in found if calls else ():
@@ -297,27 +312,29 @@ class _Attaching:
                 text = f"{other} takes precedence on the same port"
                 field = self._parent_fields[route.key, host, port]
                 self._conditions.append(
-                    Condition(route.key, "", ACCEPTED, False, "Conflicted", text, field)
+                    ResourceCondition(route.key, "", ACCEPTED, False, "Conflicted", text, field)
                 )
 
     def _for_callers(self) -> Iterator[Document[VirtualService]]:
         """Yields the VirtualService of each service, for all callers or for one namespace."""
         for (host, namespace), found in self._inside.items():
-            self._tell_of_calls(host, found)
+            self._record_grpc_conflicts(host, found)
             routes = VirtualService(
                 (host,),
                 http=_inside_http(found),
                 tcp=tuple(_inside_tcp(found)),
-                export_to=(namespace,) if namespace else EVERYBODY,
+                export_to=(namespace,) if namespace else ALL_NAMESPACES,
             )
-            yield _made((route for route, _ in found), routes)
+            yield _generated_resource((route for route, _ in found), routes)
 
 
 def _inside_http(found: list[tuple[Document[Route], int]]) -> tuple[HttpRoute, ...]:
     """Merges the HTTP and gRPC routes of a service. A GRPCRoute overrides all HTTPRoutes on its
     port. If there is neither kind, the TCP and TLS routes also apply to requests."""
     by_kind = {
-        kind: [Attached(Usable(route), port) for route, port in found if route.kind is kind]
+        kind: [
+            Attached(BackendValidator(route), port) for route, port in found if route.kind is kind
+        ]
         for kind in _OF_REQUESTS
     }
     calls, requests = by_kind[Kind.GRPC_ROUTE], by_kind[Kind.HTTP_ROUTE]
@@ -336,7 +353,7 @@ def _inside_http(found: list[tuple[Document[Route], int]]) -> tuple[HttpRoute, .
 def _inside_tcp(found: list[tuple[Document[Route], int]]) -> Iterator[StreamRoute]:
     for route, port in found:
         if route.kind not in _OF_REQUESTS:
-            targets = connections_to(Usable(route), route.spec.rules[0])
+            targets = connections_to(BackendValidator(route), route.spec.rules[0])
             yield StreamRoute((StreamMatch(port=port),) if port else (), targets)
 
 
@@ -347,22 +364,22 @@ def _field_of(rule: Rule, backend_at: int) -> str:
     return "filters" if rule.has_extension else f"backendRefs[{backend_at}]"
 
 
-def _common(place: Place, route: Document[Route]) -> tuple[str, ...]:
+def _common(bound: BoundListener, route: Document[Route]) -> tuple[str, ...]:
     """Returns the intersection of a listener's and a route's hostnames, keeping the more specific
     of two overlapping names."""
-    own = place.listener.hostname or "*"
+    own = bound.listener.hostname or "*"
     names = route.spec.hostnames or ("*",)
-    if place.listener.protocol in (Protocol.TCP, Protocol.UDP):
+    if bound.listener.protocol in (Protocol.TCP, Protocol.UDP):
         return ("*",)
-    met = [name if covers(own, name) else own for name in names if _meet(own, name)]
-    return tuple(dict.fromkeys(met))
+    overlapping = [name if covers(own, name) else own for name in names if _overlap(own, name)]
+    return tuple(dict.fromkeys(overlapping))
 
 
-def _meet(one: str, other: str) -> bool:
+def _overlap(one: str, other: str) -> bool:
     return covers(one, other) or covers(other, one)
 
 
-def _names_over(host: str) -> Iterator[str]:
+def _covering_names(host: str) -> Iterator[str]:
     """Yields all patterns that match a host, most specific first."""
     yield host
     for at, letter in enumerate(host):
@@ -372,22 +389,24 @@ def _names_over(host: str) -> Iterator[str]:
         yield "*"
 
 
-def _joined(notes: Iterable[EdgeNotes]) -> EdgeNotes:
+def _merged_annotations(notes: Iterable[GatewayAnnotations]) -> GatewayAnnotations:
     """Combines the annotations of several routes: the first API key override, all open routes, and
     maintenance only if all have it. Each route also keeps its own annotations."""
     found = list(notes)
-    return EdgeNotes(
+    return GatewayAnnotations(
         next((each.is_open for each in found if each.is_open is not None), None),
         tuple(name for each in found for name in each.open_routes),
         maintenance=found[0].maintenance if found and all(it.maintenance for it in found) else "",
     )
 
 
-def _made(documents: Iterable[AnyDocument], service: VirtualService) -> Document[VirtualService]:
+def _generated_resource(
+    documents: Iterable[AnyDocument], service: VirtualService
+) -> Document[VirtualService]:
     """Wraps a generated VirtualService in a resource named after its oldest source."""
     parts = by_age({each.key: each for each in documents}.values())
     first = parts[0]
-    notes = _joined(each.spec.notes for each in parts if isinstance(each.spec, Route))
+    notes = _merged_annotations(each.spec.notes for each in parts if isinstance(each.spec, Route))
     return Document(
         first.kind,
         first.name,

@@ -13,7 +13,7 @@ __all__ = (
     "CONFLICTED",
     "PROGRAMMED",
     "RESOLVED",
-    "Condition",
+    "ResourceCondition",
 )
 
 ACCEPTED: Final = "Accepted"
@@ -26,7 +26,7 @@ PROGRAMMED: Final = "Programmed"
 """Whether a running gateway serves it. Only `kvstore.mesh.status` can determine that."""
 
 
-class Condition(NamedTuple):
+class ResourceCondition(NamedTuple):
     """A condition of a resource, or of its attachment to a parent."""
 
     key: bytes

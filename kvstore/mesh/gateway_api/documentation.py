@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvstore.mesh.documentation import losses, table_row, tables
+from kvstore.mesh.documentation import limitations, table_row, tables
 from kvstore.mesh.gateway_api.features import FEATURES
 from kvstore.mesh.gateway_api.schema import KINDS, SCHEMA
 
@@ -158,7 +158,7 @@ _FIELDS: Final = """\
 The field tables below are generated
 (`python -m kvstore.mesh.gateway_api.documentation docs/reference/gateway-api.md`).
 """
-_PROGRAMS: Final = """
+_LIMITATIONS: Final = """
 ## Limitations by client type
 
 Sidecars and gateways support everything on this page. Clients without a sidecar support less. An
@@ -173,7 +173,7 @@ def markdown() -> str:
     lines = [_INTRODUCTION, _FEATURES, *_feature_tables(), _FIELDS, *tables([*SCHEMA.values()])]
     lines += ["\n## Unsupported kinds\n", table_row("kind", "alternative"), "|---|---|"]
     lines += [table_row(kind, text) for kind, text in KINDS.items()]
-    lines += [_PROGRAMS, *losses(SCHEMA)]
+    lines += [_LIMITATIONS, *limitations(SCHEMA)]
     return "\n".join(lines) + "\n"
 
 

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.gateway import Gateway
-from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, Condition
+from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
 from kvstore.mesh.gateway_api.grants import Grants
 from kvstore.mesh.gateway_api.values import GROUP, BackendTlsPolicy, Grantee, KubernetesGateway
 from kvstore.mesh.model import AnyDocument, Document, of_kind
@@ -28,19 +28,19 @@ Encryption: TypeAlias = Mapping[str, Mapping[str, Document[BackendTlsPolicy]]]
 """Policies by host and port name. An empty name means all ports."""
 
 
-def encryption_of(documents: Iterable[AnyDocument]) -> tuple[Encryption, list[Condition]]:
+def encryption_of(documents: Iterable[AnyDocument]) -> tuple[Encryption, list[ResourceCondition]]:
     """Indexes the policies, which must be sorted oldest first, and returns their conditions."""
     found: dict[str, dict[str, Document[BackendTlsPolicy]]] = {}
-    conditions: list[Condition] = []
+    conditions: list[ResourceCondition] = []
     documents = list(documents)
     grants = Grants(documents)
     for document in of_kind(documents, BackendTlsPolicy):
-        conditions += _enter(_restricted(document, grants, conditions), found)
+        conditions += _add_policy(_restricted(document, grants, conditions), found)
     return found, conditions
 
 
 def _restricted(
-    document: Document[BackendTlsPolicy], grants: Grants, conditions: list[Condition]
+    document: Document[BackendTlsPolicy], grants: Grants, conditions: list[ResourceCondition]
 ) -> Document[BackendTlsPolicy]:
     """Returns the policy without access to a CA bundle that it may not use."""
     tls = document.spec.tls
@@ -55,7 +55,7 @@ def _restricted(
             )
             field = "spec.validation.caCertificateRefs"
             conditions.append(
-                Condition(document.key, "", RESOLVED, False, "RefNotPermitted", text, field)
+                ResourceCondition(document.key, "", RESOLVED, False, "RefNotPermitted", text, field)
             )
     return replace(document, spec=replace(document.spec, tls=tls))
 
@@ -78,9 +78,9 @@ def client_certificates_of(
     return found
 
 
-def _enter(
+def _add_policy(
     document: Document[BackendTlsPolicy], found: dict[str, dict[str, Document[BackendTlsPolicy]]]
-) -> Iterator[Condition]:
+) -> Iterator[ResourceCondition]:
     for at, target in enumerate(document.spec.targets):
         if target.host is None:
             continue
@@ -90,4 +90,6 @@ def _enter(
         if not is_first:
             reason, text = "Conflicted", f"the older {first} targets the same port"
         field = f"spec.targetRefs[{at}]"
-        yield Condition(document.key, str(target.to), ACCEPTED, is_first, reason, text, field)
+        yield ResourceCondition(
+            document.key, str(target.to), ACCEPTED, is_first, reason, text, field
+        )

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import Place
+from kvstore.base.documents import SourceNode
 from kvstore.mesh.gateway_api.reference_fields import (
     BACKEND_FIELDS,
     PRECISE_HOSTNAME,
@@ -27,11 +27,11 @@ from kvstore.mesh.routing import (
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import (
     FLAG,
@@ -44,9 +44,9 @@ from kvstore.mesh.schema.leaves import (
     number,
     one_line,
 )
-from kvstore.mesh.shapes import EVERY_MILLIONTH, Match, TextMatch
+from kvstore.mesh.shapes import ONE_MILLION, Match, StringMatch
 
-__all__ = ("BACKEND", "GRPC_FILTERS", "HTTP_FILTERS", "Filters", "joined")
+__all__ = ("BACKEND", "GRPC_FILTERS", "HTTP_FILTERS", "Filters", "combine_filters")
 
 
 class Filters(NamedTuple):
@@ -65,8 +65,8 @@ class Filters(NamedTuple):
 # ---- headers ------------------------------------------------------------------------------------
 
 
-def _value(place: Place, _reader: Reader) -> str:
-    return one_line(place.text())
+def _value(node: SourceNode, _reader: Reader) -> str:
+    return one_line(node.text())
 
 
 _HEADER_VALUE: Final = Message(
@@ -74,13 +74,13 @@ _HEADER_VALUE: Final = Message(
     "",
     lambda name, value="": (name, value),
     (
-        Field("name", HEADER, "", needed=True),
-        Field("value", Leaf("string", _value), "literal value", needed=True),
+        Field("name", HEADER, "", required=True),
+        Field("value", Scalar("string", _value), "literal value", required=True),
     ),
 )
 
 
-def _plain(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
+def _escaped(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Returns the headers with percent signs escaped, because Envoy treats them as command
     operators."""
     found: dict[str, str] = {}
@@ -96,7 +96,7 @@ def _changes(
     add: tuple[tuple[str, str], ...] = (),
     remove: tuple[str, ...] = (),
 ) -> HeaderChanges:
-    return HeaderChanges(_plain(placed), _plain(add), remove)
+    return HeaderChanges(_escaped(placed), _escaped(add), remove)
 
 
 _CHANGES: Final = Message(
@@ -132,21 +132,21 @@ _SAME_PATH: Final = _NewPath(None, None)
 
 
 def _new_path(kind: str, whole: str | None = None, prefix: str | None = None) -> _NewPath:
-    given = [name for name, text in (("Full", whole), ("Prefix", prefix)) if text is not None]
-    if len(given) != 1 or given[0] not in kind:
+    set_fields = [name for name, text in (("Full", whole), ("Prefix", prefix)) if text is not None]
+    if len(set_fields) != 1 or set_fields[0] not in kind:
         raise FieldError("type", f"{kind} requires {kind[:1].lower()}{kind[1:]} and no other field")
     # A trailing slash in a prefix is ignored.
     return _NewPath(whole, prefix if prefix is None else prefix.rstrip("/") or "/")
 
 
-def _path(place: Place, _reader: Reader) -> str:
-    text = one_line(place.text())
+def _path(node: SourceNode, _reader: Reader) -> str:
+    text = one_line(node.text())
     if text and not text.startswith("/"):
         raise ValueError(f"invalid path {text:.60}: must start with a slash")
     return text
 
 
-_PATH: Final = Leaf("path", _path)
+_PATH: Final = Scalar("path", _path)
 _NEW_PATH: Final = Message(
     "HTTPPathModifier",
     "",
@@ -157,7 +157,7 @@ _NEW_PATH: Final = Message(
             choice({each: each for each in ("ReplaceFullPath", "ReplacePrefixMatch")}),
             "selects the field",
             "kind",
-            needed=True,
+            required=True,
         ),
         Field("replaceFullPath", _PATH, "replaces the path", "whole"),
         Field("replacePrefixMatch", _PATH, "replaces the matched prefix", "prefix"),
@@ -178,8 +178,8 @@ def _redirect(
 _STATUSES: Final = (301, 302, 303, 307, 308)
 
 
-def _status(place: Place, _reader: Reader) -> int:
-    found = place.number()
+def _status(node: SourceNode, _reader: Reader) -> int:
+    found = node.number()
     if found not in _STATUSES:
         raise ValueError(
             f"{found} is not a redirect status; valid values: {', '.join(map(str, _STATUSES))}"
@@ -198,7 +198,7 @@ _REDIRECT: Final = Message(
         Field("port", PORT, "default: the scheme's or the listener's port"),
         Field(
             "statusCode",
-            Leaf("301, 302, 303, 307, 308", _status, Place.number),
+            Scalar("301, 302, 303, 307, 308", _status, SourceNode.number),
             "default 302",
         ),
     ),
@@ -237,10 +237,10 @@ _PLAIN_BACKEND: Final = Message(
 def _mirror(
     backend: Backend, percent: int = 100, fraction: tuple[int, int] | None = None
 ) -> MirrorTo:
-    part, whole = fraction or (percent, 100)
-    if part > whole:
-        raise FieldError("fraction", f"numerator {part} exceeds denominator {whole}")
-    return MirrorTo(backend, round(EVERY_MILLIONTH * part / whole))
+    part, total = fraction or (percent, 100)
+    if part > total:
+        raise FieldError("fraction", f"numerator {part} exceeds denominator {total}")
+    return MirrorTo(backend, round(ONE_MILLION * part / total))
 
 
 _MIRROR: Final = Message(
@@ -248,7 +248,7 @@ _MIRROR: Final = Message(
     "Sends copies of requests to a backend and ignores its responses.",
     _mirror,
     (
-        Field("backendRef", _PLAIN_BACKEND, "mirror target", "backend", needed=True),
+        Field("backendRef", _PLAIN_BACKEND, "mirror target", "backend", required=True),
         Field("percent", PERCENT, "share of requests; default 100"),
         Field(
             "fraction",
@@ -257,14 +257,14 @@ _MIRROR: Final = Message(
                 "",
                 lambda numerator, denominator=100: (numerator, denominator),
                 (
-                    Field("numerator", number(), "mirrored requests", needed=True),
+                    Field("numerator", number(), "mirrored requests", required=True),
                     Field("denominator", number(1), "default 100"),
                 ),
             ),
             "alternative to `percent`",
         ),
     ),
-    apart=(("percent", "fraction"),),
+    exclusive=(("percent", "fraction"),),
 )
 
 # ---- CORS ---------------------------------------------------------------------------------------
@@ -273,15 +273,15 @@ _ORIGIN: Final = re.compile(r"\*|https?://[A-Za-z0-9*.-]+(:([0-9]{1,5}|\*))?")
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT", "TRACE")
 
 
-def _origin(place: Place, _reader: Reader) -> TextMatch:
-    text = place.text()
+def _origin(node: SourceNode, _reader: Reader) -> StringMatch:
+    text = node.text()
     if not _ORIGIN.fullmatch(text):
         raise ValueError(
             f"invalid origin {text:.60}; expected * or an origin such as https://shop.example.com"
         )
     if "*" not in text:
-        return TextMatch(Match.EXACT, text)
-    return TextMatch(Match.REGEX, ".*".join(re.escape(part) for part in text.split("*")))
+        return StringMatch(Match.EXACT, text)
+    return StringMatch(Match.REGEX, ".*".join(re.escape(part) for part in text.split("*")))
 
 
 def _cors(
@@ -297,17 +297,17 @@ def _cors(
     )
 
 
-def _check_cors(cors: CorsPolicy, _given: WrittenFields) -> None:
+def _check_cors(cors: CorsPolicy, _present: PresentFields) -> None:
     if cors.allow_credentials and "*" in cors.expose_headers:
         text = "browsers treat * literally with allowCredentials; list the headers"
         raise FieldError("exposeHeaders", text)
 
 
-def _header_or_all(place: Place, _reader: Reader) -> str:
-    return place.text() if place.text() == "*" else header_name(place.text())
+def _header_or_all(node: SourceNode, _reader: Reader) -> str:
+    return node.text() if node.text() == "*" else header_name(node.text())
 
 
-_HEADERS: Final = ListOf(Leaf("header", _header_or_all))
+_HEADERS: Final = ListOf(Scalar("header", _header_or_all))
 _CORS: Final = Message(
     "HTTPCORSFilter",
     "",
@@ -315,7 +315,7 @@ _CORS: Final = Message(
     (
         Field(
             "allowOrigins",
-            ListOf(Leaf("origin", _origin)),
+            ListOf(Scalar("origin", _origin)),
             "`https://shop.example.com`, `https://*.example.com`, `*`",
         ),
         Field("allowCredentials", FLAG, "allow cookies"),
@@ -333,7 +333,7 @@ _CORS: Final = Message(
 
 # ---- filter lists -------------------------------------------------------------------------------
 
-_LEFT_OUT: Final = {
+_UNSUPPORTED: Final = {
     "ExternalAuth": "use a CUSTOM AuthorizationPolicy, or authorize in the application",
 }
 
@@ -348,9 +348,9 @@ _EXTENSION: Final = Message(
     "",
     _extension,
     (
-        Field("name", TEXT, "", needed=True),
-        Field("kind", TEXT, "", needed=True),
-        Field("group", Leaf("string", lambda place, _: place.text()), "API group"),
+        Field("name", TEXT, "", required=True),
+        Field("kind", TEXT, "", required=True),
+        Field("group", Scalar("string", lambda node, _: node.text()), "API group"),
     ),
     is_scoped=True,
 )
@@ -366,10 +366,10 @@ _FIELDS: Final = {
 
 
 def _filter(kind: str, **values: Any) -> tuple[str, Any]:
-    wanted = _FIELDS[kind]
-    if [*values] != [wanted.into]:
-        raise FieldError("type", f"{kind} requires {wanted.name} and no other field")
-    return kind, values[wanted.into]
+    expected = _FIELDS[kind]
+    if [*values] != [expected.into]:
+        raise FieldError("type", f"{kind} requires {expected.name} and no other field")
+    return kind, values[expected.into]
 
 
 def _filter_message(title: str, others: str, *types: str) -> Message:
@@ -377,33 +377,33 @@ def _filter_message(title: str, others: str, *types: str) -> Message:
     remaining types."""
     types = tuple(dict.fromkeys((*types, "ExtensionRef")))
     known = {each: each for each in types}
-    refused = dict(_LEFT_OUT) | {each: others for each in _FIELDS if each not in types}
+    unsupported = dict(_UNSUPPORTED) | {each: others for each in _FIELDS if each not in types}
     rows = [
-        Field("type", choice(known, refused), "filter type", "kind", needed=True),
+        Field("type", choice(known, unsupported), "filter type", "kind", required=True),
         *(_FIELDS[each] for each in types),
-        Field("externalAuth", TEXT, "", refused=_LEFT_OUT["ExternalAuth"]),
+        Field("externalAuth", TEXT, "", unsupported=_UNSUPPORTED["ExternalAuth"]),
     ]
     return Message(title, "Each type at most once, except `RequestMirror`.", _filter, tuple(rows))
 
 
-def joined(found: Iterable[tuple[str, Any]]) -> Filters:
+def combine_filters(found: Iterable[tuple[str, Any]]) -> Filters:
     """Combines the filters of a rule or backend. Raises `ValueError`."""
     found = tuple(found)
     kinds = [kind for kind, _ in found if kind not in ("RequestMirror", "ExtensionRef")]
-    if twice := next((kind for kind in kinds if kinds.count(kind) > 1), ""):
-        raise ValueError(f"duplicate filter type {twice}; merge the two filters")
-    given = dict(found)
-    if "RequestRedirect" in given and "URLRewrite" in given:
+    if duplicate := next((kind for kind in kinds if kinds.count(kind) > 1), ""):
+        raise ValueError(f"duplicate filter type {duplicate}; merge the two filters")
+    by_type = dict(found)
+    if "RequestRedirect" in by_type and "URLRewrite" in by_type:
         raise ValueError("RequestRedirect and URLRewrite are mutually exclusive")
     nothing = HeaderChanges()
-    request = given.get("RequestHeaderModifier", nothing)
+    request = by_type.get("RequestHeaderModifier", nothing)
     return Filters(
-        _headers(request, given.get("ResponseHeaderModifier", nothing)),
-        given.get("RequestRedirect"),
-        given.get("URLRewrite"),
+        _headers(request, by_type.get("ResponseHeaderModifier", nothing)),
+        by_type.get("RequestRedirect"),
+        by_type.get("URLRewrite"),
         tuple(value for kind, value in found if kind == "RequestMirror"),
-        given.get("CORS"),
-        given.get("ExtensionRef"),
+        by_type.get("CORS"),
+        by_type.get("ExtensionRef"),
     )
 
 
@@ -417,9 +417,9 @@ GRPC_FILTERS: Final = ListOf(
 
 
 def _backend(scope: Scope, filters: tuple[tuple[str, Any], ...] = (), **values: Any) -> Backend:
-    found = joined(filters)
-    made = backend(scope, headers=found.headers, **values)
-    return made._replace(problem=found.extension.problem) if found.extension else made
+    found = combine_filters(filters)
+    result = backend(scope, headers=found.headers, **values)
+    return result._replace(problem=found.extension.problem) if found.extension else result
 
 
 BACKEND: Final = Message(

@@ -15,7 +15,7 @@ from kvstore.mesh.gateway_api.reference_fields import (
 from kvstore.mesh.gateway_api.selector_fields import namespaces_message
 from kvstore.mesh.gateway_api.values import (
     GROUP,
-    NOBODY,
+    NO_NAMESPACES,
     SAME,
     ClientValidation,
     From,
@@ -31,12 +31,12 @@ from kvstore.mesh.schema.fields import (
     FieldError,
     ListOf,
     Message,
-    WrittenFields,
+    PresentFields,
 )
 from kvstore.mesh.schema.leaves import LABELS, PORT, TEXT, choice
 from kvstore.mesh.shapes import Protocol
 
-__all__ = ("AUTHORITY", "KUBERNETES_GATEWAY", "LISTENER_SET")
+__all__ = ("CA_REFERENCE", "KUBERNETES_GATEWAY", "LISTENER_SET")
 
 # ---- listeners ----------------------------------------------------------------------------------
 
@@ -61,7 +61,7 @@ class _ListenerTls(NamedTuple):
     certificates: tuple[Referent, ...] = ()
 
 
-def _check_tls(tls: _ListenerTls, _given: WrittenFields) -> None:
+def _check_tls(tls: _ListenerTls, _present: PresentFields) -> None:
     if tls.is_passed is bool(tls.certificates):
         text = "does not use" if tls.is_passed else "requires"
         raise FieldError(
@@ -85,8 +85,8 @@ _TLS: Final = Message(
             "options",
             TEXT,
             "",
-            refused="implementation-specific; Istio's Gateway has minProtocolVersion and similar "
-            "fields",
+            unsupported="implementation-specific; Istio's Gateway has minProtocolVersion and "
+            "similar fields",
         ),
     ),
     check=_check_tls,
@@ -107,7 +107,7 @@ class _Allowed(NamedTuple):
     kinds: tuple[tuple[str, str], ...] | None = None
 
 
-_ALLOWED_USUALLY: Final = _Allowed()
+_DEFAULT_ALLOWED: Final = _Allowed()
 _ALLOWED: Final = Message(
     "AllowedRoutes",
     "",
@@ -122,7 +122,7 @@ _ALLOWED: Final = Message(
                     "",
                     lambda kind, group=GROUP: (group, kind),
                     (
-                        Field("kind", TEXT, "`HTTPRoute`", needed=True),
+                        Field("kind", TEXT, "`HTTPRoute`", required=True),
                         Field("group", TEXT, f"default `{GROUP}`"),
                     ),
                 )
@@ -138,14 +138,16 @@ def _listener(
     port: int,
     protocol: str,
     tls: _ListenerTls | None = None,
-    allowed: _Allowed = _ALLOWED_USUALLY,
+    allowed: _Allowed = _DEFAULT_ALLOWED,
     hostname: str = "",
 ) -> Listener:
     if protocol not in _KINDS:
         return Listener(name, port, Protocol.TCP, unsupported_protocol=protocol)
-    usual = ("TLSRoute",) if tls and tls.is_passed else _KINDS[protocol]
-    wanted = (
-        usual if not allowed.kinds else [kind for group, kind in allowed.kinds if group == GROUP]
+    supported = ("TLSRoute",) if tls and tls.is_passed else _KINDS[protocol]
+    requested = (
+        supported
+        if not allowed.kinds
+        else [kind for group, kind in allowed.kinds if group == GROUP]
     )
     return Listener(
         name,
@@ -155,8 +157,10 @@ def _listener(
         _server_tls(tls) if tls else None,
         tls.certificates if tls else (),
         allowed.namespaces,
-        tuple(kind for kind in usual if kind in wanted),
-        tuple(kind for group, kind in allowed.kinds or () if group != GROUP or kind not in usual),
+        tuple(kind for kind in supported if kind in requested),
+        tuple(
+            kind for group, kind in allowed.kinds or () if group != GROUP or kind not in supported
+        ),
     )
 
 
@@ -170,7 +174,7 @@ def _server_tls(tls: _ListenerTls) -> ServerTls:
     )
 
 
-def _check_listener(listener: Listener, given: WrittenFields) -> None:
+def _check_listener(listener: Listener, present: PresentFields) -> None:
     if listener.unsupported_protocol:
         return
     if listener.protocol.is_encrypted and listener.tls is None:
@@ -183,8 +187,8 @@ def _check_listener(listener: Listener, given: WrittenFields) -> None:
         and listener.tls.mode is ServerTlsMode.PASSTHROUGH
     ):
         raise FieldError("tls", "HTTPS always terminates TLS; set protocol: TLS for passthrough")
-    if "hostname" in given and not listener.hostname:
-        given.warn("hostname", f"hostname is ignored on a {listener.protocol} listener")
+    if "hostname" in present and not listener.hostname:
+        present.warn("hostname", f"hostname is ignored on a {listener.protocol} listener")
 
 
 _LISTENER: Final = Message(
@@ -192,13 +196,13 @@ _LISTENER: Final = Message(
     "A port and hostname.",
     _listener,
     (
-        Field("name", OBJECT_NAME, "used in a route's `sectionName`", needed=True),
-        Field("port", PORT, "listener port", needed=True),
+        Field("name", OBJECT_NAME, "used in a route's `sectionName`", required=True),
+        Field("port", PORT, "listener port", required=True),
         Field(
             "protocol",
             TEXT,
             "`HTTP`, `HTTPS`, `TLS`, `TCP` or `UDP`; others are reported as `UnsupportedProtocol`",
-            needed=True,
+            required=True,
         ),
         Field("hostname", HOSTNAME, "`shop.example.com`, `*.example.com`; default: any"),
         Field("tls", _TLS, "for HTTPS and TLS"),
@@ -210,34 +214,34 @@ _LISTENER: Final = Message(
 
 def _check_names(listeners: tuple[Listener, ...]) -> None:
     names = [each.name for each in listeners]
-    if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("listeners", f"duplicate listener name {twice}")
+    if duplicate := next((name for name in names if names.count(name) > 1), ""):
+        raise FieldError("listeners", f"duplicate listener name {duplicate}")
 
 
 # ---- Gateway ------------------------------------------------------------------------------------
 
 
-def _authority(
+def _ca_reference(
     scope: Scope, name: str, namespace: str = "", kind: str = "ConfigMap", group: str = ""
 ) -> Referent:
     return Referent(group, kind, namespace or scope.namespace, name)
 
 
-AUTHORITY: Final = Message(
+CA_REFERENCE: Final = Message(
     "ObjectReference",
     "The directory `NAMESPACE/NAME` under `--credentials`, with `ca.crt`.",
-    _authority,
+    _ca_reference,
     referent_fields("ConfigMap"),
     is_scoped=True,
 )
 
 
-_ANYBODY: Final = ClientValidation()
-_NO_CLIENTS: Final[tuple[ClientValidation, Mapping[int, ClientValidation]]] = (_ANYBODY, {})
+_NO_VALIDATION: Final = ClientValidation()
+_NO_CLIENTS: Final[tuple[ClientValidation, Mapping[int, ClientValidation]]] = (_NO_VALIDATION, {})
 _VALIDATION: Final = Message(
     "TLSConfig",
     "Client certificate validation.",
-    lambda validation=_ANYBODY: validation,
+    lambda validation=_NO_VALIDATION: validation,
     (
         Field(
             "validation",
@@ -248,10 +252,10 @@ _VALIDATION: Final = Message(
                 (
                     Field(
                         "caCertificateRefs",
-                        ListOf(AUTHORITY, 1, 1),
+                        ListOf(CA_REFERENCE, 1, 1),
                         "client CA bundle",
                         "authorities",
-                        needed=True,
+                        required=True,
                     ),
                     Field(
                         "mode",
@@ -268,7 +272,8 @@ _VALIDATION: Final = Message(
 
 
 def _frontend(
-    default: ClientValidation = _ANYBODY, per_port: tuple[tuple[int, ClientValidation], ...] = ()
+    default: ClientValidation = _NO_VALIDATION,
+    per_port: tuple[tuple[int, ClientValidation], ...] = (),
 ) -> tuple[ClientValidation, dict[int, ClientValidation]]:
     return default, dict(per_port)
 
@@ -310,7 +315,7 @@ _GATEWAY_TLS: Final = Message(
                 "",
                 _frontend,
                 (
-                    Field("default", _VALIDATION, "for all ports", needed=True),
+                    Field("default", _VALIDATION, "for all ports", required=True),
                     Field(
                         "perPort",
                         ListOf(
@@ -319,8 +324,8 @@ _GATEWAY_TLS: Final = Message(
                                 "",
                                 lambda port, tls: (port, tls),
                                 (
-                                    Field("port", PORT, "listener port", needed=True),
-                                    Field("tls", _VALIDATION, "overrides `default`", needed=True),
+                                    Field("port", PORT, "listener port", required=True),
+                                    Field("tls", _VALIDATION, "overrides `default`", required=True),
                                 ),
                             )
                         ),
@@ -339,7 +344,7 @@ def _gateway(
     gateway_class_name: str,
     listeners: tuple[Listener, ...] = (),
     infrastructure: tuple[Mapping[str, str], Referent | None] = ({}, None),
-    allowed_listeners: Namespaces = NOBODY,
+    allowed_listeners: Namespaces = NO_NAMESPACES,
     tls: _GatewayTls = _NO_TLS,
     addresses: tuple[tuple[str, str], ...] = (),
 ) -> KubernetesGateway:
@@ -368,14 +373,14 @@ _ADDRESS: Final = Message(
         Field("value", TEXT, "the `--address` of a running gateway; any if omitted"),
     ),
 )
-_ELSEWHERE: Final = "configure gateways with flags of `kvstore gateway run`"
+_USE_FLAGS: Final = "configure gateways with flags of `kvstore gateway run`"
 KUBERNETES_GATEWAY: Final = Message(
     "KubernetesGateway",
     "The Gateway API's `kind: Gateway` configures the listeners of gateways (`kvstore gateway "
     "run`). Routes attached to it direct the traffic.",
     _gateway,
     (
-        Field("gatewayClassName", TEXT, "any value; all classes are served", needed=True),
+        Field("gatewayClassName", TEXT, "any value; all classes are served", required=True),
         Field("listeners", ListOf(_LISTENER), "ports and hostnames"),
         Field(
             "infrastructure",
@@ -385,7 +390,7 @@ KUBERNETES_GATEWAY: Final = Message(
                 lambda labels=None, parameters=None: (labels or {}, parameters),
                 (
                     Field("labels", LABELS, "gateway labels; default: all gateways"),
-                    Field("annotations", TEXT, "", idle=_ELSEWHERE),
+                    Field("annotations", TEXT, "", ignored=_USE_FLAGS),
                     PARAMETERS,
                 ),
             ),
@@ -396,7 +401,7 @@ KUBERNETES_GATEWAY: Final = Message(
             Message(
                 "AllowedListeners",
                 "",
-                lambda namespaces=NOBODY: namespaces,
+                lambda namespaces=NO_NAMESPACES: namespaces,
                 (
                     Field(
                         "namespaces",
@@ -413,7 +418,7 @@ KUBERNETES_GATEWAY: Final = Message(
             ListOf(_ADDRESS),
             "checked for `Programmed`; `--listen` sets the bind addresses",
         ),
-        Field("defaultScope", TEXT, "", refused="list the Gateways in each route's parentRefs"),
+        Field("defaultScope", TEXT, "", unsupported="list the Gateways in each route's parentRefs"),
     ),
 )
 
@@ -431,7 +436,7 @@ def _parent(
     return Referent(group, kind, namespace or scope.namespace, name)
 
 
-def _check_parent(parent: Referent, _given: WrittenFields) -> None:
+def _check_parent(parent: Referent, _present: PresentFields) -> None:
     if (parent.group, parent.kind) != (GROUP, "Gateway"):
         raise FieldError(
             "kind", f"the parent of a ListenerSet must be a Gateway, not {parent.kind:.60}"
@@ -454,8 +459,8 @@ LISTENER_SET: Final = Message(
                 check=_check_parent,
             ),
             "the Gateway",
-            needed=True,
+            required=True,
         ),
-        Field("listeners", ListOf(_LISTENER, 1), "ports and hostnames", needed=True),
+        Field("listeners", ListOf(_LISTENER, 1), "ports and hostnames", required=True),
     ),
 )

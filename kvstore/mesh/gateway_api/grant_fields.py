@@ -22,20 +22,20 @@ from kvstore.mesh.gateway_api.values import (
     Referent,
 )
 from kvstore.mesh.names import Scope
-from kvstore.mesh.schema.fields import Field, FieldError, Leaf, ListOf, Message, WrittenFields
+from kvstore.mesh.schema.fields import Field, FieldError, ListOf, Message, PresentFields, Scalar
 from kvstore.mesh.schema.leaves import NAMESPACE, TEXT, choice, one_line
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 
 __all__ = ("BACKEND_TLS_POLICY", "GATEWAY_CLASS", "REFERENCE_GRANT")
 
-_ANY_GROUP: Final = Leaf("string", lambda place, _: place.text())
+_ANY_GROUP: Final = Scalar("string", lambda place, _: place.text())
 
 GATEWAY_CLASS: Final = Message(
     "GatewayClass",
     "A class of Gateways. Every gateway serves the Gateways of all classes.",
     lambda controller_name, parameters=None, **_: GatewayClass(controller_name, parameters),
     (
-        Field("controllerName", TEXT, "any value", needed=True),
+        Field("controllerName", TEXT, "any value", required=True),
         Field("description", TEXT, "free text"),
         PARAMETERS,
     ),
@@ -57,16 +57,16 @@ REFERENCE_GRANT: Final = Message(
                     "",
                     Grantee,
                     (
-                        Field("group", TEXT, f"`{GROUP}`", needed=True),
-                        Field("kind", TEXT, "`HTTPRoute`, `Gateway`", needed=True),
-                        Field("namespace", NAMESPACE, "their namespace", needed=True),
+                        Field("group", TEXT, f"`{GROUP}`", required=True),
+                        Field("kind", TEXT, "`HTTPRoute`, `Gateway`", required=True),
+                        Field("namespace", NAMESPACE, "their namespace", required=True),
                     ),
                 ),
                 1,
             ),
             "referring resources",
             "grantees",
-            needed=True,
+            required=True,
         ),
         Field(
             "to",
@@ -76,15 +76,15 @@ REFERENCE_GRANT: Final = Message(
                     "",
                     lambda group, kind, name="": (group, kind, name),
                     (
-                        Field("group", _ANY_GROUP, '`""` for Services and Secrets', needed=True),
-                        Field("kind", TEXT, "`Service`, `Secret`", needed=True),
+                        Field("group", _ANY_GROUP, '`""` for Services and Secrets', required=True),
+                        Field("kind", TEXT, "`Service`, `Secret`", required=True),
                         Field("name", OBJECT_NAME, "default: all"),
                     ),
                 ),
                 1,
             ),
             "allowed targets",
-            needed=True,
+            required=True,
         ),
     ),
 )
@@ -92,7 +92,7 @@ REFERENCE_GRANT: Final = Message(
 # ---- BackendTLSPolicy ---------------------------------------------------------------------------
 
 
-def _check_target(target: Parent, _given: WrittenFields) -> None:
+def _check_target(target: Parent, _present: PresentFields) -> None:
     if target.host is None:
         raise FieldError("kind", "the target must be a Service")
 
@@ -160,11 +160,13 @@ _VALIDATION: Final = Message(
                             choice({each: each for each in ("Hostname", "URI")}),
                             "selects the field",
                             "kind",
-                            needed=True,
+                            required=True,
                         ),
                         Field("hostname", HOSTNAME, "a host"),
                         Field(
-                            "uri", Leaf("string", lambda it, _: one_line(it.text())), "`spiffe://…`"
+                            "uri",
+                            Scalar("string", lambda it, _: one_line(it.text())),
+                            "`spiffe://…`",
                         ),
                     ),
                 )
@@ -190,9 +192,9 @@ BACKEND_TLS_POLICY: Final = Message(
                     "A Service in this namespace.",
                     parent,
                     (
-                        Field("name", OBJECT_NAME, "Service name", needed=True),
-                        Field("kind", TEXT, "`Service`", needed=True),
-                        Field("group", _ANY_GROUP, '`""`', needed=True),
+                        Field("name", OBJECT_NAME, "Service name", required=True),
+                        Field("kind", TEXT, "`Service`", required=True),
+                        Field("group", _ANY_GROUP, '`""`', required=True),
                         Field("sectionName", OBJECT_NAME, "port name", "section"),
                     ),
                     is_scoped=True,
@@ -202,9 +204,9 @@ BACKEND_TLS_POLICY: Final = Message(
             ),
             "services",
             "targets",
-            needed=True,
+            required=True,
         ),
-        Field("validation", _VALIDATION, "certificate validation", needed=True),
-        Field("options", TEXT, "", refused="implementation-specific"),
+        Field("validation", _VALIDATION, "certificate validation", required=True),
+        Field("options", TEXT, "", unsupported="implementation-specific"),
     ),
 )

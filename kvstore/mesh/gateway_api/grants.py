@@ -14,16 +14,16 @@ class Grants:
     """An index of all ReferenceGrants."""
 
     def __init__(self, documents: Iterable[AnyDocument]) -> None:
-        self._given = {
+        self._grants = {
             (grantee, group, kind, document.name.namespace, name)
             for document in of_kind(documents, ReferenceGrant)
             for grantee in document.spec.grantees
             for group, kind, name in document.spec.to
         }
 
-    def allow(self, who: Grantee, to: Referent) -> bool:
+    def allow(self, referrer: Grantee, to: Referent) -> bool:
         """Returns whether resources of a kind and namespace may refer to an object."""
         group, kind, namespace, name = to
-        return who.namespace == namespace or any(
-            (who, group, kind, namespace, each) in self._given for each in (name, "")
+        return referrer.namespace == namespace or any(
+            (referrer, group, kind, namespace, each) in self._grants for each in (name, "")
         )

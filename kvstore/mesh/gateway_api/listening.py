@@ -18,7 +18,7 @@ from kvstore.mesh.gateway_api.conditions import (
     ACCEPTED,
     CONFLICTED,
     RESOLVED,
-    Condition,
+    ResourceCondition,
 )
 from kvstore.mesh.gateway_api.grants import Grants
 from kvstore.mesh.gateway_api.values import (
@@ -34,7 +34,7 @@ from kvstore.mesh.model import AnyDocument, Document, Kind, of_kind
 from kvstore.mesh.names import DocumentName
 from kvstore.mesh.shapes import Protocol
 
-__all__ = ("Place", "Places", "Unresolved")
+__all__ = ("BoundListener", "ListenerIndex", "Unresolved")
 
 _ADVICE: Final = {"HBONE": "each instance has a sidecar and needs no waypoint; omit this Gateway"}
 
@@ -47,7 +47,7 @@ class Unresolved(NamedTuple):
     is_ca: bool
 
 
-class Place(NamedTuple):
+class BoundListener(NamedTuple):
     """A listener together with its Gateway and owner."""
 
     listener: Listener
@@ -88,15 +88,15 @@ class Place(NamedTuple):
 _KIND_NAMES: Final = {Kind.KUBERNETES_GATEWAY: "Gateway", Kind.LISTENER_SET: "ListenerSet"}
 
 
-class Places:
+class ListenerIndex:
     """An index of all listeners."""
 
     def __init__(self, documents: Iterable[AnyDocument], grants: Grants) -> None:
         self._grants = grants
-        self.conditions: list[Condition] = []
-        self.all: list[Place] = []
-        self._by_gateway: dict[DocumentName, list[Place]] = defaultdict(list)
-        self._by_owner: dict[tuple[str, DocumentName], list[Place]] = defaultdict(list)
+        self.conditions: list[ResourceCondition] = []
+        self.all: list[BoundListener] = []
+        self._by_gateway: dict[DocumentName, list[BoundListener]] = defaultdict(list)
+        self._by_owner: dict[tuple[str, DocumentName], list[BoundListener]] = defaultdict(list)
         documents = list(documents)
         self._labels = {it.name.name: it.spec.labels for it in of_kind(documents, Namespace)}
         sets = of_kind(documents, ListenerSet)
@@ -106,31 +106,31 @@ class Places:
             seen: list[Listener] = []
             for owner in owners:
                 for listener in _listeners_of(owner, gateway):
-                    place = self._place(Place(listener, gateway, owner), seen)
-                    self.all.append(place)
-                    self._by_owner[_KIND_NAMES[owner.kind], owner.name].append(place)
-                    self._by_gateway[gateway.name].append(place)
-        self._tell_of_orphans(sets)
+                    bound = self._validate(BoundListener(listener, gateway, owner), seen)
+                    self.all.append(bound)
+                    self._by_owner[_KIND_NAMES[owner.kind], owner.name].append(bound)
+                    self._by_gateway[gateway.name].append(bound)
+        self._record_orphans(sets)
 
-    def of(self, kind: str, name: DocumentName) -> list[Place]:
+    def of(self, kind: str, name: DocumentName) -> list[BoundListener]:
         """Returns the listeners of a Gateway or a ListenerSet."""
         return self._by_owner.get((kind, name), [])
 
     def admits(self, allowed: Namespaces, child: AnyDocument, owner: AnyDocument) -> bool:
         """Whether `allowedRoutes` or `allowedListeners` of `owner` admits the child."""
         namespace = child.name.namespace
-        return allowed.have(namespace, owner.name.namespace, self._labels.get(namespace))
+        return allowed.includes(namespace, owner.name.namespace, self._labels.get(namespace))
 
     def gateways(self) -> Iterator[Document[Gateway]]:
         """Returns all served listeners as Istio Gateways."""
         return (each.as_gateway() for each in self.all if each.is_served)
 
-    def beside(self, place: Place) -> Iterator[Listener]:
+    def siblings(self, bound: BoundListener) -> Iterator[Listener]:
         """Yields the Gateway's other HTTP listeners on the same port."""
-        wanted = (Protocol.HTTP, place.listener.port)
-        for each in self._by_gateway[place.gateway.name]:
+        expected = (Protocol.HTTP, bound.listener.port)
+        for each in self._by_gateway[bound.gateway.name]:
             found = each.listener
-            if each is not place and each.is_served and (found.protocol, found.port) == wanted:
+            if each is not bound and each.is_served and (found.protocol, found.port) == expected:
                 yield found
 
     # ---- validation ----------------------------------------------------------------------------
@@ -141,47 +141,47 @@ class Places:
             return False
         allowed = self.admits(gateway.spec.allowed_listeners, each, gateway)
         if allowed:
-            self._tell(each, ACCEPTED, is_true=True, reason="Accepted")
+            self._record(each, ACCEPTED, is_true=True, reason="Accepted")
         else:
             text = f"allowedListeners of Gateway {gateway.name} does not allow this namespace"
-            self._tell(each, ACCEPTED, is_true=False, reason="NotAllowed", text=text)
+            self._record(each, ACCEPTED, is_true=False, reason="NotAllowed", text=text)
         return allowed
 
-    def _tell_of_orphans(self, sets: Iterable[Document[ListenerSet]]) -> None:
+    def _record_orphans(self, sets: Iterable[Document[ListenerSet]]) -> None:
         known = {each.key for each in self.conditions}
         for each in sets:
             if each.key not in known:
                 text = (
                     f"Gateway {each.spec.parent.namespace}/{each.spec.parent.name} does not exist"
                 )
-                self._tell(each, ACCEPTED, is_true=False, reason="ParentNotAccepted", text=text)
+                self._record(each, ACCEPTED, is_true=False, reason="ParentNotAccepted", text=text)
 
-    def _place(self, place: Place, seen: list[Listener]) -> Place:
+    def _validate(self, bound: BoundListener, seen: list[Listener]) -> BoundListener:
         """Validates a listener, records its conditions, and adds it to `seen` unless it
         conflicts."""
-        listener, about = place.listener, f"listener {place.listener.name}"
+        listener, about = bound.listener, f"listener {bound.listener.name}"
         if listener.unsupported_protocol:
             text = f"unsupported protocol {listener.unsupported_protocol:.60}: "
             text += _ADVICE.get(listener.unsupported_protocol, "use HTTP, HTTPS, TLS, TCP or UDP")
-            self._tell(place.owner, ACCEPTED, False, "UnsupportedProtocol", text, about)
-            return place._replace(is_served=False)
+            self._record(bound.owner, ACCEPTED, False, "UnsupportedProtocol", text, about)
+            return bound._replace(is_served=False)
         reason, text = _conflict(listener, seen)
         if reason:
-            self._tell(place.owner, CONFLICTED, True, reason, text, about)
+            self._record(bound.owner, CONFLICTED, True, reason, text, about)
         else:
             seen.append(listener)
-        unresolved = tuple(self._unresolved(place))
+        unresolved = tuple(self._unresolved(bound))
         for each in unresolved:
-            self._tell(place.owner, RESOLVED, False, each.reason, each.text, about)
+            self._record(bound.owner, RESOLVED, False, each.reason, each.text, about)
         if listener.invalid_kinds:
             text = f"this listener cannot carry {', '.join(listener.invalid_kinds):.200}: "
             text += "remove it from allowedRoutes.kinds"
-            self._tell(place.owner, RESOLVED, False, "InvalidRouteKinds", text, about)
-        return place._replace(is_served=not (reason or unresolved), unresolved=unresolved)
+            self._record(bound.owner, RESOLVED, False, "InvalidRouteKinds", text, about)
+        return bound._replace(is_served=not (reason or unresolved), unresolved=unresolved)
 
-    def _unresolved(self, place: Place) -> Iterator[Unresolved]:
-        for each, is_ca in place.listener.references():
-            source = place.gateway if is_ca else place.owner
+    def _unresolved(self, bound: BoundListener) -> Iterator[Unresolved]:
+        for each, is_ca in bound.listener.references():
+            source = bound.gateway if is_ca else bound.owner
             grantee = Grantee(GROUP, _KIND_NAMES[source.kind], source.name.namespace)
             if not self._grants.allow(grantee, each):
                 text = f"no ReferenceGrant permits the use of {each}, so connections are closed"
@@ -191,7 +191,7 @@ class Places:
             elif not is_ca and (error := each.kind_error("Secret")):
                 yield Unresolved("InvalidCertificateRef", error, is_ca)
 
-    def _tell(
+    def _record(
         self,
         document: AnyDocument,
         type_: str,
@@ -200,7 +200,7 @@ class Places:
         text: str = "",
         about: str = "",
     ) -> None:
-        self.conditions.append(Condition(document.key, about, type_, is_true, reason, text))
+        self.conditions.append(ResourceCondition(document.key, about, type_, is_true, reason, text))
 
 
 def _listeners_of(

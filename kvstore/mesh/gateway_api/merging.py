@@ -27,20 +27,27 @@ from kvstore.mesh.routing import (
     Redirect,
     Target,
 )
-from kvstore.mesh.shapes import EVERY_MILLIONTH, Match, TextMatch
+from kvstore.mesh.shapes import ONE_MILLION, Match, StringMatch
 
-__all__ = ("Attached", "Usable", "connections_to", "http_routes", "no_route", "restricted_to")
+__all__ = (
+    "Attached",
+    "BackendValidator",
+    "connections_to",
+    "http_routes",
+    "no_route",
+    "restricted_to",
+)
 
 _INVALID_BACKEND: Final = b"this route has no valid backend\n"
 _INTERNAL_ERROR: Final = 500
 _UNAVAILABLE: Final = 503
 """Envoy and gRPC convert this HTTP status to UNAVAILABLE, which a GRPCRoute has to return."""
-_HAS_PORT: Final = TextMatch(Match.REGEX, ".*:[0-9]+")
+_HAS_PORT: Final = StringMatch(Match.REGEX, ".*:[0-9]+")
 _SCHEME_PORTS: Final = {"http": 80, "https": 443}
 
 
 @dataclass(frozen=True, slots=True)
-class Usable:
+class BackendValidator:
     """A validator for the backend references of one route."""
 
     document: Document[Route]
@@ -64,7 +71,7 @@ class Usable:
 class Attached(NamedTuple):
     """A route attached to one of its parents."""
 
-    usable: Usable
+    usable: BackendValidator
     port: int = 0
     """The service port to which it applies, or 0 for all."""
     host_rank: int = 0
@@ -75,7 +82,7 @@ class Attached(NamedTuple):
     """The gateway's listener port, or 0 in the mesh."""
 
 
-class _Entry(NamedTuple):
+class _MatchEntry(NamedTuple):
     order: tuple[object, ...]
     at: int
     """The index of the rule."""
@@ -84,7 +91,7 @@ class _Entry(NamedTuple):
 
 def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
     """Merges the rules of HTTPRoutes or GRPCRoutes."""
-    entries: list[_Entry] = []
+    entries: list[_MatchEntry] = []
     rules: list[tuple[Attached, Rule]] = []
     for each in attached:
         document = each.usable.document
@@ -93,14 +100,14 @@ def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
             for match_at, ranked in enumerate(rule.matches):
                 order = (each.host_rank, ranked.rank, *_age(document), at, match_at)
                 match = replace(ranked.match, port=each.port) if each.port else ranked.match
-                entries.append(_Entry(order, len(rules) - 1, match))
+                entries.append(_MatchEntry(order, len(rules) - 1, match))
     entries.sort(key=lambda entry: entry.order)
     found: list[HttpRoute] = []
     for at, same in groupby(entries, key=lambda entry: entry.at):
         matches = tuple(entry.match for entry in same)
         attached_there, rule = rules[at]
-        found += _finished(attached_there, rule, matches)
-        if found[-1].takes_all:
+        found += _build_routes(attached_there, rule, matches)
+        if found[-1].is_catch_all:
             break  # later routes are unreachable
     return tuple(found)
 
@@ -110,7 +117,7 @@ def _age(document: AnyDocument) -> tuple[int, DocumentName]:
     return document.age[0], document.name
 
 
-def _finished(
+def _build_routes(
     attached: Attached, rule: Rule, matches: tuple[HttpMatch, ...]
 ) -> Sequence[HttpRoute]:
     usable, notes = attached.usable, attached.usable.document.spec.notes
@@ -121,13 +128,13 @@ def _finished(
     )
     if notes.limit or notes.limit_by_address:
         notes = replace(notes, owner=usable.document.key.decode())
-    made = replace(rule.http, match=matches, mirrors=mirrors, notes=notes)
-    if made.redirect:
-        return _redirects(made, made.redirect, attached)
+    route = replace(rule.http, match=matches, mirrors=mirrors, notes=notes)
+    if route.redirect:
+        return _redirects(route, route.redirect, attached)
     status = _UNAVAILABLE if usable.document.kind is Kind.GRPC_ROUTE else _INTERNAL_ERROR
     targets = tuple(each.target for each in rule.backends)
     valid = tuple(each.target for each in rule.backends if not usable.problem(each))
-    return (restricted_to(replace(made, route=targets, invalid_backend_status=status), valid),)
+    return (restricted_to(replace(route, route=targets, invalid_backend_status=status), valid),)
 
 
 def restricted_to(route: HttpRoute, valid: tuple[Target, ...]) -> HttpRoute:
@@ -141,7 +148,7 @@ def restricted_to(route: HttpRoute, valid: tuple[Target, ...]) -> HttpRoute:
             route, route=(), direct_response=response, rewrite=None, mirrors=(), fault=None
         )
     failing = route.fault.abort.per_million if route.fault and route.fault.abort else 0
-    failing += round((EVERY_MILLIONTH - failing) * (total - remaining) / total)
+    failing += round((ONE_MILLION - failing) * (total - remaining) / total)
     fault = Fault(abort=Abort(status, per_million=failing)) if failing else None
     return replace(route, route=valid, fault=fault)
 
@@ -150,7 +157,7 @@ _CLOSED: Final = Destination(Host("nobody.invalid"), "nobody")
 """A nonexistent subset, so that connections to it are closed."""
 
 
-def connections_to(usable: Usable, rule: Rule) -> tuple[Target, ...]:
+def connections_to(usable: BackendValidator, rule: Rule) -> tuple[Target, ...]:
     """Returns the targets of a TCP, TLS or UDP rule. Connections in the share of an invalid backend
     are closed."""
     if not any(each.target.weight for each in rule.backends):
@@ -161,22 +168,22 @@ def connections_to(usable: Usable, rule: Rule) -> tuple[Target, ...]:
     )
 
 
-def _redirects(made: HttpRoute, redirect: Redirect, attached: Attached) -> Sequence[HttpRoute]:
+def _redirects(route: HttpRoute, redirect: Redirect, attached: Attached) -> Sequence[HttpRoute]:
     """Returns the routes for a redirect, whose port depends on the listener.
 
     If the request's authority has a port, it is replaced so that the client is not sent to the same
     port with another scheme. Otherwise the scheme's default port is omitted.
     """
-    usual = _SCHEME_PORTS[redirect.scheme or attached.scheme]
-    port = redirect.port or (usual if redirect.scheme else attached.listener_port)
-    if port != usual:
-        return (replace(made, redirect=replace(redirect, port=port)),)
-    plain = replace(made, redirect=replace(redirect, port=0))
+    default_port = _SCHEME_PORTS[redirect.scheme or attached.scheme]
+    port = redirect.port or (default_port if redirect.scheme else attached.listener_port)
+    if port != default_port:
+        return (replace(route, redirect=replace(redirect, port=port)),)
+    without_port = replace(route, redirect=replace(redirect, port=0))
     if redirect.authority or not (redirect.scheme or redirect.port):
-        return (plain,)
-    named = tuple(replace(match, authority=_HAS_PORT) for match in made.match)
-    replaced = replace(redirect, port=usual, replaces_port=True)
-    return (replace(made, match=named, redirect=replaced), plain)
+        return (without_port,)
+    named = tuple(replace(match, authority=_HAS_PORT) for match in route.match)
+    replaced = replace(redirect, port=default_port, replaces_port=True)
+    return (replace(route, match=named, redirect=replaced), without_port)
 
 
 def no_route(port: int = 0) -> HttpRoute:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.documents import Place
+from kvstore.base.documents import SourceNode
 from kvstore.mesh.gateway_api.values import GROUP, Backend, Parent, Referent
 from kvstore.mesh.names import Host, Scope, check_document_name, host_of_service
 from kvstore.mesh.routing import Destination, Headers, Target
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import NAMESPACE, PORT, TEXT, number
-from kvstore.model.names import Invalid, ServiceName, check_label
+from kvstore.model.names import ServiceName, ValidationError, check_label
 
 __all__ = (
     "BACKEND_FIELDS",
@@ -39,7 +39,7 @@ _WEIGHT_MAX: Final = 1_000_000
 _ISTIO: Final = "networking.istio.io"
 _NO_HEADERS: Final = Headers()
 
-OBJECT_NAME: Final = Leaf("name", lambda place, _: check_document_name(place.text()))
+OBJECT_NAME: Final = Scalar("name", lambda node, _: check_document_name(node.text()))
 
 
 def hostname(text: str, *, may_be_pattern: bool = True) -> str:
@@ -53,21 +53,21 @@ def hostname(text: str, *, may_be_pattern: bool = True) -> str:
     for label in rest.split("."):
         try:
             check_label(label, "DNS label")
-        except Invalid as error:
+        except ValidationError as error:
             raise ValueError(f"invalid host name {text:.100}: {error}") from None
     return wild + rest
 
 
-HOSTNAME: Final = Leaf("host", lambda place, _: hostname(place.text()))
-PRECISE_HOSTNAME: Final = Leaf(
-    "host", lambda place, _: hostname(place.text(), may_be_pattern=False)
+HOSTNAME: Final = Scalar("host", lambda node, _: hostname(node.text()))
+PRECISE_HOSTNAME: Final = Scalar(
+    "host", lambda node, _: hostname(node.text(), may_be_pattern=False)
 )
 
 
 def referent_fields(kind: str, group: str = "") -> tuple[Field, ...]:
     """Returns the fields of an object reference, with `kind` and `group` as defaults."""
     return (
-        Field("name", OBJECT_NAME, "", needed=True),
+        Field("name", OBJECT_NAME, "", required=True),
         Field("namespace", NAMESPACE, "default: this namespace"),
         Field("kind", TEXT, f"default `{kind}`"),
         Field("group", TEXT, f"default `{group}`" if group else "API group"),
@@ -87,9 +87,9 @@ PARAMETERS: Final = Field(
         "",
         _parameters,
         (
-            Field("name", TEXT, "", needed=True),
-            Field("kind", TEXT, "", needed=True),
-            Field("group", Leaf("string", lambda place, _: place.text()), "API group"),
+            Field("name", TEXT, "", required=True),
+            Field("kind", TEXT, "", required=True),
+            Field("group", Scalar("string", lambda node, _: node.text()), "API group"),
             Field("namespace", NAMESPACE, ""),
         ),
         is_scoped=True,
@@ -122,7 +122,7 @@ def parent(
 _PARENTS: Final = {("Gateway", GROUP), ("ListenerSet", GROUP), ("Service", "")}
 
 
-def _check_parent(parent: Parent, given: WrittenFields) -> None:
+def _check_parent(parent: Parent, present: PresentFields) -> None:
     if (parent.to.kind, parent.to.group) in _PARENTS:
         return
     if parent.to.kind == "Service":
@@ -131,7 +131,7 @@ def _check_parent(parent: Parent, given: WrittenFields) -> None:
             'a Service parent requires group: "", because the default is the Gateway API group',
         )
     what = f"{parent.to.kind:.60} ({parent.to.group:.60})"
-    given.warn("kind", f"unsupported parent kind {what}; the route is not attached to it")
+    present.warn("kind", f"unsupported parent kind {what}; the route is not attached to it")
 
 
 PARENT: Final = Message(
@@ -170,21 +170,21 @@ def backend(
     return Backend(to, Target(Destination(host, "", port), weight, headers), problem)
 
 
-def check_backend(found: Backend, given: WrittenFields) -> None:
+def check_backend(found: Backend, present: PresentFields) -> None:
     """Warns about an unsupported backend. Raises `ValueError` if a Service has no port."""
     if found.problem:
-        given.warn("kind", f"{found.problem}, so its share of the traffic is rejected")
-    elif found.to.kind == "Service" and "port" not in given:
+        present.warn("kind", f"{found.problem}, so its share of the traffic is rejected")
+    elif found.to.kind == "Service" and "port" not in present:
         raise ValueError("port is required for a Service")
 
 
-def _backend_name(place: Place, _reader: Reader) -> str:
-    text = place.text()
+def _backend_name(node: SourceNode, _reader: Reader) -> str:
+    text = node.text()
     return hostname(text) if "." in text else check_label(text, "service")
 
 
 BACKEND_FIELDS: Final = (
-    Field("name", Leaf("name", _backend_name), "a service", needed=True),
+    Field("name", Scalar("name", _backend_name), "a service", required=True),
     Field("port", PORT, "service port (required)"),
     Field("namespace", NAMESPACE, "default: this namespace"),
     Field(

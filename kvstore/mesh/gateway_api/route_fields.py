@@ -6,8 +6,13 @@ import re
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import Place
-from kvstore.mesh.gateway_api.filter_fields import BACKEND, GRPC_FILTERS, HTTP_FILTERS, joined
+from kvstore.base.documents import SourceNode
+from kvstore.mesh.gateway_api.filter_fields import (
+    BACKEND,
+    GRPC_FILTERS,
+    HTTP_FILTERS,
+    combine_filters,
+)
 from kvstore.mesh.gateway_api.reference_fields import (
     HOSTNAME,
     OBJECT_NAME,
@@ -19,11 +24,11 @@ from kvstore.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, Retries
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.formats import check_regex
 from kvstore.mesh.schema.leaves import (
@@ -34,7 +39,7 @@ from kvstore.mesh.schema.leaves import (
     number,
     one_line,
 )
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("GRPC_ROUTE", "HTTP_ROUTE", "TCP_ROUTE", "TLS_ROUTE", "UDP_ROUTE")
 
@@ -47,19 +52,19 @@ _DEFAULT_GATEWAYS: Final = "list the Gateways in parentRefs"
 _HOW: Final = choice({"Exact": Match.EXACT, "RegularExpression": Match.REGEX})
 
 
-def _value_message(title: str, name: Leaf) -> Message:
-    def make(name: str, value: str, how: Match = Match.EXACT) -> tuple[str, TextMatch]:
+def _value_message(title: str, name: Scalar) -> Message:
+    def make(name: str, value: str, how: Match = Match.EXACT) -> tuple[str, StringMatch]:
         if how is Match.REGEX:
             check_regex(value)
-        return name, TextMatch(how, value)
+        return name, StringMatch(how, value)
 
     return Message(
         title,
         "",
         make,
         (
-            Field("name", name, "", needed=True),
-            Field("value", TEXT, "value to match", needed=True),
+            Field("name", name, "", required=True),
+            Field("value", TEXT, "value to match", required=True),
             Field("type", _HOW, "default `Exact`", "how"),
         ),
     )
@@ -69,7 +74,7 @@ _HEADER_MATCH: Final = _value_message("HTTPHeaderMatch", HEADER)
 _PARAMETER_MATCH: Final = _value_message("HTTPQueryParamMatch", TEXT)
 
 
-def _first(pairs: tuple[tuple[str, TextMatch], ...]) -> dict[str, TextMatch]:
+def _first(pairs: tuple[tuple[str, StringMatch], ...]) -> dict[str, StringMatch]:
     """Returns the matchers by name. For a duplicate name, the first one wins."""
     return dict(reversed(pairs))
 
@@ -114,7 +119,7 @@ _PATH: Final = Message(
             "default `PathPrefix`: `/api` matches `/api/x` but not `/apix`",
             "how",
         ),
-        Field("value", Leaf("string", lambda place, _: one_line(place.text())), "the path"),
+        Field("value", Scalar("string", lambda node, _: one_line(node.text())), "the path"),
     ),
 )
 _ORDER: Final = {Match.EXACT: 0, Match.REGEX: 1, Match.PATH: 2, Match.PREFIX: 2}
@@ -124,15 +129,15 @@ implementation."""
 
 def _http_match(
     path: _Path = _ALL_PATHS,
-    headers: tuple[tuple[str, TextMatch], ...] = (),
-    query_params: tuple[tuple[str, TextMatch], ...] = (),
+    headers: tuple[tuple[str, StringMatch], ...] = (),
+    query_params: tuple[tuple[str, StringMatch], ...] = (),
     method: str = "",
 ) -> RankedMatch:
     found = HttpMatch(
-        uri=TextMatch(path.how, path.text),
+        uri=StringMatch(path.how, path.text),
         headers=_first(headers),
         query_params=_first(query_params),
-        method=TextMatch(Match.EXACT, method) if method else None,
+        method=StringMatch(Match.EXACT, method) if method else None,
     )
     rank = (_ORDER[path.how], -len(path.text), not method)
     return RankedMatch(found, (*rank, -len(found.headers), -len(found.query_params)))
@@ -184,17 +189,17 @@ _CALL: Final = Message(
 
 
 def _grpc_match(
-    method: _Call = _ALL_CALLS, headers: tuple[tuple[str, TextMatch], ...] = ()
+    method: _Call = _ALL_CALLS, headers: tuple[tuple[str, StringMatch], ...] = ()
 ) -> RankedMatch:
     how, service, name = method
     if how is Match.REGEX or (name and not service):
-        plain = re.escape if how is Match.EXACT else str
-        parts = (plain(service) or "[^/]+", plain(name) or "[^/]+")
-        uri = TextMatch(Match.REGEX, f"/{parts[0]}/{parts[1]}")
+        escape = re.escape if how is Match.EXACT else str
+        parts = (escape(service) or "[^/]+", escape(name) or "[^/]+")
+        uri = StringMatch(Match.REGEX, f"/{parts[0]}/{parts[1]}")
     elif name:
-        uri = TextMatch(Match.EXACT, f"/{service}/{name}")
+        uri = StringMatch(Match.EXACT, f"/{service}/{name}")
     else:
-        uri = TextMatch(Match.PATH, f"/{service}") if service else TextMatch(Match.PREFIX, "/")
+        uri = StringMatch(Match.PATH, f"/{service}") if service else StringMatch(Match.PREFIX, "/")
     found = HttpMatch(uri=uri, headers=_first(headers))
     order = 0 if how is Match.EXACT else 1
     return RankedMatch(found, (order, -len(service), -len(name), -len(found.headers)))
@@ -213,8 +218,8 @@ _GRPC_MATCH: Final = Message(
 # ---- rules --------------------------------------------------------------------------------------
 
 
-def _status(place: Place, _reader: Reader) -> int:
-    found = place.number()
+def _status(node: SourceNode, _reader: Reader) -> int:
+    found = node.number()
     if not 400 <= found <= 599:
         raise ValueError(f"{found} is not an HTTP error status; must be between 400 and 599")
     return found
@@ -235,7 +240,7 @@ _RETRY: Final = Message(
     "Connection errors are always retried.",
     _retry,
     (
-        Field("codes", ListOf(Leaf("status code", _status, Place.number)), "400 to 599"),
+        Field("codes", ListOf(Scalar("status code", _status, SourceNode.number)), "400 to 599"),
         Field("attempts", number(1), "number of retries; default 2"),
         Field("backoff", DURATION_OR_NONE, "initial backoff, which grows; default 25ms"),
     ),
@@ -250,7 +255,7 @@ class _Timeouts(NamedTuple):
 _NO_TIMEOUTS: Final = _Timeouts()
 
 
-def _check_timeouts(found: _Timeouts, _given: WrittenFields) -> None:
+def _check_timeouts(found: _Timeouts, _present: PresentFields) -> None:
     if found.request_ms and found.backend_request_ms > found.request_ms:
         raise FieldError("backendRequest", "must not exceed the request timeout")
 
@@ -275,18 +280,18 @@ def _http_rule(
     timeouts: _Timeouts = _NO_TIMEOUTS,
     retry: Retries = DEFAULT_RETRIES,
 ) -> Rule:
-    found = joined(filters)
+    found = combine_filters(filters)
     matches = matches or (_http_match(),)
     if found.extension:
         return Rule(HttpRoute(name), matches, (found.extension,), has_extension=True)
-    tries = replace(retry, per_try_timeout_ms=timeouts.backend_request_ms)
+    retries = replace(retry, per_try_timeout_ms=timeouts.backend_request_ms)
     return Rule(
         HttpRoute(
             name,
             redirect=found.redirect,
             rewrite=found.rewrite,
             timeout_ms=timeouts.request_ms,
-            retries=tries,
+            retries=retries,
             cors_policy=found.cors,
             headers=found.headers,
         ),
@@ -296,7 +301,7 @@ def _http_rule(
     )
 
 
-def _check_http_rule(rule: Rule, given: WrittenFields) -> None:
+def _check_http_rule(rule: Rule, present: PresentFields) -> None:
     redirect, rewrite = rule.http.redirect, rule.http.rewrite
     if redirect and rule.backends:
         raise FieldError("backendRefs", "cannot be combined with a RequestRedirect filter")
@@ -307,7 +312,7 @@ def _check_http_rule(rule: Rule, given: WrittenFields) -> None:
     ):
         raise FieldError("filters", "ReplacePrefixMatch requires a PathPrefix in every match")
     if not rule.backends and redirect is None:
-        given.warn("backendRefs", "the rule has no backend or redirect, so requests get a 500")
+        present.warn("backendRefs", "the rule has no backend or redirect, so requests get a 500")
 
 
 _NAME: Final = Field("name", OBJECT_NAME, "used in metrics and logs")
@@ -323,7 +328,7 @@ _HTTP_RULE: Final = Message(
         Field("backendRefs", ListOf(BACKEND), "weighted backends"),
         Field("timeouts", _TIMEOUTS, "time limits"),
         Field("retry", _RETRY, "retry policy"),
-        Field("sessionPersistence", TEXT, "", refused=_PERSISTENCE),
+        Field("sessionPersistence", TEXT, "", unsupported=_PERSISTENCE),
     ),
     check=_check_http_rule,
 )
@@ -342,7 +347,7 @@ _GRPC_RULE: Final = Message(
         Field("matches", ListOf(_GRPC_MATCH), _MATCHES),
         Field("filters", GRPC_FILTERS, "request processing"),
         Field("backendRefs", ListOf(BACKEND), "weighted backends"),
-        Field("sessionPersistence", TEXT, "", refused=_PERSISTENCE),
+        Field("sessionPersistence", TEXT, "", unsupported=_PERSISTENCE),
     ),
     check=_check_http_rule,
 )
@@ -358,7 +363,7 @@ _STREAM_RULE: Final = Message(
     _stream_rule,
     (
         _NAME,
-        Field("backendRefs", ListOf(STREAM_BACKEND, 1), "weighted backends", needed=True),
+        Field("backendRefs", ListOf(STREAM_BACKEND, 1), "weighted backends", required=True),
     ),
 )
 
@@ -371,7 +376,7 @@ _DATAGRAM_RULE: Final = Message(
     (
         _NAME,
         Field(
-            "backendRefs", ListOf(STREAM_BACKEND, 1, _UDP_BACKENDS_MAX), "by weight", needed=True
+            "backendRefs", ListOf(STREAM_BACKEND, 1, _UDP_BACKENDS_MAX), "by weight", required=True
         ),
     ),
 )
@@ -389,14 +394,14 @@ def _http_route(rules: tuple[Rule, ...] = (), **values: Any) -> Route:
     return _route(rules=rules or (_http_rule(),), **values)
 
 
-def _check_route(route: Route, given: WrittenFields) -> None:
+def _check_route(route: Route, present: PresentFields) -> None:
     if not route.parents:
-        given.warn("parentRefs", "the route has no parent, so it has no effect")
+        present.warn("parentRefs", "the route has no parent, so it has no effect")
     names = [rule.http.name for rule in route.rules if rule.http.name]
-    if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("rules", f"duplicate rule name {twice}")
+    if duplicate := next((name for name in names if names.count(name) > 1), ""):
+        raise FieldError("rules", f"duplicate rule name {duplicate}")
     if route.hostnames and all(parent.to.kind == "Service" for parent in route.parents):
-        given.warn(
+        present.warn(
             "hostnames",
             "hostnames are ignored with a Service parent; match on the host header instead",
         )
@@ -404,7 +409,7 @@ def _check_route(route: Route, given: WrittenFields) -> None:
 
 _COMMON: Final = (
     Field("parentRefs", ListOf(PARENT), "Gateways, ListenerSets or Services"),
-    Field("useDefaultGateways", TEXT, "", refused=_DEFAULT_GATEWAYS),
+    Field("useDefaultGateways", TEXT, "", unsupported=_DEFAULT_GATEWAYS),
 )
 _HOSTNAMES: Final = Field(
     "hostnames", ListOf(HOSTNAME), "`shop.example.com`, `*.example.com`; default: the listener's"
@@ -434,18 +439,18 @@ TLS_ROUTE: Final = _message(
     "Routes TLS connections by SNI.",
     _route,
     _HOSTNAMES,
-    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", needed=True),
+    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
 )
 TCP_ROUTE: Final = _message(
     "TCPRoute",
     "Routes TCP connections.",
     _route,
-    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", needed=True),
+    Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
 )
 UDP_ROUTE: Final = _message(
     "UDPRoute",
     "Routes UDP datagrams. A sender stays with its instance until it is idle for a minute. "
     "Supported only at gateways, on ports to which no AuthorizationPolicy applies.",
     _route,
-    Field("rules", ListOf(_DATAGRAM_RULE, 1, 1), "exactly one", needed=True),
+    Field("rules", ListOf(_DATAGRAM_RULE, 1, 1), "exactly one", required=True),
 )

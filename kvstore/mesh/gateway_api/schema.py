@@ -18,7 +18,7 @@ from kvstore.mesh.gateway_api.values import GROUP
 from kvstore.mesh.model import Kind
 from kvstore.mesh.schema.fields import Message
 
-__all__ = ("KINDS", "SCHEMA", "VERSIONS", "kind_called", "title_of")
+__all__ = ("KINDS", "SCHEMA", "VERSIONS", "parse_kind", "title_of")
 
 SCHEMA: Final[Mapping[Kind, Message]] = {
     Kind.KUBERNETES_GATEWAY: KUBERNETES_GATEWAY,
@@ -42,7 +42,7 @@ KINDS: Final[Mapping[str, str]] = {
 """Unsupported Gateway API kinds, each with an alternative."""
 
 
-def kind_called(written: str, group: str) -> Kind | None:
+def parse_kind(written: str, group: str) -> Kind | None:
     """Returns the kind for a manifest's `kind` and API group, or None if it is unknown."""
     if written == "Gateway" and group == GROUP:
         return Kind.KUBERNETES_GATEWAY

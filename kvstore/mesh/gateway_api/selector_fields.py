@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvstore.mesh.gateway_api.values import Expression, From, Namespaces
-from kvstore.mesh.schema.fields import Field, FieldError, Leaf, ListOf, MapOf, Message
+from kvstore.mesh.schema.fields import Field, FieldError, ListOf, MapOf, Message, Scalar
 from kvstore.mesh.schema.leaves import TEXT, choice
 
 __all__ = ("namespaces_message",)
@@ -31,7 +31,7 @@ def _selector(
     return (*own, *expressions)
 
 
-_LABEL_VALUE: Final = Leaf("string", lambda place, _: place.text())
+_LABEL_VALUE: Final = Scalar("string", lambda place, _: place.text())
 _SELECTOR: Final = Message(
     "LabelSelector",
     "Selects namespaces by [their labels](#namespace-selectors).",
@@ -46,12 +46,12 @@ _SELECTOR: Final = Message(
                     "",
                     _expression,
                     (
-                        Field("key", TEXT, "the label", needed=True),
+                        Field("key", TEXT, "the label", required=True),
                         Field(
                             "operator",
                             choice({each: each for each in ("In", "NotIn", *_PRESENCE)}),
                             "comparison",
-                            needed=True,
+                            required=True,
                         ),
                         Field("values", ListOf(_LABEL_VALUE), "for `In` and `NotIn`"),
                     ),

@@ -14,9 +14,9 @@ from dataclasses import replace
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from kvstore.mesh.access import (
-    AccessRule,
     Action,
     AuthorizationPolicy,
+    AuthorizationRule,
     Condition,
     Operation,
     RequestAuthentication,
@@ -25,23 +25,30 @@ from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.gateway_selection import serves
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import DocumentName, covers
-from kvstore.mesh.shapes import GATEWAY_LABELS, GATEWAY_NAME, Labels, Match, TextMatch, fits
+from kvstore.mesh.shapes import (
+    GATEWAY_LABELS,
+    GATEWAY_NAME,
+    Labels,
+    Match,
+    StringMatch,
+    matches_labels,
+)
 
-__all__ = ("Aimed", "aimed_at", "rules_at", "tokens_at", "tokens_by_host")
+__all__ = ("TargetGateway", "target_gateways", "rules_at", "tokens_at", "tokens_by_host")
 
-GuardT = TypeVar("GuardT", AuthorizationPolicy, RequestAuthentication)
-_Places: TypeAlias = Mapping[int, tuple[str, ...]]
+PolicyT = TypeVar("PolicyT", AuthorizationPolicy, RequestAuthentication)
+_HostsByPort: TypeAlias = Mapping[int, tuple[str, ...]]
 """A Gateway's hostnames by port. `*` means all hosts on the port."""
 
 
-class Aimed(NamedTuple):
+class TargetGateway(NamedTuple):
     """The selector, ports and hostnames of a Gateway that policies can target."""
 
     selector: Labels
-    places: _Places
+    hosts_by_port: _HostsByPort
 
 
-def aimed_at(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, Aimed]:
+def target_gateways(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, TargetGateway]:
     """Returns all Gateways by name. Each input resource is one translated listener."""
     hosts: dict[DocumentName, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
     selectors: dict[DocumentName, Labels] = {}
@@ -51,7 +58,7 @@ def aimed_at(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, Aimed]
         for server in each.spec.servers:
             hosts[name][server.port] += (host.name for host in server.hosts)
     return {
-        name: Aimed(
+        name: TargetGateway(
             selectors[name],
             {port: ("*",) if "*" in own else tuple(own) for port, own in by_port.items()},
         )
@@ -59,54 +66,54 @@ def aimed_at(gateways: Iterable[Document[Gateway]]) -> dict[DocumentName, Aimed]
     }
 
 
-def _host(name: str) -> TextMatch:
+def _host(name: str) -> StringMatch:
     """Returns a matcher for a `Host` header with an optional port."""
     if name == "*":
-        return TextMatch(Match.PRESENT)
+        return StringMatch(Match.PRESENT)
     front = ".+" if name.startswith("*") else ""
-    return TextMatch(Match.REGEX, f"(?i){front}{re.escape(name.removeprefix('*'))}(:[0-9]+)?")
+    return StringMatch(Match.REGEX, f"(?i){front}{re.escape(name.removeprefix('*'))}(:[0-9]+)?")
 
 
 def _at(
-    aimed: Mapping[DocumentName, Aimed], document: Document[GuardT], labels: Labels
-) -> Aimed | None:
+    targets: Mapping[DocumentName, TargetGateway], document: Document[PolicyT], labels: Labels
+) -> TargetGateway | None:
     """Returns the Gateway that a policy targets, if a proxy with these labels serves it."""
     name = document.spec.selector.get(GATEWAY_NAME)
-    if name is None or fits(document.spec.selector, labels):
+    if name is None or matches_labels(document.spec.selector, labels):
         return None  # it applies as an ordinary policy, or not at all
     gateway = DocumentName(document.name.namespace, name)
-    found = aimed.get(gateway)
+    found = targets.get(gateway)
     return found if found and serves(labels, gateway, found.selector) else None
 
 
 def tokens_at(
-    aimed: Mapping[DocumentName, Aimed],
+    targets: Mapping[DocumentName, TargetGateway],
     documents: Iterable[Document[RequestAuthentication]],
     labels: Labels,
 ) -> Iterator[Document[RequestAuthentication]]:
     """Returns the RequestAuthentications that target a Gateway served by this proxy."""
-    return (each for each in documents if _at(aimed, each, labels))
+    return (each for each in documents if _at(targets, each, labels))
 
 
 def tokens_by_host(
-    aimed: Mapping[DocumentName, Aimed],
+    targets: Mapping[DocumentName, TargetGateway],
     documents: Iterable[Document[RequestAuthentication]],
     labels: Labels,
     ports: Container[int],
-) -> list[tuple[TextMatch, list[Document[RequestAuthentication]]]]:
+) -> list[tuple[StringMatch, list[Document[RequestAuthentication]]]]:
     """Returns the Gateways' hosts on a listener with these port numbers, the most exact first, each
     with the resources that target its Gateway. Only the first host that matches a request applies,
     so that the issuers of one Gateway cannot vouch for requests to another."""
 
-    def hostnames(gateway: Aimed | None) -> list[str]:
-        places = gateway.places.items() if gateway else ()
-        return [name for port, names in places if port in ports for name in names]
+    def hostnames(gateway: TargetGateway | None) -> list[str]:
+        hosts_by_port = gateway.hosts_by_port.items() if gateway else ()
+        return [name for port, names in hosts_by_port if port in ports for name in names]
 
     by_name: dict[str, list[Document[RequestAuthentication]]] = defaultdict(list)
     for each in documents:
-        for name in hostnames(_at(aimed, each, labels)):
+        for name in hostnames(_at(targets, each, labels)):
             by_name[name].append(each)
-    served = (it for name, it in aimed.items() if by_name and serves(labels, name, it.selector))
+    served = (it for name, it in targets.items() if by_name and serves(labels, name, it.selector))
     names = {
         name for it in served for name in hostnames(it) if any(covers(own, name) for own in by_name)
     }
@@ -115,27 +122,27 @@ def tokens_by_host(
 
 
 def rules_at(
-    aimed: Mapping[DocumentName, Aimed],
+    targets: Mapping[DocumentName, TargetGateway],
     documents: Iterable[Document[AuthorizationPolicy]],
     labels: Labels,
     others: Iterable[Document[AuthorizationPolicy]],
 ) -> Iterator[Document[AuthorizationPolicy]]:
     """Yields the policies that target a Gateway served by this proxy. `others` are the policies
     that apply to the proxy itself."""
-    targeted = [(each, found) for each in documents if (found := _at(aimed, each, labels))]
+    targeted = [(each, found) for each in documents if (found := _at(targets, each, labels))]
     allowing = [(each, found) for each, found in targeted if _is_enforced_allow(each)]
     for each, found in targeted:
         # An ALLOW for `*.example.com` must not open `api.example.com` of another Gateway.
         is_allow = each.spec.action is Action.ALLOW
-        rivals = [it.places for _, it in allowing if is_allow and it is not found]
-        rules = (_within(rule, found.places, rivals) for rule in each.spec.rules)
+        rivals = [it.hosts_by_port for _, it in allowing if is_allow and it is not found]
+        rules = (_within(rule, found.hosts_by_port, rivals) for rule in each.spec.rules)
         yield replace(
             each, spec=replace(each.spec, rules=tuple(inner for rule in rules for inner in rule))
         )
     if allowing and not any(map(_is_enforced_allow, others)):
         # An ALLOW policy for one Gateway must not deny traffic to the others on the same proxy.
         document = allowing[0][0]
-        rest = tuple(_outside([places for _, (_, places) in allowing]))
+        rest = tuple(_outside([hosts_by_port for _, (_, hosts_by_port) in allowing]))
         # A user's resource cannot have a slash in its name.
         name = DocumentName(document.name.namespace, f"{document.name.name}/others")
         yield replace(document, name=name, spec=AuthorizationPolicy(rules=rest), parts=(document,))
@@ -145,10 +152,12 @@ def _is_enforced_allow(policy: Document[AuthorizationPolicy]) -> bool:
     return policy.spec.action is Action.ALLOW and not policy.spec.dry_run
 
 
-def _within(rule: AccessRule, places: _Places, rivals: Sequence[_Places]) -> Iterator[AccessRule]:
+def _within(
+    rule: AuthorizationRule, hosts_by_port: _HostsByPort, rivals: Sequence[_HostsByPort]
+) -> Iterator[AuthorizationRule]:
     """Restricts a rule to a Gateway's ports and hosts, excluding hosts that one of `rivals` matches
     more specifically."""
-    for port, hosts in places.items():
+    for port, hosts in hosts_by_port.items():
         operations = tuple(
             replace(each, ports=(port,))
             for each in rule.operations or (Operation(),)
@@ -161,7 +170,9 @@ def _within(rule: AccessRule, places: _Places, rivals: Sequence[_Places]) -> Ite
                 for name in each.get(port, ())
                 if name not in hosts and any(covers(own, name) for own in hosts)
             )
-            yield AccessRule(rule.sources, operations, (*rule.conditions, *_named(hosts, taken)))
+            yield AuthorizationRule(
+                rule.sources, operations, (*rule.conditions, *_named(hosts, taken))
+            )
 
 
 def _named(hosts: Sequence[str], not_hosts: Iterable[str]) -> tuple[Condition, ...]:
@@ -170,11 +181,13 @@ def _named(hosts: Sequence[str], not_hosts: Iterable[str]) -> tuple[Condition, .
     return (condition,) if condition.values or condition.not_values else ()
 
 
-def _outside(places: list[_Places]) -> Iterator[AccessRule]:
+def _outside(hosts_by_port: list[_HostsByPort]) -> Iterator[AuthorizationRule]:
     """Yields rules that match all traffic outside these Gateways."""
-    ports = sorted({port for each in places for port in each})
-    yield AccessRule(operations=(Operation(not_ports=tuple(ports)),))
+    ports = sorted({port for each in hosts_by_port for port in each})
+    yield AuthorizationRule(operations=(Operation(not_ports=tuple(ports)),))
     for port in ports:
-        hosts = [host for each in places for host in each.get(port, ())]
+        hosts = [host for each in hosts_by_port for host in each.get(port, ())]
         if "*" not in hosts:
-            yield AccessRule(operations=(Operation(ports=(port,)),), conditions=_named((), hosts))
+            yield AuthorizationRule(
+                operations=(Operation(ports=(port,)),), conditions=_named((), hosts)
+            )

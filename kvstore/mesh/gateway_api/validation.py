@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, Condition
+from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
 from kvstore.mesh.gateway_api.grants import Grants
 from kvstore.mesh.gateway_api.values import (
     GROUP,
@@ -21,7 +21,9 @@ __all__ = ("invalid_settings",)
 _PARAMETERS: Final = "parametersRef is not supported: remove it, and use flags of `gateway run`"
 
 
-def invalid_settings(resources: Sequence[AnyDocument], grants: Grants) -> Iterator[Condition]:
+def invalid_settings(
+    resources: Sequence[AnyDocument], grants: Grants
+) -> Iterator[ResourceCondition]:
     """Yields a failed condition for each invalid setting outside listeners and routes."""
     for each in of_kind(resources, GatewayClass):
         if each.spec.parameters:
@@ -35,7 +37,9 @@ def invalid_settings(resources: Sequence[AnyDocument], grants: Grants) -> Iterat
                 yield _failed(policy, RESOLVED, "InvalidKind", error, field)
 
 
-def _of_gateway(gateway: Document[KubernetesGateway], grants: Grants) -> Iterator[Condition]:
+def _of_gateway(
+    gateway: Document[KubernetesGateway], grants: Grants
+) -> Iterator[ResourceCondition]:
     if gateway.spec.parameters:
         field = "infrastructure.parametersRef"
         yield _failed(gateway, ACCEPTED, "InvalidParameters", _PARAMETERS, field)
@@ -52,5 +56,7 @@ def _of_gateway(gateway: Document[KubernetesGateway], grants: Grants) -> Iterato
             yield _failed(gateway, RESOLVED, "InvalidClientCertificateRef", error, field)
 
 
-def _failed(resource: AnyDocument, type_: str, reason: str, text: str, field: str) -> Condition:
-    return Condition(resource.key, "", type_, False, reason, text, f"spec.{field}")
+def _failed(
+    resource: AnyDocument, type_: str, reason: str, text: str, field: str
+) -> ResourceCondition:
+    return ResourceCondition(resource.key, "", type_, False, reason, text, f"spec.{field}")

@@ -11,16 +11,16 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore.mesh.gateway import NO_NOTES, EdgeNotes, ServerTls, ServerTlsMode
+from kvstore.mesh.gateway import NO_ANNOTATIONS, GatewayAnnotations, ServerTls, ServerTlsMode
 from kvstore.mesh.names import Host
 from kvstore.mesh.routing import HttpMatch, HttpRoute, Target
-from kvstore.mesh.shapes import EVERY_MILLIONTH, Labels, Protocol
+from kvstore.mesh.shapes import ONE_MILLION, Labels, Protocol
 from kvstore.mesh.traffic import ClientTls
 
 __all__ = (
     "GROUP",
     "NAMESPACE_LABEL",
-    "NOBODY",
+    "NO_NAMESPACES",
     "SAME",
     "Backend",
     "BackendTlsPolicy",
@@ -95,7 +95,7 @@ class MirrorTo(NamedTuple):
     """A backend that receives mirrored requests."""
 
     backend: Backend
-    per_million: int = EVERY_MILLIONTH
+    per_million: int = ONE_MILLION
 
 
 class RankedMatch(NamedTuple):
@@ -106,14 +106,14 @@ class RankedMatch(NamedTuple):
     """The lowest rank takes precedence, across all rules and routes."""
 
 
-_UNSAID: Final = HttpRoute()
+_EMPTY_ROUTE: Final = HttpRoute()
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
     """A route rule."""
 
-    http: HttpRoute = _UNSAID
+    http: HttpRoute = _EMPTY_ROUTE
     """All settings except `match`, `route` and `mirrors`. Empty for TCP, TLS and UDP rules."""
     matches: tuple[RankedMatch, ...] = ()
     """Any of these must match."""
@@ -131,7 +131,7 @@ class Route:
     hostnames: tuple[str, ...] = ()
     """`shop.example.com` or `*.example.com`. Empty uses the listener's hostname."""
     rules: tuple[Rule, ...] = ()
-    notes: EdgeNotes = NO_NOTES
+    notes: GatewayAnnotations = NO_ANNOTATIONS
 
 
 class From(StrEnum):
@@ -172,7 +172,7 @@ class Namespaces(NamedTuple):
     expressions: tuple[Expression, ...] = ()
     """For `SELECTOR`, the requirements that must all be met."""
 
-    def have(self, namespace: str, own: str, labels: Labels | None = None) -> bool:
+    def includes(self, namespace: str, own: str, labels: Labels | None = None) -> bool:
         """Whether a namespace is among them. `own` is the namespace of the listener or Gateway, and
         `labels` are those of the Namespace resource for `namespace`."""
         match self.how:
@@ -188,7 +188,7 @@ class Namespaces(NamedTuple):
 
 
 SAME: Final = Namespaces()
-NOBODY: Final = Namespaces(From.NONE)
+NO_NAMESPACES: Final = Namespaces(From.NONE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,7 +254,7 @@ class KubernetesGateway:
     class_name: str = ""
     selector: Labels = field(default_factory=dict)
     """The labels of the gateways that serve it. Empty means all gateways."""
-    allowed_listeners: Namespaces = NOBODY
+    allowed_listeners: Namespaces = NO_NAMESPACES
     """The namespaces whose ListenerSets may add listeners."""
     client_certificate: Referent | None = None
     """The certificate that its gateways present to backends. The kind has not been checked."""

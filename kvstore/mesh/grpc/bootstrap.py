@@ -9,10 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from kvstore.mesh.envoy.askers import asker_of_node
+from kvstore.mesh.envoy.askers import client_of_node
 from kvstore.mesh.envoy.names import INBOUND
 
-__all__ = ("PROVIDER", "Files", "Member", "bootstrap")
+__all__ = ("PROVIDER", "CertificatePaths", "XdsServer", "bootstrap")
 
 PROVIDER: Final = "default"
 """The certificate provider instance that xDS resources refer to."""
@@ -20,7 +20,7 @@ _REFRESH_S: Final = 60
 """The interval at which gRPC reloads its certificate files."""
 
 
-class Files(NamedTuple):
+class CertificatePaths(NamedTuple):
     """Certificate files on the application's host. An empty path means none."""
 
     ca: str = ""
@@ -34,10 +34,10 @@ class Files(NamedTuple):
         return {**found, "refresh_interval": f"{_REFRESH_S}s"} if found else {}
 
 
-_NO_FILES: Final = Files()
+_NO_FILES: Final = CertificatePaths()
 
 
-class Member(NamedTuple):
+class XdsServer(NamedTuple):
     """A member's client address."""
 
     address: str
@@ -46,30 +46,30 @@ class Member(NamedTuple):
 
 
 def bootstrap(
-    members: Sequence[Member],
+    members: Sequence[XdsServer],
     node: str,
     *,
-    told: Mapping[str, Any] | None = None,
+    node_metadata: Mapping[str, Any] | None = None,
     region: str = "",
     zone: str = "",
     server: str = "",
-    tls: Files = _NO_FILES,
-    identity: Files | None = None,
+    tls: CertificatePaths = _NO_FILES,
+    identity: CertificatePaths | None = None,
 ) -> dict[str, Any]:
-    """Returns the contents of the bootstrap file. Raises `Invalid` for a node that members would
-    reject.
+    """Returns the contents of the bootstrap file. Raises `ValidationError` for a node that members
+    would reject.
 
-    `node` and `told` are the node ID and metadata described in `askers`. `server` is an address
-    that reaches any member. `tls` secures connections to members, and `identity` is the
+    `node` and `node_metadata` are the node ID and metadata described in `askers`. `server` is an
+    address that reaches any member. `tls` secures connections to members, and `identity` is the
     application's mesh identity.
     """
-    metadata = {"kvstore": dict(told or {})}
-    asker_of_node(node, metadata, region=region, zone=zone)
+    metadata = {"kvstore": dict(node_metadata or {})}
+    client_of_node(node, metadata, region=region, zone=zone)
     # Spread applications across the members.
     first = crc32(node.encode()) % len(members)
     servers = [*members[first:], *members[:first]]
     if server:
-        servers.insert(0, Member(server, members[0].secure))
+        servers.insert(0, XdsServer(server, members[0].secure))
     found: dict[str, Any] = {
         "xds_servers": [_server(each, tls) for each in servers],
         # gRPC for Node.js requires a locality, even an empty one.
@@ -86,7 +86,7 @@ def bootstrap(
     return found
 
 
-def _server(member: Member, tls: Files) -> dict[str, Any]:
+def _server(member: XdsServer, tls: CertificatePaths) -> dict[str, Any]:
     credentials: dict[str, Any] = {"type": "insecure"}
     if member.secure:
         credentials = {"type": "tls"}

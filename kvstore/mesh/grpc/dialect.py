@@ -78,11 +78,11 @@ from kvstore.mesh.envoy.limits import UNLIMITED
 from kvstore.mesh.envoy.matching import below
 from kvstore.mesh.envoy.messages import ADS, Message, boolean, number, packed, socket_address
 from kvstore.mesh.envoy.names import INBOUND, ClusterName
-from kvstore.mesh.envoy.routes import RouteMaker, table
+from kvstore.mesh.envoy.routes import RouteBuilder, table
 from kvstore.mesh.envoy.traffic_policy import outlier_detection
-from kvstore.mesh.envoy.world import TLS_MODE, Inquiry, takes_mutual_tls
+from kvstore.mesh.envoy.world import TLS_MODE, TranslationContext, accepts_mutual_tls
 from kvstore.mesh.grpc.bootstrap import PROVIDER
-from kvstore.mesh.grpc.named import Named, find_by_name, spread
+from kvstore.mesh.grpc.named import InstanceClusterName, find_by_name, spread
 from kvstore.mesh.names import Host
 from kvstore.mesh.precedence import authorization_policies_of, mutual_tls_of
 from kvstore.mesh.shapes import Labels
@@ -95,8 +95,8 @@ from kvstore.mesh.traffic import (
 )
 
 __all__ = (
-    "accepting",
-    "calling",
+    "server_transport",
+    "client_transport",
     "grpc_cluster",
     "routes_of",
     "server_listener",
@@ -109,35 +109,35 @@ _RING_SIZE_MAX: Final = 4_096
 
 
 def grpc_cluster(
-    inquiry: Inquiry,
+    context: TranslationContext,
     name: str,
-    means: ClusterName,
+    cluster_name: ClusterName,
     found: Backend,
     looked_up: ClusterLoadAssignment | None,
 ) -> Cluster:
-    """Builds the cluster for a host's instances. `means` names its endpoints, and `looked_up`
-    contains those that gRPC must resolve through DNS."""
-    policy = inquiry.policy(found.host, means.subset, found.port.number)
+    """Builds the cluster for a host's instances. `cluster_name` names its endpoints, and
+    `looked_up` contains those that gRPC must resolve through DNS."""
+    policy = context.policy(found.host, cluster_name.subset, found.port.number)
     pool = policy.connection_pool
-    most = pool.http.http2_max_requests if pool else 0
+    max_requests = pool.http.http2_max_requests if pool else 0
     cluster = Cluster(
         name=name,
         circuit_breakers=CircuitBreakers(
-            thresholds=[CircuitBreakers.Thresholds(max_requests=number(most or UNLIMITED))]
+            thresholds=[CircuitBreakers.Thresholds(max_requests=number(max_requests or UNLIMITED))]
         ),
     )
-    if looked_up or Named.of(name).host:
+    if looked_up or InstanceClusterName.of(name).host:
         find_by_name(cluster, looked_up)
     else:
         cluster.type = Cluster.EDS
         cluster.eds_cluster_config.eds_config.CopyFrom(ADS)
-        cluster.eds_cluster_config.service_name = str(means)
+        cluster.eds_cluster_config.service_name = str(cluster_name)
     _balance(cluster, policy.load_balancer or LoadBalancer())
     if policy.outlier_detection:
         cluster.outlier_detection.CopyFrom(_outliers(policy.outlier_detection))
-    if _is_encrypted(inquiry, found, policy.tls):
-        accounts = found.identities(*inquiry.world.policies.domains)
-        cluster.transport_socket.CopyFrom(calling(accounts))
+    if _is_encrypted(context, found, policy.tls):
+        accounts = found.identities(*context.world.policies.domains)
+        cluster.transport_socket.CopyFrom(client_transport(accounts))
     return cluster
 
 
@@ -147,13 +147,15 @@ def _balance(cluster: Cluster, balancer: LoadBalancer) -> None:
         cluster.lb_policy = Cluster.RING_HASH
         cluster.ring_hash_lb_config.minimum_ring_size.value = size
         return
-    turns = WrrLocality(endpoint_picking_policy=LoadBalancingPolicy(policies=[_way(RoundRobin())]))
+    round_robin = WrrLocality(
+        endpoint_picking_policy=LoadBalancingPolicy(policies=[_lb_policy(RoundRobin())])
+    )
     # gRPC uses the first policy that it supports.
-    ways = [_way(LeastRequest())] if balancer.simple is Balance.LEAST_REQUEST else []
-    cluster.load_balancing_policy.policies.extend([*ways, _way(turns)])
+    policies = [_lb_policy(LeastRequest())] if balancer.simple is Balance.LEAST_REQUEST else []
+    cluster.load_balancing_policy.policies.extend([*policies, _lb_policy(round_robin)])
 
 
-def _way(config: Message) -> LoadBalancingPolicy.Policy:
+def _lb_policy(config: Message) -> LoadBalancingPolicy.Policy:
     name = config.DESCRIPTOR.full_name
     typed = TypedExtensionConfig(name=name, typed_config=packed(config))
     return LoadBalancingPolicy.Policy(typed_extension_config=typed)
@@ -163,19 +165,19 @@ def _outliers(found: OutlierDetection) -> WireOutlierDetection:
     """Approximates consecutive errors: an instance is ejected if it gets that many calls in an
     interval and nearly all fail."""
     message = outlier_detection(found)
-    in_a_row = found.consecutive5xx_errors or found.consecutive_gateway_errors
-    if in_a_row:
+    consecutive = found.consecutive5xx_errors or found.consecutive_gateway_errors
+    if consecutive:
         message.failure_percentage_threshold.value = _FAILING_PERCENT
         message.enforcing_failure_percentage.value = 100
         message.failure_percentage_minimum_hosts.value = 1
-        message.failure_percentage_request_volume.value = in_a_row
+        message.failure_percentage_request_volume.value = consecutive
     return message
 
 
-def _is_encrypted(inquiry: Inquiry, found: Backend, tls: ClientTls | None) -> bool:
+def _is_encrypted(context: TranslationContext, found: Backend, tls: ClientTls | None) -> bool:
     if tls:
         return tls.mode is ClientTlsMode.ISTIO_MUTUAL
-    if not inquiry.asker.identity or found.lookup is not Resolution.STATIC:
+    if not context.client.identity or found.lookup is not Resolution.STATIC:
         return False
     if found.entry and found.entry.is_external:
         return False
@@ -184,15 +186,15 @@ def _is_encrypted(inquiry: Inquiry, found: Backend, tls: ClientTls | None) -> bo
     if found.entry and found.entry.workload_selector:
         labels = found.entry.workload_selector
     port = found.port.target or found.port.number
-    accepted = mutual_tls_of(inquiry.world.policies, found.namespace, labels, port)
+    accepted = mutual_tls_of(context.world.policies, found.namespace, labels, port)
     if accepted is not MutualTls.PERMISSIVE:
         return accepted is MutualTls.STRICT
-    proofs = [*map(takes_mutual_tls, found.instances)]
-    proofs += [each.proves_identity for each, _ in found.endpoints]
-    return bool(proofs) and all(proofs)
+    identities = [*map(accepts_mutual_tls, found.instances)]
+    identities += [each.has_identity for each, _ in found.endpoints]
+    return bool(identities) and all(identities)
 
 
-_REFUSING: Final = (Action.DENY, Action.ALLOW)
+_ENFORCED_ACTIONS: Final = (Action.DENY, Action.ALLOW)
 
 
 def target_listener(name: str, routes: Iterable[Route]) -> Listener:
@@ -207,30 +209,32 @@ def target_listener(name: str, routes: Iterable[Route]) -> Listener:
     return Listener(name=name, api_listener=ApiListener(api_listener=packed(manager)))
 
 
-def server_listener(name: str, inquiry: Inquiry) -> Listener:
-    """Builds the listener for a server at the address in the name. Raises `Invalid`."""
+def server_listener(name: str, context: TranslationContext) -> Listener:
+    """Builds the listener for a server at the address in the name. Raises `ValidationError`."""
     at = Address.of(name.removeprefix(f"{INBOUND}|"))
-    asker, policies, labels = inquiry.asker, inquiry.world.policies, inquiry.caller.labels
-    documents = authorization_policies_of(policies, asker.namespace, labels)
+    client, policies, labels = context.client, context.world.policies, context.caller.labels
+    documents = authorization_policies_of(policies, client.namespace, labels)
     for each in documents:
-        inquiry.note(each)
+        context.depend_on(each)
     rules = rules_of(documents, Inbound(at.port, at, at), sees_tokens=False)
-    refusing = [each.in_force for each in rules if each.in_force and each.action in _REFUSING]
+    enforced = [
+        each.enforced for each in rules if each.enforced and each.action in _ENFORCED_ACTIONS
+    ]
     route = Route(match=RouteMatch(prefix=""), non_forwarding_action=NonForwardingAction())
     manager = http.HttpConnectionManager(
         stat_prefix=name,
         route_config=table(name, [VirtualHost(name=name, domains=["*"], routes=[route])]),
         http_filters=[
-            *(http_filter("rbac", RBAC(rules=each)) for each in refusing),
+            *(http_filter("rbac", RBAC(rules=each)) for each in enforced),
             http_filter("router", Router()),
         ],
     )
     filters = [Filter(name="http", typed_config=packed(manager))]
     chain = FilterChain(filters=filters)
-    accepted = mutual_tls_of(policies, asker.namespace, labels, at.port)
-    proves = labels.get(TLS_MODE[0]) == TLS_MODE[1]
-    if accepted is MutualTls.STRICT or (proves and accepted is not MutualTls.DISABLE):
-        chain.transport_socket.CopyFrom(accepting())
+    accepted = mutual_tls_of(policies, client.namespace, labels, at.port)
+    has_identity = labels.get(TLS_MODE[0]) == TLS_MODE[1]
+    if accepted is MutualTls.STRICT or (has_identity and accepted is not MutualTls.DISABLE):
+        chain.transport_socket.CopyFrom(server_transport())
     return Listener(name=name, address=socket_address(at), filter_chains=[chain])
 
 
@@ -247,7 +251,7 @@ _NEVER: Final = RouteMatch(prefix="", runtime_fraction=RuntimeFractionalPercent(
 a newly added cluster."""
 
 
-def routes_of(maker: RouteMaker, host: Host) -> Iterator[Route]:
+def routes_of(maker: RouteBuilder, host: Host) -> Iterator[Route]:
     """Builds all routes of a host."""
     for route in maker.routes_of(host):
         for name in [each for each in route.typed_per_filter_config if each != _KNOWN_FILTER]:
@@ -255,11 +259,11 @@ def routes_of(maker: RouteMaker, host: Host) -> Iterator[Route]:
         if route.HasField("route"):
             _translate(route)
             if not route.route.hash_policy:
-                maker.clusters.update(dict.fromkeys(spread(route.route, maker.inquiry)))
+                maker.clusters.update(dict.fromkeys(spread(route.route, maker.context)))
             if weighted := route.route.weighted_clusters.clusters:
                 # gRPC for Node.js assumes a total weight of 100 unless it is set.
-                whole = sum(each.weight.value for each in weighted)
-                route.route.weighted_clusters.total_weight.value = whole
+                total = sum(each.weight.value for each in weighted)
+                route.route.weighted_clusters.total_weight.value = total
         if prefix := route.match.path_separated_prefix:  # not supported by gRPC
             route.match.safe_regex.regex = below(prefix)
         yield route
@@ -282,14 +286,14 @@ def _translate(route: Route) -> None:
         policy.ClearField("retry_priority")
 
 
-def calling(accounts: Iterable[str]) -> TransportSocket:
+def client_transport(accounts: Iterable[str]) -> TransportSocket:
     """Returns the client transport socket, which accepts servers with one of these identities
     (`spiffe://…`)."""
     names = [StringMatcher(exact=account) for account in accounts]
     return _socket(UpstreamTlsContext(common_tls_context=_common(names)))
 
 
-def accepting() -> TransportSocket:
+def server_transport() -> TransportSocket:
     """Returns the server transport socket, which accepts any client certificate signed by the mesh
     CA."""
     context = DownstreamTlsContext(

@@ -24,9 +24,9 @@ from kvstore.mesh.envoy.backends import backend_of
 from kvstore.mesh.envoy.endpoints import assignment_of, subset_of
 from kvstore.mesh.envoy.messages import number
 from kvstore.mesh.envoy.names import ClusterName
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 
-__all__ = ("Named", "find_by_name", "spread")
+__all__ = ("InstanceClusterName", "find_by_name", "spread")
 
 _ONLY: Final = "only|"
 _PARTS: Final = 1_000_000
@@ -34,7 +34,7 @@ _PARTS: Final = 1_000_000
 _USED: Final = (HealthStatus.HEALTHY, HealthStatus.UNKNOWN)
 
 
-class Named(NamedTuple):
+class InstanceClusterName(NamedTuple):
     """A parsed cluster name."""
 
     cluster: str
@@ -44,12 +44,12 @@ class Named(NamedTuple):
     port: int = 0
 
     @classmethod
-    def of(cls, text: str) -> Named:
+    def of(cls, text: str) -> InstanceClusterName:
         """Parses any cluster name."""
         if not text.startswith(_ONLY):
             return cls(text)
-        place, _, cluster = text.removeprefix(_ONLY).partition("|")
-        host, _, port = place.rpartition(":")
+        address, _, cluster = text.removeprefix(_ONLY).partition("|")
+        host, _, port = address.rpartition(":")
         return cls(cluster, host, int(port) if port.isdecimal() else 0)
 
     def __str__(self) -> str:
@@ -59,9 +59,9 @@ class Named(NamedTuple):
 def find_by_name(cluster: Cluster, looked_up: ClusterLoadAssignment | None) -> None:
     """Configures a DNS cluster for the instance in its name, or for the first instance in
     `looked_up`."""
-    _, host, port = Named.of(cluster.name)
+    _, host, port = InstanceClusterName.of(cluster.name)
     if not host and looked_up:
-        host, port = next(((host, port) for host, port, _ in _used(looked_up)), ("", 0))
+        host, port = next(((host, port) for host, port, _ in _healthy(looked_up)), ("", 0))
     cluster.type = Cluster.LOGICAL_DNS
     cluster.load_assignment.cluster_name = cluster.name
     endpoint = cluster.load_assignment.endpoints.add().lb_endpoints.add().endpoint
@@ -69,19 +69,21 @@ def find_by_name(cluster: Cluster, looked_up: ClusterLoadAssignment | None) -> N
     endpoint.address.socket_address.port_value = port
 
 
-def _used(told: ClusterLoadAssignment) -> list[tuple[str, int, int]]:
+def _healthy(assignment: ClusterLoadAssignment) -> list[tuple[str, int, int]]:
     """Returns the host, port and weight of the healthy instances, or of all instances if none is
     healthy."""
-    found = [each for group in told.endpoints for each in group.lb_endpoints]
-    return [_place(each) for each in found if each.health_status in _USED] or [*map(_place, found)]
+    found = [each for group in assignment.endpoints for each in group.lb_endpoints]
+    return [_endpoint_address(each) for each in found if each.health_status in _USED] or [
+        *map(_endpoint_address, found)
+    ]
 
 
-def _place(endpoint: LbEndpoint) -> tuple[str, int, int]:
+def _endpoint_address(endpoint: LbEndpoint) -> tuple[str, int, int]:
     at = endpoint.endpoint.address.socket_address
     return at.address, at.port_value, endpoint.load_balancing_weight.value
 
 
-def spread(action: RouteAction, inquiry: Inquiry) -> list[str]:
+def spread(action: RouteAction, context: TranslationContext) -> list[str]:
     """Splits a route among the per-instance clusters, and returns the clusters that it now targets.
     The route is unchanged if no instance has a host name."""
     targets = [(each.name, each.weight.value) for each in action.weighted_clusters.clusters]
@@ -89,11 +91,11 @@ def spread(action: RouteAction, inquiry: Inquiry) -> list[str]:
     total = sum(weight for _, weight in targets)
     found: dict[str, int] = {}
     for name, weight in targets:
-        instances = _instances(name, inquiry)
-        whole = sum(share for _, _, share in instances)
+        instances = _instances(name, context)
+        total_share = sum(share for _, _, share in instances)
         for host, port, share in instances:
-            parts = _PARTS * weight * share // (total * whole)
-            found[str(Named(name, host, port))] = max(parts, 1)
+            parts = _PARTS * weight * share // (total * total_share)
+            found[str(InstanceClusterName(name, host, port))] = max(parts, 1)
         if not instances:
             found[name] = max(_PARTS * weight // total, 1)
     if found.keys() != {name for name, _ in targets}:
@@ -105,15 +107,15 @@ def spread(action: RouteAction, inquiry: Inquiry) -> list[str]:
     return list(found)
 
 
-def _instances(name: str, inquiry: Inquiry) -> list[tuple[str, int, int]]:
+def _instances(name: str, context: TranslationContext) -> list[tuple[str, int, int]]:
     """Returns a cluster's instances if any of them has a host name."""
-    means = ClusterName.of(name)
-    host = inquiry.world.host(means.host, inquiry.asker.namespace)
-    backend = backend_of(inquiry, host, means.port)
+    cluster_name = ClusterName.of(name)
+    host = context.world.host(cluster_name.host, context.client.namespace)
+    backend = backend_of(context, host, cluster_name.port)
     if backend.lookup not in (Resolution.DNS, Resolution.DNS_ROUND_ROBIN):
         return []
-    labels = subset_of(means, backend, inquiry)
+    labels = subset_of(cluster_name, backend, context)
     if labels is None:
         return []
-    told = assignment_of(name, means, labels, backend, inquiry)
-    return _used(ClusterLoadAssignment.FromString(told))
+    assignment = assignment_of(name, cluster_name, labels, backend, context)
+    return _healthy(ClusterLoadAssignment.FromString(assignment))

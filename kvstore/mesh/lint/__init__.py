@@ -9,43 +9,43 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvstore.mesh.lint.access import check_access
-from kvstore.mesh.lint.advice import Advice
+from kvstore.mesh.lint.advice import LintWarning
 from kvstore.mesh.lint.authorizers import check_authorizers
 from kvstore.mesh.lint.credentials import check_credentials
-from kvstore.mesh.lint.directory import Directory
+from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.lint.endpoint_slices import check_endpoint_slices
 from kvstore.mesh.lint.entries import check_entries
 from kvstore.mesh.lint.gateway import check_gateways
 from kvstore.mesh.lint.gateway_api import check_gateway_api
 from kvstore.mesh.lint.routes import check_routes
 from kvstore.mesh.lint.rules import check_rules
-from kvstore.mesh.lint.targets import Target, unsupported
+from kvstore.mesh.lint.targets import ClientType, unsupported
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import DOMAIN, Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.workloads import ServiceView
 
-__all__ = ("Advice", "Target", "check", "unsupported")
+__all__ = ("LintWarning", "ClientType", "check", "unsupported")
 
 
 def check(
     documents: Iterable[AnyDocument], services: Iterable[ServiceView], domain: str = DOMAIN
-) -> list[Advice]:
+) -> list[LintWarning]:
     """Returns the warnings for all active resources, in resource order. `services` must contain
     every registered service."""
     policies = Policies(documents, Scope(domain=domain))
-    directory = Directory(policies, services)
+    directory = HostDirectory(policies, services)
     found = {(each.document.key, each.field, each.text): each for each in _all(policies, directory)}
     order = {each.key: at for at, each in enumerate(policies.documents)}
     return sorted(found.values(), key=lambda advice: order[advice.document.key])
 
 
-def _all(policies: Policies, directory: Directory) -> Iterator[Advice]:
+def _all(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     for document in policies.documents:
         for remark in document.remarks:
-            yield Advice(document, *remark)
+            yield LintWarning(document, *remark)
     for document, remark in policies.notes:
-        yield Advice(document, *remark)
+        yield LintWarning(document, *remark)
     yield from check_routes(policies, directory)
     yield from check_rules(policies, directory)
     yield from check_entries(policies, directory)

@@ -9,18 +9,18 @@ from typing import Final, TypeAlias
 from urllib.parse import urlsplit
 
 from kvstore.mesh.access import (
-    AccessRule,
     Action,
     AuthorizationPolicy,
+    AuthorizationRule,
     PeerAuthentication,
     RequestAuthentication,
 )
-from kvstore.mesh.lint.advice import Advice, seen_values
-from kvstore.mesh.lint.directory import Directory
+from kvstore.mesh.lint.advice import LintWarning, describe_label_values
+from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.lint.requests import check_requests
 from kvstore.mesh.model import AnyDocument, Document
 from kvstore.mesh.names import ROOT_NAMESPACE
-from kvstore.mesh.outside import OutsideCalls
+from kvstore.mesh.outside import EgressPolicy
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of
 from kvstore.mesh.shapes import GATEWAY_NAME, Match, protocol_of
@@ -28,35 +28,37 @@ from kvstore.model.names import ServiceName
 
 __all__ = ("check_access", "without_keys")
 
-_Guard: TypeAlias = PeerAuthentication | AuthorizationPolicy | RequestAuthentication | OutsideCalls
-_IDLE: Final = "the policy protects nothing"
-_IDLE_OUTSIDE: Final = "the resource has no effect"
+_SecurityPolicy: TypeAlias = (
+    PeerAuthentication | AuthorizationPolicy | RequestAuthentication | EgressPolicy
+)
+_PROTECTS_NOTHING: Final = "the policy protects nothing"
+_NO_EFFECT: Final = "the resource has no effect"
 _ACCOUNT: Final = re.compile(r"[^/]+/ns/([^/]+)/sa/([^/]+)")
 
 
-def check_access(policies: Policies, directory: Directory) -> Iterator[Advice]:
+def check_access(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about security policies."""
-    guards: list[Document[_Guard]] = [
+    security_policies: list[Document[_SecurityPolicy]] = [
         *policies.peer_authentications,
         *policies.authorization_policies,
         *policies.request_authentications,
-        *policies.outside_calls,
+        *policies.egress_policies,
     ]
-    for each in guards:
-        if text := _nobody(each, directory):
-            name = "workloadSelector" if isinstance(each.spec, OutsideCalls) else "selector"
-            yield Advice(each, f"spec.{name}" if each.spec.selector else "", text)
+    for each in security_policies:
+        if text := _unmatched_selector(each, directory):
+            name = "workloadSelector" if isinstance(each.spec, EgressPolicy) else "selector"
+            yield LintWarning(each, f"spec.{name}" if each.spec.selector else "", text)
     yield from _check_older(policies)
     for document in policies.authorization_policies:
         yield from check_requests(document)
         for at, rule in enumerate(document.spec.rules):
             for text in _check_rule(document, rule, directory):
-                yield Advice(document, f"spec.rules[{at}]", text)
+                yield LintWarning(document, f"spec.rules[{at}]", text)
     for found in policies.request_authentications:
         yield from without_keys(found)
-        yield from _with_open_keys(found)
-        if found.spec.jwt_rules and not _wants_token(found, policies):
-            yield Advice(
+        yield from _with_plaintext_keys(found)
+        if found.spec.jwt_rules and not _requires_token(found, policies):
+            yield LintWarning(
                 found,
                 "spec.jwtRules",
                 "requests without a token are allowed; to require one, add an AuthorizationPolicy "
@@ -64,16 +66,16 @@ def check_access(policies: Policies, directory: Directory) -> Iterator[Advice]:
             )
 
 
-def without_keys(document: AnyDocument) -> Iterator[Advice]:
+def without_keys(document: AnyDocument) -> Iterator[LintWarning]:
     """Yields a warning for each issuer whose signing keys cannot be located."""
     spec = document.spec
     for at, rule in enumerate(spec.jwt_rules if isinstance(spec, RequestAuthentication) else ()):
         if not rule.has_keys:
             text = "cannot verify tokens without the issuer's keys; add jwksUri"
-            yield Advice(document, f"spec.jwtRules[{at}]", text)
+            yield LintWarning(document, f"spec.jwtRules[{at}]", text)
 
 
-def _with_open_keys(document: Document[RequestAuthentication]) -> Iterator[Advice]:
+def _with_plaintext_keys(document: Document[RequestAuthentication]) -> Iterator[LintWarning]:
     """Yields a warning for each issuer whose keys are fetched in plaintext."""
     for at, rule in enumerate(document.spec.jwt_rules):
         uri = rule.jwks_uri or (rule.issuer if rule.is_discovered else "")
@@ -84,61 +86,66 @@ def _with_open_keys(document: Document[RequestAuthentication]) -> Iterator[Advic
                 "the keys are fetched without TLS, so a man-in-the-middle can replace them and "
                 "forge tokens; use https"
             )
-            yield Advice(document, f"spec.jwtRules[{at}].{field}", text)
+            yield LintWarning(document, f"spec.jwtRules[{at}].{field}", text)
 
 
-def _place_of(document: AnyDocument) -> str:
+def _namespace_of(document: AnyDocument) -> str:
     """Returns the namespace to which a policy applies, or an empty string for all. A
     PeerAuthentication or Sidecar with a selector applies only in its own namespace."""
     spec = document.spec
-    is_near = isinstance(spec, PeerAuthentication | OutsideCalls) and spec.selector
-    is_wide = document.name.namespace == ROOT_NAMESPACE and not is_near
-    return "" if is_wide else document.name.namespace
+    is_local = isinstance(spec, PeerAuthentication | EgressPolicy) and spec.selector
+    is_mesh_wide = document.name.namespace == ROOT_NAMESPACE and not is_local
+    return "" if is_mesh_wide else document.name.namespace
 
 
-def _nobody(document: Document[_Guard], directory: Directory) -> str:
+def _unmatched_selector(document: Document[_SecurityPolicy], directory: HostDirectory) -> str:
     """Returns a warning if a policy selects no instance, or an empty string."""
-    place, selector = _place_of(document), document.spec.selector
+    namespace, selector = _namespace_of(document), document.spec.selector
     if GATEWAY_NAME in selector:
         return ""  # see `gateway_api`
-    if directory.matching(place, selector):
+    if directory.matching(namespace, selector):
         return ""
-    idle = _IDLE_OUTSIDE if isinstance(document.spec, OutsideCalls) else _IDLE
-    there = directory.within(place)
-    where = f"in {place}" if place else "in any namespace"
-    if there.workloads:
-        return f"{idle}: it matches no instance {where}; {seen_values(selector, there)}"
+    effect = _NO_EFFECT if isinstance(document.spec, EgressPolicy) else _PROTECTS_NOTHING
+    candidates = directory.within(namespace)
+    where = f"in {namespace}" if namespace else "in any namespace"
+    if candidates.workloads:
+        return (
+            f"{effect}: it matches no instance {where}; "
+            f"{describe_label_values(selector, candidates)}"
+        )
     if selector or directory.matching("", {}):
-        return f"{idle}: no instance is registered {where}"
+        return f"{effect}: no instance is registered {where}"
     return ""
 
 
-def _check_older(policies: Policies) -> Iterator[Advice]:
+def _check_older(policies: Policies) -> Iterator[LintWarning]:
     seen: dict[tuple[str, frozenset[tuple[str, str]]], Document[PeerAuthentication]] = {}
     for each in policies.peer_authentications:
         key = (each.name.namespace, frozenset(each.spec.selector.items()))
         older = seen.setdefault(key, each)
         if older is not each:
             text = f"policy is ignored: the older {older.name} selects the same instances"
-            yield Advice(each, "", text)
+            yield LintWarning(each, "", text)
 
 
 def _check_rule(
-    document: Document[AuthorizationPolicy], rule: AccessRule, directory: Directory
+    document: Document[AuthorizationPolicy], rule: AuthorizationRule, directory: HostDirectory
 ) -> Iterator[str]:
     denies = document.spec.action is not Action.ALLOW
-    does = {Action.ALLOW: "allows", Action.DENY: "denies"}.get(document.spec.action, "checks")
+    verb = {Action.ALLOW: "allows", Action.DENY: "denies"}.get(document.spec.action, "checks")
     for name in _accounts(rule) if document.spec.action is not Action.AUDIT else ():
         service = directory.services.get(name)
-        plain = [each for each in service.workloads if not each.identity] if service else []
+        without_identity = (
+            [each for each in service.workloads if not each.identity] if service else []
+        )
         if service is None:
-            yield f"the rule {does} service {name}, which is not registered"
-        elif plain:
+            yield f"the rule {verb} service {name}, which is not registered"
+        elif without_identity:
             denial = "are denied" if _has_no_http_port(document, directory) else "get a 403"
             effect = "the rule does not match them" if denies else f"their requests {denial}"
             yield (
-                f"{len(plain)} of {len(service.workloads)} instances of {name} have no identity, "
-                f"so {effect}; start them with a sidecar"
+                f"{len(without_identity)} of {len(service.workloads)} instances of {name} have no "
+                f"identity, so {effect}; start them with a sidecar"
             )
     if not any(operation.is_http for operation in rule.operations):
         return
@@ -149,13 +156,13 @@ def _check_rule(
         yield f"the selected instances have no HTTP port, so the rule {effect}"
 
 
-def _has_no_http_port(document: Document[AuthorizationPolicy], directory: Directory) -> bool:
-    workloads = directory.matching(_place_of(document), document.spec.selector)
+def _has_no_http_port(document: Document[AuthorizationPolicy], directory: HostDirectory) -> bool:
+    workloads = directory.matching(_namespace_of(document), document.spec.selector)
     ports = {name for each in workloads for name in each.ports}
     return bool(ports) and not any(protocol_of(name).is_http for name in ports)
 
 
-def _accounts(rule: AccessRule) -> Iterator[ServiceName]:
+def _accounts(rule: AuthorizationRule) -> Iterator[ServiceName]:
     """Yields the services that a rule names without wildcards."""
     for source in rule.sources:
         yield from source.service_accounts
@@ -165,7 +172,7 @@ def _accounts(rule: AccessRule) -> Iterator[ServiceName]:
                 yield ServiceName(found[1], found[2])
 
 
-def _wants_token(found: Document[RequestAuthentication], policies: Policies) -> bool:
+def _requires_token(found: Document[RequestAuthentication], policies: Policies) -> bool:
     """Returns whether any AuthorizationPolicy for the same workloads matches on JWT attributes."""
     for policy in authorization_policies_of(
         policies, found.name.namespace, found.spec.selector or {}

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from kvstore.mesh.lint.directory import Directory
-from kvstore.mesh.lint.selecting import Selectable
+from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.selecting import WorkloadIndex
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Host
 from kvstore.mesh.shapes import Labels
 from kvstore.mesh.workloads import Workload
 
-__all__ = ("Advice", "listed", "seen_values", "unknown_host")
+__all__ = ("LintWarning", "format_list", "describe_label_values", "unknown_host")
 
-_LISTED: Final = 8
+_LIST_ITEMS_MAX: Final = 8
 """Maximum number of names listed in a message. The rest are summarized as a count."""
 
 
-class Advice(NamedTuple):
+class LintWarning(NamedTuple):
     """A lint warning."""
 
     document: AnyDocument
@@ -38,31 +38,32 @@ class Advice(NamedTuple):
         return ": ".join(part for part in (str(self.document), self.field, self.text) if part)
 
 
-def listed(names: Iterable[object]) -> str:
+def format_list(names: Iterable[object]) -> str:
     """Formats names as a comma-separated list of limited length."""
     found = [str(name) for name in names]
-    more = f" and {len(found) - _LISTED} more" if len(found) > _LISTED else ""
-    return ", ".join(found[:_LISTED]) + more if found else "none"
+    more = f" and {len(found) - _LIST_ITEMS_MAX} more" if len(found) > _LIST_ITEMS_MAX else ""
+    return ", ".join(found[:_LIST_ITEMS_MAX]) + more if found else "none"
 
 
-def seen_values(wanted: Labels, workloads: Iterable[Workload] | Selectable) -> str:
+def describe_label_values(selector: Labels, workloads: Iterable[Workload] | WorkloadIndex) -> str:
     """Describes the existing values of the first selector label that no instance matches."""
-    among = workloads if isinstance(workloads, Selectable) else Selectable(workloads)
-    for name, value in wanted.items():
-        values = among.by(name)
+    index = workloads if isinstance(workloads, WorkloadIndex) else WorkloadIndex(workloads)
+    for name, value in selector.items():
+        values = index.by(name)
         if value not in values:
-            return f"existing values of `{name}`: {listed(sorted(values))}"
+            return f"existing values of `{name}`: {format_list(sorted(values))}"
     return "no instance has all of the labels"
 
 
-def unknown_host(host: Host, directory: Directory) -> str:
+def unknown_host(host: Host, directory: HostDirectory) -> str:
     """Returns a message about an unknown host, with a suggestion if there is one."""
     if host.service is None:
         return f"unknown host {host.name}; add a ServiceEntry for it"
     text = f"service {host.service.service} is not registered in {host.service.namespace}"
-    other = directory.elsewhere(host.service.service)
+    other = directory.services_named(host.service.service)
     if other:
         return (
-            f"{text} (did you mean {listed(f'{each.service}.{each.namespace}' for each in other)}?)"
+            f"{text} (did you mean "
+            f"{format_list(f'{each.service}.{each.namespace}' for each in other)}?)"
         )
     return text

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from kvstore.mesh.access import Action, AuthorizationPolicy, Operation
 from kvstore.mesh.gateway import Server, ServerTlsMode
 from kvstore.mesh.gateway_selection import serves_listeners
-from kvstore.mesh.lint.advice import Advice, listed, unknown_host
-from kvstore.mesh.lint.directory import Directory
+from kvstore.mesh.lint.advice import LintWarning, format_list, unknown_host
+from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import ROOT_NAMESPACE
 from kvstore.mesh.policies import Policies
@@ -19,60 +19,64 @@ from kvstore.mesh.shapes import Protocol, protocol_of
 __all__ = ("check_authorizers",)
 
 
-def check_authorizers(policies: Policies, directory: Directory) -> Iterator[Advice]:
+def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about authorizers."""
     for document in policies.authorization_policies:
-        asks = document.spec.action is Action.CUSTOM
-        if asks and (text := _unanswered(document, policies, directory)):
-            yield Advice(document, "spec.provider.name", text)
-        elif asks and (ports := _greeting_ports(document, policies, directory)):
+        is_custom = document.spec.action is Action.CUSTOM
+        if is_custom and (text := _unusable_provider(document, policies, directory)):
+            yield LintWarning(document, "spec.provider.name", text)
+        elif is_custom and (ports := _greeting_ports(document, policies, directory)):
             text = (
-                f"the server speaks first on port {listed(map(str, ports))}, so clients can read "
-                f"its greeting before {document.spec.provider} is called; if the greeting is "
+                f"the server speaks first on port {format_list(map(str, ports))}, so clients can "
+                f"read its greeting before {document.spec.provider} is called; if the greeting is "
                 "confidential, also restrict the port by principals"
             )
-            yield Advice(document, "spec.action", text)
+            yield LintWarning(document, "spec.action", text)
     settings = policies.settings_document
     for at, each in enumerate(settings.spec.extension_providers if settings else ()):
-        if settings and each.authorizer and directory.known(each.authorizer.service) is None:
-            way = "envoyExtAuthzHttp" if each.envoy_ext_authz_http else "envoyExtAuthzGrpc"
-            field = f"spec.meshConfig.extensionProviders[{at}].{way}.service"
-            yield Advice(settings, field, unknown_host(each.authorizer.service, directory))
+        if settings and each.authorizer and directory.lookup(each.authorizer.service) is None:
+            provider_field = (
+                "envoyExtAuthzHttp" if each.envoy_ext_authz_http else "envoyExtAuthzGrpc"
+            )
+            field = f"spec.meshConfig.extensionProviders[{at}].{provider_field}.service"
+            yield LintWarning(settings, field, unknown_host(each.authorizer.service, directory))
 
 
-def _unanswered(
-    document: Document[AuthorizationPolicy], policies: Policies, directory: Directory
+def _unusable_provider(
+    document: Document[AuthorizationPolicy], policies: Policies, directory: HostDirectory
 ) -> str:
     """Returns a warning if a policy's provider cannot be called, or an empty string."""
     settings, name = policies.settings, document.spec.provider
     if settings.authorizer(name) is None:
-        known = [each.name for each in settings.extension_providers if each.authorizer]
-        todo = (
-            f"available providers: {listed(known)}"
-            if known
+        providers = [each.name for each in settings.extension_providers if each.authorizer]
+        remedy = (
+            f"available providers: {format_list(providers)}"
+            if providers
             else "add it to meshConfig.extensionProviders"
         )
-        return f"unknown provider {name}, so matching requests are denied; {todo}"
-    if settings.authorizer(name, sees_requests=False):
+        return f"unknown provider {name}, so matching requests are denied; {remedy}"
+    if settings.authorizer(name, is_http=False):
         return ""
-    place = document.name.namespace
-    found = directory.matching("" if place == ROOT_NAMESPACE else place, document.spec.selector)
+    namespace = document.name.namespace
+    found = directory.matching(
+        "" if namespace == ROOT_NAMESPACE else namespace, document.spec.selector
+    )
     ports = {port for each in found for port in each.ports if not protocol_of(port).is_http}
     if not ports or all(_names_ports(rule.operations) for rule in document.spec.rules):
         return ""
     return (
         f"{name} is an HTTP authorizer and cannot check TCP connections, so connections to port "
-        f"{listed(sorted(ports))} are closed; restrict the rules to other ports, or use a gRPC "
-        "authorizer"
+        f"{format_list(sorted(ports))} are closed; restrict the rules to other ports, or use a "
+        "gRPC authorizer"
     )
 
 
 def _greeting_ports(
-    document: Document[AuthorizationPolicy], policies: Policies, directory: Directory
+    document: Document[AuthorizationPolicy], policies: Policies, directory: HostDirectory
 ) -> list[int]:
     """Returns the policy's TCP ports on which proxies connect before they call the provider."""
     spec, namespace = document.spec, document.name.namespace
-    if spec.dry_run or not policies.settings.authorizer(spec.provider, sees_requests=False):
+    if spec.dry_run or not policies.settings.authorizer(spec.provider, is_http=False):
         return []
     ports: set[tuple[str, int]] = set()
     for each in directory.matching("" if namespace == ROOT_NAMESPACE else namespace, spec.selector):

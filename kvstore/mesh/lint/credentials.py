@@ -15,15 +15,15 @@ from kvstore.mesh.credential_references import (
 from kvstore.mesh.credentials import CredentialUse
 from kvstore.mesh.gateway_reports import REPORT_KEY, RunningGateway, running_gateways
 from kvstore.mesh.gateway_selection import serves_listeners
-from kvstore.mesh.lint.advice import Advice, listed
-from kvstore.mesh.lint.directory import Directory
+from kvstore.mesh.lint.advice import LintWarning, format_list
+from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.shapes import CREDENTIALS_LABEL, Protocol
 
 __all__ = ("check_credentials",)
 
 
-def check_credentials(policies: Policies, directory: Directory) -> Iterator[Advice]:
+def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields the warnings derived from the gateways' reports."""
     running = running_gateways(directory.services.values())
     references = [*backend_references(policies, running)]
@@ -34,11 +34,11 @@ def check_credentials(policies: Policies, directory: Directory) -> Iterator[Advi
                 error = each.port_error(server.port, server.protocol is Protocol.UDP)
                 if error and serves_listeners(each.labels, gateway):
                     text = f"gateway {each.id} cannot open port {server.port}: {error}"
-                    yield Advice(*server_field(gateway, server), text)
+                    yield LintWarning(*server_field(gateway, server), text)
     for reference in references:
         # A reference that is not permitted has a condition, which is reported with the others.
         if reference.is_permitted and (error := reference.error):
-            yield Advice(reference.document, reference.field, error)
+            yield LintWarning(reference.document, reference.field, error)
     yield from _check_sharing(references)
 
 
@@ -51,7 +51,7 @@ def _reportable(reference: CredentialReference) -> CredentialReference:
     return reference._replace(gateways=tuple(gateways))
 
 
-def _check_sharing(references: Sequence[CredentialReference]) -> Iterator[Advice]:
+def _check_sharing(references: Sequence[CredentialReference]) -> Iterator[LintWarning]:
     users: dict[tuple[str, str, str], list[CredentialReference]] = defaultdict(list)
     for reference in references:
         for gateway in reference.gateways:
@@ -61,10 +61,11 @@ def _check_sharing(references: Sequence[CredentialReference]) -> Iterator[Advice
         namespaces = {it.credential.namespace or it.document.name.namespace for it in sharing}
         if len(namespaces) > 1 and "/" not in directory:
             text = (
-                f"the namespaces {listed(sorted(namespaces))} share the credential {directory} "
-                f"without a ReferenceGrant; move it to NAMESPACE/{directory}/ under --credentials"
+                f"the namespaces {format_list(sorted(namespaces))} share the credential "
+                f"{directory} without a ReferenceGrant; move it to NAMESPACE/{directory}/ under "
+                "--credentials"
             )
-            yield from (Advice(each.document, each.field, text) for each in sharing)
+            yield from (LintWarning(each.document, each.field, text) for each in sharing)
 
 
 def _directory_of(reference: CredentialReference, gateway: RunningGateway) -> str:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvstore.mesh.endpoint_slices import targets_of
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
-from kvstore.mesh.lint.selecting import Selectable
+from kvstore.mesh.lint.selecting import WorkloadIndex
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Policies
@@ -18,7 +18,7 @@ from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.mesh.workloads import ServiceView, Workload, service_ports
 from kvstore.model.names import ServiceName
 
-__all__ = ("Directory", "KnownHost")
+__all__ = ("HostDirectory", "KnownHost")
 
 
 class KnownHost(NamedTuple):
@@ -29,14 +29,14 @@ class KnownHost(NamedTuple):
     """None if the host is resolved through DNS."""
 
 
-class Directory:
+class HostDirectory:
     """An index of all existing hosts."""
 
     def __init__(self, policies: Policies, services: Iterable[ServiceView]) -> None:
         self.services = {each.name: each for each in services}
         self._policies = policies
 
-    def known(self, host: Host) -> KnownHost | None:
+    def lookup(self, host: Host) -> KnownHost | None:
         """Returns a host's ports and workloads, or None if the host does not exist."""
         if named := self._policies.kubernetes_by_host.get(host.name):
             ports, workloads = self._of_kubernetes(named)
@@ -48,27 +48,27 @@ class Directory:
             return self._of_entry(entry)
         return own
 
-    def within(self, namespace: str) -> Selectable:
+    def within(self, namespace: str) -> WorkloadIndex:
         """Returns the instances and WorkloadEntries in a namespace. An empty namespace means
         all."""
-        return self._by_namespace.get(namespace) or Selectable(())
+        return self._by_namespace.get(namespace) or WorkloadIndex(())
 
     def matching(self, namespace: str, labels: Labels) -> tuple[Workload, ...]:
         """Returns the workloads in a namespace that have all these labels."""
         return self.within(namespace).matching(labels)
 
     @cached_property
-    def _by_namespace(self) -> dict[str, Selectable]:
+    def _by_namespace(self) -> dict[str, WorkloadIndex]:
         found: dict[str, list[Workload]] = {}
         registered = [(name.namespace, each.workloads) for name, each in self.services.items()]
         entries = self._policies.workload_entries
         written = [(each.name.namespace, (_workload(each.spec),)) for each in entries]
         for namespace, workloads in (*registered, *written):
-            for place in {"", namespace}:
-                found.setdefault(place, []).extend(workloads)
-        return {place: Selectable(workloads) for place, workloads in found.items()}
+            for key in {"", namespace}:
+                found.setdefault(key, []).extend(workloads)
+        return {key: WorkloadIndex(workloads) for key, workloads in found.items()}
 
-    def elsewhere(self, service: str) -> list[ServiceName]:
+    def services_named(self, service: str) -> list[ServiceName]:
         """Returns the services with this name in any namespace."""
         return sorted(name for name in self.services if name.service == service)
 
@@ -108,5 +108,5 @@ class Directory:
 
 
 def _workload(found: Endpoint) -> Workload:
-    account = found.service_account if found.proves_identity else ""
+    account = found.service_account if found.has_identity else ""
     return Workload(found.address, found.labels, found.ports, account, found.place)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from kvstore.mesh.endpoint_slices import SERVICE_NAME_LABEL, EndpointSlice, targets_of
 from kvstore.mesh.entries import KubernetesService
-from kvstore.mesh.lint.advice import Advice, listed
-from kvstore.mesh.lint.directory import Directory
+from kvstore.mesh.lint.advice import LintWarning, format_list
+from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.model import Document, of_kind
 from kvstore.mesh.names import host_of_service
 from kvstore.mesh.policies import Policies
@@ -20,17 +20,17 @@ __all__ = ("check_endpoint_slices",)
 _LABELS = "metadata.labels"
 
 
-def check_endpoint_slices(policies: Policies, directory: Directory) -> Iterator[Advice]:
+def check_endpoint_slices(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about EndpointSlices."""
     for each in of_kind(policies.documents, EndpointSlice):
         name = ServiceName(each.name.namespace, each.spec.service)
         service = policies.kubernetes_by_host.get(host_of_service(name, policies.domain).name)
         if not name.service:
             text = f"the label {SERVICE_NAME_LABEL} is missing, so the endpoints get no traffic"
-            yield Advice(each, _LABELS, text)
+            yield LintWarning(each, _LABELS, text)
         elif service is None:
             text = f"Service {name} not found, so the endpoints get no traffic; apply the Service"
-            yield Advice(each, _LABELS, text)
+            yield LintWarning(each, _LABELS, text)
         else:
             yield from _check_ports(each, service)
             yield from _check_encryption(each, service, policies, directory)
@@ -38,26 +38,28 @@ def check_endpoint_slices(policies: Policies, directory: Directory) -> Iterator[
 
 def _check_ports(
     resource: Document[EndpointSlice], service: Document[KubernetesService]
-) -> Iterator[Advice]:
+) -> Iterator[LintWarning]:
     if resource.spec.endpoints and not resource.spec.ports:
-        yield Advice(resource, "ports", "the slice has no ports, so the endpoints get no traffic")
+        yield LintWarning(
+            resource, "ports", "the slice has no ports, so the endpoints get no traffic"
+        )
     for at, own in enumerate(resource.spec.ports if service.spec.ports else ()):
         port = next((each for each in service.spec.ports if own.serves(each)), None)
         if port is None and own.number:
-            names = listed(repr(each.name) for each in service.spec.ports)
+            names = format_list(repr(each.name) for each in service.spec.ports)
             text = f"{service} has no {own.transport} port {own.name!r}; its ports are {names}"
-            yield Advice(resource, f"ports[{at}]", text)
+            yield LintWarning(resource, f"ports[{at}]", text)
         elif port and own.app_protocol not in (None, port.protocol) and not own.upgrades(port):
             text = f"{service} specifies {port.protocol} for this port, which takes precedence"
-            yield Advice(resource, f"ports[{at}].appProtocol", text)
+            yield LintWarning(resource, f"ports[{at}].appProtocol", text)
 
 
 def _check_encryption(
     resource: Document[EndpointSlice],
     service: Document[KubernetesService],
     policies: Policies,
-    directory: Directory,
-) -> Iterator[Advice]:
+    directory: HostDirectory,
+) -> Iterator[LintWarning]:
     if resource.spec.has_identity:
         return
     ports = service.spec.ports or resource.spec.own_ports()
@@ -66,14 +68,16 @@ def _check_encryption(
     accounts = {each.service_account for each, _ in as_endpoints(policies, service, targets)}
     remedy = f"label the slice {': '.join(TLS_MODE)} if they have that identity"
     if required := accounts - {""}:
-        text = f"a STRICT PeerAuthentication requires mutual TLS as {listed(required)} from these"
-        yield Advice(resource, "endpoints", f"{text} endpoints, or requests fail; {remedy}")
-    known = directory.known(service.spec.host)
+        text = (
+            f"a STRICT PeerAuthentication requires mutual TLS as {format_list(required)} from these"
+        )
+        yield LintWarning(resource, "endpoints", f"{text} endpoints, or requests fail; {remedy}")
+    known = directory.lookup(service.spec.host)
     secure = [each.id for each in (known and known.workloads) or () if each.identity]
     if "" in accounts and secure:
         text = (
-            f"clients use plaintext for these endpoints, although {listed(secure)} of "
+            f"clients use plaintext for these endpoints, although {format_list(secure)} of "
             f"{service.spec.host} use mutual TLS; gRPC clients without a proxy use plaintext for "
             "all. Apply a STRICT PeerAuthentication to prevent that"
         )
-        yield Advice(resource, "endpoints", text)
+        yield LintWarning(resource, "endpoints", text)

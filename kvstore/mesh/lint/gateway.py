@@ -7,44 +7,51 @@ from typing import Final
 
 from kvstore.mesh.access import Action
 from kvstore.mesh.envoy.askers import GATEWAY_LABELS
-from kvstore.mesh.gateway import NO_NOTES, Gateway, Server, ServerTlsMode
+from kvstore.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
 from kvstore.mesh.gateway_selection import DEDICATED_LABEL, serves_listeners
-from kvstore.mesh.lint.advice import Advice, listed
-from kvstore.mesh.lint.directory import Directory
-from kvstore.mesh.model import Document, SpecT, told_apart
+from kvstore.mesh.lint.advice import LintWarning, format_list
+from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.model import Document, SpecT, qualified_name
 from kvstore.mesh.names import MESH, ROOT_NAMESPACE
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import hosts_of
 from kvstore.mesh.routing import HttpMatch, VirtualService
-from kvstore.mesh.shapes import CREDENTIALS_LABEL, Labels, Match, Protocol, fits
+from kvstore.mesh.shapes import CREDENTIALS_LABEL, Labels, Match, Protocol, matches_labels
 
-__all__ = ("check_gateways", "nameless", "nobody", "running_gateways", "serving", "why_unserved")
+__all__ = (
+    "check_gateways",
+    "why_no_credentials",
+    "why_unselected",
+    "running_gateways",
+    "serving",
+    "why_unserved",
+)
 
 _SERVICE: Final = "gateway"
 """The service name under which gateways register."""
 
 
-def check_gateways(policies: Policies, directory: Directory) -> Iterator[Advice]:
+def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about gateways."""
     proxies = running_gateways(directory)
     running = [labels for _, labels in proxies]
-    for gateway in _written(policies.gateways):
+    for gateway in _user_written(policies.gateways):
         if text := why_unserved(gateway, running):
-            yield Advice(gateway, "spec.selector" if gateway.spec.selector else "", text)
+            yield LintWarning(gateway, "spec.selector" if gateway.spec.selector else "", text)
         for at, server in enumerate(gateway.spec.servers):
-            if text := nameless(gateway.spec.selector, server, serving(gateway, running)):
-                yield Advice(gateway, f"spec.servers[{at}].tls", text)
+            if text := why_no_credentials(gateway.spec.selector, server, serving(gateway, running)):
+                yield LintWarning(gateway, f"spec.servers[{at}].tls", text)
             for host_at, text in _unserved(gateway, server, policies):
-                yield Advice(gateway, f"spec.servers[{at}].hosts[{host_at}]", text)
+                yield LintWarning(gateway, f"spec.servers[{at}].hosts[{host_at}]", text)
     yield from _check_ports(policies, running)
     yield from _check_denials(policies, proxies)
-    for service in _written(policies.virtual_services):
-        yield from _check_notes(service)
+    for service in _user_written(policies.virtual_services):
+        yield from _check_annotations(service)
         yield from _check_served(service, policies)
         yield from _check_prefixes(service, policies)
 
 
-def running_gateways(directory: Directory) -> list[tuple[str, Labels]]:
+def running_gateways(directory: HostDirectory) -> list[tuple[str, Labels]]:
     """Returns the namespaces and labels of all gateways."""
     return [
         (name.namespace, {**GATEWAY_LABELS, **workload.labels})
@@ -54,7 +61,7 @@ def running_gateways(directory: Directory) -> list[tuple[str, Labels]]:
     ]
 
 
-def _written(documents: Iterable[Document[SpecT]]) -> Iterator[Document[SpecT]]:
+def _user_written(documents: Iterable[Document[SpecT]]) -> Iterator[Document[SpecT]]:
     """Yields the user-written resources. Those generated from the Gateway API are checked in
     `gateway_api`."""
     return (each for each in documents if not each.parts)
@@ -69,32 +76,32 @@ def why_unserved(gateway: Document[Gateway], running: Sequence[Labels]) -> str:
     """Returns why no running gateway serves a Gateway, or an empty string if one does."""
     if serving(gateway, running):
         return ""
-    return nobody(gateway.spec.selector, running) or (
+    return why_unselected(gateway.spec.selector, running) or (
         "the gateways that it selects serve only other Gateways (--gateway); start another one"
     )
 
 
-def nobody(selector: Labels, running: Sequence[Labels]) -> str:
+def why_unselected(selector: Labels, running: Sequence[Labels]) -> str:
     """Returns why a selector matches no running gateway, or an empty string."""
     if not running:
         return "no gateway is running; start one: kvstore gateway run"
-    if any(fits(selector, each) for each in running):
+    if any(matches_labels(selector, each) for each in running):
         return ""
-    wanted = " ".join(f"--label {name}={value}" for name, value in selector.items())
-    return f"selector matches no running gateway; start one: kvstore gateway run {wanted}"
+    flags = " ".join(f"--label {name}={value}" for name, value in selector.items())
+    return f"selector matches no running gateway; start one: kvstore gateway run {flags}"
 
 
 _WITHOUT_NAMES: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
 
 
-def nameless(selector: Labels, server: Server, running: Sequence[Labels]) -> str:
+def why_no_credentials(selector: Labels, server: Server, running: Sequence[Labels]) -> str:
     """Returns a warning if a selected gateway cannot resolve a credential name, or an empty
     string."""
     tls = server.tls
     names = (*tls.credential_names, tls.ca_cert_credential_name) if tls else ()
     if tls is None or not any(names) or tls.mode in _WITHOUT_NAMES:
         return ""
-    if all(CREDENTIALS_LABEL in each.items() for each in running if fits(selector, each)):
+    if all(CREDENTIALS_LABEL in each.items() for each in running if matches_labels(selector, each)):
         return ""
     hint = "start the gateways with --credentials, the directory that holds the named certificates"
     if tls.mode is not ServerTlsMode.SIMPLE and not tls.ca_certificates:
@@ -108,7 +115,7 @@ def _unserved(
     """Yields the hosts that have no routes of the type that the port needs."""
     if server.tls and server.tls.https_redirect:
         return
-    kind, so = _needed(server)
+    kind, effect = _route_type(server)
     services = [
         each
         for each in policies.virtual_services
@@ -119,11 +126,11 @@ def _unserved(
         if not any(hosts_of(alone, each) for each in services):
             yield (
                 at,
-                f"no VirtualService on this Gateway has {kind} routes for {host.name}, so {so}",
+                f"no VirtualService on this Gateway has {kind} routes for {host.name}, so {effect}",
             )
 
 
-def _needed(server: Server) -> tuple[str, str]:
+def _route_type(server: Server) -> tuple[str, str]:
     """Returns the route type that applies to a server, and the effect of having no such route."""
     passes = server.tls is None or server.tls.mode is ServerTlsMode.PASSTHROUGH
     if server.protocol.is_encrypted and passes:
@@ -133,35 +140,37 @@ def _needed(server: Server) -> tuple[str, str]:
     return "tcp", "connections are closed"
 
 
-def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[Advice]:
+def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[LintWarning]:
     """Warns about port conflicts between Gateways that may share a proxy. The older Gateway
     wins."""
     seen: list[tuple[Document[Gateway], Server]] = []
     for gateway in policies.gateways:
         for at, server in enumerate(gateway.spec.servers):
             for other, first in seen:
-                if other is gateway or not _may_meet(other, gateway, running):
+                if other is gateway or not _may_share_proxy(other, gateway, running):
                     continue
                 if (first.port, first.bind) == (server.port, server.bind) and (
-                    text := _clash(first, server)
+                    text := _conflict(first, server)
                 ):
-                    told = f"{text} in the older {told_apart(other, gateway)}"
+                    message = f"{text} in the older {qualified_name(other, gateway)}"
                     field = "" if gateway.parts else f"spec.servers[{at}]"
                     owner = gateway.parts[0] if gateway.parts else gateway
-                    yield Advice(owner, field, f"{told}, so this one is ignored")
+                    yield LintWarning(owner, field, f"{message}, so this one is ignored")
                     break
         seen += [(gateway, server) for server in gateway.spec.servers]
 
 
-def _may_meet(one: Document[Gateway], other: Document[Gateway], running: Sequence[Labels]) -> bool:
+def _may_share_proxy(
+    one: Document[Gateway], other: Document[Gateway], running: Sequence[Labels]
+) -> bool:
     """Returns whether one proxy can serve both Gateways."""
     if running and all(DEDICATED_LABEL in each for each in running):
         return any(serves_listeners(it, one) and serves_listeners(it, other) for it in running)
-    wanted = other.spec.selector
-    return all(wanted.get(name, value) == value for name, value in one.spec.selector.items())
+    selector = other.spec.selector
+    return all(selector.get(name, value) == value for name, value in one.spec.selector.items())
 
 
-def _clash(first: Server, second: Server) -> str:
+def _conflict(first: Server, second: Server) -> str:
     """Describes the conflict between two servers on one port, or returns an empty string."""
     if (first.protocol is Protocol.UDP) is not (second.protocol is Protocol.UDP):
         return ""
@@ -175,7 +184,9 @@ def _clash(first: Server, second: Server) -> str:
     return f"port {first.port} already uses {first.protocol}"
 
 
-def _check_denials(policies: Policies, proxies: Sequence[tuple[str, Labels]]) -> Iterator[Advice]:
+def _check_denials(
+    policies: Policies, proxies: Sequence[tuple[str, Labels]]
+) -> Iterator[LintWarning]:
     """Warns about DENY rules with HTTP conditions, which close every connection on a TCP port."""
     ports = {
         str(server.port)
@@ -187,37 +198,39 @@ def _check_denials(policies: Policies, proxies: Sequence[tuple[str, Labels]]) ->
         if each.spec.action is not Action.DENY or not any(
             each.name.namespace in (namespace, ROOT_NAMESPACE)
             for namespace, labels in proxies
-            if fits(each.spec.selector, labels)
+            if matches_labels(each.spec.selector, labels)
         ):
             continue
         for at, rule in enumerate(each.spec.rules):
             if any(it.is_http and not it.ports for it in rule.operations):
                 text = "the rule closes all connections to TCP ports of gateways"
                 hint = "where its HTTP conditions are ignored; set operation.ports"
-                yield Advice(each, f"spec.rules[{at}]", f"{text} ({min(ports)}), {hint}")
+                yield LintWarning(each, f"spec.rules[{at}]", f"{text} ({min(ports)}), {hint}")
 
 
-def _check_notes(service: Document[VirtualService]) -> Iterator[Advice]:
+def _check_annotations(service: Document[VirtualService]) -> Iterator[LintWarning]:
     """Warns about annotations that have no effect or that name a nonexistent route."""
-    if not service.spec.hosts and service.spec.notes != NO_NOTES:
+    if not service.spec.hosts and service.spec.notes != NO_ANNOTATIONS:
         text = "annotations are ignored on a VirtualService without hosts; set them on the one that"
-        yield Advice(service, "metadata.annotations", f"{text} delegates to it")
+        yield LintWarning(service, "metadata.annotations", f"{text} delegates to it")
         return
-    there = [route.name for route in service.spec.http if route.name]
+    route_names = [route.name for route in service.spec.http if route.name]
     for name in service.spec.notes.open_routes:
-        if name not in there:
-            text = f"kvstore/open: unknown route {name:.60}; named routes: {listed(there)}"
-            yield Advice(service, "metadata.annotations", text)
+        if name not in route_names:
+            text = (
+                f"kvstore/open: unknown route {name:.60}; named routes: {format_list(route_names)}"
+            )
+            yield LintWarning(service, "metadata.annotations", text)
     notes = service.spec.notes
     if (notes.limit or notes.limit_by_address) and not (notes.is_open or notes.open_routes):
         text = (
             "the rate limit applies only to routes that need no API key; mark those with "
             "kvstore/open"
         )
-        yield Advice(service, "metadata.annotations", text)
+        yield LintWarning(service, "metadata.annotations", text)
 
 
-def _check_served(service: Document[VirtualService], policies: Policies) -> Iterator[Advice]:
+def _check_served(service: Document[VirtualService], policies: Policies) -> Iterator[LintWarning]:
     gateways = {each.name: each for each in policies.gateways}
     for name in service.spec.gateways:
         if name == MESH or name not in gateways:
@@ -231,10 +244,10 @@ def _check_served(service: Document[VirtualService], policies: Policies) -> Iter
                     f"Gateway {name} does not serve {host}; its hosts are "
                     f"{', '.join([*served][:8])}"
                 )
-                yield Advice(service, f"spec.hosts[{at}]", text)
+                yield LintWarning(service, f"spec.hosts[{at}]", text)
 
 
-def _check_prefixes(service: Document[VirtualService], policies: Policies) -> Iterator[Advice]:
+def _check_prefixes(service: Document[VirtualService], policies: Policies) -> Iterator[LintWarning]:
     """Warns about unreachable routes. A gateway merges the VirtualServices of a host, and the
     oldest wins for equal paths."""
     older: dict[str, str] = {}
@@ -248,19 +261,19 @@ def _check_prefixes(service: Document[VirtualService], policies: Policies) -> It
         if gateways & set(other.spec.gateways) and hosts & {host.name for host in other.spec.hosts}:
             for route in other.spec.http:
                 for match in route.match:
-                    if prefix := _plain_prefix(match):
+                    if prefix := _sole_prefix(match):
                         older.setdefault(prefix, str(other.name))
     for at, route in enumerate(service.spec.http):
         for match in route.match:
             text = match.uri.text if match.uri and match.uri.how is Match.PREFIX else ""
             if name := older.get(text, ""):
-                told = f"{text} is hidden by the same path in the older {name}; merge the two"
-                yield Advice(service, f"spec.http[{at}].match", told)
+                message = f"{text} is hidden by the same path in the older {name}; merge the two"
+                yield LintWarning(service, f"spec.http[{at}].match", message)
 
 
-def _plain_prefix(match: HttpMatch) -> str:
+def _sole_prefix(match: HttpMatch) -> str:
     """Returns the path prefix of a match that has no other condition, or an empty string."""
     if match.uri is None or match.uri.how is not Match.PREFIX:
         return ""
-    is_plain = match == HttpMatch(match.name, match.uri, stat_prefix=match.stat_prefix)
-    return match.uri.text if is_plain and match.uri.text != "/" else ""
+    has_only_prefix = match == HttpMatch(match.name, match.uri, stat_prefix=match.stat_prefix)
+    return match.uri.text if has_only_prefix and match.uri.text != "/" else ""

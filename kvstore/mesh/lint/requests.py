@@ -10,34 +10,36 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvstore.mesh.access import AccessRule, Action, AuthorizationPolicy
-from kvstore.mesh.lint.advice import Advice, listed
+from kvstore.mesh.access import Action, AuthorizationPolicy, AuthorizationRule
+from kvstore.mesh.lint.advice import LintWarning, format_list
 from kvstore.mesh.model import Document
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("check_requests",)
 
 _PORT: Final = re.compile(r":[0-9]*$")
 
 
-def check_requests(document: Document[AuthorizationPolicy]) -> Iterator[Advice]:
+def check_requests(document: Document[AuthorizationPolicy]) -> Iterator[LintWarning]:
     """Yields the warnings about one policy."""
     for at, rule in enumerate(document.spec.rules):
-        for place, texts in _hosts(rule, document.spec.action):
-            if open_ := _without_port(texts):
-                yield Advice(document, f"spec.rules[{at}].{place}", _ways_past(open_))
-        for place, texts in _methods(rule):
-            small = [each.text for each in texts if each.text != each.text.upper()]
-            if small:
-                right = listed(text.upper() for text in small)
-                text = (
-                    f"method {listed(small)} never matches because methods are case-sensitive; "
-                    f"use {right}"
+        for field, patterns in _hosts(rule, document.spec.action):
+            if bypassable := _without_port(patterns):
+                yield LintWarning(
+                    document, f"spec.rules[{at}].{field}", _describe_bypass(bypassable)
                 )
-                yield Advice(document, f"spec.rules[{at}].{place}", text)
+        for field, patterns in _methods(rule):
+            lowercase = [each.text for each in patterns if each.text != each.text.upper()]
+            if lowercase:
+                uppercase = format_list(text.upper() for text in lowercase)
+                text = (
+                    f"method {format_list(lowercase)} never matches because methods are "
+                    f"case-sensitive; use {uppercase}"
+                )
+                yield LintWarning(document, f"spec.rules[{at}].{field}", text)
 
 
-def _hosts(rule: AccessRule, action: Action) -> Iterator[tuple[str, Sequence[TextMatch]]]:
+def _hosts(rule: AuthorizationRule, action: Action) -> Iterator[tuple[str, Sequence[StringMatch]]]:
     """Yields the hosts that a rule blocks, with their field paths. Hosts that a rule allows are
     skipped, because a missed match there only denies more."""
     denies = action in (Action.DENY, Action.CUSTOM)
@@ -52,13 +54,13 @@ def _hosts(rule: AccessRule, action: Action) -> Iterator[tuple[str, Sequence[Tex
             yield f"when[{at}].{name}", found
 
 
-def _methods(rule: AccessRule) -> Iterator[tuple[str, Sequence[TextMatch]]]:
+def _methods(rule: AuthorizationRule) -> Iterator[tuple[str, Sequence[StringMatch]]]:
     for at, operation in enumerate(rule.operations):
         yield f"to[{at}].operation.methods", operation.methods
         yield f"to[{at}].operation.notMethods", operation.not_methods
 
 
-def _without_port(hosts: Sequence[TextMatch]) -> list[TextMatch]:
+def _without_port(hosts: Sequence[StringMatch]) -> list[StringMatch]:
     """Returns the host patterns that do not match when a port is appended."""
     starts = [each.text.lower() for each in hosts if each.how in (Match.PREFIX, Match.PRESENT)]
     return [
@@ -70,10 +72,10 @@ def _without_port(hosts: Sequence[TextMatch]) -> list[TextMatch]:
     ]
 
 
-def _ways_past(hosts: Sequence[TextMatch]) -> str:
+def _describe_bypass(hosts: Sequence[StringMatch]) -> str:
     """Describes how clients can bypass a rule for these hosts, and the fix."""
     exact = [each.text for each in hosts if each.how is Match.EXACT]
     text = "clients can bypass this rule by adding a port to the Host header"
     if exact:
-        return f"{text} ({exact[0]}:8080); add {listed(f'{each}:*' for each in exact)}"
+        return f"{text} ({exact[0]}:8080); add {format_list(f'{each}:*' for each in exact)}"
     return f"{text} (a{hosts[0].text}:8080); list each host, both with and without :*"

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.mesh.lint.advice import Advice, listed, unknown_host
-from kvstore.mesh.lint.directory import Directory, KnownHost
+from kvstore.mesh.lint.advice import LintWarning, format_list, unknown_host
+from kvstore.mesh.lint.directory import HostDirectory, KnownHost
 from kvstore.mesh.model import Document, of_kind
 from kvstore.mesh.names import MESH
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.precedence import destination_rule_of, virtual_service_of
-from kvstore.mesh.routing import Destination, HttpRoute, VirtualService, shares
+from kvstore.mesh.routing import Destination, HttpRoute, VirtualService, weighted_targets
 from kvstore.mesh.shapes import is_visible
 
 __all__ = ("check_routes",)
@@ -19,11 +19,13 @@ __all__ = ("check_routes",)
 _HTTP_FAILURE: Final = "requests get a 503"
 _MIRROR_FAILURE: Final = "requests are not mirrored"
 _SAFE: Final = ("GET", "HEAD", "OPTIONS")
-_AFTER: Final = frozenset(("5xx", "gateway-error", "reset", "retriable-4xx", "internal"))
+_UNSAFE_RETRY_CONDITIONS: Final = frozenset(
+    ("5xx", "gateway-error", "reset", "retriable-4xx", "internal")
+)
 """Retry conditions that can occur after the application has processed the request."""
 
 
-def check_routes(policies: Policies, directory: Directory) -> Iterator[Advice]:
+def check_routes(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about routes."""
     for document in of_kind(policies.documents, VirtualService):
         for field, destination in _destinations(document.spec):
@@ -32,10 +34,10 @@ def check_routes(policies: Policies, directory: Directory) -> Iterator[Advice]:
             if field.endswith(".mirror"):
                 failure = _MIRROR_FAILURE
             for text in _check_destination(document, destination, failure, policies, directory):
-                yield Advice(document, field, text)
+                yield LintWarning(document, field, text)
         for at, route in enumerate(document.spec.http):
             for name, text in _check_route(document, route, policies):
-                yield Advice(document, f"spec.http[{at}].{name}", text)
+                yield LintWarning(document, f"spec.http[{at}].{name}", text)
         yield from _check_hosts(document, policies, directory)
         yield from _check_gateways(document, policies)
 
@@ -60,16 +62,16 @@ def _check_destination(
     destination: Destination,
     failure: str,
     policies: Policies,
-    directory: Directory,
+    directory: HostDirectory,
 ) -> Iterator[str]:
     host = destination.host
-    known = directory.known(host)
+    known = directory.lookup(host)
     if known is None:
         yield f"{unknown_host(host, directory)}; {failure}"
         return
     numbers = [port.number for port in known.ports]
     if destination.port and numbers and destination.port not in numbers:
-        yield f"{host} has no port {destination.port}; available ports: {listed(numbers)}"
+        yield f"{host} has no port {destination.port}; available ports: {format_list(numbers)}"
     if destination.subset:
         yield from _check_subset(document, destination, failure, policies)
 
@@ -87,10 +89,10 @@ def _check_subset(
     if not known:
         yield f"{host} has no subset {subset}: no DestinationRule defines it; {failure}"
         return
-    places = [document.name.namespace, *(each.name.namespace for _, each in known)]
+    namespaces = [document.name.namespace, *(each.name.namespace for _, each in known)]
     if host.service and is_visible(document.spec.export_to, host.service.namespace):
-        places.append(host.service.namespace)
-    for namespace in dict.fromkeys(places):
+        namespaces.append(host.service.namespace)
+    for namespace in dict.fromkeys(namespaces):
         rule = destination_rule_of(policies, host, Caller(namespace, {})).document
         names = [each.name for each in rule.spec.subsets] if rule else []
         if subset in names:
@@ -103,7 +105,7 @@ def _check_subset(
         elif namespace == document.name.namespace:
             yield (
                 f"{host} has no subset {subset}; DestinationRule {rule.name} defines: "
-                f"{listed(names)}"
+                f"{format_list(names)}"
             )
         else:
             yield f"callers in {namespace} use {rule.name}, which has no subset {subset}"
@@ -112,14 +114,16 @@ def _check_subset(
 def _check_route(
     document: Document[VirtualService], route: HttpRoute, policies: Policies
 ) -> Iterator[tuple[str, str]]:
-    retried = _AFTER.intersection(route.retries.retry_on) or route.retries.retry_codes
+    retried = (
+        _UNSAFE_RETRY_CONDITIONS.intersection(route.retries.retry_on) or route.retries.retry_codes
+    )
     if retried and route.retries.attempts and not _is_safe(route):
         text = (
             "POST requests are also retried, although they may already have been processed; match "
             "only  "
         )
         yield "retries", f"{text}idempotent methods, or remove retryOn"
-    targets = shares(route.route)
+    targets = weighted_targets(route.route)
     caller = Caller(document.name.namespace, {})
     for target, _ in targets if len(targets) > 1 else ():
         rule = destination_rule_of(policies, target.destination.host, caller).document
@@ -139,28 +143,28 @@ def _is_safe(route: HttpRoute) -> bool:
 
 
 def _check_hosts(
-    document: Document[VirtualService], policies: Policies, directory: Directory
-) -> Iterator[Advice]:
+    document: Document[VirtualService], policies: Policies, directory: HostDirectory
+) -> Iterator[LintWarning]:
     if MESH not in document.spec.gateways:
         return
     caller = Caller(document.name.namespace, {})
     for at, host in enumerate(document.spec.hosts):
         choice = virtual_service_of(policies, host, caller)
         is_other = choice.document is not None and bool(choice.document.parts)
-        todo = "keep only one of the two" if is_other else "merge them into one VirtualService"
+        remedy = "keep only one of the two" if is_other else "merge them into one VirtualService"
         for hidden in choice.hidden:
             if hidden.document.key == document.key and hidden.why.startswith("is hidden"):
-                text = f"ignored for {host}: it {hidden.why}; {todo}"
-                yield Advice(document, f"spec.hosts[{at}]", text)
-        known = directory.known(host)
-        if known and document.spec.http and (text := _why_no_requests(known)):
+                text = f"ignored for {host}: it {hidden.why}; {remedy}"
+                yield LintWarning(document, f"spec.hosts[{at}]", text)
+        known = directory.lookup(host)
+        if known and document.spec.http and (text := _why_not_http(known)):
             routes = (
                 "the http route has" if len(document.spec.http) == 1 else "the http routes have"
             )
-            yield Advice(document, "spec.http", f"{host} {text}, so {routes} no effect")
+            yield LintWarning(document, "spec.http", f"{host} {text}, so {routes} no effect")
 
 
-def _why_no_requests(known: KnownHost) -> str:
+def _why_not_http(known: KnownHost) -> str:
     """Returns why a host has no HTTP port, or an empty string if it has one."""
     if not known.ports or any(port.protocol.is_http for port in known.ports):
         return ""
@@ -170,11 +174,13 @@ def _why_no_requests(known: KnownHost) -> str:
     return f"uses {port.protocol} on port {port.number}"
 
 
-def _check_gateways(document: Document[VirtualService], policies: Policies) -> Iterator[Advice]:
+def _check_gateways(
+    document: Document[VirtualService], policies: Policies
+) -> Iterator[LintWarning]:
     known = {each.name for each in policies.gateways}
     for at, name in enumerate(document.spec.gateways):
         if name != MESH and name not in known:
             text = f"Gateway {name} does not exist, so these routes are not served there"
             if any(each.parts and each.parts[0].name == name for each in policies.gateways):
                 text = f"{name} is a Gateway API Gateway; attach an HTTPRoute instead"
-            yield Advice(document, f"spec.gateways[{at}]", text)
+            yield LintWarning(document, f"spec.gateways[{at}]", text)

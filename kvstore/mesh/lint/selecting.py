@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 
-from kvstore.mesh.shapes import Labels, fits, fitting_labels
+from kvstore.mesh.shapes import Labels, matchable_labels, matches_labels
 from kvstore.mesh.workloads import Workload
 
-__all__ = ("Selectable",)
+__all__ = ("WorkloadIndex",)
 
 
-class Selectable:
+class WorkloadIndex:
     """A set of workloads indexed by label."""
 
     def __init__(self, workloads: Iterable[Workload]) -> None:
@@ -26,7 +26,7 @@ class Selectable:
         if not labels:
             return self.workloads
         fewest = min((self.by(name).get(value, ()) for name, value in labels.items()), key=len)
-        return tuple(each for each in fewest if fits(labels, each.labels))
+        return tuple(each for each in fewest if matches_labels(labels, each.labels))
 
     def by(self, label: str) -> Mapping[str, Sequence[Workload]]:
         """Returns the workloads that have this label, grouped by its value."""
@@ -36,6 +36,6 @@ class Selectable:
     def _index(self) -> dict[str, dict[str, list[Workload]]]:
         index: dict[str, dict[str, list[Workload]]] = {}
         for workload in self.workloads:
-            for name, value in fitting_labels(workload.labels):
+            for name, value in matchable_labels(workload.labels):
                 index.setdefault(name, {}).setdefault(value, []).append(workload)
         return index

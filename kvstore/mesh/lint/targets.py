@@ -15,10 +15,10 @@ from typing import Any, Final, TypeAlias
 from kvstore.mesh.gateway_api.values import Route
 from kvstore.mesh.model import AnyDocument, Kind, Remark
 
-__all__ = ("LOST", "WHOLE", "Target", "unsupported")
+__all__ = ("UNSUPPORTED_FIELDS", "UNSUPPORTED_KINDS", "ClientType", "unsupported")
 
 
-class Target(StrEnum):
+class ClientType(StrEnum):
     """A type of mesh client."""
 
     ENVOY = "envoy"
@@ -26,36 +26,36 @@ class Target(StrEnum):
     PYTHON = "python"
 
 
-Lost: TypeAlias = Mapping[str, str | Mapping[str, str]]
+Limitations: TypeAlias = Mapping[str, str | Mapping[str, str]]
 """The actual behavior by field path, optionally only for values that match a pattern (`x*`)."""
 
 
-def unsupported(document: AnyDocument, target: Target) -> list[Remark]:
+def unsupported(document: AnyDocument, target: ClientType) -> list[Remark]:
     """Returns a remark for each part of a resource that a client type does not support."""
     if isinstance(document.spec, Route) and not any(it.host for it in document.spec.parents):
         return []  # applies only at gateways
-    by_kind = LOST[target]
-    if document.kind in WHOLE[target]:
-        return [Remark("", WHOLE[target][document.kind])]
-    lost = by_kind.get(document.kind, {})
+    by_kind = UNSUPPORTED_FIELDS[target]
+    if document.kind in UNSUPPORTED_KINDS[target]:
+        return [Remark("", UNSUPPORTED_KINDS[target][document.kind])]
+    limitations = by_kind.get(document.kind, {})
     spec = document.written.get("spec", {})
-    return [Remark(f"spec.{path}", text) for path, text in _found(spec, "", lost)]
+    return [Remark(f"spec.{path}", text) for path, text in _find_unsupported(spec, "", limitations)]
 
 
-def _found(value: Any, path: str, lost: Lost) -> Iterator[tuple[str, str]]:
-    told = lost.get(_NUMBERS.sub("", path))
-    if isinstance(told, str):
-        yield path, told
-    elif told is not None:
-        for word, text in told.items():
+def _find_unsupported(value: Any, path: str, limitations: Limitations) -> Iterator[tuple[str, str]]:
+    effect = limitations.get(_NUMBERS.sub("", path))
+    if isinstance(effect, str):
+        yield path, effect
+    elif effect is not None:
+        for word, text in effect.items():
             if isinstance(value, str) and fnmatchcase(value, word):
                 yield path, text
     elif isinstance(value, Mapping):
         for name, each in value.items():
-            yield from _found(each, f"{path}.{name}" if path else name, lost)
+            yield from _find_unsupported(each, f"{path}.{name}" if path else name, limitations)
     elif isinstance(value, list):
         for at, each in enumerate(value):
-            yield from _found(each, f"{path}[{at}]", lost)
+            yield from _find_unsupported(each, f"{path}[{at}]", limitations)
 
 
 _NUMBERS: Final = re.compile(r"\[\d+\]")
@@ -63,21 +63,21 @@ _NUMBERS: Final = re.compile(r"\[\d+\]")
 # ---- traffic policies of hosts, subsets and ports -----------------------------------------------
 
 
-def _everywhere(lost: Lost) -> Lost:
+def _at_all_levels(limitations: Limitations) -> Limitations:
     """Expands traffic policy fields to every path at which a traffic policy can appear."""
     found = {}
-    for place in ("trafficPolicy", "subsets.trafficPolicy"):
-        for path, told in lost.items():
-            found[f"{place}.{path}"] = told
+    for prefix in ("trafficPolicy", "subsets.trafficPolicy"):
+        for path, effect in limitations.items():
+            found[f"{prefix}.{path}"] = effect
             if not path.startswith("retryBudget"):
-                found[f"{place}.portLevelSettings.{path}"] = told
+                found[f"{prefix}.portLevelSettings.{path}"] = effect
     return found
 
 
 # ---- Envoy --------------------------------------------------------------------------------------
 
-_ENVOY: Final[Mapping[Kind, Lost]] = {
-    Kind.DESTINATION_RULE: _everywhere(
+_ENVOY: Final[Mapping[Kind, Limitations]] = {
+    Kind.DESTINATION_RULE: _at_all_levels(
         {
             "retryBudget.budgetInterval": "Envoy counts only in-flight requests",
             "tls.credentialName": (
@@ -93,17 +93,17 @@ _ENVOY: Final[Mapping[Kind, Lost]] = {
 
 # ---- gRPC ---------------------------------------------------------------------------------------
 
-_NEVER_FITS: Final = "gRPC cannot match on it, so the route never applies"
-_UNCHANGED: Final[Lost] = {
+_NEVER_MATCHES: Final = "gRPC cannot match on it, so the route never applies"
+_UNCHANGED: Final[Limitations] = {
     "rules.filters": "calls are neither modified nor mirrored",
     "rules.backendRefs.filters": "calls are not modified",
 }
-_GRPC: Final[Mapping[Kind, Lost]] = {
+_GRPC: Final[Mapping[Kind, Limitations]] = {
     Kind.VIRTUAL_SERVICE: {
-        "http.match.method": _NEVER_FITS,
-        "http.match.authority": _NEVER_FITS,
-        "http.match.scheme": _NEVER_FITS,
-        "http.match.queryParams": _NEVER_FITS,
+        "http.match.method": _NEVER_MATCHES,
+        "http.match.authority": _NEVER_MATCHES,
+        "http.match.scheme": _NEVER_MATCHES,
+        "http.match.queryParams": _NEVER_MATCHES,
         "http.match.statPrefix": "no per-route statistics",
         "http.match.withoutHeaders": ("a missing header matches only an absence check"),
         "http.redirect": "matching calls fail (UNAVAILABLE)",
@@ -120,7 +120,7 @@ _GRPC: Final[Mapping[Kind, Lost]] = {
         "tls": "gRPC routes calls, not connections",
         "tcp": "gRPC routes calls, not connections",
     },
-    Kind.DESTINATION_RULE: _everywhere(
+    Kind.DESTINATION_RULE: _at_all_levels(
         {
             "loadBalancer.simple": {"RANDOM": "round robin is used"},
             "loadBalancer.warmup": "new instances get full traffic immediately",
@@ -153,8 +153,8 @@ _GRPC: Final[Mapping[Kind, Lost]] = {
         }
     ),
     Kind.HTTP_ROUTE: {
-        "rules.matches.method": _NEVER_FITS,
-        "rules.matches.queryParams": _NEVER_FITS,
+        "rules.matches.method": _NEVER_MATCHES,
+        "rules.matches.queryParams": _NEVER_MATCHES,
         "rules.timeouts.backendRequest": "only the overall timeout applies",
         **_UNCHANGED,
     },
@@ -183,16 +183,16 @@ _GRPC: Final[Mapping[Kind, Lost]] = {
 
 # ---- the Python client --------------------------------------------------------------------------
 
-_UNSEEN: Final = "the instance is chosen before the request exists, so the route never applies"
+_NO_REQUEST: Final = "the instance is chosen before the request exists, so the route never applies"
 _NOT_SENT: Final = "the application sends its own requests, unmodified"
-_ROUTE_UNSEEN: Final[Lost] = {
-    "rules.matches": _UNSEEN,
+_PYTHON_ROUTE: Final[Limitations] = {
+    "rules.matches": _NO_REQUEST,
     "rules.filters": _NOT_SENT,
     "rules.backendRefs.filters": _NOT_SENT,
 }
-_PYTHON: Final[Mapping[Kind, Lost]] = {
+_PYTHON: Final[Mapping[Kind, Limitations]] = {
     Kind.VIRTUAL_SERVICE: {
-        "http.match": _UNSEEN,
+        "http.match": _NO_REQUEST,
         **dict.fromkeys(
             (
                 *("http.redirect", "http.directResponse", "http.rewrite", "http.fault"),
@@ -208,11 +208,11 @@ _PYTHON: Final[Mapping[Kind, Lost]] = {
     Kind.ISTIO_OPERATOR: {
         "meshConfig.defaultHttpRetryPolicy.retryOn": "the client decides which errors to retry"
     },
-    Kind.HTTP_ROUTE: _ROUTE_UNSEEN,
-    Kind.GRPC_ROUTE: _ROUTE_UNSEEN,
+    Kind.HTTP_ROUTE: _PYTHON_ROUTE,
+    Kind.GRPC_ROUTE: _PYTHON_ROUTE,
     Kind.TLS_ROUTE: {"rules": _NOT_SENT},
     Kind.TCP_ROUTE: {"rules": _NOT_SENT},
-    Kind.DESTINATION_RULE: _everywhere(
+    Kind.DESTINATION_RULE: _at_all_levels(
         {
             "loadBalancer.warmup": "new instances get full traffic immediately",
             **dict.fromkeys(
@@ -254,19 +254,23 @@ _PYTHON: Final[Mapping[Kind, Lost]] = {
         }
     ),
 }
-LOST: Final = {Target.ENVOY: _ENVOY, Target.GRPC: _GRPC, Target.PYTHON: _PYTHON}
+UNSUPPORTED_FIELDS: Final = {
+    ClientType.ENVOY: _ENVOY,
+    ClientType.GRPC: _GRPC,
+    ClientType.PYTHON: _PYTHON,
+}
 
-_NOT_CALLED: Final = "the Python client handles no inbound traffic; use a sidecar"
-WHOLE: Final[Mapping[Target, Mapping[Kind, str]]] = {
-    Target.ENVOY: {},
-    Target.GRPC: {Kind.REQUEST_AUTHENTICATION: "gRPC servers do not verify JWTs"},
-    Target.PYTHON: {
+_NO_INBOUND: Final = "the Python client handles no inbound traffic; use a sidecar"
+UNSUPPORTED_KINDS: Final[Mapping[ClientType, Mapping[Kind, str]]] = {
+    ClientType.ENVOY: {},
+    ClientType.GRPC: {Kind.REQUEST_AUTHENTICATION: "gRPC servers do not verify JWTs"},
+    ClientType.PYTHON: {
         Kind.SERVICE_ENTRY: "the resolver finds only registered services",
         Kind.WORKLOAD_ENTRY: "the resolver finds only registered instances",
         Kind.ENDPOINT_SLICE: "the resolver finds only registered instances",
-        Kind.PEER_AUTHENTICATION: _NOT_CALLED,
-        Kind.REQUEST_AUTHENTICATION: _NOT_CALLED,
-        Kind.AUTHORIZATION_POLICY: _NOT_CALLED,
+        Kind.PEER_AUTHENTICATION: _NO_INBOUND,
+        Kind.REQUEST_AUTHENTICATION: _NO_INBOUND,
+        Kind.AUTHORIZATION_POLICY: _NO_INBOUND,
     },
 }
 """Resource kinds that a client type ignores entirely."""

@@ -14,9 +14,9 @@ from kvstore.mesh.plans.names import (
     read_plan_name,
 )
 from kvstore.mesh.plans.records import ApiKey, Client, Plan, decode_client, decode_plan
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 
-__all__ = ("Book", "Holder")
+__all__ = ("PlanIndex", "Holder")
 
 
 class Holder(NamedTuple):
@@ -26,7 +26,7 @@ class Holder(NamedTuple):
     client: Client
 
 
-class Book:
+class PlanIndex:
     """One member's index of plans and clients. Invalid entries are ignored and listed in
     `problems`."""
 
@@ -37,7 +37,7 @@ class Book:
         """Keyed by the SHA-256 digest of the API key."""
         self.problems: dict[bytes, str] = {}
 
-    def become(self, other: Book) -> None:
+    def replace_with(self, other: PlanIndex) -> None:
         """Takes over the contents of another index, which must not be used afterward."""
         self.plans, self.clients = other.plans, other.clients
         self.holders, self.problems = other.holders, other.problems
@@ -56,14 +56,14 @@ class Book:
                 self._plan(key.removeprefix(PLANS_PREFIX).decode("ascii", "replace"), value)
             elif key.startswith(CLIENTS_PREFIX):
                 self._client(key.removeprefix(CLIENTS_PREFIX).decode("ascii", "replace"), value)
-        except Invalid as error:
+        except ValidationError as error:
             self.problems[key] = str(error)
 
     def _plan(self, name: str, value: bytes | None) -> None:
         self.plans.pop(name, None)
         if value is not None:
             if read_plan_name(name) != name:
-                raise Invalid("plan names must be lowercase")
+                raise ValidationError("plan names must be lowercase")
             self.plans[name] = decode_plan(name, value)
 
     def _client(self, name: str, value: bytes | None) -> None:
@@ -75,11 +75,11 @@ class Book:
         if value is None:
             return
         if read_client_name(name) != name:
-            raise Invalid("client names must be lowercase")
+            raise ValidationError("client names must be lowercase")
         client = decode_client(name, value)
         for key in client.keys:
             other = self.holders.get(key.digest)
             if other is not None:
-                raise Invalid(f"API key is already used by client {other.client.name}")
+                raise ValidationError(f"API key is already used by client {other.client.name}")
         self.clients[name] = client
         self.holders.update((key.digest, Holder(key, client)) for key in client.keys)

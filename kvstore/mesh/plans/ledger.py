@@ -19,7 +19,7 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.mesh.plans.limits import LEAST_WRITTEN, STEPS
+from kvstore.mesh.plans.limits import PERSISTED_WINDOW_MIN_MS, STEPS
 from kvstore.mesh.plans.records import DAY_MS, MONTH_MS, UNITS, Limit
 from kvstore.model.times import milliseconds, rfc3339
 
@@ -66,7 +66,7 @@ class _Window:
         self.start_ms = start_ms
 
 
-Counted = tuple[tuple[_Window, int, int], ...]
+RecordedTotals = tuple[tuple[_Window, int, int], ...]
 """Windows with their start times and granted totals at the time of a record."""
 
 
@@ -84,12 +84,12 @@ class Ledger:
         self._limits: dict[str, Sequence[Limit]] = {}
         """Each client's limits at its last grant."""
 
-    def grant(self, client: str, limits: Sequence[Limit], wanted: int, now_ms: int) -> Grant:
-        """Grants requests to a member that has `wanted` requests waiting."""
+    def grant(self, client: str, limits: Sequence[Limit], requested: int, now_ms: int) -> Grant:
+        """Grants requests to a member that has `requested` requests waiting."""
         assert limits, "a grant requires at least one limit"
         account = self._account(client)
         self._limits[client] = limits
-        calls = wanted + min(self._spare(each, account, now_ms) for each in limits)
+        calls = requested + min(self._spare(each, account, now_ms) for each in limits)
         nearest, least, reset_ms, left_ms = limits[0], -1, 0, 0
         for limit in limits:
             window = self._window(account, limit.length_ms, now_ms)
@@ -122,7 +122,7 @@ class Ledger:
             if window is not None and window.start_ms == start_ms:
                 window.granted = max(0, window.granted - calls)
 
-    def forget(self, client: str) -> None:
+    def discard(self, client: str) -> None:
         """Discards the state of a deleted client, including its per-service quotas."""
         for table in (self._accounts, self._due, self._limits):
             for name in [each for each in table if each.partition("/")[0] == client]:
@@ -139,16 +139,20 @@ class Ledger:
         """Returns whether a record must be persisted before a grant is released."""
         return self._unwritten(client, STEPS)
 
-    def record(self, client: str) -> tuple[bytes, Counted]:
+    def record(self, client: str) -> tuple[bytes, RecordedTotals]:
         """Returns the record to persist, and the value to pass to `written` afterward."""
         self._due.pop(client, None)
         account = self._accounts.get(client, {})
-        kept = {length: each for length, each in account.items() if length >= LEAST_WRITTEN}
-        told = {_NAMES[length]: [each.start_ms, each.granted] for length, each in kept.items()}
-        counted = tuple((each, each.start_ms, each.granted) for each in kept.values())
-        return json.dumps(told, separators=(",", ":")).encode(), counted
+        persisted = {
+            length: each for length, each in account.items() if length >= PERSISTED_WINDOW_MIN_MS
+        }
+        record_json = {
+            _NAMES[length]: [each.start_ms, each.granted] for length, each in persisted.items()
+        }
+        counted = tuple((each, each.start_ms, each.granted) for each in persisted.values())
+        return json.dumps(record_json, separators=(",", ":")).encode(), counted
 
-    def written(self, counted: Counted) -> None:
+    def written(self, counted: RecordedTotals) -> None:
         """Marks a record as committed."""
         for window, start_ms, granted in counted:
             if window.start_ms == start_ms:
@@ -163,7 +167,7 @@ class Ledger:
         return any(
             account[each.length_ms].granted - account[each.length_ms].written > each.most // steps
             for each in self._limits.get(client, ())
-            if each.length_ms >= LEAST_WRITTEN and each.length_ms in account
+            if each.length_ms >= PERSISTED_WINDOW_MIN_MS and each.length_ms in account
         )
 
     # ---- windows -------------------------------------------------------------------------------
@@ -206,11 +210,11 @@ def _end(length_ms: int, start_ms: int) -> int:
 def _read(value: bytes) -> dict[int, _Window]:
     """Parses an earlier leader's record. An invalid record counts as nothing granted."""
     try:
-        told: Any = json.loads(value or b"{}")
+        record_json: Any = json.loads(value or b"{}")
     except (ValueError, RecursionError):
         return {}
     found: dict[int, _Window] = {}
-    for unit, window in told.items() if isinstance(told, dict) else ():
+    for unit, window in record_json.items() if isinstance(record_json, dict) else ():
         match window:
             case [int(start_ms), int(granted)] if unit in UNITS and granted >= 0:
                 found[UNITS[unit]] = _Window(start_ms, granted)

@@ -10,7 +10,7 @@ __all__ = (
     "KEYS_MAX",
     "KEY_CHARS_MAX",
     "KEY_CHARS_MIN",
-    "LEAST_WRITTEN",
+    "PERSISTED_WINDOW_MIN_MS",
     "OVERLAP_MAX_MS",
     "PLAN_SERVICES_MAX",
     "STEPS",
@@ -32,7 +32,7 @@ PLAN_SERVICES_MAX: Final = 1_000
 STEPS: Final = 100
 """Number of increments in which a quota is persisted. Other members may hold one increment
 unused."""
-LEAST_WRITTEN: Final = 60_000
+PERSISTED_WINDOW_MIN_MS: Final = 60_000
 """Shortest persisted window, in milliseconds. Shorter windows expire before a new leader takes
 over."""
 USAGE_DAYS: Final = 90

@@ -13,7 +13,7 @@ import re
 from typing import Final
 
 from kvstore.mesh.plans.limits import CLIENT_CHARS_MAX, KEY_CHARS_MAX, KEY_CHARS_MIN
-from kvstore.model.names import GATEWAY_PREFIX, USAGE_PREFIX, Invalid, check_label
+from kvstore.model.names import GATEWAY_PREFIX, USAGE_PREFIX, ValidationError, check_label
 
 __all__ = (
     "CLIENTS_PREFIX",
@@ -38,16 +38,16 @@ _CLIENT = re.compile(r"[a-z0-9]([a-z0-9._@+-]*[a-z0-9])?")
 
 
 def read_client_name(text: str) -> str:
-    """Validates a client name and returns it in lowercase. Raises `Invalid`."""
+    """Validates a client name and returns it in lowercase. Raises `ValidationError`."""
     name = text.strip().lower()
     if not name:
-        raise Invalid("client name must not be empty")
+        raise ValidationError("client name must not be empty")
     if len(name) > CLIENT_CHARS_MAX:
-        raise Invalid(
+        raise ValidationError(
             f"client name is too long: {len(name)} characters (maximum {CLIENT_CHARS_MAX})"
         )
     if not _CLIENT.fullmatch(name):
-        raise Invalid(
+        raise ValidationError(
             f"invalid client name {text!r:.100}: use letters, digits and . _ @ + -, and start and "
             "end with a letter or digit"
         )
@@ -55,21 +55,23 @@ def read_client_name(text: str) -> str:
 
 
 def read_plan_name(text: str) -> str:
-    """Validates a plan name and returns it in lowercase. Raises `Invalid`."""
+    """Validates a plan name and returns it in lowercase. Raises `ValidationError`."""
     return check_label(text.strip().lower(), "plan")
 
 
 def read_api_key(text: str) -> str:
-    """Validates an imported API key, stripping surrounding whitespace. Raises `Invalid`, whose
-    message never contains the key."""
+    """Validates an imported API key, stripping surrounding whitespace. Raises `ValidationError`,
+    whose message never contains the key."""
     key = text.strip()
     if not KEY_CHARS_MIN <= len(key) <= KEY_CHARS_MAX:
-        raise Invalid(
+        raise ValidationError(
             f"API key must have {KEY_CHARS_MIN} to {KEY_CHARS_MAX} characters, not {len(key)}; "
             "shorter keys can be guessed"
         )
     if not _API_KEY.fullmatch(key):
-        raise Invalid("API key must contain only printable ASCII characters, without spaces")
+        raise ValidationError(
+            "API key must contain only printable ASCII characters, without spaces"
+        )
     return key
 
 

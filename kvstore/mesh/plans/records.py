@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvstore.mesh.plans.limits import CALLS_MAX, PLAN_SERVICES_MAX
-from kvstore.model.names import DEFAULT_NAMESPACE, Invalid, check_label
+from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError, check_label
 from kvstore.model.times import rfc3339
 
 __all__ = (
@@ -29,17 +29,17 @@ __all__ = (
     "Plan",
     "SECOND_MS",
     "UNITS",
-    "client_shape",
+    "client_json",
     "counts_of",
     "decode_client",
     "decode_plan",
     "encode_client",
     "encode_plan",
     "make_plan",
-    "plan_shape",
+    "plan_json",
     "read_service",
-    "told_calls",
-    "usage_shape",
+    "limits_of_message",
+    "usage_json",
 )
 
 SECOND_MS: Final = 1_000
@@ -96,7 +96,7 @@ class ApiKey(NamedTuple):
     until_ms: int = 0
     """The expiry time, or 0 for never."""
 
-    def holds(self, now_ms: int) -> bool:
+    def is_valid(self, now_ms: int) -> bool:
         """Returns whether the key is still valid."""
         return not self.until_ms or now_ms < self.until_ms
 
@@ -129,10 +129,10 @@ def make_plan(
     quotas: Mapping[str, Mapping[str, int]] = _NONE,
 ) -> Plan:
     """Builds a plan from request limits by time unit, where 0 means unlimited. `quotas` contains
-    per-service limits. Raises `Invalid`."""
+    per-service limits. Raises `ValidationError`."""
     for names in (services, quotas):
         if len(names) > PLAN_SERVICES_MAX:
-            raise Invalid(
+            raise ValidationError(
                 f"too many services in the plan: {len(names)} (maximum {PLAN_SERVICES_MAX})"
             )
     allowed = tuple(sorted({read_service(each) for each in services}))
@@ -140,12 +140,14 @@ def make_plan(
     for typed, counts in quotas.items():
         service = read_service(typed)
         if service in own:
-            raise Invalid(f"duplicate quota for {service}")
+            raise ValidationError(f"duplicate quota for {service}")
         if allowed and service not in allowed:
-            raise Invalid(f"{service} has a quota, but the plan does not allow this service")
+            raise ValidationError(
+                f"{service} has a quota, but the plan does not allow this service"
+            )
         own[service] = _limits(counts)
         if not own[service]:
-            raise Invalid(f"the quota for {service} has no limit")
+            raise ValidationError(f"the quota for {service} has no limit")
     return Plan(name, _limits(calls), allowed, tuple(sorted(own.items())))
 
 
@@ -154,7 +156,7 @@ def _limits(calls: Mapping[str, int]) -> tuple[Limit, ...]:
     for unit, length_ms in UNITS.items():
         most = calls.get(unit, 0)
         if type(most) is not int or not 0 <= most <= CALLS_MAX:
-            raise Invalid(
+            raise ValidationError(
                 f"invalid limit {most!r:.50}: must be 1 to {CALLS_MAX} requests per {unit}"
             )
         if most:
@@ -170,36 +172,36 @@ def counts_of(limits: Sequence[Limit]) -> dict[str, int]:
 
 def encode_plan(plan: Plan) -> bytes:
     """Serializes a plan for the store."""
-    told: dict[str, Any] = dict(counts_of(plan.limits))
+    fields: dict[str, Any] = dict(counts_of(plan.limits))
     if plan.services:
-        told["services"] = list(plan.services)
+        fields["services"] = list(plan.services)
     if plan.quotas:
         # Older members treat this as an unknown limit and reject the plan. Ignoring it would admit
         # too many requests.
-        told["per_service"] = {name: counts_of(limits) for name, limits in plan.quotas}
-    return _json(told)
+        fields["per_service"] = {name: counts_of(limits) for name, limits in plan.quotas}
+    return _json(fields)
 
 
 def decode_plan(name: str, value: bytes) -> Plan:
-    """Parses a stored plan. Raises `Invalid`."""
-    told = _object(value)
-    services = told.get("services", [])
+    """Parses a stored plan. Raises `ValidationError`."""
+    fields = _object(value)
+    services = fields.get("services", [])
     if not isinstance(services, list) or not all(isinstance(each, str) for each in services):
-        raise Invalid("`services` must be a list of names")
-    quotas = told.pop("per_service", {})
+        raise ValidationError("`services` must be a list of names")
+    quotas = fields.pop("per_service", {})
     if not isinstance(quotas, dict) or not all(isinstance(each, dict) for each in quotas.values()):
-        raise Invalid("`per_service` must map services to limits")
+        raise ValidationError("`per_service` must map services to limits")
     own = {service: _calls(counts) for service, counts in quotas.items()}
-    return make_plan(name, _calls(told), services, own)
+    return make_plan(name, _calls(fields), services, own)
 
 
-def _calls(told: Mapping[str, Any]) -> dict[str, int]:
+def _calls(fields: Mapping[str, Any]) -> dict[str, int]:
     """Returns the request limit for each time unit."""
-    for field in told:
+    for field in fields:
         if field.startswith("per_") and field.removeprefix("per_") not in UNITS:
             known = ", ".join(f"per_{unit}" for unit in UNITS)
-            raise Invalid(f"unknown limit {field:.50}; valid limits: {known}")
-    return {unit: told.get(f"per_{unit}", 0) for unit in UNITS}
+            raise ValidationError(f"unknown limit {field:.50}; valid limits: {known}")
+    return {unit: fields.get(f"per_{unit}", 0) for unit in UNITS}
 
 
 def encode_client(client: Client) -> bytes:
@@ -212,16 +214,16 @@ def encode_client(client: Client) -> bytes:
 
 
 def decode_client(name: str, value: bytes) -> Client:
-    """Parses a stored client. Raises `Invalid`."""
-    told = _object(value)
-    plan, keys = told.get("plan"), told.get("keys")
+    """Parses a stored client. Raises `ValidationError`."""
+    fields = _object(value)
+    plan, keys = fields.get("plan"), fields.get("keys")
     if not isinstance(plan, str) or not isinstance(keys, list):
-        raise Invalid("a client requires a `plan` and a list of `keys`")
+        raise ValidationError("a client requires a `plan` and a list of `keys`")
     return Client(name, plan, tuple(map(_key, keys)))
 
 
-def _key(told: Any) -> ApiKey:
-    match told:
+def _key(fields: Any) -> ApiKey:
+    match fields:
         case {"sha256": str(digest), "created": int(created), "until": int(until)}:
             try:
                 found = bytes.fromhex(digest)
@@ -229,53 +231,53 @@ def _key(told: Any) -> ApiKey:
                 found = b""
             if len(found) == 32 and 0 <= min(created, until) <= max(created, until) <= _LATEST_MS:
                 return ApiKey(found, created, until)
-    raise Invalid("a key requires valid `sha256`, `created` and `until` fields")
+    raise ValidationError("a key requires valid `sha256`, `created` and `until` fields")
 
 
 def _object(value: bytes) -> dict[str, Any]:
     try:
-        told = json.loads(value)
+        fields = json.loads(value)
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"invalid JSON: {error}") from None
-    if not isinstance(told, dict):
-        raise Invalid("expected a JSON object")
-    return told
+        raise ValidationError(f"invalid JSON: {error}") from None
+    if not isinstance(fields, dict):
+        raise ValidationError("expected a JSON object")
+    return fields
 
 
-def _json(told: Mapping[str, Any]) -> bytes:
-    return json.dumps(told, separators=(",", ":")).encode()
+def _json(fields: Mapping[str, Any]) -> bytes:
+    return json.dumps(fields, separators=(",", ":")).encode()
 
 
-def client_shape(client: Any) -> dict[str, Any]:
+def client_json(client: Any) -> dict[str, Any]:
     """Returns the JSON representation of a `Client` message."""
     keys = [
-        {"created": _moment(each.created_ms), "until": _moment(each.until_ms)}
+        {"created": _timestamp(each.created_ms), "until": _timestamp(each.until_ms)}
         for each in client.keys
     ]
     return {"client": client.name, "plan": client.plan, "keys": keys}
 
 
-def plan_shape(plan: Any) -> dict[str, Any]:
+def plan_json(plan: Any) -> dict[str, Any]:
     """Returns the JSON representation of a `Plan` message, omitting units without a limit."""
-    found = {"name": plan.name, **told_calls(plan), "services": list(plan.services)}
+    found = {"name": plan.name, **limits_of_message(plan), "services": list(plan.services)}
     if plan.quotas:
-        found["quotas"] = {each.service: told_calls(each) for each in plan.quotas}
+        found["quotas"] = {each.service: limits_of_message(each) for each in plan.quotas}
     return found
 
 
-def told_calls(message: Any) -> dict[str, int]:
+def limits_of_message(message: Any) -> dict[str, int]:
     """Returns the limits of a `Plan` or `ServiceQuota` message by field name, such as
     `per_minute`."""
     calls = {f"per_{unit}": getattr(message, f"per_{unit}") for unit in UNITS}
     return {unit: count for unit, count in calls.items() if count}
 
 
-def usage_shape(usage: Any, *, by_hour: bool) -> dict[str, Any]:
+def usage_json(usage: Any, *, by_hour: bool) -> dict[str, Any]:
     """Returns the JSON representation of a `Usage` message, which covers a day or an hour."""
     start = rfc3339(usage.from_ms)
     when = {"hour": start[: len("2026-01-31T12:00")] + "Z"} if by_hour else {"day": start[:10]}
     return {**when, "client": usage.client, "passed": usage.passed, "refused": usage.refused}
 
 
-def _moment(unix_ms: int) -> str:
+def _timestamp(unix_ms: int) -> str:
     return rfc3339(unix_ms) if unix_ms else ""

@@ -6,14 +6,14 @@ from typing import Final
 
 from kvstore.mesh.plans.ledger import Grant, Starts
 
-__all__ = ("ASK_AGAIN_S", "Stock")
+__all__ = ("RETRY_INTERVAL_S", "LocalAllowance")
 
-ASK_AGAIN_S: Final = 0.25
+RETRY_INTERVAL_S: Final = 0.25
 """The retry interval for an exhausted quota, since other members may have returned unused
 requests."""
 
 
-class Stock:
+class LocalAllowance:
     """A member's local allowance for one client. Times are in seconds on the monotonic clock."""
 
     __slots__ = (
@@ -51,7 +51,7 @@ class Stock:
             return True
         return False
 
-    def fill(self, grant: Grant, waiting: int, asked_at: float) -> int:
+    def fill(self, grant: Grant, waiting: int, requested_at: float) -> int:
         """Stores a grant from the leader, and returns how many of the waiting requests are
         admitted.
 
@@ -59,13 +59,13 @@ class Stock:
         """
         passing = min(grant.calls, waiting)
         self.calls = grant.calls - passing
-        self.until = asked_at + grant.left_ms / 1000
+        self.until = requested_at + grant.left_ms / 1000
         self.most, self.length_ms, self.rest = grant.most, grant.length_ms, grant.rest
-        self.reset_at = asked_at + grant.reset_ms / 1000
+        self.reset_at = requested_at + grant.reset_ms / 1000
         self.starts = grant.starts
         self.idle = -1
         if not grant.calls:
-            self.refused_until = min(self.reset_at, asked_at + ASK_AGAIN_S)
+            self.refused_until = min(self.reset_at, requested_at + RETRY_INTERVAL_S)
         return passing
 
     def unused(self, now: float) -> int:

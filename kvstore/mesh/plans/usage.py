@@ -13,13 +13,13 @@ from kvstore.mesh.plans.names import USAGE_PREFIX
 from kvstore.mesh.plans.records import DAY_MS, HOUR_MS
 from kvstore.model.times import milliseconds, rfc3339
 
-__all__ = ("HOUR_MS", "Counted", "add", "counted", "day_of", "read_usage_key")
+__all__ = ("HOUR_MS", "UsageCount", "add", "counted", "day_of", "read_usage_key")
 
-_MOST: Final = 10**15
+_COUNT_MAX: Final = 10**15
 """Hourly counts above this are treated as corrupt."""
 
 
-class Counted(NamedTuple):
+class UsageCount(NamedTuple):
     """A client's request counts for an hour or a day."""
 
     client: str
@@ -38,8 +38,8 @@ def add(value: bytes, hour: int, passed: int, refused: int) -> bytes:
     hours = _read(value)
     before = hours.get(hour, (0, 0))
     hours[hour] = before[0] + passed, before[1] + refused
-    told = {str(each): hours[each] for each in sorted(hours)}
-    return json.dumps(told, separators=(",", ":")).encode()
+    by_hour = {str(each): hours[each] for each in sorted(hours)}
+    return json.dumps(by_hour, separators=(",", ":")).encode()
 
 
 def read_usage_key(key: bytes) -> tuple[int, str] | None:
@@ -53,7 +53,7 @@ def read_usage_key(key: bytes) -> tuple[int, str] | None:
         return None
 
 
-def counted(key: bytes, value: bytes, *, by_hour: bool) -> Iterator[Counted]:
+def counted(key: bytes, value: bytes, *, by_hour: bool) -> Iterator[UsageCount]:
     """Yields the counts in a stored value, newest first."""
     found = read_usage_key(key)
     hours = _read(value)
@@ -62,21 +62,21 @@ def counted(key: bytes, value: bytes, *, by_hour: bool) -> Iterator[Counted]:
     day_ms, client = found
     if by_hour:
         for hour in sorted(hours, reverse=True):
-            yield Counted(client, day_ms + hour * HOUR_MS, *hours[hour])
+            yield UsageCount(client, day_ms + hour * HOUR_MS, *hours[hour])
     else:
         passed, refused = (sum(column) for column in zip(*hours.values(), strict=True))
-        yield Counted(client, day_ms, passed, refused)
+        yield UsageCount(client, day_ms, passed, refused)
 
 
 def _read(value: bytes) -> dict[int, tuple[int, int]]:
     try:
-        told: Any = json.loads(value or b"{}")
+        by_hour: Any = json.loads(value or b"{}")
     except (ValueError, RecursionError):
         return {}
     found: dict[int, tuple[int, int]] = {}
-    for hour, calls in told.items() if isinstance(told, Mapping) else ():
+    for hour, calls in by_hour.items() if isinstance(by_hour, Mapping) else ():
         match calls:
             case [int(passed), int(refused)] if hour.isascii() and hour.isdigit():
-                if int(hour) < DAY_MS // HOUR_MS and 0 <= min(calls) <= max(calls) <= _MOST:
+                if int(hour) < DAY_MS // HOUR_MS and 0 <= min(calls) <= max(calls) <= _COUNT_MAX:
                     found[int(hour)] = passed, refused
     return found

@@ -9,11 +9,11 @@ from string import punctuation
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
-from kvstore.base.documents import Place, parse_json
+from kvstore.base.documents import SourceNode, parse_json
 from kvstore.mesh.access import (
-    AccessRule,
     Action,
     AuthorizationPolicy,
+    AuthorizationRule,
     Condition,
     JwtRule,
     MutualTls,
@@ -25,18 +25,18 @@ from kvstore.mesh.access import (
 )
 from kvstore.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.mesh.limits import RULES_MAX, SERVICE_ACCOUNTS_MAX
-from kvstore.mesh.names import Scope, spell_host
+from kvstore.mesh.names import Scope, parse_host
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     MapOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
-from kvstore.mesh.schema.identities import domain_meant, identity_meant
+from kvstore.mesh.schema.identities import resolve_principal, resolve_trust_domain
 from kvstore.mesh.schema.leaves import (
     DURATION,
     FLAG,
@@ -49,8 +49,8 @@ from kvstore.mesh.schema.leaves import (
     one_line,
 )
 from kvstore.mesh.schema.left_out import FIELDS
-from kvstore.mesh.schema.targets import APART, TARGETS
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.schema.targets import EXCLUSIVE, TARGETS
+from kvstore.mesh.shapes import Match, StringMatch
 from kvstore.model.names import ServiceName, check_label
 
 __all__ = (
@@ -62,9 +62,9 @@ __all__ = (
 )
 
 _NO_REFS: Final = tuple(
-    Field(name, TEXT, "", refused=FIELDS["targetRefs"]) for name in ("targetRef", "targetRefs")
+    Field(name, TEXT, "", unsupported=FIELDS["targetRefs"]) for name in ("targetRef", "targetRefs")
 )
-_WHO: Final = Field("selector", SELECTOR, "workloads in this namespace; default: all")
+_SELECTOR: Final = Field("selector", SELECTOR, "workloads in this namespace; default: all")
 
 # ---- PeerAuthentication -------------------------------------------------------------------------
 
@@ -90,8 +90,8 @@ def port_number(name: str) -> int:
     return int(name)
 
 
-def _check_peers(found: PeerAuthentication, _given: WrittenFields) -> None:
-    if found.port_level_mtls and not found.selector:
+def _check_peers(policy: PeerAuthentication, _present: PresentFields) -> None:
+    if policy.port_level_mtls and not policy.selector:
         raise FieldError("portLevelMtls", "port-level settings require a selector")
 
 
@@ -100,7 +100,7 @@ PEER_AUTHENTICATION: Final = Message(
     "Sets whether workloads require mutual TLS. By default they also accept plaintext.",
     PeerAuthentication,
     (
-        _WHO,
+        _SELECTOR,
         Field("mtls", _MODE, "for all ports"),
         Field("portLevelMtls", MapOf(_MODE, port_number, "port"), "by workload port"),
         *_NO_REFS,
@@ -111,48 +111,50 @@ PEER_AUTHENTICATION: Final = Message(
 # ---- wildcard patterns --------------------------------------------------------------------------
 
 
-def pattern(text: str) -> TextMatch:
+def pattern(text: str) -> StringMatch:
     """Parses `*`, `x*`, `*x` or an exact string."""
     inner = text[1 if text.startswith("*") else 0 : -1 if text.endswith("*") else None]
     if text == "*":
-        return TextMatch(Match.PRESENT)
+        return StringMatch(Match.PRESENT)
     if "*" in inner or (text.startswith("*") and text.endswith("*")):
         raise ValueError(
             f"invalid pattern {text:.80}: only one * is allowed, at the start or the end"
         )
     if text.startswith("*"):
-        return TextMatch(Match.SUFFIX, inner)
-    return TextMatch(Match.PREFIX, inner) if text.endswith("*") else TextMatch(Match.EXACT, text)
+        return StringMatch(Match.SUFFIX, inner)
+    return (
+        StringMatch(Match.PREFIX, inner) if text.endswith("*") else StringMatch(Match.EXACT, text)
+    )
 
 
-def _as_written(found: TextMatch, _domain: str) -> TextMatch:
+def _unchanged(found: StringMatch, _domain: str) -> StringMatch:
     return found
 
 
-def _texts(
+def _pattern_list(
     title: str,
-    check: Callable[[str], TextMatch],
-    meant: Callable[[TextMatch, str], TextMatch] = _as_written,
+    check: Callable[[str], StringMatch],
+    resolve: Callable[[StringMatch, str], StringMatch] = _unchanged,
 ) -> ListOf:
-    """Returns the type of a pattern list. `meant` resolves each pattern against the mesh's trust
+    """Returns the type of a pattern list. `resolve` resolves each pattern against the mesh's trust
     domain."""
 
-    def parse(place: Place, reader: Reader) -> TextMatch:
-        text = one_line(place.text())
+    def parse(node: SourceNode, reader: Reader) -> StringMatch:
+        text = one_line(node.text())
         if not text:
             raise ValueError("must not be empty")
-        return meant(check(text), reader.scope.domain)
+        return resolve(check(text), reader.scope.domain)
 
-    return ListOf(Leaf(title, parse), least=1)
+    return ListOf(Scalar(title, parse), min_items=1)
 
 
-def _principal(text: str) -> TextMatch:
+def _principal(text: str) -> StringMatch:
     if text.startswith("spiffe://"):
         raise ValueError(f"omit the spiffe:// prefix: {text.removeprefix('spiffe://'):.100}")
     return pattern(text)
 
 
-def _request_principal(text: str) -> TextMatch:
+def _request_principal(text: str) -> StringMatch:
     found = pattern(text)
     if found.how is Match.EXACT and "/" not in text:
         raise ValueError(f"{text:.80} has no issuer; use issuer/{text:.80} or */{text:.80}")
@@ -162,7 +164,7 @@ def _request_principal(text: str) -> TextMatch:
 _PART: Final = re.compile(r"\{\*\*?\}|[^{}*]*")
 
 
-def _path(text: str) -> TextMatch:
+def _path(text: str) -> StringMatch:
     if "{" not in text:
         if not text.startswith(("/", "*")):
             raise ValueError(f"invalid path {text:.80}: must start with a slash")
@@ -176,11 +178,11 @@ def _path(text: str) -> TextMatch:
         raise ValueError(f"invalid path template {text:.80}: {{*}} cannot follow {{**}}")
     if parts.count("{**}") > 1:
         raise ValueError(f"invalid path template {text:.80}: {{**}} may appear only once")
-    return TextMatch(Match.TEMPLATE, text)
+    return StringMatch(Match.TEMPLATE, text)
 
 
-def _account(place: Place, reader: Reader) -> ServiceName:
-    namespace, slash, name = place.text().rpartition("/")
+def _account(node: SourceNode, reader: Reader) -> ServiceName:
+    namespace, slash, name = node.text().rpartition("/")
     if "*" in name:
         raise ValueError("wildcards are not allowed here; use principals")
     return ServiceName(
@@ -189,51 +191,55 @@ def _account(place: Place, reader: Reader) -> ServiceName:
     )
 
 
-def _port(place: Place, _reader: Reader) -> int:
-    return port_number(place.text())
+def _port(node: SourceNode, _reader: Reader) -> int:
+    return port_number(node.text())
 
 
-def _twins(name: str, of: ListOf, text: str) -> tuple[Field, Field]:
+def _with_negation(name: str, of: ListOf, text: str) -> tuple[Field, Field]:
     """Returns a field and its negated `not...` counterpart."""
     opposite = f"not{name[0].upper()}{name[1:]}"
     return Field(name, of, text), Field(opposite, of, "none may match")
 
 
-_STARS: Final = "; `x*`, `*x`, `*`"
-_ANY: Final = _texts("string", pattern)
-_DOMAINS: Final = _texts("string", pattern, domain_meant)
-_NETWORKS: Final = ListOf(NETWORK, least=1)
-_ACCOUNTS: Final = ListOf(Leaf("service", _account), 1, SERVICE_ACCOUNTS_MAX)
+_WILDCARDS: Final = "; `x*`, `*x`, `*`"
+_ANY: Final = _pattern_list("string", pattern)
+_DOMAINS: Final = _pattern_list("string", pattern, resolve_trust_domain)
+_NETWORKS: Final = ListOf(NETWORK, min_items=1)
+_ACCOUNTS: Final = ListOf(Scalar("service", _account), 1, SERVICE_ACCOUNTS_MAX)
 _SOURCE_FIELDS: Final = (
-    *_twins(
+    *_with_negation(
         "principals",
-        _texts("identity", _principal, identity_meant),
-        f"`cluster.local/ns/shop/sa/order`{_STARS}",
+        _pattern_list("identity", _principal, resolve_principal),
+        f"`cluster.local/ns/shop/sa/order`{_WILDCARDS}",
     ),
-    *_twins(
+    *_with_negation(
         "requestPrincipals",
-        _texts("string", _request_principal),
-        f"the JWT's `issuer/subject`{_STARS}",
+        _pattern_list("string", _request_principal),
+        f"the JWT's `issuer/subject`{_WILDCARDS}",
     ),
-    *_twins("namespaces", _ANY, f"caller's namespace{_STARS}"),
-    *_twins("serviceAccounts", _ACCOUNTS, "the calling service: `order`, `shop/order`"),
-    *_twins("trustDomains", _DOMAINS, f"caller's trust domain{_STARS}"),
-    *_twins("ipBlocks", _NETWORKS, "peer address: `10.0.0.0/8`, `10.1.2.3`"),
-    *_twins(
+    *_with_negation("namespaces", _ANY, f"caller's namespace{_WILDCARDS}"),
+    *_with_negation("serviceAccounts", _ACCOUNTS, "the calling service: `order`, `shop/order`"),
+    *_with_negation("trustDomains", _DOMAINS, f"caller's trust domain{_WILDCARDS}"),
+    *_with_negation("ipBlocks", _NETWORKS, "peer address: `10.0.0.0/8`, `10.1.2.3`"),
+    *_with_negation(
         "remoteIpBlocks",
         _NETWORKS,
         "original client from `X-Forwarded-For`; at a gateway, the peer address",
     ),
 )
 _OPERATION_FIELDS: Final = (
-    *_twins(
+    *_with_negation(
         "hosts",
         _ANY,
-        f"the `Host` as sent; `a.b.c:*` matches it with a port{_STARS}",
+        f"the `Host` as sent; `a.b.c:*` matches it with a port{_WILDCARDS}",
     ),
-    *_twins("ports", ListOf(Leaf("port number", _port), least=1), "workload port"),
-    *_twins("methods", _ANY, f"uppercase, such as `GET`; gRPC uses `POST`{_STARS}"),
-    *_twins("paths", _texts("path", _path), f"without the query{_STARS}; `/users/{{*}}/orders`"),
+    *_with_negation("ports", ListOf(Scalar("port number", _port), min_items=1), "workload port"),
+    *_with_negation("methods", _ANY, f"uppercase, such as `GET`; gRPC uses `POST`{_WILDCARDS}"),
+    *_with_negation(
+        "paths",
+        _pattern_list("path", _path),
+        f"without the query{_WILDCARDS}; `/users/{{*}}/orders`",
+    ),
 )
 
 # ---- conditions ---------------------------------------------------------------------------------
@@ -251,8 +257,8 @@ _KEYS: Final = ", ".join(
 _NAMED_KEY: Final = re.compile(r"(request\.headers|request\.auth\.claims)((?:\[[^\[\]]+\])+)")
 
 
-def _key(place: Place, _reader: Reader) -> tuple[str, tuple[str, ...]]:
-    text = place.text()
+def _key(node: SourceNode, _reader: Reader) -> tuple[str, tuple[str, ...]]:
+    text = node.text()
     if text in _PLAIN_KEYS:
         return text, ()
     if text.startswith("experimental."):
@@ -274,31 +280,35 @@ def _condition(
     values: tuple[str, ...] = (),
     not_values: tuple[str, ...] = (),
 ) -> Condition:
-    read, meant = _value_reader(key[0]), _MEANT.get(key[0], _as_written)
-    wanted, unwanted = (
-        tuple(meant(read(text), scope.domain) for text in texts) for texts in (values, not_values)
+    read, resolve = _value_reader(key[0]), _RESOLVERS.get(key[0], _unchanged)
+    included, excluded = (
+        tuple(resolve(read(text), scope.domain) for text in patterns)
+        for patterns in (values, not_values)
     )
-    return Condition(*key, wanted, unwanted)
+    return Condition(*key, included, excluded)
 
 
-_MEANT: Final = {"source.principal": identity_meant, "source.trustDomain": domain_meant}
+_RESOLVERS: Final = {
+    "source.principal": resolve_principal,
+    "source.trustDomain": resolve_trust_domain,
+}
 
 
-def _value_reader(key: str) -> Callable[[str], TextMatch]:
+def _value_reader(key: str) -> Callable[[str], StringMatch]:
     if key in _NETWORK_KEYS:
         return _network
     if key == "destination.port":
-        return lambda text: TextMatch(Match.EXACT, str(port_number(text)))
+        return lambda text: StringMatch(Match.EXACT, str(port_number(text)))
     if key == "request.auth.principal":
         return _request_principal
     return _principal if key == "source.principal" else pattern
 
 
-def _network(text: str) -> TextMatch:
-    return TextMatch(Match.EXACT, str(ipaddress.ip_network(text, strict=False)))
+def _network(text: str) -> StringMatch:
+    return StringMatch(Match.EXACT, str(ipaddress.ip_network(text, strict=False)))
 
 
-_VALUES: Final = ListOf(TEXT, least=1)
+_VALUES: Final = ListOf(TEXT, min_items=1)
 _CONDITION: Final = Message(
     "Condition",
     "",
@@ -306,11 +316,11 @@ _CONDITION: Final = Message(
     (
         Field(
             "key",
-            Leaf("key", _key),
+            Scalar("key", _key),
             _KEYS,
-            needed=True,
+            required=True,
         ),
-        Field("values", _VALUES, f"any must match{_STARS}"),
+        Field("values", _VALUES, f"any must match{_WILDCARDS}"),
         Field("notValues", _VALUES, "none may match"),
     ),
     some_of=(("values", "notValues"),),
@@ -320,9 +330,9 @@ _CONDITION: Final = Message(
 # ---- AuthorizationPolicy ------------------------------------------------------------------------
 
 
-def _check_source(found: Source, _given: WrittenFields) -> None:
-    if (found.service_accounts or found.not_service_accounts) and any(
-        (found.principals, found.not_principals, found.namespaces, found.not_namespaces)
+def _check_source(source: Source, _present: PresentFields) -> None:
+    if (source.service_accounts or source.not_service_accounts) and any(
+        (source.principals, source.not_principals, source.namespaces, source.not_namespaces)
     ):
         raise ValueError("serviceAccounts cannot be combined with principals or namespaces")
 
@@ -344,25 +354,25 @@ _OPERATION: Final = Message(
 )
 
 
-def _within(name: str, of: Message, title: str) -> Message:
+def _wrapper(name: str, of: Message, title: str) -> Message:
     """Returns a wrapper message with a single field, such as an entry of `from` or `to`."""
     return Message(
         title,
         "",
         lambda **value: value[name],
-        (Field(name, of, "conditions", needed=True),),
+        (Field(name, of, "conditions", required=True),),
     )
 
 
 _RULE: Final = Message(
     "Rule",
     "A rule applies if any `from`, any `to` and every `when` match.",
-    AccessRule,
+    AuthorizationRule,
     (
-        Field("from", ListOf(_within("source", _SOURCE, "From"), 1), "callers", "sources"),
+        Field("from", ListOf(_wrapper("source", _SOURCE, "From"), 1), "callers", "sources"),
         Field(
             "to",
-            ListOf(_within("operation", _OPERATION, "To"), 1),
+            ListOf(_wrapper("operation", _OPERATION, "To"), 1),
             "operations",
             "operations",
         ),
@@ -371,20 +381,20 @@ _RULE: Final = Message(
 )
 
 
-def _check_policy(policy: AuthorizationPolicy, given: WrittenFields) -> None:
+def _check_policy(policy: AuthorizationPolicy, present: PresentFields) -> None:
     if policy.action is not Action.ALLOW and not policy.rules:
         raise FieldError("rules", f"{policy.action} requires rules; without them it never matches")
     if policy.action is Action.ALLOW:
-        _check_joined(policy.rules, given)
+        _check_split_rule(policy.rules, present)
     if policy.action is Action.CUSTOM:
-        _check_asking(policy)
+        _check_custom(policy)
     elif policy.provider:
         raise FieldError(
             "provider", f"provider cannot be used with {policy.action}; set action: CUSTOM"
         )
 
 
-def _check_asking(policy: AuthorizationPolicy) -> None:
+def _check_custom(policy: AuthorizationPolicy) -> None:
     if not policy.provider:
         raise FieldError("action", "CUSTOM requires provider.name")
     sources = [source for rule in policy.rules for source in rule.sources]
@@ -399,12 +409,12 @@ def _check_asking(policy: AuthorizationPolicy) -> None:
         )
 
 
-def _check_joined(rules: tuple[AccessRule, ...], given: WrittenFields) -> None:
+def _check_split_rule(rules: tuple[AuthorizationRule, ...], present: PresentFields) -> None:
     """Warns about a stray YAML dash that splits one rule into two much more permissive rules."""
     sources = [at for at, rule in enumerate(rules) if rule.sources and not rule.operations]
     for at, rule in enumerate(rules):
         if sources and rule.operations and not rule.sources and not rule.conditions:
-            given.warn(
+            present.warn(
                 "rules",
                 f"rules[{at}] allows every caller; if it is part of rules[{sources[0]}], remove "
                 "the dash before `to`",
@@ -418,7 +428,7 @@ AUTHORIZATION_POLICY: Final = Message(
     "policies, one must match; without any, all requests are allowed. Denied requests get 403.",
     AuthorizationPolicy,
     (
-        _WHO,
+        _SELECTOR,
         Field(
             "action",
             choice(Action),
@@ -436,43 +446,41 @@ AUTHORIZATION_POLICY: Final = Message(
                 "AuthorizationPolicy.ExtensionProvider",
                 "",
                 lambda name: name,
-                (Field("name", TEXT, "", needed=True),),
+                (Field("name", TEXT, "", required=True),),
             ),
             "authorizer for `CUSTOM`, from the [mesh's](#istiooperator) `extensionProviders`",
         ),
         *TARGETS,
     ),
-    apart=APART,
+    exclusive=EXCLUSIVE,
     check=_check_policy,
 )
 
 # ---- RequestAuthentication ----------------------------------------------------------------------
 
 
-def _keys(place: Place, reader: Reader) -> str:
-    found = parse_json(place.text())
-    if not isinstance(found, dict) or not isinstance(found.get("keys"), list):
+def _keys(node: SourceNode, reader: Reader) -> str:
+    key_set = parse_json(node.text())
+    if not isinstance(key_set, dict) or not isinstance(key_set.get("keys"), list):
         raise ValueError('not a JSON Web Key Set; expected {"keys": [...]}')
-    if not any(map(is_usable_key, found["keys"])):
-        reader.warn(
-            place, "the key set has no usable key, so every token of this issuer gets a 401"
-        )
-    return encode_key_set(found["keys"])
+    if not any(map(is_usable_key, key_set["keys"])):
+        reader.warn(node, "the key set has no usable key, so every token of this issuer gets a 401")
+    return encode_key_set(key_set["keys"])
 
 
-def _url(place: Place, _reader: Reader) -> str:
-    text = one_line(place.text())
-    found = urlsplit(text)
+def _url(node: SourceNode, _reader: Reader) -> str:
+    text = one_line(node.text())
+    url = urlsplit(text)
     try:
-        has_port = found.port != 0
+        has_port = url.port != 0
     except ValueError:
         has_port = False
-    if found.scheme not in ("http", "https") or not has_port or "@" in found.netloc:
+    if url.scheme not in ("http", "https") or not has_port or "@" in url.netloc:
         raise ValueError(f"invalid URL {text:.100}")
-    host = found.hostname or ""
-    spell_host(host, Scope(foreign=frozenset((host,))))
+    host = url.hostname or ""
+    parse_host(host, Scope(foreign=frozenset((host,))))
     # Envoy rejects a whole listener because of a URL with a space or a non-ASCII character.
-    return quote(found.geturl(), safe=punctuation, errors="replace")
+    return quote(url.geturl(), safe=punctuation, errors="replace")
 
 
 def _jwt_rule(output_claim_to_headers: tuple[tuple[str, str], ...] = (), **values: Any) -> JwtRule:
@@ -488,10 +496,10 @@ _JWT_RULE: Final = Message(
         Field("audiences", ListOf(TEXT), "accepted `aud` values"),
         Field(
             "jwksUri",
-            Leaf("URL", _url),
+            Scalar("URL", _url),
             "JWKS URL; without this and `jwks`, [discovery is used](#jwt-signing-keys)",
         ),
-        Field("jwks", Leaf("JSON", _keys), "inline JWKS"),
+        Field("jwks", Scalar("JSON", _keys), "inline JWKS"),
         Field(
             "fromHeaders",
             ListOf(
@@ -500,7 +508,7 @@ _JWT_RULE: Final = Message(
                     "",
                     TokenHeader,
                     (
-                        Field("name", HEADER, "", needed=True),
+                        Field("name", HEADER, "", required=True),
                         Field("prefix", TEXT, "prefix to strip: `Bearer `"),
                     ),
                 )
@@ -519,8 +527,8 @@ _JWT_RULE: Final = Message(
                     "",
                     lambda header, claim: (header, claim),
                     (
-                        Field("header", HEADER, "header to set", needed=True),
-                        Field("claim", TEXT, "claim to copy", needed=True),
+                        Field("header", HEADER, "header to set", required=True),
+                        Field("claim", TEXT, "claim to copy", required=True),
                     ),
                 )
             ),
@@ -530,13 +538,13 @@ _JWT_RULE: Final = Message(
         Field("spaceDelimitedClaims", ListOf(TEXT), "space-separated claims other than `scope`"),
     ),
     some_of=(("issuer", "jwksUri"),),
-    apart=(("jwksUri", "jwks"),),
+    exclusive=(("jwksUri", "jwks"),),
 )
 REQUEST_AUTHENTICATION: Final = Message(
     "RequestAuthentication",
     "Configures JWT verification. An invalid token gets 401. A request without a token is allowed "
     "unless an AuthorizationPolicy denies it.",
     RequestAuthentication,
-    (_WHO, Field("jwtRules", ListOf(_JWT_RULE), "issuers"), *TARGETS),
-    apart=APART,
+    (_SELECTOR, Field("jwtRules", ListOf(_JWT_RULE), "issuers"), *TARGETS),
+    exclusive=EXCLUSIVE,
 )

@@ -8,18 +8,18 @@ import binascii
 from http import HTTPStatus
 from typing import Final
 
-from kvstore.base.documents import Place
+from kvstore.base.documents import SourceNode
 from kvstore.mesh import routing
 from kvstore.mesh.limits import BODY_BYTES_MAX, BODY_BYTES_WARN
 from kvstore.mesh.routing import DEFAULT_RETRY_ON, CorsPolicy, Retries
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.formats import check_regex, check_substitution
 from kvstore.mesh.schema.leaves import (
@@ -34,27 +34,27 @@ from kvstore.mesh.schema.leaves import (
     TEXT,
     TEXT_MATCH,
     choice,
-    nearest,
     number,
+    suggestion,
 )
 from kvstore.mesh.schema.left_out import FIELDS
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("CORS", "DIRECT_RESPONSE", "FAULT", "REDIRECT", "RETRIES", "REWRITE")
 
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 
 
-def _redirect_code(place: Place, _reader: Reader) -> int:
-    code = place.number()
+def _redirect_code(node: SourceNode, _reader: Reader) -> int:
+    code = node.number()
     if code not in _REDIRECTS:
-        raise place.wrong(
+        raise node.error(
             f"{code} is not a redirect status; valid values: {', '.join(map(str, _REDIRECTS))}"
         )
     return code
 
 
-def _check_redirect(redirect: routing.Redirect, given: WrittenFields) -> None:
+def _check_redirect(redirect: routing.Redirect, present: PresentFields) -> None:
     if redirect.port and redirect.derive_port:
         raise FieldError("derivePort", "port and derivePort are mutually exclusive; set only one")
 
@@ -72,28 +72,28 @@ REDIRECT: Final = Message(
         Field("derivePort", choice(routing.RedirectPort), "the scheme's or the request's port"),
         Field(
             "redirectCode",
-            Leaf("301, 302, 303, 307, 308", _redirect_code, Place.number),
+            Scalar("301, 302, 303, 307, 308", _redirect_code, SourceNode.number),
             "default 301",
         ),
     ),
     some_of=(("uri", "prefixRewrite", "authority", "scheme", "port", "derivePort"),),
-    apart=(("uri", "prefixRewrite"),),
+    exclusive=(("uri", "prefixRewrite"),),
     check=_check_redirect,
 )
 
 
-def _bytes(place: Place, _reader: Reader) -> bytes:
+def _bytes(node: SourceNode, _reader: Reader) -> bytes:
     try:
-        return base64.b64decode(place.text(), validate=True)
+        return base64.b64decode(node.text(), validate=True)
     except (binascii.Error, ValueError):
-        raise place.wrong("invalid base64; use string for plain text") from None
+        raise node.error("invalid base64; use string for plain text") from None
 
 
-def _check_body(body: bytes, given: WrittenFields) -> None:
+def _check_body(body: bytes, present: PresentFields) -> None:
     if len(body) > BODY_BYTES_MAX:
         raise ValueError(f"body is too large: {len(body)} bytes (maximum {BODY_BYTES_MAX})")
     if len(body) > BODY_BYTES_WARN:
-        given.warn("", f"large body: every proxy holds these {len(body)} bytes in memory")
+        present.warn("", f"large body: every proxy holds these {len(body)} bytes in memory")
 
 
 DIRECT_RESPONSE: Final = Message(
@@ -101,7 +101,7 @@ DIRECT_RESPONSE: Final = Message(
     "",
     routing.DirectResponse,
     (
-        Field("status", number(200, 599), "HTTP status", needed=True),
+        Field("status", number(200, 599), "HTTP status", required=True),
         Field(
             "body",
             Message(
@@ -109,8 +109,8 @@ DIRECT_RESPONSE: Final = Message(
                 "",
                 lambda string="", encoded=b"": encoded or string.encode(),
                 (
-                    Field("string", Leaf("string", lambda place, _: place.text()), ""),
-                    Field("bytes", Leaf("base64", _bytes), "", attribute="encoded"),
+                    Field("string", Scalar("string", lambda node, _: node.text()), ""),
+                    Field("bytes", Scalar("base64", _bytes), "", attribute="encoded"),
                 ),
                 one_of=(("string", "bytes"),),
                 check=_check_body,
@@ -121,7 +121,7 @@ DIRECT_RESPONSE: Final = Message(
 )
 
 
-def _check_regex_rewrite(found: routing.RegexRewrite, _given: WrittenFields) -> None:
+def _check_regex_rewrite(found: routing.RegexRewrite, _present: PresentFields) -> None:
     try:
         check_substitution(found.rewrite, check_regex(found.match))
     except ValueError as error:
@@ -142,8 +142,8 @@ REWRITE: Final = Message(
                 "",
                 routing.RegexRewrite,
                 (
-                    Field("match", REGEX, "", needed=True),
-                    Field("rewrite", TEXT, "`\\1` is the first group", needed=True),
+                    Field("match", REGEX, "", required=True),
+                    Field("rewrite", TEXT, "`\\1` is the first group", required=True),
                 ),
                 check=_check_regex_rewrite,
             ),
@@ -151,7 +151,7 @@ REWRITE: Final = Message(
         ),
     ),
     some_of=(("uri", "authority", "uriRegexRewrite"),),
-    apart=(("uri", "uriRegexRewrite"),),
+    exclusive=(("uri", "uriRegexRewrite"),),
 )
 
 # ---- retries ------------------------------------------------------------------------------------
@@ -168,20 +168,20 @@ _CONDITIONS: Final = {
 _STATUSES: Final = frozenset(str(int(status)) for status in HTTPStatus)
 
 
-def _retry_on(place: Place, _reader: Reader) -> tuple[tuple[str, ...], tuple[int, ...]]:
+def _retry_on(node: SourceNode, _reader: Reader) -> tuple[tuple[str, ...], tuple[int, ...]]:
     """Parses a comma-separated list of retry conditions and HTTP statuses."""
     names: list[str] = []
     codes: list[int] = []
-    for each in place.text().split(","):
+    for each in node.text().split(","):
         word = each.strip()
         if word in _STATUSES:
             codes.append(int(word))
         elif word in _CONDITIONS:
             names.append(word)
         elif word.isdigit():
-            raise place.wrong(f"unknown HTTP status {word:.20}")
+            raise node.error(f"unknown HTTP status {word:.20}")
         else:
-            raise place.wrong(f"unknown retry condition {word!r:.40}{nearest(word, _CONDITIONS)}")
+            raise node.error(f"unknown retry condition {word!r:.40}{suggestion(word, _CONDITIONS)}")
     if codes and "retriable-status-codes" not in names:
         names.append("retriable-status-codes")
     return tuple(names), tuple(codes)
@@ -205,15 +205,15 @@ def _retries(
     )
 
 
-def _check_retries(retries: Retries, given: WrittenFields) -> None:
+def _check_retries(retries: Retries, present: PresentFields) -> None:
     if retries.attempts:
         return
     for name in ("perTryTimeout", "retryOn", "retryRemoteLocalities"):
-        if name in given:
-            why = "attempts is 0" if "attempts" in given else "attempts defaults to 0"
-            raise FieldError(name, f"{why}, which disables retries; set attempts")
-    if "attempts" not in given:
-        given.warn("", "attempts defaults to 0, which disables retries")
+        if name in present:
+            reason = "attempts is 0" if "attempts" in present else "attempts defaults to 0"
+            raise FieldError(name, f"{reason}, which disables retries; set attempts")
+    if "attempts" not in present:
+        present.warn("", "attempts defaults to 0, which disables retries")
 
 
 RETRIES: Final = Message(
@@ -225,7 +225,7 @@ RETRIES: Final = Message(
         Field("perTryTimeout", DURATION, "per attempt"),
         Field(
             "retryOn",
-            Leaf("comma-separated list", _retry_on),
+            Scalar("comma-separated list", _retry_on),
             f"HTTP statuses and {', '.join(f'`{name}`' for name in _CONDITIONS)}",
         ),
         Field("backoff", DURATION, "initial backoff, which grows; default 25ms"),
@@ -249,19 +249,21 @@ _GRPC: Final = {
         1,
     )
 }
-_SHARE: Final = Field("percentage", PERCENTAGE, "share of requests; default **0**", "per_million")
-_OLD_SHARE: Final = Field(
-    "percent", MILLIONTHS, "the same", "per_million", old="percentage: {value: …}"
+_PERCENTAGE: Final = Field(
+    "percentage", PERCENTAGE, "share of requests; default **0**", "per_million"
+)
+_DEPRECATED_PERCENT: Final = Field(
+    "percent", MILLIONTHS, "the same", "per_million", replaced_by="percentage: {value: …}"
 )
 
 
-def _check_delay(delay: routing.Delay, given: WrittenFields) -> None:
-    _check_share(delay.per_million, given)
+def _check_delay(delay: routing.Delay, present: PresentFields) -> None:
+    _check_percentage(delay.per_million, present)
 
 
-def _check_share(per_million: int, given: WrittenFields) -> None:
+def _check_percentage(per_million: int, present: PresentFields) -> None:
     if not per_million:
-        given.warn(
+        present.warn(
             "percentage",
             "the percentage is 0, so the fault is never injected; set percentage: {value: 100} to "
             "always inject it",
@@ -275,11 +277,11 @@ def _abort(
     return found if http_status or grpc_status else None
 
 
-def _check_abort(abort: routing.Abort | None, given: WrittenFields) -> None:
+def _check_abort(abort: routing.Abort | None, present: PresentFields) -> None:
     if abort is None:
-        given.warn("", "abort has no effect without httpStatus or grpcStatus")
+        present.warn("", "abort has no effect without httpStatus or grpcStatus")
     else:
-        _check_share(abort.per_million, given)
+        _check_percentage(abort.per_million, present)
 
 
 FAULT: Final = Message(
@@ -294,12 +296,12 @@ FAULT: Final = Message(
                 "",
                 routing.Delay,
                 (
-                    Field("fixedDelay", DURATION, "length of the delay", needed=True),
-                    _SHARE,
-                    _OLD_SHARE,
-                    Field("exponentialDelay", TEXT, "", refused=FIELDS["exponentialDelay"]),
+                    Field("fixedDelay", DURATION, "length of the delay", required=True),
+                    _PERCENTAGE,
+                    _DEPRECATED_PERCENT,
+                    Field("exponentialDelay", TEXT, "", unsupported=FIELDS["exponentialDelay"]),
                 ),
-                apart=(("percentage", "percent"),),
+                exclusive=(("percentage", "percent"),),
                 check=_check_delay,
             ),
             "delay requests",
@@ -313,10 +315,10 @@ FAULT: Final = Message(
                 (
                     Field("httpStatus", number(200, 599), "HTTP status"),
                     Field("grpcStatus", choice(_GRPC), "gRPC status"),
-                    _SHARE,
-                    Field("http2Error", TEXT, "", refused=FIELDS["http2Error"]),
+                    _PERCENTAGE,
+                    Field("http2Error", TEXT, "", unsupported=FIELDS["http2Error"]),
                 ),
-                apart=(("httpStatus", "grpcStatus"),),
+                exclusive=(("httpStatus", "grpcStatus"),),
                 check=_check_abort,
             ),
             "fail requests",
@@ -333,11 +335,11 @@ _METHODS: Final = {
 }
 
 
-def _origin(place: Place, _reader: Reader) -> TextMatch:
-    return TextMatch(Match.EXACT, place.text())
+def _origin(node: SourceNode, _reader: Reader) -> StringMatch:
+    return StringMatch(Match.EXACT, node.text())
 
 
-def _check_cors(policy: CorsPolicy, _given: WrittenFields) -> None:
+def _check_cors(policy: CorsPolicy, _present: PresentFields) -> None:
     if policy.max_age_ms and policy.max_age_ms % 1000:
         raise FieldError("maxAge", "must be a whole number of seconds")
 
@@ -351,10 +353,10 @@ CORS: Final = Message(
         Field("allowOrigins", ListOf(TEXT_MATCH), "origins: `exact: https://shop.example.com`"),
         Field(
             "allowOrigin",
-            ListOf(Leaf("string", _origin)),
+            ListOf(Scalar("string", _origin)),
             "the same",
             "allow_origins",
-            old="allowOrigins: [{exact: …}]",
+            replaced_by="allowOrigins: [{exact: …}]",
         ),
         Field("allowMethods", ListOf(choice(_METHODS)), "HTTP methods"),
         Field("allowHeaders", _HEADERS, "allowed request headers"),
@@ -368,6 +370,6 @@ CORS: Final = Message(
             "forward_unmatched_preflights",
         ),
     ),
-    apart=(("allowOrigins", "allowOrigin"),),
+    exclusive=(("allowOrigins", "allowOrigin"),),
     check=_check_cors,
 )

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.base.documents import Place
+from kvstore.base.documents import SourceNode
 from kvstore.mesh.limits import TABLE_SIZE_END
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     MapOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import (
     DURATION,
@@ -44,12 +44,12 @@ __all__ = ("LOAD_BALANCER",)
 # ---- consistent hash ----------------------------------------------------------------------------
 
 
-def _table_size(place: Place, _reader: Reader) -> int:
-    size = place.number()
+def _table_size(node: SourceNode, _reader: Reader) -> int:
+    size = node.number()
     if not 1 < size < TABLE_SIZE_END or any(
         size % each == 0 for each in range(2, int(size**0.5) + 1)
     ):
-        raise place.wrong(f"{size} is not a prime number below {TABLE_SIZE_END}, such as 65537")
+        raise node.error(f"{size} is not a prime number below {TABLE_SIZE_END}, such as 65537")
     return size
 
 
@@ -60,8 +60,8 @@ def _consistent_hash(
     return ConsistentHash(minimum_ring_size=size or 1_024, maglev_table_size=maglev, **key)
 
 
-def _check_hash(found: ConsistentHash, given: WrittenFields) -> None:
-    if "useSourceIp" in given and not found.use_source_ip:
+def _check_hash(settings: ConsistentHash, present: PresentFields) -> None:
+    if "useSourceIp" in present and not settings.use_source_ip:
         raise FieldError("useSourceIp", "must be true; to hash on something else, set another key")
 
 
@@ -73,7 +73,7 @@ _HASH: Final = Message(
     (
         Field(
             "httpHeaderName",
-            Leaf("header", lambda place, _: header_name(place.text())),
+            Scalar("header", lambda node, _: header_name(node.text())),
             "hash on a header",
         ),
         Field(
@@ -83,7 +83,7 @@ _HASH: Final = Message(
                 "",
                 HashCookie,
                 (
-                    Field("name", TEXT, "cookie name", needed=True),
+                    Field("name", TEXT, "cookie name", required=True),
                     Field(
                         "ttl",
                         DURATION_OR_NONE,
@@ -98,7 +98,7 @@ _HASH: Final = Message(
                                 "",
                                 lambda name, value="": (name, value),
                                 (
-                                    Field("name", TEXT, "such as `SameSite`", needed=True),
+                                    Field("name", TEXT, "such as `SameSite`", required=True),
                                     Field("value", TEXT, "such as `Strict`"),
                                 ),
                             )
@@ -125,7 +125,7 @@ _HASH: Final = Message(
                 (
                     Field(
                         "tableSize",
-                        Leaf("prime number", _table_size, Place.number),
+                        Scalar("prime number", _table_size, SourceNode.number),
                         "default 65537",
                         "size",
                     ),
@@ -137,18 +137,18 @@ _HASH: Final = Message(
             "minimumRingSize",
             number(1, 8 * 1024**2),
             "the same",
-            old="ringHash: {minimumRingSize: …}",
+            replaced_by="ringHash: {minimumRingSize: …}",
         ),
     ),
     one_of=(("httpHeaderName", "httpCookie", "useSourceIp", "httpQueryParameterName"),),
-    apart=(("ringHash", "maglev", "minimumRingSize"),),
+    exclusive=(("ringHash", "maglev", "minimumRingSize"),),
     check=_check_hash,
 )
 
 # ---- locality -----------------------------------------------------------------------------------
 
 
-def _place(text: str) -> str:
+def _locality_pattern(text: str) -> str:
     """Parses `region/zone/subzone`, which may end in a wildcard."""
     parts = text.split("/")
     if len(parts) > 3 or not all(parts) or "*" in "".join(parts[:-1]) or "*" in parts[-1][1:]:
@@ -161,25 +161,25 @@ def _covers(one: str, other: str) -> bool:
     return not front or other == one or f"{other}/".startswith(f"{front}/")
 
 
-def _check_distribution(found: Distribution, _given: WrittenFields) -> None:
-    if sum(found.to.values()) != 100:
-        raise FieldError("to", f"percentages must add up to 100, not {sum(found.to.values())}")
-    places = list(found.to)
-    for at, place in enumerate(places):
-        if any(_covers(other, place) for other in places[:at] + places[at + 1 :]):
-            raise FieldError("to", f"{place} overlaps another locality in the list")
+def _check_distribution(settings: Distribution, _present: PresentFields) -> None:
+    if sum(settings.to.values()) != 100:
+        raise FieldError("to", f"percentages must add up to 100, not {sum(settings.to.values())}")
+    localities = list(settings.to)
+    for at, locality in enumerate(localities):
+        if any(_covers(other, locality) for other in localities[:at] + localities[at + 1 :]):
+            raise FieldError("to", f"{locality} overlaps another locality in the list")
 
 
-def _region(place: Place, _reader: Reader) -> str:
-    text = place.text()
+def _region(node: SourceNode, _reader: Reader) -> str:
+    text = node.text()
     if not text or "/" in text or "*" in text:
         raise ValueError(f"invalid region {text:.60}: must not be empty or contain / or *")
     return text
 
 
-def _check_failover(found: Failover, _given: WrittenFields) -> None:
-    if found.origin == found.to:
-        raise FieldError("to", f"{found.to} cannot fail over to itself")
+def _check_failover(settings: Failover, _present: PresentFields) -> None:
+    if settings.origin == settings.to:
+        raise FieldError("to", f"{settings.to} cannot fail over to itself")
 
 
 def _locality(distribute: tuple[Distribution, ...] = (), **values: Any) -> LocalityBalance:
@@ -190,7 +190,7 @@ def _locality(distribute: tuple[Distribution, ...] = (), **values: Any) -> Local
     return LocalityBalance(distribute=distribute, **values)
 
 
-_REGION: Final = Leaf("region", _region)
+_REGION: Final = Scalar("region", _region)
 _LOCALITY: Final = Message(
     "LocalityLoadBalancerSetting",
     "Prefers the same zone, then the same region. If unset, this applies only with "
@@ -208,16 +208,16 @@ _LOCALITY: Final = Message(
                     (
                         Field(
                             "from",
-                            Leaf("locality", lambda place, _: _place(place.text())),
+                            Scalar("locality", lambda node, _: _locality_pattern(node.text())),
                             "`region/zone/subzone`; may end in `*`",
                             "origin",
-                            needed=True,
+                            required=True,
                         ),
                         Field(
                             "to",
-                            MapOf(number(1, 100), _place, "locality"),
+                            MapOf(number(1, 100), _locality_pattern, "locality"),
                             "percentages that total 100",
-                            needed=True,
+                            required=True,
                         ),
                     ),
                     check=_check_distribution,
@@ -233,8 +233,8 @@ _LOCALITY: Final = Message(
                     "Used when the caller's region has no healthy instance.",
                     Failover,
                     (
-                        Field("from", _REGION, "caller's region", "origin", needed=True),
-                        Field("to", _REGION, "fallback region", needed=True),
+                        Field("from", _REGION, "caller's region", "origin", required=True),
+                        Field("to", _REGION, "fallback region", required=True),
                     ),
                     check=_check_failover,
                 )
@@ -248,7 +248,7 @@ _LOCALITY: Final = Message(
             "preferred",
         ),
     ),
-    apart=(("distribute", "failover", "failoverPriority"),),
+    exclusive=(("distribute", "failover", "failoverPriority"),),
 )
 
 # ---- load balancer ------------------------------------------------------------------------------
@@ -266,8 +266,8 @@ def _load_balancer(warmup_duration_secs_ms: int = 0, **values: Any) -> LoadBalan
     return LoadBalancer(**values)
 
 
-def _check_balancer(found: LoadBalancer, _given: WrittenFields) -> None:
-    if found.warmup and (found.simple is Balance.RANDOM or found.consistent_hash):
+def _check_balancer(settings: LoadBalancer, _present: PresentFields) -> None:
+    if settings.warmup and (settings.simple is Balance.RANDOM or settings.consistent_hash):
         raise ValueError("warmup requires ROUND_ROBIN or LEAST_REQUEST")
 
 
@@ -294,7 +294,7 @@ LOAD_BALANCER: Final = Message(
                 "Slow start: ramps up traffic to new instances.",
                 Warmup,
                 (
-                    Field("duration", DURATION, "ramp-up time", needed=True),
+                    Field("duration", DURATION, "ramp-up time", required=True),
                     Field("minimumPercent", decimal(0, 100), "initial share; default 10"),
                     Field(
                         "aggression", decimal(1, 1_000), "1 is linear; higher is faster at first"
@@ -303,9 +303,9 @@ LOAD_BALANCER: Final = Message(
             ),
             "for `ROUND_ROBIN` and `LEAST_REQUEST`",
         ),
-        Field("warmupDurationSecs", DURATION, "the same", old="warmup: {duration: …}"),
-        Field("zoneAwareLbSetting", TEXT, "", refused=FIELDS["zoneAwareLbSetting"]),
+        Field("warmupDurationSecs", DURATION, "the same", replaced_by="warmup: {duration: …}"),
+        Field("zoneAwareLbSetting", TEXT, "", unsupported=FIELDS["zoneAwareLbSetting"]),
     ),
-    apart=(("simple", "consistentHash"), ("warmup", "warmupDurationSecs")),
+    exclusive=(("simple", "consistentHash"), ("warmup", "warmupDurationSecs")),
     check=_check_balancer,
 )

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import Place
+from kvstore.base.documents import SourceNode
 from kvstore.mesh.endpoint_slices import (
     SERVICE_NAME_LABEL,
     EndpointSlice,
@@ -18,11 +18,11 @@ from kvstore.mesh.schema.entries import APP_PROTOCOL, TRANSPORT
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import FLAG, LABELS, PORT, TEXT, choice
 from kvstore.mesh.shapes import TLS_MODE
@@ -38,13 +38,13 @@ _ADDRESSES_MAX: Final = 100
 _FQDN: Final = "FQDN"
 
 
-def _port_name(place: Place, _reader: Reader) -> str:
-    return place.text() and check_label(place.text(), "port")
+def _port_name(node: SourceNode, _reader: Reader) -> str:
+    return node.text() and check_label(node.text(), "port")
 
 
-def _check_port(port: SlicePort, given: WrittenFields) -> None:
+def _check_port(port: SlicePort, present: PresentFields) -> None:
     if not port.number:
-        given.warn("port", "port is not set, so this entry gets no traffic; add the port number")
+        present.warn("port", "port is not set, so this entry gets no traffic; add the port number")
 
 
 _PORT: Final = Message(
@@ -52,7 +52,7 @@ _PORT: Final = Message(
     "",
     SlicePort,
     (
-        Field("name", Leaf("name", _port_name), "name of the Service's port, if any"),
+        Field("name", Scalar("name", _port_name), "name of the Service's port, if any"),
         Field("port", PORT, "port on which the endpoints listen", "number"),
         Field("protocol", TRANSPORT, "must match the Service's port; default `TCP`", "transport"),
         Field(
@@ -96,10 +96,10 @@ def _endpoint(
     return SliceEndpoint(addresses[0], zone, conditions.ready, is_draining)
 
 
-def _addresses(place: Place, reader: Reader) -> tuple[str, ...]:
-    addresses: tuple[str, ...] = ListOf(TEXT, 1, _ADDRESSES_MAX).read(place, reader)[0]
+def _addresses(node: SourceNode, reader: Reader) -> tuple[str, ...]:
+    addresses: tuple[str, ...] = ListOf(TEXT, 1, _ADDRESSES_MAX).read(node, reader)[0]
     if len(addresses) > 1:
-        reader.warn(place, "only the first address gets traffic; add one endpoint per address")
+        reader.warn(node, "only the first address gets traffic; add one endpoint per address")
     return addresses
 
 
@@ -110,9 +110,9 @@ _ENDPOINT: Final = Message(
     (
         Field(
             "addresses",
-            Leaf("list of IP addresses", _addresses, lambda place: list(place.texts())),
+            Scalar("list of IP addresses", _addresses, lambda node: list(node.strings())),
             "as in Kubernetes, only the first is used",
-            needed=True,
+            required=True,
         ),
         Field("conditions", _CONDITIONS, "endpoint state; proxies do not health-check it"),
         Field("zone", TEXT, "for locality load balancing"),
@@ -120,7 +120,9 @@ _ENDPOINT: Final = Message(
         Field("nodeName", TEXT, "informational"),
         Field("targetRef", LABELS, "informational"),
         *(
-            Field(name, TEXT, "", idle="use `zone` and a DestinationRule with `localityLbSetting`")
+            Field(
+                name, TEXT, "", ignored="use `zone` and a DestinationRule with `localityLbSetting`"
+            )
             for name in ("hints", "deprecatedTopology", "topology")
         ),
     ),
@@ -160,10 +162,10 @@ def _slice(
     return EndpointSlice(ports, tuple(checked))
 
 
-def _address_type(place: Place, reader: Reader) -> str:
-    found: str = _ADDRESS_TYPES.parse(place, reader)
+def _address_type(node: SourceNode, reader: Reader) -> str:
+    found: str = _ADDRESS_TYPES.parse(node, reader)
     if found == _FQDN:
-        reader.warn(place, "FQDN endpoints get no traffic, as in Kubernetes; use a WorkloadEntry")
+        reader.warn(node, "FQDN endpoints get no traffic, as in Kubernetes; use a WorkloadEntry")
     return found
 
 
@@ -186,7 +188,7 @@ ENDPOINT_SLICE: Final = Message(
             "addressType",
             replace(_ADDRESS_TYPES, parse=_address_type),
             "`FQDN` endpoints get no traffic",
-            needed=True,
+            required=True,
         ),
         Field("ports", ListOf(_PORT, 0, _PORTS_MAX), "matched with the Service's ports by name"),
         Field("endpoints", ListOf(_ENDPOINT, 0, _ENDPOINTS_MAX), f"at most {_ENDPOINTS_MAX:,}"),
@@ -195,7 +197,8 @@ ENDPOINT_SLICE: Final = Message(
 
 
 def with_labels(found: EndpointSlice, labels: Mapping[str, str]) -> EndpointSlice:
-    """Returns the slice with the service name and TLS mode from its labels. Raises `Invalid`."""
+    """Returns the slice with the service name and TLS mode from its labels. Raises
+    `ValidationError`."""
     service = labels.get(SERVICE_NAME_LABEL, "")
     return replace(
         found,

@@ -7,18 +7,18 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvstore.base import documents
-from kvstore.mesh.entries import Endpoint, KubernetesService, Place, Resolution, ServiceEntry
+from kvstore.mesh.entries import Endpoint, KubernetesService, Locality, Resolution, ServiceEntry
 from kvstore.mesh.limits import ENDPOINTS_MAX, ENTRY_HOSTS_MAX
-from kvstore.mesh.names import Host, Scope, spell_host
+from kvstore.mesh.names import Host, Scope, parse_host
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     MapOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import (
     LABELS,
@@ -30,7 +30,7 @@ from kvstore.mesh.schema.leaves import (
     number,
     one_line,
 )
-from kvstore.mesh.schema.left_out import FIELDS, IDLE
+from kvstore.mesh.schema.left_out import FIELDS, IGNORED
 from kvstore.mesh.shapes import TLS_MODE, Protocol, ServicePort, protocol_of
 from kvstore.model.names import check_label
 
@@ -51,9 +51,9 @@ def _entry_port(
     return ServicePort(number, name, protocol or protocol_of(name), target, protocol is not None)
 
 
-def _check_port(port: ServicePort, given: WrittenFields) -> None:
+def _check_port(port: ServicePort, present: PresentFields) -> None:
     if port.protocol is Protocol.UDP:
-        given.warn("protocol", "UDP bypasses the mesh: callers reach the host directly")
+        present.warn("protocol", "UDP bypasses the mesh: callers reach the host directly")
 
 
 _PORT: Final = Message(
@@ -61,8 +61,8 @@ _PORT: Final = Message(
     "",
     _entry_port,
     (
-        Field("number", PORT, "port that callers use", needed=True),
-        Field("name", label("port"), "its prefix is the default `protocol`", needed=True),
+        Field("number", PORT, "port that callers use", required=True),
+        Field("name", label("port"), "its prefix is the default `protocol`", required=True),
         Field(
             "protocol",
             choice(PROTOCOLS, any_case=True),
@@ -92,31 +92,31 @@ def _check_ports(ports: tuple[ServicePort, ...]) -> None:
 # ---- endpoints ----------------------------------------------------------------------------------
 
 
-def _place(place: documents.Place, reader: Reader) -> Place:
-    parts = place.text().split("/")
-    if len(parts) > len(Place._fields):
-        reader.warn(place, "a locality is region/zone/subzone; extra segments are ignored")
-    return Place(*parts[: len(Place._fields)])
+def _locality(node: documents.SourceNode, reader: Reader) -> Locality:
+    parts = node.text().split("/")
+    if len(parts) > len(Locality._fields):
+        reader.warn(node, "a locality is region/zone/subzone; extra segments are ignored")
+    return Locality(*parts[: len(Locality._fields)])
 
 
-def _address(place: documents.Place, _reader: Reader) -> str:
-    text = one_line(place.text())
+def _address(node: documents.SourceNode, _reader: Reader) -> str:
+    text = one_line(node.text())
     if text.startswith("unix://"):
         if not text.removeprefix("unix://").startswith(("/", "@")):
             raise ValueError(f"invalid socket address {text:.60}: the path must start with a slash")
         return text
-    found = spell_host(text, Scope(foreign=frozenset((text.lower().removesuffix("."),))))
+    found = parse_host(text, Scope(foreign=frozenset((text.lower().removesuffix("."),))))
     if found.is_pattern:
         raise ValueError(f"{text:.60} is not a single address; create one entry per address")
     return found.name
 
 
-def _check_endpoint(found: Endpoint, given: WrittenFields) -> None:
-    if found.address.startswith("unix:") and found.ports:
+def _check_endpoint(endpoint: Endpoint, present: PresentFields) -> None:
+    if endpoint.address.startswith("unix:") and endpoint.ports:
         raise FieldError("ports", "a Unix socket cannot have ports")
     name, mode = TLS_MODE
-    if found.labels.get(name) == mode and not found.service_account:
-        given.warn(
+    if endpoint.labels.get(name) == mode and not endpoint.service_account:
+        present.warn(
             "labels", f"{name} has no effect without serviceAccount, so traffic is plaintext"
         )
 
@@ -129,7 +129,10 @@ WORKLOAD_ENTRY: Final = Message(
     Endpoint,
     (
         Field(
-            "address", Leaf("address", _address), "IP address, name, `unix:///path`", needed=True
+            "address",
+            Scalar("address", _address),
+            "IP address, name, `unix:///path`",
+            required=True,
         ),
         Field(
             "ports",
@@ -141,10 +144,10 @@ WORKLOAD_ENTRY: Final = Message(
             LABELS,
             "for selectors and subsets",
         ),
-        Field("locality", Leaf("locality", _place), "`region/zone/subzone`", "place"),
+        Field("locality", Scalar("locality", _locality), "`region/zone/subzone`", "place"),
         Field("weight", number(), "default 1"),
         Field("serviceAccount", TEXT, "its identity; callers then use mutual TLS"),
-        Field("network", TEXT, "", idle=IDLE["networks"]),
+        Field("network", TEXT, "", ignored=IGNORED["networks"]),
     ),
     check=_check_endpoint,
 )
@@ -152,27 +155,27 @@ WORKLOAD_ENTRY: Final = Message(
 # ---- ServiceEntry -------------------------------------------------------------------------------
 
 
-def _host(place: documents.Place, reader: Reader) -> Host:
+def _host(node: documents.SourceNode, reader: Reader) -> Host:
     """Parses a host. In a ServiceEntry, a two-label name such as `httpbin.org` is not a registry
     service."""
-    text = place.text()
-    host = spell_host(text, reader.scope._replace(foreign=frozenset((text.lower().strip("."),))))
+    text = node.text()
+    host = parse_host(text, reader.scope._replace(foreign=frozenset((text.lower().strip("."),))))
     if host.name == "*":
         raise ValueError("* is not allowed; list the hosts")
     return host
 
 
-def _addresses(place: documents.Place, _reader: Reader) -> str:
+def _addresses(node: documents.SourceNode, _reader: Reader) -> str:
     """Parses an IP address or CIDR range. A range of one address is reduced to that address."""
-    text = place.text()
+    text = node.text()
     found = ipaddress.ip_network(text, strict=False)
     return str(found if found.num_addresses > 1 else ipaddress.ip_address(text.partition("/")[0]))
 
 
-def _check_entry(entry: ServiceEntry, given: WrittenFields) -> None:
+def _check_entry(entry: ServiceEntry, present: PresentFields) -> None:
     _check_ports(entry.ports)
     if not entry.ports:
-        given.warn("ports", "no ports are defined, so the hosts are unreachable")
+        present.warn("ports", "no ports are defined, so the hosts are unreachable")
     names = {port.name for port in entry.ports}
     for at, endpoint in enumerate(entry.endpoints):
         if unknown := next((name for name in endpoint.ports if name not in names), ""):
@@ -184,14 +187,14 @@ def _check_entry(entry: ServiceEntry, given: WrittenFields) -> None:
                 "endpoints", f"endpoints[{at}] is a Unix socket, which requires exactly one port"
             )
     if entry.resolution is not Resolution.NONE and any("/" in each for each in entry.addresses):
-        given.warn(
+        present.warn(
             "addresses",
             "only single addresses are routed to the endpoints; connections to a range go to "
             "their original destination",
         )
     _check_resolution(entry)
-    plain = any(port.protocol is Protocol.TCP for port in entry.ports)
-    if plain and len(entry.hosts) > 1 and entry.resolution is not Resolution.NONE:
+    has_tcp_port = any(port.protocol is Protocol.TCP for port in entry.ports)
+    if has_tcp_port and len(entry.hosts) > 1 and entry.resolution is not Resolution.NONE:
         raise FieldError(
             "hosts",
             "multiple hosts cannot be distinguished on a TCP port; create one ServiceEntry per "
@@ -212,8 +215,8 @@ def _check_resolution(entry: ServiceEntry) -> None:
             if not entry.endpoints and not entry.workload_selector:
                 raise FieldError("resolution", "STATIC requires endpoints or a workloadSelector")
         case Resolution.DNS | Resolution.DNS_ROUND_ROBIN:
-            is_written = entry.endpoints or entry.workload_selector
-            if any(host.is_pattern for host in entry.hosts) and not is_written:
+            has_endpoints = entry.endpoints or entry.workload_selector
+            if any(host.is_pattern for host in entry.hosts) and not has_endpoints:
                 raise FieldError(
                     "hosts", "a wildcard host cannot be resolved through DNS; add endpoints"
                 )
@@ -261,13 +264,13 @@ SERVICE_ENTRY: Final = Message(
     (
         Field(
             "hosts",
-            ListOf(Leaf("host", _host), 1, ENTRY_HOSTS_MAX),
+            ListOf(Scalar("host", _host), 1, ENTRY_HOSTS_MAX),
             "`api.example.com`, `*.example.com`",
-            needed=True,
+            required=True,
         ),
         Field(
             "addresses",
-            ListOf(Leaf("IP address", _addresses)),
+            ListOf(Scalar("IP address", _addresses)),
             "addresses or ranges that also identify the hosts. With `--transparent`, connections "
             "go to the endpoints; for ranges and `NONE`, to the original address",
         ),
@@ -291,7 +294,7 @@ SERVICE_ENTRY: Final = Message(
                 "WorkloadSelector (ServiceEntry)",
                 "",
                 _labels,
-                (Field("labels", LABELS, "labels to match", needed=True),),
+                (Field("labels", LABELS, "labels to match", required=True),),
             ),
             "selects backends in this namespace: registered instances and each "
             "[WorkloadEntry](#workloadentry)",
@@ -299,24 +302,24 @@ SERVICE_ENTRY: Final = Message(
         Field("subjectAltNames", ListOf(TEXT), "endpoint certificates must have one of these"),
         Field(
             "exportTo",
-            export_to(nobody=True),
+            export_to(allow_none=True),
             "client namespaces: `.`, `*` (default), `~` (none)",
         ),
     ),
-    apart=(("endpoints", "workloadSelector"),),
+    exclusive=(("endpoints", "workloadSelector"),),
     check=_check_entry,
 )
 
 # ---- Kubernetes Service -------------------------------------------------------------------------
 
 
-def _target(place: documents.Place, _reader: Reader) -> int | str:
-    if place.is_number:
-        found = place.number()
+def _target(node: documents.SourceNode, _reader: Reader) -> int | str:
+    if node.is_number:
+        found = node.number()
         if not 1 <= found <= 65_535:
-            raise place.wrong(f"invalid port number {found}")
+            raise node.error(f"invalid port number {found}")
         return found
-    return check_label(place.text(), "port")
+    return check_label(node.text(), "port")
 
 
 def _service_port(
@@ -331,23 +334,23 @@ def _service_port(
     return ServicePort(number, name, protocol or protocol_of(name), target, protocol is not None)
 
 
-def _spoken(place: documents.Place, _reader: Reader) -> Protocol:
+def _app_protocol(node: documents.SourceNode, _reader: Reader) -> Protocol:
     """Parses an `appProtocol` such as `http`, `grpc` or `kubernetes.io/h2c`. Unknown protocols are
     treated as TCP."""
-    word = place.text().removeprefix("kubernetes.io/").upper()
+    word = node.text().removeprefix("kubernetes.io/").upper()
     return {"H2C": Protocol.HTTP2, "WS": Protocol.HTTP}.get(word) or PROTOCOLS.get(
         word, Protocol.TCP
     )
 
 
-APP_PROTOCOL: Final = Leaf("string", _spoken)
+APP_PROTOCOL: Final = Scalar("string", _app_protocol)
 TRANSPORT: Final = choice({"TCP": "TCP", "UDP": "UDP", "SCTP": "SCTP"})
 _SERVICE_PORT: Final = Message(
     "ServicePort (Kubernetes)",
     "",
     _service_port,
     (
-        Field("port", PORT, "port that callers use", "number", needed=True),
+        Field("port", PORT, "port that callers use", "number", required=True),
         Field("name", label("port"), "its prefix selects the protocol: `grpc-api`"),
         Field(
             "protocol",
@@ -358,15 +361,15 @@ _SERVICE_PORT: Final = Message(
         Field("appProtocol", APP_PROTOCOL, "application protocol", "protocol"),
         Field(
             "targetPort",
-            Leaf(
+            Scalar(
                 "port number or name",
                 _target,
-                lambda place: place.number() if place.is_number else place.text(),
+                lambda node: node.number() if node.is_number else node.text(),
             ),
             "instance port",
             "target",
         ),
-        Field("nodePort", number(), "", idle=IDLE["kubernetes"]),
+        Field("nodePort", number(), "", ignored=IGNORED["kubernetes"]),
     ),
 )
 
@@ -398,7 +401,7 @@ KUBERNETES_SERVICE: Final = Message(
             "kind",
         ),
         *(
-            Field(name, TEXT, "", idle=IDLE["kubernetes"])
+            Field(name, TEXT, "", ignored=IGNORED["kubernetes"])
             for name in (
                 *("clusterIP", "clusterIPs", "externalIPs", "externalTrafficPolicy"),
                 *("healthCheckNodePort", "internalTrafficPolicy", "ipFamilies", "ipFamilyPolicy"),

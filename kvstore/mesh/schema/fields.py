@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from kvstore.base.documents import BadDocument, Place
+from kvstore.base.documents import DocumentError, SourceNode
 from kvstore.mesh.limits import DOCUMENT_VALUES_MAX, PROBLEMS_MAX
 from kvstore.mesh.names import Scope
 
@@ -22,15 +22,15 @@ __all__ = (
     "FieldError",
     "FieldProblem",
     "FieldType",
-    "HasMistakes",
-    "Leaf",
+    "InvalidFieldsError",
+    "Scalar",
     "ListOf",
     "MapOf",
     "Message",
     "ReadValue",
     "Reader",
-    "TooMuch",
-    "WrittenFields",
+    "ParseLimitError",
+    "PresentFields",
     "camel",
     "plural",
 )
@@ -38,15 +38,15 @@ __all__ = (
 ReadValue: TypeAlias = tuple[Any, Any]
 """The model value and the stored form."""
 
-_NEAR_CHARS: Final = 64
+_SUGGESTION_CHARS_MAX: Final = 64
 """Maximum length of a name for which a correction is suggested."""
 
 
-class HasMistakes(Exception):  # noqa: N818 - an outcome, not a failure
+class InvalidFieldsError(Exception):
     """Aborts the parsing of an invalid subtree whose errors are already recorded."""
 
 
-class TooMuch(Exception):  # noqa: N818 - an outcome, not a failure
+class ParseLimitError(Exception):
     """Aborts the parsing of a resource that has too many errors or values."""
 
 
@@ -74,47 +74,47 @@ class Reader:
         self.scope = scope
         self.root = root
         """The schema in which misplaced fields are looked up."""
-        self.findings: list[FieldProblem] = []
+        self.problems: list[FieldProblem] = []
         self.lines: dict[str, int] = {}
         """Line numbers by field path."""
         self.guessed: set[str] = set()
         """See `Document.guessed`."""
         self._values = 0
 
-    def enter(self, place: Place) -> None:
+    def enter(self, node: SourceNode) -> None:
         """Records a field's line and enforces the value limit, because YAML aliases can expand a
         small file."""
-        self.lines[place.field] = place.line
+        self.lines[node.field] = node.line
         self._values += 1
         if self._values > DOCUMENT_VALUES_MAX:
-            self.refuse(place, f"resource has more than {DOCUMENT_VALUES_MAX} values")
-            raise TooMuch
+            self.reject(node, f"resource has more than {DOCUMENT_VALUES_MAX} values")
+            raise ParseLimitError
 
-    def refuse(self, place: Place, text: object) -> None:
+    def reject(self, node: SourceNode, text: object) -> None:
         """Records a validation error."""
-        self.findings.append(FieldProblem(place.line, place.field, str(text), is_warning=False))
-        if len(self.findings) >= PROBLEMS_MAX:
-            raise TooMuch
+        self.problems.append(FieldProblem(node.line, node.field, str(text), is_warning=False))
+        if len(self.problems) >= PROBLEMS_MAX:
+            raise ParseLimitError
 
-    def warn(self, place: Place, text: object) -> None:
+    def warn(self, node: SourceNode, text: object) -> None:
         """Records a warning about a valid but probably unintended value. Warnings never invalidate
         a resource."""
-        if len(self.findings) < PROBLEMS_MAX:
-            self.findings.append(FieldProblem(place.line, place.field, str(text), is_warning=True))
+        if len(self.problems) < PROBLEMS_MAX:
+            self.problems.append(FieldProblem(node.line, node.field, str(text), is_warning=True))
 
-    def read(self, of: FieldType, place: Place) -> ReadValue:
-        """Parses a source node. Raises `HasMistakes`."""
-        self.enter(place)
+    def read(self, of: FieldType, node: SourceNode) -> ReadValue:
+        """Parses a source node. Raises `InvalidFieldsError`."""
+        self.enter(node)
         try:
-            return of.read(place, self)
-        except BadDocument as error:
-            self.refuse(error.place or place, error.problem or error)
+            return of.read(node, self)
+        except DocumentError as error:
+            self.reject(error.source_node or node, error.problem or error)
         except FieldError as error:
-            inner = place.pairs().get(error.name) if place.is_mapping else None
-            self.refuse(inner or place, error)
+            inner = node.pairs().get(error.name) if node.is_mapping else None
+            self.reject(inner or node, error)
         except ValueError as error:
-            self.refuse(place, error)
-        raise HasMistakes
+            self.reject(node, error)
+        raise InvalidFieldsError
 
 
 class FieldType(Protocol):
@@ -124,26 +124,26 @@ class FieldType(Protocol):
     def title(self) -> str:
         """The human-readable type name."""
 
-    def read(self, place: Place, reader: Reader) -> ReadValue:
-        """Parses a source node. Raises `HasMistakes`, `BadDocument` or `ValueError`."""
+    def read(self, node: SourceNode, reader: Reader) -> ReadValue:
+        """Parses a source node. Raises `InvalidFieldsError`, `DocumentError` or `ValueError`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Leaf:
+class Scalar:
     """A scalar type."""
 
     title: str
-    parse: Callable[[Place, Reader], Any]
-    plain: Callable[[Place], Any] = Place.text
+    parse: Callable[[SourceNode, Reader], Any]
+    stored_form: Callable[[SourceNode], Any] = SourceNode.text
     """Returns the stored form."""
     suffix: str = ""
     """Unit suffix of the model attribute's name."""
-    refused: Mapping[str, str] = field(default_factory=dict)
+    unsupported: Mapping[str, str] = field(default_factory=dict)
     """Unsupported Istio values, each with a reason and an alternative."""
 
-    def read(self, place: Place, reader: Reader) -> ReadValue:
+    def read(self, node: SourceNode, reader: Reader) -> ReadValue:
         """Parses the scalar."""
-        return self.parse(place, reader), self.plain(place)
+        return self.parse(node, reader), self.stored_form(node)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,8 +151,8 @@ class ListOf:
     """A list of values of one type."""
 
     of: FieldType
-    least: int = 0
-    most: int = 0
+    min_items: int = 0
+    max_items: int = 0
     """Maximum length, or 0 for no limit."""
 
     @property
@@ -160,25 +160,25 @@ class ListOf:
         """The human-readable type name."""
         return f"list of {plural(self.of.title)}"
 
-    def read(self, place: Place, reader: Reader) -> ReadValue:
+    def read(self, node: SourceNode, reader: Reader) -> ReadValue:
         """Parses the list and its items."""
-        places = place.items()
-        if len(places) < self.least:
-            raise place.wrong("must not be empty" if not places else "too few items")
-        if self.most and len(places) > self.most:
-            raise place.wrong(f"too many items: {len(places)} (maximum {self.most})")
-        values, plain, told = [], [], False
-        for inner in places:
+        nodes = node.items()
+        if len(nodes) < self.min_items:
+            raise node.error("must not be empty" if not nodes else "too few items")
+        if self.max_items and len(nodes) > self.max_items:
+            raise node.error(f"too many items: {len(nodes)} (maximum {self.max_items})")
+        values, stored, has_errors = [], [], False
+        for inner in nodes:
             try:
                 value, written = reader.read(self.of, inner)
-            except HasMistakes:
-                told = True
+            except InvalidFieldsError:
+                has_errors = True
             else:
                 values.append(value)
-                plain.append(written)
-        if told:
-            raise HasMistakes
-        return tuple(values), plain
+                stored.append(written)
+        if has_errors:
+            raise InvalidFieldsError
+        return tuple(values), stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,24 +196,24 @@ class MapOf:
         """The human-readable type name."""
         return f"map of {self.keys} to {self.of.title}"
 
-    def read(self, place: Place, reader: Reader) -> ReadValue:
+    def read(self, node: SourceNode, reader: Reader) -> ReadValue:
         """Parses the map and its entries."""
-        values, plain, told = {}, {}, False
-        for name, inner in place.pairs().items():
+        values, stored, has_errors = {}, {}, False
+        for name, inner in node.pairs().items():
             try:
                 name.encode()
                 key = self.key(name)
                 if key in values:
                     raise ValueError("duplicate key")
-                values[key], plain[name] = reader.read(self.of, inner)
-            except HasMistakes:
-                told = True
+                values[key], stored[name] = reader.read(self.of, inner)
+            except InvalidFieldsError:
+                has_errors = True
             except ValueError as error:
-                reader.refuse(inner, error)
-                told = True
-        if told:
-            raise HasMistakes
-        return values, plain
+                reader.reject(inner, error)
+                has_errors = True
+        if has_errors:
+            raise InvalidFieldsError
+        return values, stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,47 +223,47 @@ class Field:
     name: str
     """The field name as Istio spells it."""
     type: FieldType
-    text: str
+    description: str
     """The description shown in the reference."""
     attribute: str = ""
     """The model attribute. Defaults to the name in snake case plus the unit suffix."""
-    needed: bool = False
-    refused: str = ""
+    required: bool = False
+    unsupported: str = ""
     """If set, the field is rejected with this reason and alternative."""
-    old: str = ""
+    replaced_by: str = ""
     """If set, the field is deprecated in favor of this one. Both are accepted."""
-    idle: str = ""
+    ignored: str = ""
     """If set, the field is ignored for this reason and is not stored."""
     into: str = field(init=False, default="")
     """`attribute` with the default applied."""
 
     def __post_init__(self) -> None:
-        suffix = self.type.suffix if isinstance(self.type, Leaf) else ""
+        suffix = self.type.suffix if isinstance(self.type, Scalar) else ""
         name = re.sub(r"(?<!^)(?=[A-Z])", "_", self.name).lower() + suffix
         object.__setattr__(self, "into", self.attribute or name)
 
 
-class WrittenFields:
+class PresentFields:
     """The fields that are set in a message, for cross-field validation."""
 
-    def __init__(self, place: Place, places: Mapping[str, Place], reader: Reader) -> None:
-        self._place = place
-        self._places = places
+    def __init__(self, node: SourceNode, nodes: Mapping[str, SourceNode], reader: Reader) -> None:
+        self._node = node
+        self._nodes = nodes
         self.reader = reader
 
     def __contains__(self, name: str) -> bool:
-        return name in self._places
+        return name in self._nodes
 
     def warn(self, name: str, text: str) -> None:
         """Warns about a field, or about the message if the field is not set."""
-        self.reader.warn(self._places.get(name, self._place), text)
+        self.reader.warn(self._nodes.get(name, self._node), text)
 
-    def refuse(self, name: str, text: str) -> None:
+    def reject(self, name: str, text: str) -> None:
         """Records an error and continues. To stop at an error, raise `FieldError` instead."""
-        self.reader.refuse(self._places.get(name, self._place), text)
+        self.reader.reject(self._nodes.get(name, self._node), text)
 
 
-def _nothing(_value: Any, _given: WrittenFields) -> None:
+def _no_check(_value: Any, _present: PresentFields) -> None:
     """Accepts any value."""
 
 
@@ -272,9 +272,9 @@ class Message:
     """A structured type with named fields."""
 
     title: str
-    text: str
+    description: str
     """The description shown in the reference."""
-    make: Callable[..., Any]
+    build: Callable[..., Any]
     """Builds the model value. Receives the set fields as keyword arguments, by model attribute
     name."""
     fields: tuple[Field, ...]
@@ -282,113 +282,120 @@ class Message:
     """Groups in which exactly one field must be set."""
     some_of: tuple[tuple[str, ...], ...] = ()
     """Groups in which at least one field must be set."""
-    apart: tuple[tuple[str, ...], ...] = ()
+    exclusive: tuple[tuple[str, ...], ...] = ()
     """Groups in which at most one field may be set."""
     is_scoped: bool = False
-    """Whether `make` receives the resource's scope as its first argument."""
-    check: Callable[[Any, WrittenFields], None] = _nothing
+    """Whether `build` receives the resource's scope as its first argument."""
+    check: Callable[[Any, PresentFields], None] = _no_check
     """Validates the built value. May raise `ValueError` or record warnings."""
-    known: dict[str, Field] = field(init=False, repr=False, compare=False)
+    fields_by_name: dict[str, Field] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "known", {each.name: each for each in self.fields})
+        object.__setattr__(self, "fields_by_name", {each.name: each for each in self.fields})
 
-    def read(self, place: Place, reader: Reader) -> ReadValue:
+    def read(self, node: SourceNode, reader: Reader) -> ReadValue:
         """Parses and validates the message."""
-        places: dict[str, Place] = {}
+        nodes: dict[str, SourceNode] = {}
         values: dict[str, Any] = {}
-        plain: dict[str, Any] = {}
-        told = False
-        for written, inner in place.pairs().items():
-            name = written if written in self.known else camel(written)
-            row = self.known.get(name)
+        stored: dict[str, Any] = {}
+        has_errors = False
+        for written, inner in node.pairs().items():
+            name = written if written in self.fields_by_name else camel(written)
+            row = self.fields_by_name.get(name)
             problem = self._problem(row, written, reader)
-            if name in places:
+            if name in nodes:
                 problem = "duplicate field: set in both camelCase and snake_case"
             if row is None or problem:
-                reader.refuse(inner, problem)
-                told = True
-            elif inner.is_empty and isinstance(row.type, ListOf) and row.type.least:
+                reader.reject(inner, problem)
+                has_errors = True
+            elif inner.is_empty and isinstance(row.type, ListOf) and row.type.min_items:
                 # Ignoring an empty `from` would make an authorization rule match every caller.
-                reader.refuse(inner, "must not be empty; set a value or remove the field")
-                told = True
+                reader.reject(inner, "must not be empty; set a value or remove the field")
+                has_errors = True
             elif inner.is_empty:
                 reader.warn(inner, "empty field is ignored")
-            elif row.idle:
-                reader.warn(inner, f"field is ignored: {row.idle}")
+            elif row.ignored:
+                reader.warn(inner, f"field is ignored: {row.ignored}")
             else:
-                places[name] = inner
-                if row.old:
-                    reader.warn(inner, f"deprecated field; use {row.old}")
+                nodes[name] = inner
+                if row.replaced_by:
+                    reader.warn(inner, f"deprecated field; use {row.replaced_by}")
                 try:
-                    values[row.into], plain[name] = reader.read(row.type, inner)
-                except HasMistakes:
-                    told = True
-        if told or self._is_incomplete(place, places, reader):
-            raise HasMistakes
-        return self._made(values, WrittenFields(place, places, reader)), plain
+                    values[row.into], stored[name] = reader.read(row.type, inner)
+                except InvalidFieldsError:
+                    has_errors = True
+        if has_errors or self._is_incomplete(node, nodes, reader):
+            raise InvalidFieldsError
+        return self._build(values, PresentFields(node, nodes, reader)), stored
 
-    def _made(self, values: dict[str, Any], given: WrittenFields) -> Any:
-        before = sum(not each.is_warning for each in given.reader.findings)
-        made = self.make(*[given.reader.scope][: self.is_scoped], **values)
-        self.check(made, given)
-        if sum(not each.is_warning for each in given.reader.findings) > before:
-            raise HasMistakes
-        return made
+    def _build(self, values: dict[str, Any], present: PresentFields) -> Any:
+        before = sum(not each.is_warning for each in present.reader.problems)
+        value = self.build(*[present.reader.scope][: self.is_scoped], **values)
+        self.check(value, present)
+        if sum(not each.is_warning for each in present.reader.problems) > before:
+            raise InvalidFieldsError
+        return value
 
     def _problem(self, row: Field | None, written: str, reader: Reader) -> str:
         if row is None:
             return f"unknown field{self._hint(written, reader)}"
-        return row.refused
+        return row.unsupported
 
     def _hint(self, written: str, reader: Reader) -> str:
         """Returns a suggestion to append to an unknown-field error."""
-        alike = {name.lower(): name for name in self.known}
-        elsewhere = next(_places_of(camel(written), reader.root), "") if reader.root else ""
-        if elsewhere and written.lower() not in alike:
-            return f"; it belongs under {elsewhere}"
-        near = difflib.get_close_matches(written[:_NEAR_CHARS].lower(), alike, 1, 0.7)
-        if near and len(written) <= _NEAR_CHARS:
-            return f"; did you mean {alike[near[0]]}?"
-        return f"; valid fields: {', '.join(each.name for each in self.fields if not each.refused)}"
+        by_lowercase = {name.lower(): name for name in self.fields_by_name}
+        other_path = next(_paths_of(camel(written), reader.root), "") if reader.root else ""
+        if other_path and written.lower() not in by_lowercase:
+            return f"; it belongs under {other_path}"
+        near = difflib.get_close_matches(
+            written[:_SUGGESTION_CHARS_MAX].lower(), by_lowercase, 1, 0.7
+        )
+        if near and len(written) <= _SUGGESTION_CHARS_MAX:
+            return f"; did you mean {by_lowercase[near[0]]}?"
+        return (
+            "; valid fields: "
+            f"{', '.join(each.name for each in self.fields if not each.unsupported)}"
+        )
 
-    def _is_incomplete(self, place: Place, places: Mapping[str, Place], reader: Reader) -> bool:
+    def _is_incomplete(
+        self, node: SourceNode, nodes: Mapping[str, SourceNode], reader: Reader
+    ) -> bool:
         """Records missing and mutually exclusive fields, and returns whether there were any."""
-        texts = [f"{each.name} is required" for each in self.fields if each.needed]
-        texts = [text for text in texts if text.split()[0] not in places]
+        errors = [f"{each.name} is required" for each in self.fields if each.required]
+        errors = [description for description in errors if description.split()[0] not in nodes]
         for group in (*self.one_of, *self.some_of):
-            if not any(name in places for name in group):
-                texts.append(f"{_either(group)} is required")
-        for group in (*self.one_of, *self.apart):
-            both = [name for name in group if name in places]
+            if not any(name in nodes for name in group):
+                errors.append(f"{_join_with_or(group)} is required")
+        for group in (*self.one_of, *self.exclusive):
+            both = [name for name in group if name in nodes]
             if len(both) > 1:
-                texts.append(f"{' and '.join(both)} are mutually exclusive; set only one")
-        for text in texts:
-            reader.refuse(place, text)
-        return bool(texts)
+                errors.append(f"{' and '.join(both)} are mutually exclusive; set only one")
+        for description in errors:
+            reader.reject(node, description)
+        return bool(errors)
 
 
-def _either(names: tuple[str, ...]) -> str:
+def _join_with_or(names: tuple[str, ...]) -> str:
     *first, last = names
     return f"{', '.join(first)} or {last}" if first else last
 
 
-def _places_of(name: str, message: Message, path: str = "") -> Iterator[str]:
+def _paths_of(name: str, message: Message, path: str = "") -> Iterator[str]:
     """Yields the paths under which a resource kind has a field with this name."""
     for each in message.fields:
         inner = each.type
         while isinstance(inner, ListOf | MapOf):
             inner = inner.of
-        if isinstance(inner, Message) and not each.refused:
-            place = f"{path}.{each.name}".lstrip(".")
-            if name in inner.known and not inner.known[name].refused:
-                yield place
-            yield from _places_of(name, inner, place)
+        if isinstance(inner, Message) and not each.unsupported:
+            field_path = f"{path}.{each.name}".lstrip(".")
+            if name in inner.fields_by_name and not inner.fields_by_name[name].unsupported:
+                yield field_path
+            yield from _paths_of(name, inner, field_path)
 
 
 def camel(name: str) -> str:
     """Converts a field name to camel case: `per_try_timeout` becomes `perTryTimeout`."""
-    first, *others = name[:_NEAR_CHARS].split("_")
+    first, *others = name[:_SUGGESTION_CHARS_MAX].split("_")
     return first + "".join(each[:1].upper() + each[1:] for each in others)
 
 

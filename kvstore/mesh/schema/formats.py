@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.mesh.limits import REGEX_CHARS_MAX, REGEX_STEPS_MAX
 
-__all__ = ("WORDS", "check_format", "check_regex", "check_substitution")
+__all__ = ("OPERATORS", "check_format", "check_regex", "check_substitution")
 
 _DOWNSTREAM = "REMOTE_ADDRESS REMOTE_ADDRESS_WITHOUT_PORT REMOTE_PORT LOCAL_ADDRESS \
 LOCAL_ADDRESS_WITHOUT_PORT LOCAL_PORT LOCAL_URI_SAN DIRECT_REMOTE_ADDRESS \
@@ -22,7 +22,10 @@ PEER_ISSUER PEER_SERIAL PEER_URI_SAN PEER_FINGERPRINT_1 PEER_FINGERPRINT_256 TLS
 _OTHERS = "PROTOCOL START_TIME HOSTNAME REQUESTED_SERVER_NAME ROUTE_NAME CONNECTION_ID \
 BYTES_RECEIVED RESPONSE_CODE RESPONSE_CODE_DETAILS RESPONSE_FLAGS UPSTREAM_HOST UPSTREAM_CLUSTER \
 UPSTREAM_REMOTE_ADDRESS UPSTREAM_REMOTE_ADDRESS_WITHOUT_PORT"
-WORDS: Final = (*(f"DOWNSTREAM_{word}" for word in _DOWNSTREAM.split()), *_OTHERS.split())
+OPERATORS: Final = (
+    *(f"DOWNSTREAM_{operator}" for operator in _DOWNSTREAM.split()),
+    *_OTHERS.split(),
+)
 """Allowed command operators that take no argument."""
 
 _WITH_NAME: Final = re.compile(
@@ -40,22 +43,22 @@ def check_format(text: str) -> str:
         if text.startswith("%%", at):
             end = at + 2
         else:
-            end = _end_of_word(text, at + 1)
+            end = _end_of_operator(text, at + 1)
         at = text.find("%", end)
     return text
 
 
-def _end_of_word(text: str, start: int) -> int:
+def _end_of_operator(text: str, start: int) -> int:
     """Returns the index after the percent sign that closes a command operator."""
-    found = _TIME.match(text, start) or _WITH_NAME.match(text, start)
-    end = found.end() if found else text.find("%", start)
+    match = _TIME.match(text, start) or _WITH_NAME.match(text, start)
+    end = match.end() if match else text.find("%", start)
     if end < 0 or text[end : end + 1] != "%":
         raise ValueError(f"unmatched percent sign in {text:.80}; use %% for a literal percent sign")
-    word = text[start:end]
-    if not found and word not in WORDS:
+    operator = text[start:end]
+    if not match and operator not in OPERATORS:
         raise ValueError(
-            f"unsupported variable %{word:.60}%; supported variables include %REQ(name)%, "
-            f"%RESP(name)%, {', '.join(f'%{each}%' for each in WORDS[:3])}; use %% for a "
+            f"unsupported variable %{operator:.60}%; supported variables include %REQ(name)%, "
+            f"%RESP(name)%, {', '.join(f'%{each}%' for each in OPERATORS[:3])}; use %% for a "
             "literal percent sign"
         )
     return end + 1
@@ -87,9 +90,9 @@ def check_regex(pattern: str) -> int:
     try:
         compiled = re2.compile(pattern, options)
     except re2.error as error:
-        said = error.args[0].decode(errors="replace")
-        why = next((hint for found, hint in _HINTS if found.search(said)), said)
-        raise ValueError(f"invalid regular expression {pattern:.100}: {why}") from None
+        message = error.args[0].decode(errors="replace")
+        reason = next((hint for match, hint in _HINTS if match.search(message)), message)
+        raise ValueError(f"invalid regular expression {pattern:.100}: {reason}") from None
     if compiled.programsize > REGEX_STEPS_MAX:
         raise ValueError(
             f"invalid regular expression {pattern:.100}: too large for Envoy when its repetitions "
@@ -101,16 +104,16 @@ def check_regex(pattern: str) -> int:
 def check_substitution(text: str, groups: int) -> None:
     r"""Validates a substitution string, in which `\1` refers to a capture group. Raises
     `ValueError`."""
-    for found in re.finditer(r"\\(.?)", text, re.DOTALL):
-        if found[1] == "\\":
+    for match in re.finditer(r"\\(.?)", text, re.DOTALL):
+        if match[1] == "\\":
             continue
-        if not found[1].isdigit() or not found[1].isascii():
+        if not match[1].isdigit() or not match[1].isascii():
             raise ValueError(
                 f"invalid substitution {text:.100}: a backslash must be followed by a digit or "
                 "another backslash"
             )
-        if int(found[1]) > groups:
+        if int(match[1]) > groups:
             raise ValueError(
-                f"invalid substitution {text:.100}: no group {found[0]}; the expression has "
+                f"invalid substitution {text:.100}: no group {match[0]}; the expression has "
                 f"{groups} group(s)"
             )

@@ -8,7 +8,7 @@ import ipaddress
 import re
 from typing import Any, Final
 
-from kvstore.base.documents import Place
+from kvstore.base.documents import SourceNode
 from kvstore.mesh.gateway import (
     CertificateFiles,
     Gateway,
@@ -17,16 +17,16 @@ from kvstore.mesh.gateway import (
     ServerTls,
     ServerTlsMode,
 )
-from kvstore.mesh.names import Scope, spell_host
+from kvstore.mesh.names import Scope, parse_host
 from kvstore.mesh.schema.entries import PROTOCOLS
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import FLAG, LABELS, PORT, TEXT, choice, one_line
 from kvstore.mesh.schema.left_out import FIELDS
@@ -52,16 +52,16 @@ _CIPHERS: Final = (
 """The cipher suites that Envoy supports. A single unknown suite makes it reject the listener."""
 
 
-def _cipher(place: Place, reader: Reader) -> str:
-    text = place.text().strip()
+def _cipher(node: SourceNode, reader: Reader) -> str:
+    text = node.text().strip()
     if text in _CIPHERS:
         return text
-    reader.warn(place, f"cipher suite {text:.60} is not supported by Envoy and is ignored")
+    reader.warn(node, f"cipher suite {text:.60} is not supported by Envoy and is ignored")
     return ""
 
 
-def _spki(place: Place, _reader: Reader) -> str:
-    text = place.text().strip()
+def _spki(node: SourceNode, _reader: Reader) -> str:
+    text = node.text().strip()
     try:
         size = len(base64.b64decode(text, validate=True))
     except (binascii.Error, ValueError):
@@ -71,8 +71,8 @@ def _spki(place: Place, _reader: Reader) -> str:
     return text
 
 
-def _hash(place: Place, _reader: Reader) -> str:
-    text = place.text().strip()
+def _hash(node: SourceNode, _reader: Reader) -> str:
+    text = node.text().strip()
     if not _HEX.fullmatch(text.replace(":", "")):
         raise ValueError(f"{text:.60} is not a hex-encoded SHA-256 hash")
     return text
@@ -80,12 +80,12 @@ def _hash(place: Place, _reader: Reader) -> str:
 
 _SHA256_BYTES: Final = 32
 _HEX: Final = re.compile(r"[0-9a-fA-F]{64}")
-_SPKI: Final = Leaf("base64 string", _spki)
-_HASH: Final = Leaf("hex string", _hash)
+_SPKI: Final = Scalar("base64 string", _spki)
+_HASH: Final = Scalar("hex string", _hash)
 
 
-def _host(place: Place, reader: Reader) -> GatewayHost:
-    text = place.text()
+def _host(node: SourceNode, reader: Reader) -> GatewayHost:
+    text = node.text()
     namespace, slash, name = text.rpartition("/")
     if namespace == ".":
         namespace = reader.scope.namespace
@@ -95,8 +95,8 @@ def _host(place: Place, reader: Reader) -> GatewayHost:
         raise ValueError(f"{text:.60} is not a fully qualified host name, such as shop.example.com")
     if name.startswith("*") and not name.startswith("*.") and name != "*":
         raise ValueError(f"invalid wildcard in {text:.60}: * must replace whole labels")
-    outside = Scope(foreign=frozenset((name.lower().removesuffix("."),)))
-    return GatewayHost(spell_host(name, outside).name, namespace or "*")
+    external_scope = Scope(foreign=frozenset((name.lower().removesuffix("."),)))
+    return GatewayHost(parse_host(name, external_scope).name, namespace or "*")
 
 
 def _certificates(
@@ -125,22 +125,22 @@ def _certificates(
 _MUTUAL: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.OPTIONAL_MUTUAL)
 
 
-def _check_tls(tls: ServerTls, given: WrittenFields) -> None:
+def _check_tls(tls: ServerTls, present: PresentFields) -> None:
     has_certificate = bool(tls.certificates or tls.credential_names)
     if tls.mode in (ServerTlsMode.SIMPLE, *_MUTUAL) and not has_certificate:
         raise FieldError(
             "mode", f"{tls.mode} requires serverCertificate and privateKey, or credentialName"
         )
-    has_signers = bool(tls.ca_certificates or tls.ca_cert_credential_name)
-    if tls.mode in _MUTUAL and tls.certificates and not has_signers:
+    has_ca = bool(tls.ca_certificates or tls.ca_cert_credential_name)
+    if tls.mode in _MUTUAL and tls.certificates and not has_ca:
         raise FieldError(
             "mode", f"{tls.mode} requires caCertificates to verify client certificates"
         )
     if tls.mode is ServerTlsMode.PASSTHROUGH and has_certificate:
-        given.warn(
+        present.warn(
             "mode",
             "PASSTHROUGH does not use the certificate; set mode: SIMPLE"
-            if "mode" in given
+            if "mode" in present
             else (
                 "mode defaults to PASSTHROUGH, which does not use the certificate; set mode: SIMPLE"
             ),
@@ -173,8 +173,8 @@ _TLS: Final = Message(
                     "",
                     CertificateFiles,
                     (
-                        Field("serverCertificate", TEXT, "a path", needed=True),
-                        Field("privateKey", TEXT, "a path", needed=True),
+                        Field("serverCertificate", TEXT, "a path", required=True),
+                        Field("privateKey", TEXT, "a path", required=True),
                     ),
                 ),
                 1,
@@ -197,16 +197,16 @@ _TLS: Final = Message(
         Field("verifyCertificateHash", ListOf(_HASH), "SHA-256 of allowed client certificates"),
         Field("minProtocolVersion", choice(_VERSIONS), "lowest TLS version"),
         Field("maxProtocolVersion", choice(_VERSIONS), "highest TLS version"),
-        Field("cipherSuites", ListOf(Leaf("name", _cipher)), "for TLS up to 1.2"),
+        Field("cipherSuites", ListOf(Scalar("name", _cipher)), "for TLS up to 1.2"),
         Field("insecureSkipVerify", FLAG, "skip client certificate verification"),
     ),
-    apart=(("serverCertificate", "tlsCertificates", "credentialName", "credentialNames"),),
+    exclusive=(("serverCertificate", "tlsCertificates", "credentialName", "credentialNames"),),
     check=_check_tls,
 )
 
 
-def _bind(place: Place, _reader: Reader) -> str:
-    text = one_line(place.text())
+def _bind(node: SourceNode, _reader: Reader) -> str:
+    text = one_line(node.text())
     return text if text.startswith("unix://") else str(ipaddress.ip_address(text))
 
 
@@ -216,19 +216,19 @@ def _server(
     return Server(port[0], port[1], port[2], hosts, **values)
 
 
-def _check_server(server: Server, given: WrittenFields) -> None:
+def _check_server(server: Server, present: PresentFields) -> None:
     if server.protocol.is_encrypted and server.tls is None:
         raise ValueError(f"{server.protocol} requires tls")
     if (
         server.protocol.is_http
         and server.tls
-        and (server.tls.certificates or server.tls.credential_names or "mode" in given)
+        and (server.tls.certificates or server.tls.credential_names or "mode" in present)
     ):
         raise FieldError("tls", f"{server.protocol} is not encrypted; set protocol: HTTPS")
     if server.protocol is Protocol.TCP and server.tls:
         if server.tls.https_redirect:
             raise FieldError("tls", "httpsRedirect applies only to HTTP")
-        given.warn("tls", "TLS is not terminated on a TCP port; set protocol: TLS")
+        present.warn("tls", "TLS is not terminated on a TCP port; set protocol: TLS")
     if server.protocol is Protocol.UDP:
         raise FieldError("port", "UDP is not supported: it bypasses the mesh")
 
@@ -245,43 +245,43 @@ _SERVER: Final = Message(
                 "",
                 lambda number, protocol, name: (number, protocol, name),
                 (
-                    Field("number", PORT, "", needed=True),
-                    Field("protocol", choice(PROTOCOLS, any_case=True), "", needed=True),
-                    Field("name", TEXT, "unique in the Gateway", needed=True),
-                    Field("targetPort", PORT, "", refused=FIELDS["targetPort"]),
+                    Field("number", PORT, "", required=True),
+                    Field("protocol", choice(PROTOCOLS, any_case=True), "", required=True),
+                    Field("name", TEXT, "unique in the Gateway", required=True),
+                    Field("targetPort", PORT, "", unsupported=FIELDS["targetPort"]),
                 ),
             ),
             "listener port",
-            needed=True,
+            required=True,
         ),
         Field(
             "hosts",
-            ListOf(Leaf("host", _host), 1),
+            ListOf(Scalar("host", _host), 1),
             "`shop.example.com`, `*.example.com`, `*`; `shop/…`: only VirtualServices in `shop`",
-            needed=True,
+            required=True,
         ),
-        Field("bind", Leaf("IP address or unix://…", _bind), "default: all addresses"),
+        Field("bind", Scalar("IP address or unix://…", _bind), "default: all addresses"),
         Field("name", TEXT, "used in metrics and logs"),
         Field("tls", _TLS, "for HTTPS and TLS; HTTP uses only `httpsRedirect`"),
-        Field("defaultEndpoint", TEXT, "", refused=FIELDS["defaultEndpoint"]),
+        Field("defaultEndpoint", TEXT, "", unsupported=FIELDS["defaultEndpoint"]),
     ),
     check=_check_server,
 )
 
 
-def _check_gateway(gateway: Gateway, _given: WrittenFields) -> None:
+def _check_gateway(gateway: Gateway, _present: PresentFields) -> None:
     for what, names in (
         ("ports", [server.port_name for server in gateway.servers]),
         ("servers", [server.name for server in gateway.servers if server.name]),
     ):
-        if twice := next((name for name in names if names.count(name) > 1), ""):
-            raise FieldError("servers", f"two {what} are named {twice}; names must be unique")
+        if duplicate := next((name for name in names if names.count(name) > 1), ""):
+            raise FieldError("servers", f"two {what} are named {duplicate}; names must be unique")
     for at, server in enumerate(gateway.servers):
         for other in gateway.servers[:at]:
-            _check_neighbours(other, server)
+            _check_same_port(other, server)
 
 
-def _check_neighbours(one: Server, other: Server) -> None:
+def _check_same_port(one: Server, other: Server) -> None:
     if (one.port, one.bind) != (other.port, other.bind):
         return
     if one.protocol.is_http != other.protocol.is_http:
@@ -302,7 +302,7 @@ GATEWAY: Final = Message(
     Gateway,
     (
         Field("selector", LABELS, "gateway proxy labels; default: all gateways"),
-        Field("servers", ListOf(_SERVER, 1), "ports and their hosts", needed=True),
+        Field("servers", ListOf(_SERVER, 1), "ports and their hosts", required=True),
     ),
     check=_check_gateway,
 )

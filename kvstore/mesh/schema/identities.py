@@ -9,35 +9,35 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.mesh.names import DOMAIN
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
-__all__ = ("domain_meant", "identity_meant")
+__all__ = ("resolve_trust_domain", "resolve_principal")
 
 _PARTS: Final = 5
 """Number of slash-separated segments in an identity: `cluster.local/ns/shop/sa/order`."""
 
 
-def identity_meant(found: TextMatch, domain: str) -> TextMatch:
+def resolve_principal(matcher: StringMatch, domain: str) -> StringMatch:
     """Returns the principal matcher rewritten for the given trust domain."""
-    first, slash, rest = found.text.partition("/")
-    if found.how is Match.SUFFIX:
+    first, slash, rest = matcher.text.partition("/")
+    if matcher.how is Match.SUFFIX:
         # The wildcard may cover part of the domain: `*.local/ns/shop/sa/order`.
-        is_whole = found.text.count("/") == _PARTS - 1 and first != ""
-        if is_whole and DOMAIN.endswith(first):
-            return TextMatch(Match.EXACT, f"{domain}/{rest}")
-        return found
+        is_complete = matcher.text.count("/") == _PARTS - 1 and first != ""
+        if is_complete and DOMAIN.endswith(first):
+            return StringMatch(Match.EXACT, f"{domain}/{rest}")
+        return matcher
     if first == DOMAIN and slash:
-        return TextMatch(found.how, f"{domain}/{rest}")
-    if found.how is Match.PREFIX and not slash and DOMAIN.startswith(first):
-        return TextMatch(Match.PREFIX, f"{domain}/")
-    return found
+        return StringMatch(matcher.how, f"{domain}/{rest}")
+    if matcher.how is Match.PREFIX and not slash and DOMAIN.startswith(first):
+        return StringMatch(Match.PREFIX, f"{domain}/")
+    return matcher
 
 
-def domain_meant(found: TextMatch, domain: str) -> TextMatch:
+def resolve_trust_domain(matcher: StringMatch, domain: str) -> StringMatch:
     """Returns the trust domain matcher rewritten for the given trust domain."""
-    means_own = {
-        Match.EXACT: found.text == DOMAIN,
-        Match.PREFIX: DOMAIN.startswith(found.text),
-        Match.SUFFIX: DOMAIN.endswith(found.text),
+    matches_default_domain = {
+        Match.EXACT: matcher.text == DOMAIN,
+        Match.PREFIX: DOMAIN.startswith(matcher.text),
+        Match.SUFFIX: DOMAIN.endswith(matcher.text),
     }
-    return TextMatch(Match.EXACT, domain) if means_own.get(found.how) else found
+    return StringMatch(Match.EXACT, domain) if matches_default_domain.get(matcher.how) else matcher

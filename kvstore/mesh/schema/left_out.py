@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-__all__ = ("FIELDS", "IDLE", "KINDS", "KUBERNETES_GROUPS")
+__all__ = ("FIELDS", "IGNORED", "KINDS", "KUBERNETES_GROUPS")
 
 FIELDS: Final[Mapping[str, str]] = {
     "targetRefs": (
@@ -38,7 +38,7 @@ FIELDS: Final[Mapping[str, str]] = {
 }
 """Error messages by field name or enum value."""
 
-_NO_CODE: Final = (
+_NO_EXTENSIONS: Final = (
     "proxies do not load extensions; to authenticate callers, use a RequestAuthentication with an "
     "AuthorizationPolicy (`CUSTOM` calls your own authorizer) or API keys (`kvstore gateway key "
     "create`); to modify requests, use `headers` and `rewrite` in a VirtualService"
@@ -50,8 +50,8 @@ KINDS: Final[Mapping[str, str]] = {
         "plan (`kvstore gateway plan set`); to modify headers, use `headers` in a VirtualService; "
         "for size limits and downstream load balancers, see the flags of `kvstore gateway run`"
     ),
-    "WasmPlugin": _NO_CODE,
-    "TrafficExtension": _NO_CODE,
+    "WasmPlugin": _NO_EXTENSIONS,
+    "TrafficExtension": _NO_EXTENSIONS,
     "WorkloadGroup": (
         "instances register themselves; start each with its ports, labels and health check "
         "(`kvstore agent run --service NAME --port http=8080 --meta KEY=VALUE --check /healthz`)"
@@ -70,7 +70,7 @@ KINDS: Final[Mapping[str, str]] = {
 KUBERNETES_GROUPS: Final = re.compile(r"[^.]*|.*\.k8s\.io")
 """Matches the built-in API groups of Kubernetes, as opposed to those of extensions."""
 
-IDLE: Final[Mapping[str, str]] = {
+IGNORED: Final[Mapping[str, str]] = {
     "consecutiveErrors": "use consecutive5xxErrors or consecutiveGatewayErrors",
     "kubernetes": "specific to Kubernetes networking",
     "networks": "the mesh is one flat network, so only address is used",

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from kvstore.mesh.outside import Outside, OutsideCalls
+from kvstore.mesh.outside import EgressPolicy, OutboundMode
 from kvstore.mesh.schema.fields import Field, Message
 from kvstore.mesh.schema.leaves import LABELS, TEXT, choice
 
 __all__ = ("OUTBOUND", "SIDECAR")
 
-_KNOWS: Final = (
+_EGRESS_UNSUPPORTED: Final = (
     "each proxy already receives only the services that its application calls; remove this field"
 )
 
@@ -23,11 +23,11 @@ def _labels(labels: Mapping[str, str]) -> Mapping[str, str]:
 OUTBOUND: Final = Message(
     "OutboundTrafficPolicy",
     "",
-    lambda mode=Outside.ALLOW_ANY: mode,
+    lambda mode=OutboundMode.ALLOW_ANY: mode,
     (
         Field(
             "mode",
-            choice(Outside),
+            choice(OutboundMode),
             "`REGISTRY_ONLY` allows only services, the local host and ServiceEntry hosts; default "
             "`ALLOW_ANY`",
         ),
@@ -38,7 +38,7 @@ SIDECAR: Final = Message(
     "Controls egress to hosts outside the mesh. It is enforced only for workloads started with "
     "`--transparent`, because others can bypass their sidecar. The most specific Sidecar applies: "
     "by selector, then namespace, then mesh (`istio-system`).",
-    OutsideCalls,
+    EgressPolicy,
     (
         Field(
             "workloadSelector",
@@ -46,7 +46,7 @@ SIDECAR: Final = Message(
                 "WorkloadSelector (Sidecar)",
                 "",
                 _labels,
-                (Field("labels", LABELS, "labels to match", needed=True),),
+                (Field("labels", LABELS, "labels to match", required=True),),
             ),
             "workloads in this namespace; default: all",
             "selector",
@@ -56,18 +56,18 @@ SIDECAR: Final = Message(
             OUTBOUND,
             "allowed destinations; default: the [mesh](#istiooperator) setting",
         ),
-        Field("egress", TEXT, "", refused=_KNOWS),
+        Field("egress", TEXT, "", unsupported=_EGRESS_UNSUPPORTED),
         Field(
             "ingress",
             TEXT,
             "",
-            refused="ports come from the instance's registration; remove this field",
+            unsupported="ports come from the instance's registration; remove this field",
         ),
         Field(
             "inboundConnectionPool",
             TEXT,
             "",
-            refused="connection limits are enforced by callers; use a DestinationRule",
+            unsupported="connection limits are enforced by callers; use a DestinationRule",
         ),
     ),
 )

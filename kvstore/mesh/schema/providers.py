@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.documents import Place
-from kvstore.mesh.names import Host, spell_host
+from kvstore.base.documents import SourceNode
+from kvstore.mesh.names import Host, parse_host
 from kvstore.mesh.schema.access import pattern, port_number
-from kvstore.mesh.schema.fields import Field, Leaf, ListOf, MapOf, Message, Reader
+from kvstore.mesh.schema.fields import Field, ListOf, MapOf, Message, Reader, Scalar
 from kvstore.mesh.schema.formats import check_format
 from kvstore.mesh.schema.leaves import (
     DURATION,
@@ -19,7 +19,7 @@ from kvstore.mesh.schema.leaves import (
     one_line,
 )
 from kvstore.mesh.settings import Authorizer, HttpAuthorizer, Provider, RequestBody
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 from kvstore.model.names import check_label
 
 __all__ = ("PROVIDERS",)
@@ -28,16 +28,16 @@ _STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429,
     (*range(500, 509), 510, 511)
 )
 """The error statuses that Envoy accepts."""
-_ELSEWHERE: Final = "configure logs, traces and metrics with agent flags"
+_TELEMETRY_IGNORED: Final = "configure logs, traces and metrics with agent flags"
 
 
-def _service(place: Place, reader: Reader) -> Host:
+def _service(node: SourceNode, reader: Reader) -> Host:
     """Parses `ext-authz.shop`, or Istio's form `shop/ext-authz.example.com`."""
-    namespace, slash, name = place.text().rpartition("/")
+    namespace, slash, name = node.text().rpartition("/")
     scope = reader.scope
     if slash:
         scope = scope._replace(namespace=check_label(namespace, "namespace"))
-    host = spell_host(name, scope)
+    host = parse_host(name, scope)
     if host.is_pattern:
         raise ValueError("must be a single host, not a wildcard")
     if host.service and name.strip(".").count(".") == 1:
@@ -45,23 +45,23 @@ def _service(place: Place, reader: Reader) -> Host:
     return host
 
 
-def _status(place: Place, _reader: Reader) -> int:
-    text = place.text()
+def _status(node: SourceNode, _reader: Reader) -> int:
+    text = node.text()
     found = int(text) if text.isascii() and text.isdigit() and len(text) == 3 else 0
     if found not in _STATUSES:
         raise ValueError(f"{text:.20} is not an HTTP error status, such as 403 or 503")
     return found
 
 
-def _header(place: Place, _reader: Reader) -> TextMatch:
-    found = pattern(header_name(place.text()))
+def _header(node: SourceNode, _reader: Reader) -> StringMatch:
+    found = pattern(header_name(node.text()))
     if found.how is Match.PRESENT:
         raise ValueError("* alone is not allowed; use a prefix, such as x-*")
     return found
 
 
-def _path(place: Place, _reader: Reader) -> str:
-    text = one_line(place.text())
+def _path(node: SourceNode, _reader: Reader) -> str:
+    text = one_line(node.text())
     if not text.startswith("/") or "?" in text or "#" in text:
         raise ValueError(
             f"invalid path {text:.80}: must start with a slash and have no query or fragment"
@@ -74,29 +74,29 @@ _BODY: Final = Message(
     "",
     RequestBody,
     (
-        Field("maxRequestBytes", number(1), "size limit; larger bodies get 413", needed=True),
+        Field("maxRequestBytes", number(1), "size limit; larger bodies get 413", required=True),
         Field("allowPartialMessage", FLAG, "truncate instead of 413"),
         Field("packAsBytes", FLAG, "gRPC only: send raw bytes"),
     ),
 )
-_PORT: Final = Leaf(
+_PORT: Final = Scalar(
     "port number",
-    lambda place, _: port_number(place.text()),
-    lambda place: port_number(place.text()),
+    lambda node, _: port_number(node.text()),
+    lambda node: port_number(node.text()),
 )
 _COMMON: Final = (
     Field(
         "service",
-        Leaf("host", _service),
+        Scalar("host", _service),
         "a service (`ext-authz.shop`) or ServiceEntry host; uses mutual TLS where possible",
-        needed=True,
+        required=True,
     ),
-    Field("port", _PORT, "service port", needed=True),
+    Field("port", _PORT, "service port", required=True),
     Field("timeout", DURATION, "check timeout; default 10m"),
     Field("failOpen", FLAG, "allow requests if the check fails, instead of denying them"),
     Field(
         "statusOnError",
-        Leaf("HTTP status", _status),
+        Scalar("HTTP status", _status),
         "status if the check fails; default 403",
     ),
     Field("clearRouteCache", FLAG, "at gateways, added headers may change the route"),
@@ -105,30 +105,36 @@ _COMMON: Final = (
 
 
 def _headers(name: str, text: str, old: str = "") -> Field:
-    return Field(name, ListOf(Leaf("header", _header)), text, old and _SENT, old=old)
+    return Field(
+        name,
+        ListOf(Scalar("header", _header)),
+        text,
+        old and _CHECK_HEADERS_ATTRIBUTE,
+        replaced_by=old,
+    )
 
 
-_SENT: Final = "include_request_headers_in_check"
-_BY_GRPC: Final = Message(
+_CHECK_HEADERS_ATTRIBUTE: Final = "include_request_headers_in_check"
+_GRPC_PROVIDER: Final = Message(
     "EnvoyExternalAuthorizationGrpcProvider",
     "Calls `envoy.service.auth.v3.Authorization/Check`.",
     Authorizer,
     _COMMON,
 )
-_BY_HTTP: Final = Message(
+_HTTP_PROVIDER: Final = Message(
     "EnvoyExternalAuthorizationHttpProvider",
     "Receives the request without its body. 200 allows it; any other response goes to the client. "
     "Header patterns: `x-user`, `x-*`, `*-id`.",
     HttpAuthorizer,
     (
         *_COMMON,
-        Field("pathPrefix", Leaf("path", _path), "prepended to the path"),
+        Field("pathPrefix", Scalar("path", _path), "prepended to the path"),
         _headers("includeRequestHeadersInCheck", "request headers to send"),
         _headers("includeHeadersInCheck", "", "includeRequestHeadersInCheck"),
         Field(
             "includeAdditionalHeadersInCheck",
             MapOf(
-                Leaf("string", lambda place, _: check_format(place.text())), header_name, "header"
+                Scalar("string", lambda node, _: check_format(node.text())), header_name, "header"
             ),
             "headers added to every check",
         ),
@@ -136,7 +142,7 @@ _BY_HTTP: Final = Message(
         _headers("headersToDownstreamOnAllow", "response headers to return to the client"),
         _headers("headersToDownstreamOnDeny", "the same on denial; default: all"),
     ),
-    apart=(("includeRequestHeadersInCheck", "includeHeadersInCheck"),),
+    exclusive=(("includeRequestHeadersInCheck", "includeHeadersInCheck"),),
 )
 PROVIDERS: Final = ListOf(
     Message(
@@ -148,12 +154,12 @@ PROVIDERS: Final = ListOf(
                 "name",
                 label("provider"),
                 "referenced by an AuthorizationPolicy's `provider`",
-                needed=True,
+                required=True,
             ),
-            Field("envoyExtAuthzGrpc", _BY_GRPC, "gRPC external authorizer"),
-            Field("envoyExtAuthzHttp", _BY_HTTP, "HTTP external authorizer"),
+            Field("envoyExtAuthzGrpc", _GRPC_PROVIDER, "gRPC external authorizer"),
+            Field("envoyExtAuthzHttp", _HTTP_PROVIDER, "HTTP external authorizer"),
             *(
-                Field(name, TEXT, "", idle=_ELSEWHERE)
+                Field(name, TEXT, "", ignored=_TELEMETRY_IGNORED)
                 for name in (
                     *("zipkin", "lightstep", "datadog", "stackdriver", "opencensus", "skywalking"),
                     *("opentelemetry", "prometheus", "envoyFileAccessLog", "envoyHttpAls"),
@@ -161,6 +167,6 @@ PROVIDERS: Final = ListOf(
                 )
             ),
         ),
-        apart=(("envoyExtAuthzGrpc", "envoyExtAuthzHttp"),),
+        exclusive=(("envoyExtAuthzGrpc", "envoyExtAuthzHttp"),),
     )
 )

@@ -17,11 +17,11 @@ from kvstore.mesh.routing import (
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     MapOf,
     Message,
-    WrittenFields,
+    PresentFields,
+    Scalar,
 )
 from kvstore.mesh.schema.formats import check_format
 from kvstore.mesh.schema.leaves import (
@@ -42,7 +42,7 @@ from kvstore.mesh.schema.leaves import (
     number,
 )
 from kvstore.mesh.schema.left_out import FIELDS
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = (
     "DESTINATION",
@@ -58,7 +58,7 @@ __all__ = (
 # ---- destinations -------------------------------------------------------------------------------
 
 
-def _check_destination(destination: Destination, _given: WrittenFields) -> None:
+def _check_destination(destination: Destination, _present: PresentFields) -> None:
     if destination.host.is_pattern:
         raise FieldError("host", "destination must be a single host, not a wildcard")
 
@@ -72,7 +72,7 @@ DESTINATION: Final = Message(
             "host",
             HOST,
             "a service (`payment`, `payment.shop`) or ServiceEntry host",
-            needed=True,
+            required=True,
         ),
         Field("subset", label("subset"), "a DestinationRule subset; default: all instances"),
         Field(
@@ -81,7 +81,7 @@ DESTINATION: Final = Message(
                 "PortSelector",
                 "A service port.",
                 lambda number: number,
-                (Field("number", PORT, "", needed=True),),
+                (Field("number", PORT, "", required=True),),
             ),
             "default: the service's only port, or the one the caller used",
         ),
@@ -92,7 +92,7 @@ DESTINATION: Final = Message(
 # ---- headers ------------------------------------------------------------------------------------
 
 
-def _changed_name(name: str) -> str:
+def _modified_header(name: str) -> str:
     if name.lower() in ("host", ":authority"):
         return "host"
     if name.startswith(":"):
@@ -100,22 +100,22 @@ def _changed_name(name: str) -> str:
     return header_name(name)
 
 
-def _check_removed(changes: HeaderChanges, _given: WrittenFields) -> None:
+def _check_removed(changes: HeaderChanges, _present: PresentFields) -> None:
     if "host" in changes.remove:
         raise FieldError(
             "remove", "the host header cannot be removed; use rewrite.authority to change it"
         )
 
 
-_VALUE: Final = Leaf("string", lambda place, _: check_format(place.text()))
+_VALUE: Final = Scalar("string", lambda place, _: check_format(place.text()))
 _CHANGES: Final = Message(
     "HeaderOperations",
     "Applied in this order. In values, `%%` is a percent sign and `%REQ(x-user)%` is another "
     "header's value.",
     HeaderChanges,
     (
-        Field("set", MapOf(_VALUE, _changed_name, "header"), "overwrite headers"),
-        Field("add", MapOf(_VALUE, _changed_name, "header"), "append headers"),
+        Field("set", MapOf(_VALUE, _modified_header, "header"), "overwrite headers"),
+        Field("add", MapOf(_VALUE, _modified_header, "header"), "append headers"),
         Field("remove", ListOf(HEADER), "remove headers"),
     ),
     check=_check_removed,
@@ -153,7 +153,7 @@ HTTP_TARGET: Final = Message(
     "",
     Target,
     (
-        Field("destination", DESTINATION, "upstream", needed=True),
+        Field("destination", DESTINATION, "upstream", required=True),
         _WEIGHT,
         Field("headers", HEADERS, "for this destination only"),
     ),
@@ -162,7 +162,7 @@ STREAM_TARGET: Final = Message(
     "RouteDestination",
     "A weighted destination for connections.",
     Target,
-    (Field("destination", DESTINATION, "upstream", needed=True), _WEIGHT),
+    (Field("destination", DESTINATION, "upstream", required=True), _WEIGHT),
 )
 
 
@@ -178,11 +178,11 @@ _CLAIM: Final = re.compile(r"@request\.auth\.claims(?:\.(.+)|((?:\[[^\[\]]+\])+)
 
 
 def _split_claims(
-    given: Mapping[str, TextMatch],
-) -> tuple[dict[str, TextMatch], dict[tuple[str, ...], TextMatch]]:
-    headers = {name: match for name, match in given.items() if not name.startswith("@")}
+    matchers: Mapping[str, StringMatch],
+) -> tuple[dict[str, StringMatch], dict[tuple[str, ...], StringMatch]]:
+    headers = {name: match for name, match in matchers.items() if not name.startswith("@")}
     claims = {}
-    for name, match in given.items():
+    for name, match in matchers.items():
         if name.startswith("@"):
             found = _CLAIM.fullmatch(name)
             if found is None:
@@ -193,8 +193,8 @@ def _split_claims(
 
 
 def _http_match(
-    headers: Mapping[str, TextMatch] | None = None,
-    without_headers: Mapping[str, TextMatch] | None = None,
+    headers: Mapping[str, StringMatch] | None = None,
+    without_headers: Mapping[str, StringMatch] | None = None,
     **values: Any,
 ) -> HttpMatch:
     plain, claims = _split_claims(headers or {})
@@ -204,11 +204,11 @@ def _http_match(
         claims=claims,
         without_headers=without,
         without_claims=without_claims,
-        **_callers(values),
+        **_drop_source_at_gateways(values),
     )
 
 
-def _callers(values: dict[str, Any]) -> dict[str, Any]:
+def _drop_source_at_gateways(values: dict[str, Any]) -> dict[str, Any]:
     """Drops the source conditions from a match that lists gateways, where they do not apply."""
     if not values.get("gateways"):
         return values
@@ -216,18 +216,18 @@ def _callers(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _stream_match(**values: Any) -> StreamMatch:
-    return StreamMatch(**_callers(values))
+    return StreamMatch(**_drop_source_at_gateways(values))
 
 
-def _check_http_match(match: HttpMatch, given: WrittenFields) -> None:
+def _check_http_match(match: HttpMatch, present: PresentFields) -> None:
     method = match.method
     if method and method.how is not Match.REGEX and method.text != method.text.upper():
-        given.warn(
+        present.warn(
             "method", f"method {method.text:.60} never matches; use {method.text.upper():.60}"
         )
 
 
-def _matched_name(name: str) -> str:
+def _matched_header(name: str) -> str:
     if name.startswith("@") or name.lower() in (":path", ":method", ":authority", ":scheme"):
         return name if name.startswith("@") else name.lower()
     return header_name(name)
@@ -250,13 +250,13 @@ HTTP_MATCH: Final = Message(
         Field("ignoreUriCase", FLAG, "for `exact` and `prefix`"),
         Field(
             "headers",
-            MapOf(VALUE_MATCH, _matched_name, "header"),
+            MapOf(VALUE_MATCH, _matched_header, "header"),
             "also `:path`, `:method`, `:authority`, `:scheme`; at gateways, "
             "`@request.auth.claims[name]` matches a verified JWT claim",
         ),
         Field(
             "withoutHeaders",
-            MapOf(VALUE_MATCH, _matched_name, "header"),
+            MapOf(VALUE_MATCH, _matched_header, "header"),
             "negated match; a missing header matches",
         ),
         Field("method", TEXT_MATCH, "such as `GET`"),
@@ -273,8 +273,8 @@ HTTP_MATCH: Final = Message(
     check=_check_http_match,
 )
 
-_LEFT_OUT: Final = Field(
-    "destinationSubnets", ListOf(TEXT), "", refused=FIELDS["destinationSubnets"]
+_DESTINATION_SUBNETS: Final = Field(
+    "destinationSubnets", ListOf(TEXT), "", unsupported=FIELDS["destinationSubnets"]
 )
 
 TLS_MATCH: Final = Message(
@@ -284,17 +284,21 @@ TLS_MATCH: Final = Message(
     (
         Field(
             "sniHosts",
-            ListOf(HOST_NAME, least=1),
+            ListOf(HOST_NAME, min_items=1),
             "SNI names; `*.example.com` matches subdomains",
-            needed=True,
+            required=True,
         ),
         *_CALLER,
-        _LEFT_OUT,
+        _DESTINATION_SUBNETS,
     ),
 )
 TCP_MATCH: Final = Message(
     "L4MatchAttributes",
     "",
     _stream_match,
-    (*_CALLER, _LEFT_OUT, Field("sourceSubnet", TEXT, "", refused=FIELDS["sourceSubnet"])),
+    (
+        *_CALLER,
+        _DESTINATION_SUBNETS,
+        Field("sourceSubnet", TEXT, "", unsupported=FIELDS["sourceSubnet"]),
+    ),
 )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvstore.base.documents import Place
-from kvstore.mesh.names import MESH, DocumentName, Host, covers, spell_host
+from kvstore.base.documents import SourceNode
+from kvstore.mesh.names import MESH, DocumentName, Host, covers, parse_host
 from kvstore.mesh.routing import (
     HttpMatch,
     HttpRoute,
@@ -17,11 +17,11 @@ from kvstore.mesh.schema.actions import CORS, DIRECT_RESPONSE, FAULT, REDIRECT, 
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import (
     DURATION,
@@ -43,7 +43,7 @@ from kvstore.mesh.schema.requests import (
     TLS_MATCH,
     check_weights,
 )
-from kvstore.mesh.shapes import EVERY_MILLIONTH, Match
+from kvstore.mesh.shapes import ONE_MILLION, Match
 
 __all__ = ("VIRTUAL_SERVICE",)
 
@@ -52,7 +52,7 @@ __all__ = ("VIRTUAL_SERVICE",)
 
 def _http_route(
     mirror: Any = None,
-    per_million: int = EVERY_MILLIONTH,
+    per_million: int = ONE_MILLION,
     mirrors: tuple[Mirror, ...] = (),
     **values: Any,
 ) -> HttpRoute:
@@ -62,9 +62,9 @@ def _http_route(
     return HttpRoute(mirrors=tuple(each for each in mirrors if each.per_million), **values)
 
 
-def _check_http_route(route: HttpRoute, given: WrittenFields) -> None:
+def _check_http_route(route: HttpRoute, present: PresentFields) -> None:
     check_weights(route.route)
-    if "mirror" not in given and ("mirrorPercentage" in given or "mirrorPercent" in given):
+    if "mirror" not in present and ("mirrorPercentage" in present or "mirrorPercent" in present):
         raise ValueError("a mirror percentage is set, but mirror is not")
     if route.headers.host and route.rewrite and route.rewrite.authority:
         raise FieldError(
@@ -72,14 +72,14 @@ def _check_http_route(route: HttpRoute, given: WrittenFields) -> None:
         )
     if route.redirect and route.redirect.prefix_rewrite and not _all_prefixes(route.match):
         raise FieldError("redirect", "prefixRewrite requires a uri prefix in every match")
-    if route.fault and (route.timeout_ms or "retries" in given):
-        given.warn(
+    if route.fault and (route.timeout_ms or "retries" in present):
+        present.warn(
             "fault",
             "timeout and retries do not apply to injected faults: delays run in full, and aborts "
             "are not retried",
         )
     if route.rewrite and route.rewrite.uri:
-        _check_slashes(route, given)
+        _check_slashes(route, present)
 
 
 def _all_prefixes(matches: tuple[HttpMatch, ...]) -> bool:
@@ -88,7 +88,7 @@ def _all_prefixes(matches: tuple[HttpMatch, ...]) -> bool:
     )
 
 
-def _check_slashes(route: HttpRoute, given: WrittenFields) -> None:
+def _check_slashes(route: HttpRoute, present: PresentFields) -> None:
     """Warns about mismatched trailing slashes: rewriting `/api` to `/` turns `/api/x` into
     `//x`."""
     assert route.rewrite is not None
@@ -97,10 +97,10 @@ def _check_slashes(route: HttpRoute, given: WrittenFields) -> None:
         before = match.uri.text if match.uri and match.uri.how is Match.PREFIX else ""
         if not before or before == "/" or before.endswith("/") == after.endswith("/"):
             continue
-        arrives = f"{after}/x" if after.endswith("/") else f"{after}x"
+        rewritten = f"{after}/x" if after.endswith("/") else f"{after}x"
         sent = f"{before}/x" if after.endswith("/") else f"{before}x"
         hint = f"use the prefix {before}/" if after.endswith("/") else f"rewrite to {after}/"
-        given.warn("rewrite", f"{sent} is rewritten to {arrives}; {hint}")
+        present.warn("rewrite", f"{sent} is rewritten to {rewritten}; {hint}")
 
 
 _SHARE: Final = "share of requests; default 100"
@@ -111,7 +111,7 @@ HTTP_ROUTE: Final = Message(
     (
         Field("name", TEXT, "used in metrics and logs"),
         Field("match", ListOf(HTTP_MATCH), "alternative matches; default: all requests"),
-        Field("route", ListOf(HTTP_TARGET, least=1), "weighted destinations"),
+        Field("route", ListOf(HTTP_TARGET, min_items=1), "weighted destinations"),
         Field("redirect", REDIRECT, "respond with a redirect"),
         Field("directResponse", DIRECT_RESPONSE, "send a fixed response"),
         Field(
@@ -121,7 +121,7 @@ HTTP_ROUTE: Final = Message(
                 "",
                 lambda scope, name, namespace="": DocumentName(namespace or scope.namespace, name),
                 (
-                    Field("name", TEXT, "resource name", needed=True),
+                    Field("name", TEXT, "resource name", required=True),
                     Field("namespace", NAMESPACE, "default: this namespace"),
                 ),
                 is_scoped=True,
@@ -135,7 +135,11 @@ HTTP_ROUTE: Final = Message(
         Field("mirror", DESTINATION, "receives copies; responses are ignored"),
         Field("mirrorPercentage", PERCENTAGE, _SHARE, "per_million"),
         Field(
-            "mirrorPercent", MILLIONTHS, _SHARE, "per_million", old="mirrorPercentage: {value: …}"
+            "mirrorPercent",
+            MILLIONTHS,
+            _SHARE,
+            "per_million",
+            replaced_by="mirrorPercentage: {value: …}",
         ),
         Field(
             "mirrors",
@@ -145,7 +149,7 @@ HTTP_ROUTE: Final = Message(
                     "",
                     Mirror,
                     (
-                        Field("destination", DESTINATION, "upstream", needed=True),
+                        Field("destination", DESTINATION, "upstream", required=True),
                         Field("percentage", PERCENTAGE, _SHARE, "per_million"),
                     ),
                 )
@@ -156,7 +160,7 @@ HTTP_ROUTE: Final = Message(
         Field("headers", HEADERS, "header operations"),
     ),
     one_of=(("route", "redirect", "directResponse", "delegate"),),
-    apart=(
+    exclusive=(
         ("redirect", "rewrite"),
         ("redirect", "fault"),
         ("directResponse", "rewrite"),
@@ -170,16 +174,16 @@ HTTP_ROUTE: Final = Message(
 # ---- TLS and TCP routes -------------------------------------------------------------------------
 
 
-def _check_stream_route(route: StreamRoute, _given: WrittenFields) -> None:
+def _check_stream_route(route: StreamRoute, _present: PresentFields) -> None:
     check_weights(route.route)
 
 
-_TARGETS: Final = Field("route", ListOf(STREAM_TARGET, least=1), "by weight", needed=True)
+_TARGETS: Final = Field("route", ListOf(STREAM_TARGET, min_items=1), "by weight", required=True)
 _TLS_ROUTE: Final = Message(
     "TLSRoute",
     "",
     StreamRoute,
-    (Field("match", ListOf(TLS_MATCH, least=1), "any must match", needed=True), _TARGETS),
+    (Field("match", ListOf(TLS_MATCH, min_items=1), "any must match", required=True), _TARGETS),
     check=_check_stream_route,
 )
 _TCP_ROUTE: Final = Message(
@@ -193,12 +197,12 @@ _TCP_ROUTE: Final = Message(
 # ---- the resource -------------------------------------------------------------------------------
 
 
-def _asked_host(place: Place, reader: Reader) -> tuple[Host, Host]:
+def _requested_host(node: SourceNode, reader: Reader) -> tuple[Host, Host]:
     """Parses a host in two forms: as mesh clients resolve it, and as external clients do, without
     namespace expansion."""
-    text = place.text()
-    outside = reader.scope._replace(foreign=frozenset((text.lower().removesuffix("."),)))
-    return HOST.parse(place, reader), spell_host(text, outside)
+    text = node.text()
+    external = reader.scope._replace(foreign=frozenset((text.lower().removesuffix("."),)))
+    return HOST.parse(node, reader), parse_host(text, external)
 
 
 def _virtual_service(
@@ -206,13 +210,13 @@ def _virtual_service(
     gateways: tuple[DocumentName, ...] = (MESH,),
     **values: Any,
 ) -> VirtualService:
-    outside = int(MESH not in gateways)
-    return VirtualService(tuple(each[outside] for each in hosts), gateways, **values)
+    external = int(MESH not in gateways)
+    return VirtualService(tuple(each[external] for each in hosts), gateways, **values)
 
 
-def _check_virtual_service(service: VirtualService, given: WrittenFields) -> None:
+def _check_virtual_service(service: VirtualService, present: PresentFields) -> None:
     if not service.hosts:
-        _check_delegate(service, given)
+        _check_delegate(service, present)
     names = [host.name for host in service.hosts]
     if "*" in names and MESH in service.gateways:
         raise FieldError(
@@ -222,17 +226,17 @@ def _check_virtual_service(service: VirtualService, given: WrittenFields) -> Non
         for other in names[:at] + names[at + 1 :]:
             if covers(other, name):
                 raise FieldError("hosts", f"{other} overlaps {name}; remove one of them")
-    _check_places(service, given)
-    _check_order(service, given)
+    _check_claims(service, present)
+    _check_order(service, present)
     for route in service.tls:
         for sni in (sni for match in route.match for sni in match.sni_hosts):
             if not any(covers(name, sni) for name in names):
                 raise FieldError("tls", f"sniHosts entry {sni} does not match any of the hosts")
 
 
-def _check_delegate(service: VirtualService, given: WrittenFields) -> None:
+def _check_delegate(service: VirtualService, present: PresentFields) -> None:
     for name in ("gateways", "tls", "tcp"):
-        if name in given:
+        if name in present:
             raise FieldError(
                 name,
                 "a delegate (a VirtualService without hosts) may only have http routes; set hosts",
@@ -241,7 +245,7 @@ def _check_delegate(service: VirtualService, given: WrittenFields) -> None:
         raise FieldError("http", "a delegate VirtualService cannot delegate again")
 
 
-def _check_places(service: VirtualService, _given: WrittenFields) -> None:
+def _check_claims(service: VirtualService, _present: PresentFields) -> None:
     """Rejects JWT claim matches outside gateways. Only gateways verify tokens before routing."""
     for at, route in enumerate(service.http):
         for match in route.match:
@@ -252,10 +256,12 @@ def _check_places(service: VirtualService, _given: WrittenFields) -> None:
                 )
 
 
-def _check_order(service: VirtualService, given: WrittenFields) -> None:
+def _check_order(service: VirtualService, present: PresentFields) -> None:
     for at, route in enumerate(service.http[:-1]):
-        if route.takes_all:
-            given.warn("http", f"http[{at}] matches every request, so later routes are unreachable")
+        if route.is_catch_all:
+            present.warn(
+                "http", f"http[{at}] matches every request, so later routes are unreachable"
+            )
             return
 
 
@@ -266,12 +272,12 @@ VIRTUAL_SERVICE: Final = Message(
     (
         Field(
             "hosts",
-            ListOf(Leaf("host", _asked_host)),
+            ListOf(Scalar("host", _requested_host)),
             "requested hosts; omit in a `delegate`",
         ),
         Field(
             "gateways",
-            ListOf(GATEWAY, least=1),
+            ListOf(GATEWAY, min_items=1),
             "where it applies: `mesh` (default; all mesh clients), or a Gateway's `name` or "
             "`namespace/name`",
         ),

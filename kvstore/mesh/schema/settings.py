@@ -13,7 +13,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.base.documents import Place, place_of_json
+from kvstore.base.documents import SourceNode, node_from_json
 from kvstore.mesh.envoy.limits import TRUSTED_HOPS_MAX
 from kvstore.mesh.limits import HOST_CHARS_MAX
 from kvstore.mesh.names import ROOT_NAMESPACE
@@ -21,11 +21,11 @@ from kvstore.mesh.schema.actions import RETRIES
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
-    Leaf,
     ListOf,
     Message,
+    PresentFields,
     Reader,
-    WrittenFields,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import TEXT, number
 from kvstore.mesh.schema.outside import OUTBOUND
@@ -46,22 +46,22 @@ _TEXT: Final = "mesh"
 _NO_NETWORKS: Final = ("", "{}", "networks: {}")
 
 
-def as_operator(fields: Mapping[str, Place], reader: Reader) -> Mapping[str, Place]:
+def as_operator(fields: Mapping[str, SourceNode], reader: Reader) -> Mapping[str, SourceNode]:
     """Returns a resource's top-level fields, converting the ConfigMap `istio` to an IstioOperator
     and giving both the canonical name."""
     if "kind" not in fields or not fields["kind"].is_text:
         return fields
     found = dict(fields)
     if settings := _in_config_map(fields, reader):
-        told = {"apiVersion": f"{INSTALLATION}/v1alpha1", "kind": _KIND}
-        found = {**place_of_json(told, "").pairs(), "spec": settings}
+        envelope = {"apiVersion": f"{INSTALLATION}/v1alpha1", "kind": _KIND}
+        found = {**node_from_json(envelope, "").pairs(), "spec": settings}
     elif fields["kind"].text() != _KIND:
         return fields
     name = {"name": SETTINGS_NAME.name, "namespace": SETTINGS_NAME.namespace}
-    return found | place_of_json({"metadata": name}, "").pairs()
+    return found | node_from_json({"metadata": name}, "").pairs()
 
 
-def _in_config_map(fields: Mapping[str, Place], reader: Reader) -> Place | None:
+def _in_config_map(fields: Mapping[str, SourceNode], reader: Reader) -> SourceNode | None:
     """Returns the settings in Istio's ConfigMap, or None for any other resource. The name may have
     a revision suffix, as in `istio-1-28`."""
     parts = [fields.get(name) for name in ("metadata", "data")]
@@ -75,10 +75,10 @@ def _in_config_map(fields: Mapping[str, Place], reader: Reader) -> Place | None:
     if networks and networks.text().strip() not in _NO_NETWORKS:
         text = "field is ignored: the mesh is one flat network"
         reader.warn(networks, text)
-    return settings.document().within("spec", _SETTINGS)
+    return settings.document().wrapped_in("spec", _SETTINGS)
 
 
-def has_settings(fields: Mapping[str, Place]) -> bool:
+def has_settings(fields: Mapping[str, SourceNode]) -> bool:
     """Returns whether an IstioOperator has mesh settings, rather than only installation options."""
     spec = fields.get("spec")
     return spec is not None and spec.is_mapping and _SETTINGS in spec.pairs()
@@ -98,12 +98,12 @@ _TOPOLOGY: Final = Message(
             "number of proxies trusted to report the client address and scheme; `--trusted-hops` "
             "overrides it",
         ),
-        Field("proxyProtocol", TEXT, "", refused="start the gateways with --proxy-protocol"),
+        Field("proxyProtocol", TEXT, "", unsupported="start the gateways with --proxy-protocol"),
         Field(
             "forwardClientCertDetails",
             TEXT,
             "",
-            refused="applications always receive the client's own certificate details only",
+            unsupported="applications always receive the client's own certificate details only",
         ),
     ),
 )
@@ -114,7 +114,7 @@ _PROXY: Final = Message(
     (
         Field("gatewayTopology", _TOPOLOGY, "proxies in front of gateways"),
         *(
-            Field(name, TEXT, "", idle=_AGENT)
+            Field(name, TEXT, "", ignored=_AGENT)
             for name in (
                 *("configPath", "binaryPath", "serviceCluster", "tracingServiceName"),
                 *("drainDuration", "discoveryAddress", "discoveryRefreshDelay", "zipkinAddress"),
@@ -134,7 +134,7 @@ _PROXY: Final = Message(
 
 # ---- unsupported fields -------------------------------------------------------------------------
 
-_REFUSED: Final[Mapping[str, tuple[str, ...]]] = {
+_UNSUPPORTED: Final[Mapping[str, tuple[str, ...]]] = {
     "use a DestinationRule for the host `*.cluster.local` in istio-system": (
         *("connectTimeout", "tcpKeepalive", "localityLbSetting", "zoneAwareLbSetting"),
         *("h2UpgradePolicy", "defaultTrafficPolicy", "verifyCertificateAtClient"),
@@ -152,7 +152,7 @@ _REFUSED: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """Rejected MeshConfig fields, by alternative. Ignoring them would silently change the intended
 behavior."""
-_IDLE: Final[Mapping[str, tuple[str, ...]]] = {
+_IGNORED: Final[Mapping[str, tuple[str, ...]]] = {
     _AGENT: (
         *("proxyListenPort", "proxyInboundListenPort", "proxyHttpPort", "inboundTrafficPolicy"),
         *("hboneIdleTimeout", "dnsRefreshRate", "protocolDetectionTimeout"),
@@ -177,15 +177,15 @@ _IDLE: Final[Mapping[str, tuple[str, ...]]] = {
 _DOMAIN_NAME: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 
 
-def _domain(place: Place, _reader: Reader) -> str:
-    text = place.text()
+def _domain(node: SourceNode, _reader: Reader) -> str:
+    text = node.text()
     if not _DOMAIN_NAME.fullmatch(text) or len(text) > HOST_CHARS_MAX:
         raise ValueError(f"invalid trust domain {text:.80}; expected a name such as cluster.local")
     return text
 
 
-def _is_on(place: Place, _reader: Reader) -> bool:
-    if not place.flag():
+def _is_on(node: SourceNode, _reader: Reader) -> bool:
+    if not node.flag():
         raise ValueError(
             "automatic mutual TLS cannot be disabled here; use a PeerAuthentication with DISABLE "
             "in istio-system"
@@ -193,8 +193,8 @@ def _is_on(place: Place, _reader: Reader) -> bool:
     return True
 
 
-def _root(place: Place, _reader: Reader) -> str:
-    if place.text() != ROOT_NAMESPACE:
+def _root(node: SourceNode, _reader: Reader) -> str:
+    if node.text() != ROOT_NAMESPACE:
         raise ValueError(
             f"the root namespace is always {ROOT_NAMESPACE}; move mesh-wide resources there and "
             "remove this field"
@@ -202,7 +202,7 @@ def _root(place: Place, _reader: Reader) -> str:
     return ROOT_NAMESPACE
 
 
-_DOMAIN: Final = Leaf("domain", _domain)
+_DOMAIN: Final = Scalar("domain", _domain)
 
 
 def _settings(root_namespace: str = "", enable_auto_mtls: bool = True, **told: Any) -> MeshSettings:
@@ -210,10 +210,10 @@ def _settings(root_namespace: str = "", enable_auto_mtls: bool = True, **told: A
     return MeshSettings(**told)
 
 
-def _check_settings(found: MeshSettings, _given: WrittenFields) -> None:
-    names = [each.name for each in found.extension_providers]
-    if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("extensionProviders", f"duplicate provider name {twice}")
+def _check_settings(settings: MeshSettings, _present: PresentFields) -> None:
+    names = [each.name for each in settings.extension_providers]
+    if duplicate := next((name for name in names if names.count(name) > 1), ""):
+        raise FieldError("extensionProviders", f"duplicate provider name {duplicate}")
 
 
 _MESH_CONFIG: Final = Message(
@@ -231,11 +231,17 @@ _MESH_CONFIG: Final = Message(
         ),
         Field("trustDomainAliases", ListOf(_DOMAIN), "further aliases"),
         Field("extensionProviders", PROVIDERS, "external authorization services"),
-        Field("rootNamespace", Leaf(f"`{ROOT_NAMESPACE}`", _root), "cannot be changed"),
-        Field("enableAutoMtls", Leaf("true", _is_on, Place.flag), "cannot be disabled"),
+        Field("rootNamespace", Scalar(f"`{ROOT_NAMESPACE}`", _root), "cannot be changed"),
+        Field("enableAutoMtls", Scalar("true", _is_on, SourceNode.flag), "cannot be disabled"),
         *(
-            Field(name, TEXT, "", refused=why if is_refused else "", idle="" if is_refused else why)
-            for is_refused, left_out in ((True, _REFUSED), (False, _IDLE))
+            Field(
+                name,
+                TEXT,
+                "",
+                unsupported=why if is_refused else "",
+                ignored="" if is_refused else why,
+            )
+            for is_refused, left_out in ((True, _UNSUPPORTED), (False, _IGNORED))
             for why, names in left_out.items()
             for name in names
         ),
@@ -251,7 +257,7 @@ ISTIO_OPERATOR: Final = Message(
     (
         Field(_SETTINGS, _MESH_CONFIG, "defaults that other resources override"),
         *(
-            Field(name, TEXT, "", idle="specific to installing Istio")
+            Field(name, TEXT, "", ignored="specific to installing Istio")
             for name in (
                 *("profile", "components", "addonComponents", "values", "unvalidatedValues"),
                 *("hub", "tag", "revision", "defaultRevision", "namespace", "resourceSuffix"),

@@ -10,28 +10,28 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.base.documents import Place
+from kvstore.base.documents import SourceNode
 from kvstore.mesh.names import check_document_name
 from kvstore.mesh.schema.fields import (
     Field,
     FieldError,
     FieldType,
-    Leaf,
     Message,
     Reader,
     ReadValue,
+    Scalar,
 )
 from kvstore.mesh.schema.leaves import TEXT
 from kvstore.mesh.shapes import GATEWAY_NAME, Labels
 
-__all__ = ("APART", "TARGETS", "with_selector")
+__all__ = ("EXCLUSIVE", "TARGETS", "with_selector")
 
 _LABELS: Final = {
     ("", "Service"): "app",
     ("gateway.networking.k8s.io", "Gateway"): GATEWAY_NAME,
 }
 """The label that selects each kind of target."""
-_INSTEAD: Final = {
+_ALTERNATIVES: Final = {
     "GatewayClass": "select all gateways with selector.matchLabels: {istio: ingressgateway}",
     "ServiceEntry": "policies are not enforced outside the mesh; restrict the callers instead",
 }
@@ -40,18 +40,18 @@ _INSTEAD: Final = {
 def _target(kind: str, name: str, group: str = "") -> Labels:
     if (group, kind) not in _LABELS:
         text = 'expected a Service (group: "") or a Gateway (group: gateway.networking.k8s.io)'
-        raise FieldError("kind", _INSTEAD.get(kind, text))
+        raise FieldError("kind", _ALTERNATIVES.get(kind, text))
     return {_LABELS[group, kind]: name}
 
 
-_NAME: Final = Leaf("name", lambda place, _: check_document_name(place.text()))
+_NAME: Final = Scalar("name", lambda node, _: check_document_name(node.text()))
 _TARGET: Final = Message(
     "PolicyTargetReference",
     "An object in the policy's namespace.",
     _target,
     (
-        Field("kind", TEXT, "`Service` or `Gateway`", needed=True),
-        Field("name", _NAME, "", needed=True),
+        Field("kind", TEXT, "`Service` or `Gateway`", required=True),
+        Field("name", _NAME, "", required=True),
         Field("group", TEXT, '`""` or `gateway.networking.k8s.io`'),
     ),
 )
@@ -68,12 +68,12 @@ class _Single:
         """The human-readable type name."""
         return f"list of one {self.of.title}"
 
-    def read(self, place: Place, reader: Reader) -> ReadValue:
+    def read(self, node: SourceNode, reader: Reader) -> ReadValue:
         """Parses the only item."""
-        places = place.items()
-        if len(places) != 1:
-            raise place.wrong("expected exactly one target; create a separate policy for each")
-        return reader.read(self.of, places[0])
+        nodes = node.items()
+        if len(nodes) != 1:
+            raise node.error("expected exactly one target; create a separate policy for each")
+        return reader.read(self.of, nodes[0])
 
 
 _TEXT: Final = (
@@ -85,14 +85,14 @@ TARGETS: Final = (
     Field("targetRef", _TARGET, "single-target form", "selector"),
 )
 """The alternatives to `selector`."""
-APART: Final = (("selector", "targetRefs", "targetRef"),)
+EXCLUSIVE: Final = (("selector", "targetRefs", "targetRef"),)
 
 
-def with_selector(written: Mapping[str, Any]) -> dict[str, Any]:
+def with_selector(spec: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the stored form of a spec, with its target converted to a selector."""
-    found = dict(written)
+    stored = dict(spec)
     for name in ("targetRefs", "targetRef"):
-        if target := found.pop(name, None):
+        if target := stored.pop(name, None):
             label = _LABELS[target.get("group", ""), target["kind"]]
-            found = {"selector": {"matchLabels": {label: target["name"]}}, **found}
-    return found
+            stored = {"selector": {"matchLabels": {label: target["name"]}}, **stored}
+    return stored

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kvstore.mesh.names import Scope
 from kvstore.mesh.schema.balancing import LOAD_BALANCER
-from kvstore.mesh.schema.fields import Field, FieldError, ListOf, Message, WrittenFields
+from kvstore.mesh.schema.fields import Field, FieldError, ListOf, Message, PresentFields
 from kvstore.mesh.schema.leaves import (
     DURATION,
     DURATION_OR_NONE,
@@ -25,7 +25,7 @@ from kvstore.mesh.schema.leaves import (
     label,
     number,
 )
-from kvstore.mesh.schema.left_out import FIELDS, IDLE
+from kvstore.mesh.schema.left_out import FIELDS, IGNORED
 from kvstore.mesh.traffic import (
     ClientTls,
     ClientTlsMode,
@@ -73,7 +73,7 @@ _TCP_POOL: Final = Message(
 )
 
 
-def _check_http_pool(pool: HttpPool, _given: WrittenFields) -> None:
+def _check_http_pool(pool: HttpPool, _present: PresentFields) -> None:
     if pool.use_client_protocol and pool.h2_upgrade_policy is Upgrade.UPGRADE:
         raise FieldError("useClientProtocol", "cannot be combined with h2UpgradePolicy: UPGRADE")
 
@@ -98,8 +98,8 @@ _HTTP_POOL: Final = Message(
                 "",
                 Http2KeepAlive,
                 (
-                    Field("interval", DURATION, "between pings", needed=True),
-                    Field("timeout", DURATION, "for the reply", needed=True),
+                    Field("interval", DURATION, "between pings", required=True),
+                    Field("timeout", DURATION, "for the reply", required=True),
                 ),
             ),
             "HTTP/2 pings",
@@ -122,22 +122,22 @@ def _outlier_detection(max_ejection_percent: int = 0, **values: Any) -> OutlierD
     return OutlierDetection(max_ejection_percent=max_ejection_percent or 10, **values)
 
 
-def _check_outliers(found: OutlierDetection, given: WrittenFields) -> None:
-    split = found.split_external_local_origin_errors
-    if "consecutiveLocalOriginFailures" in given and not split:
+def _check_outliers(detection: OutlierDetection, present: PresentFields) -> None:
+    split = detection.split_external_local_origin_errors
+    if "consecutiveLocalOriginFailures" in present and not split:
         raise FieldError(
             "consecutiveLocalOriginFailures",
             "requires splitExternalLocalOriginErrors: true",
         )
-    most = found.consecutive5xx_errors
-    if most and found.consecutive_gateway_errors >= most:
-        given.warn(
+    threshold = detection.consecutive5xx_errors
+    if threshold and detection.consecutive_gateway_errors >= threshold:
+        present.warn(
             "consecutiveGatewayErrors",
-            f"has no effect: consecutive5xxErrors ({most}) includes gateway errors and is reached "
-            "first",
+            f"has no effect: consecutive5xxErrors ({threshold}) includes gateway errors and is "
+            "reached first",
         )
-    if found.max_ejection_percent == 100 and not found.min_health_percent:
-        given.warn(
+    if detection.max_ejection_percent == 100 and not detection.min_health_percent:
+        present.warn(
             "maxEjectionPercent",
             "if all instances fail, all are ejected and every request gets a 503; use a lower "
             "value, or set minHealthPercent",
@@ -162,7 +162,7 @@ _OUTLIERS: Final = Message(
             ListOf(number(100, 599, "HTTP status")),
             "error statuses; default 500 to 599",
         ),
-        Field("consecutiveErrors", number(), "", idle=IDLE["consecutiveErrors"]),
+        Field("consecutiveErrors", number(), "", ignored=IGNORED["consecutiveErrors"]),
     ),
     check=_check_outliers,
 )
@@ -172,12 +172,12 @@ _OUTLIERS: Final = Message(
 _FILES: Final = ("clientCertificate", "privateKey", "caCertificates", "caCrl")
 
 
-def _check_tls(tls: ClientTls, given: WrittenFields) -> None:
-    if "mode" not in given:
-        given.warn("", "mode defaults to DISABLE, so traffic is not encrypted")
+def _check_tls(tls: ClientTls, present: PresentFields) -> None:
+    if "mode" not in present:
+        present.warn("", "mode defaults to DISABLE, so traffic is not encrypted")
     if tls.mode is ClientTlsMode.ISTIO_MUTUAL:
         for name in (*_FILES, "credentialName"):
-            if name in given:
+            if name in present:
                 raise FieldError(
                     name,
                     "cannot be used with ISTIO_MUTUAL, which uses the caller's mesh identity; use "
@@ -185,7 +185,7 @@ def _check_tls(tls: ClientTls, given: WrittenFields) -> None:
                 )
     if tls.credential_name:
         for name in _FILES:
-            if name in given:
+            if name in present:
                 raise FieldError(name, "cannot be combined with credentialName; set only one")
     elif tls.mode is ClientTlsMode.MUTUAL and not (tls.client_certificate and tls.private_key):
         raise FieldError(
@@ -254,10 +254,10 @@ _PORT_POLICY: Final = Message(
                 "PortSelector",
                 "A service port.",
                 lambda number: number,
-                (Field("number", PORT, "", needed=True),),
+                (Field("number", PORT, "", required=True),),
             ),
             "service port",
-            needed=True,
+            required=True,
         ),
         *_PARTS,
     ),
@@ -301,8 +301,8 @@ _TRAFFIC_POLICY: Final = Message(
             ),
             "limits concurrent retries",
         ),
-        Field("tunnel", TEXT, "", refused=FIELDS["tunnel"]),
-        Field("proxyProtocol", TEXT, "", refused=FIELDS["proxyProtocol"]),
+        Field("tunnel", TEXT, "", unsupported=FIELDS["tunnel"]),
+        Field("proxyProtocol", TEXT, "", unsupported=FIELDS["proxyProtocol"]),
     ),
     some_of=((*_NAMES, "portLevelSettings", "retryBudget"),),
 )
@@ -313,7 +313,7 @@ _SUBSET: Final = Message(
     "",
     Subset,
     (
-        Field("name", label("subset"), "used in routes", needed=True),
+        Field("name", label("subset"), "used in routes", required=True),
         Field("labels", LABELS, "instance labels; default: all instances"),
         Field("trafficPolicy", _TRAFFIC_POLICY, "each part replaces the host's entirely"),
     ),
@@ -335,19 +335,23 @@ def _destination_rule(
     )
 
 
-def _check_destination_rule(rule: DestinationRule, given: WrittenFields) -> None:
+def _check_destination_rule(rule: DestinationRule, present: PresentFields) -> None:
     names = [subset.name for subset in rule.subsets]
-    if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("subsets", f"duplicate subset name {twice}")
+    if duplicate := next((name for name in names if names.count(name) > 1), ""):
+        raise FieldError("subsets", f"duplicate subset name {duplicate}")
     for name, policy in _policies(rule):
         if policy.tls and policy.tls.credential_name and not rule.workload_selector:
-            given.warn(
+            present.warn(
                 name,
                 "credentialName applies only to gateways; select the callers with workloadSelector",
             )
-        near = policy.load_balancer and policy.load_balancer.locality_lb_setting
-        if near and (near.failover or near.failover_priority) and not policy.outlier_detection:
-            given.warn(
+        locality = policy.load_balancer and policy.load_balancer.locality_lb_setting
+        if (
+            locality
+            and (locality.failover or locality.failover_priority)
+            and not policy.outlier_detection
+        ):
+            present.warn(
                 name,
                 "without outlierDetection, callers fail over only when the registry marks a "
                 "region's instances as down; add outlierDetection to fail over on errors too",
@@ -356,13 +360,15 @@ def _check_destination_rule(rule: DestinationRule, given: WrittenFields) -> None
 
 def _policies(rule: DestinationRule) -> Iterator[tuple[str, TrafficPolicy]]:
     """Yields each traffic policy of a rule with its field name."""
-    of_host = rule.traffic_policy or TrafficPolicy()
-    yield "trafficPolicy", of_host
+    host_policy = rule.traffic_policy or TrafficPolicy()
+    yield "trafficPolicy", host_policy
     for subset in rule.subsets:
         if own := subset.traffic_policy:
             yield (
                 "subsets",
-                replace(own, outlier_detection=own.outlier_detection or of_host.outlier_detection),
+                replace(
+                    own, outlier_detection=own.outlier_detection or host_policy.outlier_detection
+                ),
             )
 
 
@@ -371,7 +377,7 @@ DESTINATION_RULE: Final = Message(
     "Defines a host's traffic policy and subsets.",
     _destination_rule,
     (
-        Field("host", HOST, "a service, ServiceEntry host or `*.` wildcard", needed=True),
+        Field("host", HOST, "a service, ServiceEntry host or `*.` wildcard", required=True),
         Field("trafficPolicy", _TRAFFIC_POLICY, "for all instances"),
         Field("subsets", ListOf(_SUBSET), "named groups for routes"),
         Field("exportTo", export_to(), "client namespaces: `.` (this one), `*` (all, default)"),

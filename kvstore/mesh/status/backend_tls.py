@@ -26,11 +26,11 @@ def gateways_by_backend(context: StatusContext) -> GatewaysByBackend:
     """Returns the Gateways whose routes lead to each host."""
     translated = context.policies.gateway_api
     found: dict[str, dict[DocumentName, Document[KubernetesGateway]]] = defaultdict(dict)
-    for place in translated.listeners:
-        for route in translated.attached.get(place.name, ()):
+    for bound in translated.listeners:
+        for route in translated.attached.get(bound.name, ()):
             for rule in route.spec.rules:
                 for each in (*rule.backends, *(mirror.backend for mirror in rule.mirrors)):
-                    found[each.target.destination.host.name][place.gateway.name] = place.gateway
+                    found[each.target.destination.host.name][bound.gateway.name] = bound.gateway
     return found
 
 

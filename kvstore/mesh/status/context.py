@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvstore.mesh.gateway_api.conditions import Condition
+from kvstore.mesh.gateway_api.conditions import ResourceCondition
 from kvstore.mesh.gateway_api.existence import backend_exists, not_found_message
 from kvstore.mesh.gateway_api.grants import Grants
-from kvstore.mesh.gateway_api.listening import Place
+from kvstore.mesh.gateway_api.listening import BoundListener
 from kvstore.mesh.gateway_api.values import GatewayClass, KubernetesGateway
 from kvstore.mesh.gateway_reports import RunningGateway, serving
 from kvstore.mesh.model import AnyDocument, Document, Kind, of_kind
@@ -102,12 +102,12 @@ class StatusContext:
         return {each.name: each for each in of_kind(self.policies.documents, KubernetesGateway)}
 
     @cached_property
-    def listeners(self) -> Mapping[bytes, Sequence[Place]]:
+    def listeners(self) -> Mapping[bytes, Sequence[BoundListener]]:
         """The listeners by the key of their owner. A Gateway's include those of its sets."""
-        found: dict[bytes, list[Place]] = defaultdict(list)
-        for place in self.policies.gateway_api.listeners:
-            for key in {place.gateway.key, place.owner.key}:
-                found[key].append(place)
+        found: dict[bytes, list[BoundListener]] = defaultdict(list)
+        for bound in self.policies.gateway_api.listeners:
+            for key in {bound.gateway.key, bound.owner.key}:
+                found[key].append(bound)
         return dict(found)
 
     @cached_property
@@ -126,8 +126,8 @@ class StatusContext:
         return {each.name.name: each.spec.controller for each in classes}
 
     @cached_property
-    def _failures(self) -> Mapping[bytes, Sequence[Condition]]:
-        found: dict[bytes, list[Condition]] = defaultdict(list)
+    def _failures(self) -> Mapping[bytes, Sequence[ResourceCondition]]:
+        found: dict[bytes, list[ResourceCondition]] = defaultdict(list)
         for each in self.policies.gateway_api.conditions:
             if not each.is_good:
                 found[each.key].append(each)
@@ -144,7 +144,7 @@ class StatusContext:
             if each.type == type_ and about in (None, each.about) and field in ("", each.field)
         ]
 
-    def _text(self, condition: Condition) -> str:
+    def _text(self, condition: ResourceCondition) -> str:
         if condition.reason == "Conflicted" and not self.may_read_all:
             return "another resource takes precedence"
         return condition.text

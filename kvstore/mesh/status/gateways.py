@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.gateway_api.conditions import ACCEPTED, CONFLICTED, PROGRAMMED, RESOLVED
 from kvstore.mesh.gateway_api.features import FEATURES
-from kvstore.mesh.gateway_api.listening import Place, Unresolved
+from kvstore.mesh.gateway_api.listening import BoundListener, Unresolved
 from kvstore.mesh.gateway_api.values import GROUP, GatewayClass, KubernetesGateway, ListenerSet
 from kvstore.mesh.gateway_reports import (
     RunningGateway,
@@ -47,7 +47,7 @@ _ROUTE_KINDS: Final = "InvalidRouteKinds"
 class _ListenerState(NamedTuple):
     """The conditions of one listener."""
 
-    place: Place
+    bound: BoundListener
     accepted: StatusCondition
     resolved: StatusCondition
     programmed: StatusCondition
@@ -73,7 +73,7 @@ def class_status(resource: Document[GatewayClass], context: StatusContext) -> St
 def gateway_status(gateway: Document[KubernetesGateway], context: StatusContext) -> Status:
     """Returns the status of a Gateway."""
     states = [_listener(each, context) for each in context.listeners.get(gateway.key, ())]
-    own = [each for each in states if each.place.owner is gateway]
+    own = [each for each in states if each.bound.owner is gateway]
     processes = context.processes_of(gateway)
     running = list(dict.fromkeys(each.address for each in processes))
     requested = [_canonical(value) for _, value in gateway.spec.addresses if value]
@@ -99,7 +99,7 @@ def gateway_status(gateway: Document[KubernetesGateway], context: StatusContext)
         conditions.append(
             StatusCondition("InsecureFrontendValidationMode", TRUE, "ConfigurationChanged", message)
         )
-    sets = {it.place.owner.key for it in states if it.is_valid} - {gateway.key}
+    sets = {it.bound.owner.key for it in states if it.is_valid} - {gateway.key}
     return {
         "addresses": [_address(each) for each in addresses[:_ADDRESSES_MAX]],
         "conditions": conditions,
@@ -125,7 +125,7 @@ def listener_set_status(resource: Document[ListenerSet], context: StatusContext)
 
 
 def _accepted(states: Sequence[_ListenerState], is_accepted: bool) -> StatusCondition:
-    invalid = ", ".join(each.place.listener.name for each in states if not each.is_valid)
+    invalid = ", ".join(each.bound.listener.name for each in states if not each.is_valid)
     if not invalid:
         return passed(ACCEPTED)
     status = TRUE if is_accepted else FALSE
@@ -140,7 +140,7 @@ def _programmed(states: Sequence[_ListenerState]) -> StatusCondition:
     if waiting := next((it.programmed for it in states if it.programmed.reason == "Pending"), None):
         return waiting
     first = states[0]
-    message = f"listener {first.place.listener.name}: {first.programmed.message}"
+    message = f"listener {first.bound.listener.name}: {first.programmed.message}"
     return failed(PROGRAMMED, "Invalid", message)
 
 
@@ -157,7 +157,7 @@ def _references(
             yield failed(RESOLVED, "InvalidClientCertificateRef", error)
     for each in states:
         if each.resolved.status == FALSE:
-            message = f"listener {each.place.listener.name}: {each.resolved.message}"
+            message = f"listener {each.bound.listener.name}: {each.resolved.message}"
             yield failed(RESOLVED, "ListenersNotResolved", message)
         else:
             yield each.resolved
@@ -182,29 +182,29 @@ def _address(value: str) -> dict[str, str]:
 
 
 def _listener_status(state: _ListenerState, context: StatusContext) -> Status:
-    place = state.place
+    bound = state.bound
     return {
-        "name": place.listener.name,
-        "supportedKinds": [{"group": GROUP, "kind": kind} for kind in place.listener.kinds],
-        "attachedRoutes": len(context.policies.gateway_api.attached.get(place.name, ())),
+        "name": bound.listener.name,
+        "supportedKinds": [{"group": GROUP, "kind": kind} for kind in bound.listener.kinds],
+        "attachedRoutes": len(context.policies.gateway_api.attached.get(bound.name, ())),
         "conditions": [state.accepted, state.programmed, state.resolved, state.conflicted],
     }
 
 
-def _listener(place: Place, context: StatusContext) -> _ListenerState:
-    owner, about = place.owner, f"listener {place.listener.name}"
-    processes = context.processes_of(place.gateway)
-    unresolved = place.unresolved or tuple(_unloadable(place, processes))
+def _listener(bound: BoundListener, context: StatusContext) -> _ListenerState:
+    owner, about = bound.owner, f"listener {bound.listener.name}"
+    processes = context.processes_of(bound.gateway)
+    unresolved = bound.unresolved or tuple(_unloadable(bound, processes))
     references = [failed(RESOLVED, each.reason, each.text) for each in unresolved]
     references += context.failures(owner, RESOLVED, about=about)
-    if place.listener.certificates and not processes:
+    if bound.listener.certificates and not processes:
         references.append(UNVERIFIED)
     resolved = worst(RESOLVED, references)
 
     if conflicts := context.failures(owner, CONFLICTED, about=about):
         _, _, reason, message = conflicts[0]
         accepted, programmed = (failed(it, reason, message) for it in (ACCEPTED, PROGRAMMED))
-        return _ListenerState(place, accepted, resolved, programmed, conflicts[0])
+        return _ListenerState(bound, accepted, resolved, programmed, conflicts[0])
 
     rejections = context.failures(owner, ACCEPTED, about=about)
     rejections += (
@@ -213,18 +213,18 @@ def _listener(place: Place, context: StatusContext) -> _ListenerState:
     accepted = worst(ACCEPTED, rejections)
     if rejections or unresolved:
         programmed = failed(PROGRAMMED, "Invalid", accepted.message or resolved.message)
-    elif error := next(_port_errors(place, processes, context), ""):
+    elif error := next(_port_errors(bound, processes, context), ""):
         accepted = failed(ACCEPTED, "PortUnavailable", error)
         programmed = failed(PROGRAMMED, "Invalid", error)
     else:
-        programmed = _listener_programmed(place, processes, context)
+        programmed = _listener_programmed(bound, processes, context)
     conflicted = StatusCondition(CONFLICTED, FALSE, "NoConflicts")
-    return _ListenerState(place, accepted, resolved, programmed, conflicted)
+    return _ListenerState(bound, accepted, resolved, programmed, conflicted)
 
 
-def _unloadable(place: Place, processes: Sequence[RunningGateway]) -> Iterator[Unresolved]:
+def _unloadable(bound: BoundListener, processes: Sequence[RunningGateway]) -> Iterator[Unresolved]:
     """Yields the references that a gateway process cannot load."""
-    for each, is_ca in place.listener.references():
+    for each, is_ca in bound.listener.references():
         if is_ca and (error := ca_error(processes, each.namespace, each.name)):
             yield Unresolved("InvalidCACertificateRef", error, is_ca)
         elif not is_ca and (error := certificate_error(processes, each.namespace, each.name)):
@@ -232,13 +232,13 @@ def _unloadable(place: Place, processes: Sequence[RunningGateway]) -> Iterator[U
 
 
 def _port_errors(
-    place: Place, processes: Iterable[RunningGateway], context: StatusContext
+    bound: BoundListener, processes: Iterable[RunningGateway], context: StatusContext
 ) -> Iterator[str]:
-    listener = place.listener
+    listener = bound.listener
     for each in processes:
         ack = context.acks.by_node.get(_node(each))
         if ack:
-            error = ack.errors.get(str(place.name), "")
+            error = ack.errors.get(str(bound.name), "")
         else:
             error = each.port_error(listener.port, listener.protocol is Protocol.UDP)
         if error:
@@ -246,17 +246,17 @@ def _port_errors(
 
 
 def _listener_programmed(
-    place: Place, processes: Sequence[RunningGateway], context: StatusContext
+    bound: BoundListener, processes: Sequence[RunningGateway], context: StatusContext
 ) -> StatusCondition:
     """Returns a listener's `Programmed` condition.
 
     A TCP, TLS or UDP port opens with its first route, so that route must be acknowledged too. The
     specification requires a listener without routes to be Programmed.
     """
-    revision = _revision(place, context)
-    if place.listener.protocol in (Protocol.HTTP, Protocol.HTTPS):
+    revision = _revision(bound, context)
+    if bound.listener.protocol in (Protocol.HTTP, Protocol.HTTPS):
         return _acknowledged(processes, revision, context)
-    routes = context.policies.gateway_api.attached.get(place.name, ())
+    routes = context.policies.gateway_api.attached.get(bound.name, ())
     first = min((context.revisions.get(each.key, 0) for each in routes), default=0)
     found = _acknowledged(processes, max(revision, first), context)
     if found.status == TRUE and not routes:
@@ -266,14 +266,14 @@ def _listener_programmed(
     return found
 
 
-def _revision(place: Place, context: StatusContext) -> int:
+def _revision(bound: BoundListener, context: StatusContext) -> int:
     """Returns the last revision that wrote the listener, or a resource that permits it."""
-    namespaces = {each.namespace for each in place.listener.certificates}
-    namespaces.add(place.owner.name.namespace)
-    namespaces.discard(place.gateway.name.namespace)
+    namespaces = {each.namespace for each in bound.listener.certificates}
+    namespaces.add(bound.owner.name.namespace)
+    namespaces.discard(bound.gateway.name.namespace)
     return max(
-        context.revisions.get(place.gateway.key, 0),
-        context.revisions.get(place.owner.key, 0),
+        context.revisions.get(bound.gateway.key, 0),
+        context.revisions.get(bound.owner.key, 0),
         *(context.namespace_revisions.get(each, 0) for each in namespaces),
     )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.mesh.gateway_api.conditions import ACCEPTED, RESOLVED
-from kvstore.mesh.gateway_api.merging import Usable
+from kvstore.mesh.gateway_api.merging import BackendValidator
 from kvstore.mesh.gateway_api.values import GROUP, KubernetesGateway, Parent, Route
 from kvstore.mesh.model import Document, Kind
 from kvstore.mesh.names import DocumentName, Host, document_key
@@ -26,7 +26,7 @@ def route_status(route: Document[Route], context: StatusContext) -> Status:
         rejections = context.failures(route, ACCEPTED, field=f"spec.parentRefs[{at}]")
         if parent.host:
             rejections += _service_checks(route, parent.host, context)
-        usable = Usable(route, None if parent.host else context.grants)
+        usable = BackendValidator(route, None if parent.host else context.grants)
         written = route.written["spec"]["parentRefs"][at]
         parents.append(
             {
@@ -44,8 +44,8 @@ def route_status(route: Document[Route], context: StatusContext) -> Status:
 def _gateway_of(parent: Parent, context: StatusContext) -> Document[KubernetesGateway] | None:
     name = DocumentName(parent.to.namespace, parent.to.name)
     if parent.to.kind == "ListenerSet":
-        places = context.listeners.get(document_key(Kind.LISTENER_SET, name))
-        return places[0].gateway if places else None
+        listeners = context.listeners.get(document_key(Kind.LISTENER_SET, name))
+        return listeners[0].gateway if listeners else None
     return context.gateway_resources.get(name) if parent.to.kind == "Gateway" else None
 
 
@@ -60,7 +60,7 @@ def _service_checks(
     yield context.existence(ACCEPTED, "NoMatchingParent", host, namespace)
 
 
-def _references(usable: Usable, context: StatusContext) -> Iterator[StatusCondition]:
+def _references(usable: BackendValidator, context: StatusContext) -> Iterator[StatusCondition]:
     route = usable.document
     for rule in route.spec.rules:
         for backend in (*rule.backends, *(each.backend for each in rule.mirrors)):

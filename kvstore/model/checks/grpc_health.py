@@ -17,7 +17,7 @@ from kvstore.model.checks import limits
 if TYPE_CHECKING:
     from h2.connection import H2Connection
 
-__all__ = ("PROTOCOL", "NotGrpc", "Refused", "ask_health")
+__all__ = ("PROTOCOL", "NotGrpcError", "GrpcStatusError", "check_health")
 
 PROTOCOL: Final = "h2"
 """ALPN protocol ID."""
@@ -30,15 +30,15 @@ _FRAMES_MAX: Final = 256
 _NAMES: Final = {int(code): code.name for code in Code}
 
 
-class NotGrpc(Exception):  # noqa: N818
+class NotGrpcError(Exception):
     """The server's response is not valid gRPC."""
 
 
-class Refused(Exception):  # noqa: N818
+class GrpcStatusError(Exception):
     """The call failed with a status other than OK."""
 
 
-async def ask_health(
+async def check_health(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
     *,
@@ -47,8 +47,8 @@ async def ask_health(
     secure: bool,
     user_agent: str,
 ) -> str:
-    """Returns the service's health status, such as SERVING. Raises `NotGrpc`, `Refused` or
-    OSError."""
+    """Returns the service's health status, such as SERVING. Raises `NotGrpcError`,
+    `GrpcStatusError` or OSError."""
     await load("h2.connection")
     from google.protobuf.message import DecodeError
     from h2.config import H2Configuration
@@ -84,24 +84,24 @@ async def ask_health(
     try:
         headers, body = await _read_response(connection, reader, writer)
     except asyncio.IncompleteReadError:
-        raise NotGrpc("connection closed before the response was complete") from None
+        raise NotGrpcError("connection closed before the response was complete") from None
     _check_status(headers)
     if len(body) < 5 or body[0] or int.from_bytes(body[1:5], "big") != len(body) - 5:
-        raise NotGrpc("response body is not a gRPC message")
+        raise NotGrpcError("response body is not a gRPC message")
     try:
         response = health.HealthCheckResponse.FromString(body[5:])
         return str(health.HealthCheckResponse.ServingStatus.Name(response.status))
     except (DecodeError, ValueError):
-        raise NotGrpc("cannot decode the response message") from None
+        raise NotGrpcError("cannot decode the response message") from None
 
 
 def _check_status(headers: dict[str, str]) -> None:
     number = headers.get("grpc-status", "")
     if not number.isdecimal() or len(number) > 3:
-        raise NotGrpc(f"HTTP {headers.get(':status', 'without a status')}")
+        raise NotGrpcError(f"HTTP {headers.get(':status', 'without a status')}")
     if int(number):
         name = _NAMES.get(int(number), number)
-        raise Refused(f"{name}: {unquote(headers.get('grpc-message', ''))}")
+        raise GrpcStatusError(f"{name}: {unquote(headers.get('grpc-message', ''))}")
 
 
 async def _read_response(
@@ -119,7 +119,7 @@ async def _read_response(
         try:
             received = connection.receive_data(frame)
         except (H2Error, ValueError) as error:
-            raise NotGrpc(f"invalid HTTP/2 response: {error!s:.100}") from None
+            raise NotGrpcError(f"invalid HTTP/2 response: {error!s:.100}") from None
         if acknowledgments := connection.data_to_send():
             writer.write(acknowledgments)
         for event in received:
@@ -128,9 +128,9 @@ async def _read_response(
             elif isinstance(event, events.DataReceived):
                 body += event.data
                 if len(body) > limits.OUTPUT_BYTES_MAX:
-                    raise NotGrpc("response body is too long")
+                    raise NotGrpcError("response body is too long")
             elif isinstance(event, events.StreamReset):
-                raise NotGrpc(f"stream was reset (HTTP/2 error {int(event.error_code):02x})")
+                raise NotGrpcError(f"stream was reset (HTTP/2 error {int(event.error_code):02x})")
             elif isinstance(event, events.StreamEnded):
                 return headers, body
 
@@ -144,22 +144,22 @@ class _FrameReader:
         self._header_bytes = 0
 
     async def read(self) -> bytes:
-        """Returns the next frame to pass to h2. Raises NotGrpc or IncompleteReadError."""
+        """Returns the next frame to pass to h2. Raises NotGrpcError or IncompleteReadError."""
         while self._frames < _FRAMES_MAX:
             self._frames += 1
             header = await self._reader.readexactly(9)
             size, kind = int.from_bytes(header[:3], "big"), header[3]
             if size > _FRAME_BYTES_MAX:
-                raise NotGrpc("response is not HTTP/2")
+                raise NotGrpcError("response is not HTTP/2")
             payload = await self._reader.readexactly(size)
             if kind in (_HEADERS, _CONTINUATION):
                 self._header_bytes = size + (self._header_bytes if kind == _CONTINUATION else 0)
                 if self._header_bytes > _FRAME_BYTES_MAX:
-                    raise NotGrpc("response headers are too long")
+                    raise NotGrpcError("response headers are too long")
             if kind != _GOAWAY:
                 return header + payload
             # h2 rejects every frame after a GOAWAY, but a server that is shutting down gracefully
             # still completes the streams it has accepted.
             if int.from_bytes(payload[:4], "big") < _STREAM:
-                raise NotGrpc("server accepts no calls on this connection")
-        raise NotGrpc("response has too many frames")
+                raise NotGrpcError("server accepts no calls on this connection")
+        raise NotGrpcError("response has too many frames")

@@ -19,7 +19,7 @@ __all__ = (
     "JITTER",
     "NAME_CHARS_MAX",
     "OUTPUT_BYTES_MAX",
-    "PAUSE_MIN_S",
+    "DELAY_MIN_S",
     "PIPE_GRACE_S",
     "REAP_S",
     "REDIRECTS_MAX",
@@ -43,7 +43,7 @@ THRESHOLD_MAX: Final = 100
 JITTER: Final = 0.1
 """Maximum random deviation from the interval, as a fraction, so that checks do not run in
 lockstep."""
-PAUSE_MIN_S: Final = 0.01
+DELAY_MIN_S: Final = 0.01
 """Minimum delay between the end of a slow probe and the next probe."""
 STARTING_INTERVAL_S: Final = 0.25
 """Maximum interval while an instance is starting, so that it receives traffic sooner."""

@@ -7,40 +7,40 @@ import re
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from kvstore.model.checks.spec import BadCheck, host_and_port
+from kvstore.model.checks.spec import BadCheckError, host_and_port
 
-__all__ = ("BadPlace", "id_at", "is_host", "is_ip", "place")
+__all__ = ("BadAddressError", "default_instance_id", "is_host", "is_ip", "split_address")
 
 _LABEL = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]*")
 _ZONE = re.compile(r"[A-Za-z0-9._-]+")
 
 
-class BadPlace(ValueError):  # noqa: N818
+class BadAddressError(ValueError):
     """The address is invalid, or its port conflicts with the main port."""
 
 
-def place(address: str, ports: Mapping[str, int]) -> tuple[str, dict[str, int]]:
+def split_address(address: str, ports: Mapping[str, int]) -> tuple[str, dict[str, int]]:
     """Splits an address such as `10.0.0.1`, `10.0.0.1:80`, `::1` or `[::1]:80` into a host and
     ports.
 
     A port in the address is the main port, and must equal the first of `ports` if there are any.
     """
-    known = dict(ports)
+    all_ports = dict(ports)
     if ":" not in address or is_ip(address, IPv6Address):
-        return address, known
+        return address, all_ports
     if address.startswith("[") and address.endswith("]") and is_ip(address[1:-1], IPv6Address):
-        return address[1:-1], known
+        return address[1:-1], all_ports
     try:
         host, port = host_and_port(address)
-    except BadCheck as error:
-        raise BadPlace(f"invalid address {address!r:.80}: {error}") from None
-    main = next(iter(known.values()), port)
+    except BadCheckError as error:
+        raise BadAddressError(f"invalid address {address!r:.80}: {error}") from None
+    main = next(iter(all_ports.values()), port)
     if main != port:
-        raise BadPlace(
+        raise BadAddressError(
             f"address {address!r:.80} has port {port}, but the main port is {main}; use the "
             f"address {host} and specify the port once"
         )
-    return host, known or {"main": port}
+    return host, all_ports or {"main": port}
 
 
 def is_host(address: str) -> bool:
@@ -59,7 +59,7 @@ def is_host(address: str) -> bool:
     return all(_LABEL.fullmatch(each) and each[-1] != "-" for each in (*labels, last))
 
 
-def id_at(service: str, address: str, ports: Mapping[str, int]) -> str:
+def default_instance_id(service: str, address: str, ports: Mapping[str, int]) -> str:
     """Derives a default instance ID from the service, address and main port."""
     port = next(iter(ports.values()), 0)
     digest = hashlib.blake2b(f"{address.lower()} {port}".encode(), digest_size=8)

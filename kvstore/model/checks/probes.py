@@ -18,10 +18,10 @@ from urllib.parse import SplitResult, urljoin
 from kvstore.base.loading import load
 from kvstore.base.tls_contexts import new_context, web_context
 from kvstore.model.checks import limits
-from kvstore.model.checks.grpc_health import PROTOCOL, NotGrpc, Refused, ask_health
-from kvstore.model.checks.reach import Reach, Unreachable
+from kvstore.model.checks.grpc_health import PROTOCOL, GrpcStatusError, NotGrpcError, check_health
+from kvstore.model.checks.reach import TargetError, TargetPolicy
 from kvstore.model.checks.spec import (
-    BadCheck,
+    BadCheckError,
     Check,
     CommandProbe,
     GrpcProbe,
@@ -32,9 +32,9 @@ from kvstore.model.checks.spec import (
     host_and_port,
     split_url,
 )
-from kvstore.model.checks.tally import Finding, Verdict, shortened
+from kvstore.model.checks.tally import ProbeResult, ProbeVerdict, truncate_output
 
-__all__ = ("Prober", "Target", "one_line", "run_command", "ttl_finding")
+__all__ = ("Prober", "Target", "one_line", "run_command", "ttl_result")
 
 T = TypeVar("T")
 _USER_AGENT = "kvstore-check"
@@ -55,32 +55,32 @@ class Target(NamedTuple):
 class Prober:
     """Runs probes. Shared by all checks in a process, and must be closed."""
 
-    def __init__(self, reach: Reach | None = None) -> None:
-        """`reach` restricts the targets. If it is None, any target is allowed."""
-        self._reach = reach or Reach()
+    def __init__(self, policy: TargetPolicy | None = None) -> None:
+        """`policy` restricts the targets. If it is None, any target is allowed."""
+        self._policy = policy or TargetPolicy()
         self._session: Any = None
         self._contexts: dict[tuple[bool, str], ssl.SSLContext] = {}
         """TLS contexts, keyed by whether verification is skipped and by ALPN protocol."""
 
     async def close(self) -> None:
         """Releases the HTTP session and the resolver threads."""
-        self._reach.close()
+        self._policy.close()
         session, self._session = self._session, None
         if session is not None:
             await session.close()
 
-    async def probe(self, check: Check, target: Target) -> Finding:
+    async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs a check's probe, subject to its timeout. Never raises."""
         try:
             await self._prepare(check.probe)
             async with asyncio.timeout(check.timeout_s):
-                return await self._ask(check, target)
+                return await self._run(check, target)
         except TimeoutError:
             return _critical(f"no response within {check.timeout_s:g} s")
-        except (BadCheck, Unreachable) as error:
+        except (BadCheckError, TargetError) as error:
             return _critical(str(error))
         except OSError as error:
-            return _critical(_os_words(error))
+            return _critical(_describe_os_error(error))
 
     async def _prepare(self, probe: Probe) -> None:
         """Loads libraries and TLS contexts outside the check's timeout. Only the first probe has to
@@ -95,7 +95,7 @@ class Prober:
             case GrpcProbe(use_tls=True):
                 await self._context(probe.tls_skip_verify, PROTOCOL)
 
-    async def _ask(self, check: Check, target: Target) -> Finding:
+    async def _run(self, check: Check, target: Target) -> ProbeResult:
         match check.probe:
             case HttpProbe() as http:
                 return await self._http(http, target)
@@ -110,28 +110,28 @@ class Prober:
 
     # ---- HTTP ------------------------------------------------------------------------------
 
-    async def _http(self, probe: HttpProbe, target: Target) -> Finding:
-        self._reach.check_request(probe)
-        asked = probe
+    async def _http(self, probe: HttpProbe, target: Target) -> ProbeResult:
+        self._policy.check_request(probe)
+        current = probe
         for _ in range(limits.REDIRECTS_MAX + 1):
-            finding, location = await self._http_once(asked, target)
+            result, location = await self._http_once(current, target)
             if not location:
-                return finding
-            asked = _redirected(asked, location, target)
+                return result
+            current = _redirected(current, location, target)
         return _critical(f"more than {limits.REDIRECTS_MAX} redirects")
 
-    async def _http_once(self, probe: HttpProbe, target: Target) -> tuple[Finding, str]:
+    async def _http_once(self, probe: HttpProbe, target: Target) -> tuple[ProbeResult, str]:
         """Sends one request. Returns the result and the redirect location to follow, if any."""
         import aiohttp
         from yarl import URL
 
         parts = split_url(probe.url)
-        scheme, host, port = _http_place(parts, target)
+        scheme, host, port = _origin(parts, target)
         query = f"?{parts.query}" if parts.query else ""
         path = f"{parts.path or '/'}{query}"
-        shown = f"[{host}]" if ":" in host else host
+        url_host = f"[{host}]" if ":" in host else host
         headers = {
-            "Host": shown if port == _PORTS[scheme] else f"{shown}:{port}",
+            "Host": url_host if port == _PORTS[scheme] else f"{url_host}:{port}",
             "User-Agent": _USER_AGENT,
             **probe.headers,
         }
@@ -139,7 +139,7 @@ class Prober:
         secure = scheme == "https"
         context = await self._context(probe.tls_skip_verify, _HTTP) if secure else True
 
-        async def ask(address: str) -> Finding:
+        async def attempt(address: str) -> ProbeResult:
             nonlocal location
             literal = f"[{address}]" if ":" in address else address
             async with self._http_session().request(
@@ -149,14 +149,14 @@ class Prober:
                 allow_redirects=False,
                 ssl=context,
                 server_hostname=_server_name(probe, host) if secure else None,
-            ) as answer:
-                body = await _beginning(answer.content)
-                if probe.follow and answer.status in _REDIRECTS:
-                    location = answer.headers.get("Location", "")
-                return _of_status(answer.status, answer.reason or "", body, probe.expected)
+            ) as response:
+                body = await _read_prefix(response.content)
+                if probe.follow and response.status in _REDIRECTS:
+                    location = response.headers.get("Location", "")
+                return _of_status(response.status, response.reason or "", body, probe.expected)
 
         try:
-            return await self._any_of(host, port, ask), location
+            return await self._try_addresses(host, port, attempt), location
         except aiohttp.ClientConnectorCertificateError as error:
             raise error.certificate_error from None
         except aiohttp.ClientConnectorSSLError as error:
@@ -184,17 +184,17 @@ class Prober:
 
     # ---- TCP and gRPC ----------------------------------------------------------------------
 
-    async def _tcp(self, probe: TcpProbe, target: Target) -> Finding:
+    async def _tcp(self, probe: TcpProbe, target: Target) -> ProbeResult:
         host, port = host_and_port(probe.target) if probe.target else target
 
-        async def ask(address: str) -> Finding:
+        async def attempt(address: str) -> ProbeResult:
             async with self._connected(probe, address, host, port):
                 what = "TLS connections" if probe.use_tls else "connections"
-                return Finding(Verdict.PASSING, f"{host}:{port} accepts {what}")
+                return ProbeResult(ProbeVerdict.PASSING, f"{host}:{port} accepts {what}")
 
-        return await self._any_of(host, port, ask)
+        return await self._try_addresses(host, port, attempt)
 
-    async def _grpc(self, probe: GrpcProbe, target: Target) -> Finding:
+    async def _grpc(self, probe: GrpcProbe, target: Target) -> ProbeResult:
         host, port = host_and_port(probe.target) if probe.target else target
         authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if probe.use_tls and probe.tls_server_name:
@@ -202,9 +202,9 @@ class Prober:
             # client does.
             authority = probe.tls_server_name
 
-        async def ask(address: str) -> Finding:
+        async def attempt(address: str) -> ProbeResult:
             async with self._connected(probe, address, host, port, PROTOCOL) as (reader, writer):
-                word = await ask_health(
+                status = await check_health(
                     reader,
                     writer,
                     authority=authority,
@@ -212,14 +212,14 @@ class Prober:
                     secure=probe.use_tls,
                     user_agent=_USER_AGENT,
                 )
-            verdict = Verdict.PASSING if word == "SERVING" else Verdict.CRITICAL
-            return Finding(verdict, f"gRPC health: {word}")
+            verdict = ProbeVerdict.PASSING if status == "SERVING" else ProbeVerdict.CRITICAL
+            return ProbeResult(verdict, f"gRPC health: {status}")
 
         try:
-            return await self._any_of(host, port, ask)
-        except Refused as error:
+            return await self._try_addresses(host, port, attempt)
+        except GrpcStatusError as error:
             return _critical(f"gRPC {error}")
-        except NotGrpc as error:
+        except NotGrpcError as error:
             return _critical(f"invalid gRPC response: {error}")
 
     @asynccontextmanager
@@ -250,18 +250,18 @@ class Prober:
             self._contexts[key] = await asyncio.to_thread(_make_context, *key)
         return self._contexts[key]
 
-    async def _any_of(
-        self, host: str, port: int, ask: Callable[[str], Awaitable[Finding]]
-    ) -> Finding:
+    async def _try_addresses(
+        self, host: str, port: int, attempt: Callable[[str], Awaitable[ProbeResult]]
+    ) -> ProbeResult:
         """Tries the host's addresses in order until one responds."""
-        addresses = await self._reach.addresses(host, port)
+        addresses = await self._policy.addresses(host, port)
         for address in addresses[:-1]:
             with contextlib.suppress(OSError):
-                return await ask(address)
-        return await ask(addresses[-1])
+                return await attempt(address)
+        return await attempt(addresses[-1])
 
 
-def _http_place(parts: SplitResult, target: Target) -> tuple[str, str, int]:
+def _origin(parts: SplitResult, target: Target) -> tuple[str, str, int]:
     """Returns the scheme, host and port of an HTTP check's URL."""
     scheme = parts.scheme or "http"
     port = parts.port or _PORTS[scheme]
@@ -272,15 +272,15 @@ def _redirected(probe: HttpProbe, location: str, target: Target) -> HttpProbe:
     """Returns the probe for a redirect. Headers may contain credentials, so they are not sent to
     another origin."""
     before = split_url(probe.url)
-    scheme, host, port = _http_place(before, target)
-    shown = f"[{host}]" if ":" in host else host
+    scheme, host, port = _origin(before, target)
+    url_host = f"[{host}]" if ":" in host else host
     try:
-        url = urljoin(f"{scheme}://{shown}:{port}{before.path}", location)
+        url = urljoin(f"{scheme}://{url_host}:{port}{before.path}", location)
     except ValueError:  # such as http://[HOST]/
         url = ""
     if not url or not url.isascii() or not url.isprintable() or " " in url:
-        raise BadCheck(f"cannot follow the redirect to {location!r:.80}")
-    same = _http_place(split_url(url), target) == (scheme, host, port)
+        raise BadCheckError(f"cannot follow the redirect to {location!r:.80}")
+    same = _origin(split_url(url), target) == (scheme, host, port)
     return replace(probe, url=url, headers=probe.headers if same else {})
 
 
@@ -313,11 +313,11 @@ def one_line(text: str) -> str:
     return line
 
 
-def _critical(summary: str, output: str = "") -> Finding:
-    return Finding(Verdict.CRITICAL, one_line(summary), output)
+def _critical(summary: str, output: str = "") -> ProbeResult:
+    return ProbeResult(ProbeVerdict.CRITICAL, one_line(summary), output)
 
 
-def _os_words(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"certificate verification failed: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -327,7 +327,7 @@ def _os_words(error: OSError) -> str:
     return str(error) or type(error).__name__
 
 
-async def _beginning(content: Any) -> bytes:
+async def _read_prefix(content: Any) -> bytes:
     """Reads the start of a body, up to the output limit."""
     found = b""
     while len(found) < limits.OUTPUT_BYTES_MAX:
@@ -338,56 +338,58 @@ async def _beginning(content: Any) -> bytes:
     return found
 
 
-def _of_status(status: int, reason: str, body: bytes, expected: Sequence[int]) -> Finding:
+def _of_status(status: int, reason: str, body: bytes, expected: Sequence[int]) -> ProbeResult:
     summary = one_line(f"HTTP {status} {reason}")
     if expected:
-        verdict = Verdict.PASSING if status in expected else Verdict.CRITICAL
-        if verdict is Verdict.CRITICAL:
+        verdict = ProbeVerdict.PASSING if status in expected else ProbeVerdict.CRITICAL
+        if verdict is ProbeVerdict.CRITICAL:
             summary += f", expected {' or '.join(map(str, expected))}"
     elif 200 <= status <= 299:
-        verdict = Verdict.PASSING
+        verdict = ProbeVerdict.PASSING
     else:
-        verdict = Verdict.WARNING if status == _TOO_MANY_REQUESTS else Verdict.CRITICAL
-    return Finding(verdict, one_line(summary), shortened(body))
+        verdict = ProbeVerdict.WARNING if status == _TOO_MANY_REQUESTS else ProbeVerdict.CRITICAL
+    return ProbeResult(verdict, one_line(summary), truncate_output(body))
 
 
-def _of_exit(code: int, output: bytes) -> Finding:
-    verdict = {0: Verdict.PASSING, 1: Verdict.WARNING}.get(code, Verdict.CRITICAL)
-    text = shortened(output)
-    ended = f"exit code {code}" if code >= 0 else f"terminated by signal {-code}"
+def _of_exit(code: int, output: bytes) -> ProbeResult:
+    verdict = {0: ProbeVerdict.PASSING, 1: ProbeVerdict.WARNING}.get(code, ProbeVerdict.CRITICAL)
+    text = truncate_output(output)
+    outcome = f"exit code {code}" if code >= 0 else f"terminated by signal {-code}"
     first = one_line(text.strip().partition("\n")[0])
-    return Finding(verdict, one_line(f"{ended}: {first}" if first else ended), text)
+    return ProbeResult(verdict, one_line(f"{outcome}: {first}" if first else outcome), text)
 
 
-def _ttl(path: str, ttl_s: float) -> Finding:
+def _ttl(path: str, ttl_s: float) -> ProbeResult:
     try:
         with open(path, "rb") as file:
             age_s = time.time() - os.fstat(file.fileno()).st_mtime
             content = file.read(limits.OUTPUT_BYTES_MAX)
     except FileNotFoundError:
         return _critical(f"{path} does not exist")
-    return ttl_finding(age_s, ttl_s, content)
+    return ttl_result(age_s, ttl_s, content)
 
 
-def ttl_finding(age_s: float, ttl_s: float, content: bytes) -> Finding:
+def ttl_result(age_s: float, ttl_s: float, content: bytes) -> ProbeResult:
     """Evaluates a TTL file that was last written `age_s` seconds ago.
 
     Its first word may be passing, warning or critical. Any other content, or none, means passing.
     An expired file is critical regardless of its content.
     """
-    text = shortened(content)
+    text = truncate_output(content)
     if age_s > ttl_s:
         return _critical(f"TTL expired: last written {age_s:.1f} s ago (TTL {ttl_s:g} s)", text)
     words = text.split(None, 1)
-    verdicts = {each.value: each for each in Verdict}
-    verdict = verdicts.get(words[0].lower(), Verdict.PASSING) if words else Verdict.PASSING
-    return Finding(verdict, one_line(text) or "updated within the TTL", text)
+    verdicts = {each.value: each for each in ProbeVerdict}
+    verdict = (
+        verdicts.get(words[0].lower(), ProbeVerdict.PASSING) if words else ProbeVerdict.PASSING
+    )
+    return ProbeResult(verdict, one_line(text) or "updated within the TTL", text)
 
 
 # ---- commands ------------------------------------------------------------------------------
 
 
-class _Watcher(asyncio.SubprocessProtocol):
+class _OutputCollector(asyncio.SubprocessProtocol):
     """Captures the start of a command's output and signals when the output closes and the process
     exits.
 
@@ -397,7 +399,7 @@ class _Watcher(asyncio.SubprocessProtocol):
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.output = bytearray()
-        self.silent: asyncio.Future[None] = loop.create_future()
+        self.output_closed: asyncio.Future[None] = loop.create_future()
         """Completed when the output pipe closes."""
         self.exited: asyncio.Future[None] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
@@ -406,7 +408,7 @@ class _Watcher(asyncio.SubprocessProtocol):
         self.output += data[: limits.OUTPUT_BYTES_MAX - len(self.output)]
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        _done(self.silent)
+        _done(self.output_closed)
 
     def process_exited(self) -> None:
         _done(self.exited)
@@ -429,7 +431,7 @@ async def run_command(argv: Sequence[str]) -> tuple[int, bytes]:
     """
     loop = asyncio.get_running_loop()
     transport, watcher = await loop.subprocess_exec(
-        _Watcher,
+        _OutputCollector,
         *argv,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
@@ -440,7 +442,7 @@ async def run_command(argv: Sequence[str]) -> tuple[int, bytes]:
         await asyncio.shield(watcher.exited)
         # The remaining output is already in the pipe, but a background process could hold the pipe
         # open indefinitely.
-        await asyncio.wait((watcher.silent,), timeout=limits.PIPE_GRACE_S)
+        await asyncio.wait((watcher.output_closed,), timeout=limits.PIPE_GRACE_S)
         code = transport.get_returncode()
         assert code is not None
         return code, bytes(watcher.output)

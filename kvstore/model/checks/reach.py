@@ -29,32 +29,42 @@ from ipaddress import (
 )
 from typing import Any, Final, TypeAlias
 
-from kvstore.base.entrances import leads_here
+from kvstore.base.entrances import is_own_listener
 from kvstore.model.checks import limits
-from kvstore.model.checks.spec import BadCheck, HttpProbe
+from kvstore.model.checks.spec import BadCheckError, HttpProbe
 
-__all__ = ("ANYWHERE", "Network", "Reach", "Unreachable", "allowed", "meanings", "network")
+__all__ = (
+    "ANYWHERE",
+    "Network",
+    "TargetPolicy",
+    "TargetError",
+    "allowed",
+    "destinations",
+    "network",
+)
 
 Network: TypeAlias = IPv4Network | IPv6Network
 Address: TypeAlias = IPv4Address | IPv6Address
 
 ANYWHERE: Final[tuple[Network, ...]] = (ip_network("0.0.0.0/0"), ip_network("::/0"))
 """For agents, whose checks come from their own command line."""
-_OTHER_METHOD: Final = frozenset(("x-http-method-override", "x-http-method", "x-method-override"))
+_METHOD_OVERRIDE_HEADERS: Final = frozenset(
+    ("x-http-method-override", "x-http-method", "x-method-override")
+)
 """Headers with which some servers treat a GET as another method."""
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 
-class Unreachable(Exception):  # noqa: N818
+class TargetError(Exception):
     """A target cannot be resolved or is not allowed. The message is shown to users."""
 
 
 def network(text: str) -> Network:
-    """Parses a network such as 10.0.0.0/8, or a single address. Raises `BadCheck`."""
+    """Parses a network such as 10.0.0.0/8, or a single address. Raises `BadCheckError`."""
     try:
         return ip_network(text)
     except ValueError as error:
-        raise BadCheck(
+        raise BadCheckError(
             f"invalid network {text!r:.80} (expected a CIDR such as 10.0.0.0/8): {error}"
         ) from None
 
@@ -68,10 +78,10 @@ def allowed(text: str, networks: Iterable[Network]) -> bool:
     if isinstance(address, IPv6Address) and address.scope_id is not None:
         address = IPv6Address(int(address))
     inside = tuple(networks)
-    return all(any(each in net for net in inside) for each in meanings(address))
+    return all(any(each in net for net in inside) for each in destinations(address))
 
 
-def meanings(address: Address) -> tuple[Address, ...]:
+def destinations(address: Address) -> tuple[Address, ...]:
     """Returns every address that packets sent to `address` may reach."""
     if isinstance(address, IPv4Address):
         return (address,)
@@ -86,7 +96,7 @@ def meanings(address: Address) -> tuple[Address, ...]:
     return (address,)
 
 
-class Reach:
+class TargetPolicy:
     """Resolves host names and enforces the target policy."""
 
     def __init__(
@@ -105,33 +115,33 @@ class Reach:
             self._threads = None
 
     def check_request(self, probe: HttpProbe) -> None:
-        """Raises `Unreachable` for a request that could have side effects."""
+        """Raises `TargetError` for a request that could have side effects."""
         if self._methods is None:
             return
         if probe.method.upper() not in self._methods:
-            raise Unreachable(
+            raise TargetError(
                 f"method {probe.method} is not allowed: cluster-run checks may use "
                 f"{' and '.join(self._methods)} (--check-allow-methods)"
             )
         for name in probe.headers:
-            if name.lower() in _OTHER_METHOD:
-                raise Unreachable(
+            if name.lower() in _METHOD_OVERRIDE_HEADERS:
+                raise TargetError(
                     f"header {name} is not allowed: it can override the method {probe.method}"
                 )
 
     async def addresses(self, host: str, port: int) -> list[str]:
-        """Resolves a host and returns its addresses. Raises `Unreachable` unless all are
+        """Resolves a host and returns its addresses. Raises `TargetError` unless all are
         allowed."""
         found = await self._look_up(host, port)
         for address in found:
             if not allowed(address, self._networks):
-                means = "" if address == host else f", which resolves to {address},"
-                raise Unreachable(
-                    f"{host}{means} is outside the networks that checks may reach "
+                resolution = "" if address == host else f", which resolves to {address},"
+                raise TargetError(
+                    f"{host}{resolution} is outside the networks that checks may reach "
                     "(--check-allow-cidr)"
                 )
-            if self._methods is not None and leads_here(address, port):
-                raise Unreachable(
+            if self._methods is not None and is_own_listener(address, port):
+                raise TargetError(
                     f"{host}:{port} is this member itself, which checks may not reach"
                 )
         return found
@@ -144,20 +154,20 @@ class Reach:
                 host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )
         except (OSError, UnicodeError):
-            rows = await self._ask_name_server(host, port)
+            rows = await self._resolve_in_thread(host, port)
         return list(dict.fromkeys(str(row[4][0]) for row in rows))
 
-    async def _ask_name_server(self, host: str, port: int) -> list[Any]:
+    async def _resolve_in_thread(self, host: str, port: int) -> list[Any]:
         if self._threads is None:
             self._threads = ThreadPoolExecutor(
                 limits.RESOLVER_THREADS, thread_name_prefix="check-names"
             )
 
-        def ask() -> list[Any]:
+        def resolve() -> list[Any]:
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
 
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._threads, ask)
+            return await asyncio.get_running_loop().run_in_executor(self._threads, resolve)
         except (OSError, UnicodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "not a host name"
-            raise Unreachable(f"cannot resolve {host}: {reason}") from None
+            raise TargetError(f"cannot resolve {host}: {reason}") from None

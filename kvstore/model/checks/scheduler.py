@@ -11,20 +11,20 @@ from typing import Protocol
 from kvstore.model.checks import limits
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
-from kvstore.model.checks.tally import Finding, Tally, pause_s
+from kvstore.model.checks.tally import ProbeResult, ThresholdState, next_delay_s
 
-__all__ = ("Asks", "Scheduler", "Told")
+__all__ = ("ProbeRunner", "Scheduler", "ResultCallback")
 
 _LOG = logging.getLogger(__name__)
 
-Told = Callable[[Tally, Finding], None]
+ResultCallback = Callable[[ThresholdState, ProbeResult], None]
 """Callback that receives the check's updated state and each result. Runs on the event loop."""
 
 
-class Asks(Protocol):
+class ProbeRunner(Protocol):
     """The prober interface that the scheduler uses."""
 
-    async def probe(self, check: Check, target: Target) -> Finding:
+    async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs a probe once. Never raises."""
         ...
 
@@ -34,17 +34,17 @@ class Scheduler:
 
     def __init__(
         self,
-        prober: Asks,
+        prober: ProbeRunner,
         *,
         concurrency: int = limits.CONCURRENCY,
         eager: bool = False,
-        chance: Callable[[], float] = random.random,
+        rng: Callable[[], float] = random.random,
     ) -> None:
-        """With `eager`, starting instances are probed more often (see `pause_s`)."""
+        """With `eager`, starting instances are probed more often (see `next_delay_s`)."""
         self._prober = prober
         self._slots = asyncio.Semaphore(concurrency)
         self._eager = eager
-        self._chance = chance
+        self._rng = rng
         self._running: dict[Hashable, asyncio.Task[None]] = {}
 
     def __len__(self) -> int:
@@ -58,9 +58,9 @@ class Scheduler:
         key: Hashable,
         check: Check,
         target: Target,
-        told: Told,
+        on_result: ResultCallback,
         *,
-        tally: Tally | None = None,
+        tally: ThresholdState | None = None,
         first_after_s: float = 0.0,
     ) -> None:
         """Starts a check, replacing any check with the same key.
@@ -70,7 +70,7 @@ class Scheduler:
         """
         self.remove(key)
         self._running[key] = asyncio.get_running_loop().create_task(
-            self._run(check, target, told, tally or Tally(), first_after_s),
+            self._run(check, target, on_result, tally or ThresholdState(), first_after_s),
             name=f"check {check.title}",
         )
 
@@ -89,18 +89,23 @@ class Scheduler:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _run(
-        self, check: Check, target: Target, told: Told, tally: Tally, first_after_s: float
+        self,
+        check: Check,
+        target: Target,
+        on_result: ResultCallback,
+        tally: ThresholdState,
+        first_after_s: float,
     ) -> None:
         clock = asyncio.get_running_loop().time
         await asyncio.sleep(first_after_s)
         while True:
-            began = clock()
+            started = clock()
             async with self._slots:
                 try:
-                    finding = await self._prober.probe(check, target)
-                    tally = tally.after(check, finding)
-                    told(tally, finding)
+                    result = await self._prober.probe(check, target)
+                    tally = tally.after(check, result)
+                    on_result(tally, result)
                 except Exception:  # a bug must not stop the checks of this instance
                     _LOG.exception("check %s raised an exception; continuing", check.title)
-            took_s = clock() - began
-            await asyncio.sleep(pause_s(check, tally, took_s, self._chance(), eager=self._eager))
+            took_s = clock() - started
+            await asyncio.sleep(next_delay_s(check, tally, took_s, self._rng(), eager=self._eager))

@@ -7,9 +7,9 @@ An instance stores them in its `checks` field, in the JSON form of the protobuf 
      "healthy_after": 1, "unhealthy_after": 3}
 
 Each has exactly one of `http`, `tcp` {"target"} and `grpc` {"target", "service"}. The fields in
-`fields.RARELY_ASKED` are omitted unless set. Command and TTL file checks deliberately have no JSON
-form: they access the host, so they must come from its own command line or configuration file, never
-from the registry.
+`fields.OPTIONAL_PROBE_FIELDS` are omitted unless set. Command and TTL file checks deliberately have
+no JSON form: they access the host, so they must come from its own command line or configuration
+file, never from the registry.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvstore.model import fields
 from kvstore.model.checks import limits
 
 __all__ = (
-    "BadCheck",
+    "BadCheckError",
     "Check",
     "CommandProbe",
     "GrpcProbe",
@@ -33,7 +33,7 @@ __all__ = (
     "Probe",
     "TcpProbe",
     "TtlProbe",
-    "check_of_json",
+    "check_from_json",
     "distinct",
     "host_and_port",
     "sets_tls",
@@ -45,7 +45,7 @@ __all__ = (
 T = TypeVar("T")
 
 
-class BadCheck(ValueError):  # noqa: N818
+class BadCheckError(ValueError):
     """A check is invalid. The message is shown to the user."""
 
 
@@ -176,7 +176,7 @@ _RESERVED_HEADERS: Final = frozenset(("content-length", "transfer-encoding", "co
 
 
 def validate(check: Check, *, interval_min_s: float = limits.INTERVAL_MIN_S) -> Check:
-    """Returns the check if it is valid, and otherwise raises `BadCheck`."""
+    """Returns the check if it is valid, and otherwise raises `BadCheckError`."""
     try:
         _validate_times(check, interval_min_s)
         match check.probe:
@@ -185,25 +185,25 @@ def validate(check: Check, *, interval_min_s: float = limits.INTERVAL_MIN_S) -> 
             case TcpProbe(target) | GrpcProbe(target):
                 if target:
                     host_and_port(target)
-                _validate_tls(check.probe, speaks_tls=check.probe.use_tls)
+                _validate_tls(check.probe, uses_tls=check.probe.use_tls)
                 if isinstance(check.probe, GrpcProbe):
                     _printable("service", check.probe.service)
             case CommandProbe(argv):
                 if not argv or not argv[0]:
-                    raise BadCheck("command is empty")
+                    raise BadCheckError("command is empty")
                 if len(argv) > limits.ARGUMENTS_MAX or any("\0" in each for each in argv):
-                    raise BadCheck("command has too many arguments or contains a NUL byte")
+                    raise BadCheckError("command has too many arguments or contains a NUL byte")
             case TtlProbe(path, ttl_s):
                 if not path or "\0" in path or ttl_s <= 0:
-                    raise BadCheck("a TTL check requires a file and a positive TTL")
-    except BadCheck as error:
-        raise BadCheck(f"check {check.title!r:.80}: {error}") from None
+                    raise BadCheckError("a TTL check requires a file and a positive TTL")
+    except BadCheckError as error:
+        raise BadCheckError(f"check {check.title!r:.80}: {error}") from None
     return check
 
 
 def distinct(checks: Iterable[Check]) -> tuple[Check, ...]:
-    """Gives unnamed checks unique titles, such as http and http-2. Raises `BadCheck` for duplicate
-    names."""
+    """Gives unnamed checks unique titles, such as http and http-2. Raises `BadCheckError` for
+    duplicate names."""
     found: list[Check] = []
     titles: set[str] = set()
     for check in checks:
@@ -213,7 +213,7 @@ def distinct(checks: Iterable[Check]) -> tuple[Check, ...]:
             number += 1
             named = replace(check, name=f"{check.kind}-{number}")
         if named.title in titles:
-            raise BadCheck(f"duplicate check name {named.title!r:.80}")
+            raise BadCheckError(f"duplicate check name {named.title!r:.80}")
         titles.add(named.title)
         found.append(named)
     return tuple(found)
@@ -221,14 +221,14 @@ def distinct(checks: Iterable[Check]) -> tuple[Check, ...]:
 
 def _validate_times(check: Check, interval_min_s: float) -> None:
     if len(check.name) > limits.NAME_CHARS_MAX or not check.title.isprintable():
-        raise BadCheck(f"name must be at most {limits.NAME_CHARS_MAX} printable characters")
+        raise BadCheckError(f"name must be at most {limits.NAME_CHARS_MAX} printable characters")
     if not interval_min_s <= check.interval_s <= limits.INTERVAL_MAX_S:
-        raise BadCheck(
+        raise BadCheckError(
             f"invalid interval {check.interval_s:.15g} s: must be between {interval_min_s:g} s and "
             f"{limits.INTERVAL_MAX_S:g} s"
         )
     if not limits.TIMEOUT_MIN_S <= check.timeout_s <= check.interval_s:
-        raise BadCheck(
+        raise BadCheckError(
             f"invalid timeout {check.timeout_s:.15g} s: must be between {limits.TIMEOUT_MIN_S:g} s "
             f"and the interval of {check.interval_s:g} s"
         )
@@ -237,83 +237,91 @@ def _validate_times(check: Check, interval_min_s: float) -> None:
         ("unhealthy_after", check.unhealthy_after),
     ):
         if not 1 <= number <= limits.THRESHOLD_MAX:
-            raise BadCheck(f"invalid {what} {number}: must be between 1 and {limits.THRESHOLD_MAX}")
+            raise BadCheckError(
+                f"invalid {what} {number}: must be between 1 and {limits.THRESHOLD_MAX}"
+            )
 
 
 def _validate_http(probe: HttpProbe) -> None:
     _printable("URL", probe.url)
     if " " in probe.url or not probe.url.isascii():
-        raise BadCheck(
+        raise BadCheckError(
             f"URL {probe.url!r:.80} contains a space or non-ASCII character that must be escaped"
         )
     parts = split_url(probe.url)
     if parts.scheme and not parts.hostname:
-        raise BadCheck(f"URL {probe.url!r:.80} has no host")
+        raise BadCheckError(f"URL {probe.url!r:.80} has no host")
     if parts.username is not None or parts.password is not None:
-        raise BadCheck("URL must not contain a user name or password; use a header")
+        raise BadCheckError("URL must not contain a user name or password; use a header")
     if not _TOKEN.fullmatch(probe.method):
-        raise BadCheck(f"invalid HTTP method {probe.method!r:.40}")
+        raise BadCheckError(f"invalid HTTP method {probe.method!r:.40}")
     size = sum(len(name) + len(value) for name, value in probe.headers.items())
     if len(probe.headers) > limits.HEADERS_MAX or size > limits.HEADERS_BYTES_MAX:
-        raise BadCheck(
+        raise BadCheckError(
             f"headers exceed the limit of {limits.HEADERS_MAX} headers or "
             f"{limits.HEADERS_BYTES_MAX} bytes"
         )
     for name, value in probe.headers.items():
         if not _TOKEN.fullmatch(name) or name.lower() in _RESERVED_HEADERS:
-            raise BadCheck(f"header {name!r:.40} cannot be set")
+            raise BadCheckError(f"header {name!r:.40} cannot be set")
         _printable(f"header {name}", value)
     for status in probe.expected:
         if not 100 <= status <= 599:
-            raise BadCheck(f"invalid expected status {status}: must be between 100 and 599")
-    _validate_tls(probe, speaks_tls=parts.scheme == "https" or probe.follow)
+            raise BadCheckError(f"invalid expected status {status}: must be between 100 and 599")
+    _validate_tls(probe, uses_tls=parts.scheme == "https" or probe.follow)
 
 
-def _validate_tls(probe: HttpProbe | TcpProbe | GrpcProbe, *, speaks_tls: bool) -> None:
+def _validate_tls(probe: HttpProbe | TcpProbe | GrpcProbe, *, uses_tls: bool) -> None:
     name = probe.tls_server_name
-    if not speaks_tls and (name or probe.tls_skip_verify):
-        raise BadCheck(
+    if not uses_tls and (name or probe.tls_skip_verify):
+        raise BadCheckError(
             "tls_server_name and tls_skip_verify require TLS; use an https URL or set use_tls"
         )
     if name and not _HOST_NAME.fullmatch(name):
         try:
             ipaddress.ip_address(name)
         except ValueError:
-            raise BadCheck(f"invalid tls_server_name {name!r:.80}: expected a host name") from None
+            raise BadCheckError(
+                f"invalid tls_server_name {name!r:.80}: expected a host name"
+            ) from None
 
 
 def split_url(url: str) -> SplitResult:
-    """Splits an HTTP check's URL into its components. Raises `BadCheck`."""
+    """Splits an HTTP check's URL into its components. Raises `BadCheckError`."""
     try:
         parts = urlsplit(url)
         port = parts.port
     except ValueError as error:
-        raise BadCheck(f"invalid URL {url!r:.80}: {error}") from None
+        raise BadCheckError(f"invalid URL {url!r:.80}: {error}") from None
     if port == 0:
-        raise BadCheck(f"invalid URL {url!r:.80}: port 0 is not allowed")
+        raise BadCheckError(f"invalid URL {url!r:.80}: port 0 is not allowed")
     if parts.scheme not in ("http", "https") and not (
         url.startswith("/") and not parts.scheme and not parts.netloc
     ):
-        raise BadCheck(f"{url!r:.80} is neither an http or https URL nor a path such as /healthz")
+        raise BadCheckError(
+            f"{url!r:.80} is neither an http or https URL nor a path such as /healthz"
+        )
     return parts
 
 
 def _printable(what: str, text: str) -> None:
     if len(text) > limits.TEXT_CHARS_MAX or not text.isprintable():
-        raise BadCheck(f"{what} must be at most {limits.TEXT_CHARS_MAX} printable characters")
+        raise BadCheckError(f"{what} must be at most {limits.TEXT_CHARS_MAX} printable characters")
 
 
 def host_and_port(target: str) -> tuple[str, int]:
-    """Parses `host:port` or `[v6]:port`. Raises `BadCheck`."""
+    """Parses `host:port` or `[v6]:port`. Raises `BadCheckError`."""
     host, colon, port = target.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise BadCheck(f"{target!r:.80} is not host:port; write an IPv6 address as [address]:port")
+        raise BadCheckError(
+            f"{target!r:.80} is not host:port; write an IPv6 address as [address]:port"
+        )
     if not colon or not host or not re.fullmatch(r"[!-~]+", host) or set(host) & set("/@[]"):
-        raise BadCheck(f"{target!r:.80} is not host:port")
+        raise BadCheckError(f"{target!r:.80} is not host:port")
     if not re.fullmatch(r"[0-9]{1,5}", port) or not 1 <= int(port) <= 65_535:
-        raise BadCheck(f"invalid port in {target!r:.80}: must be between 1 and 65535")
+        raise BadCheckError(f"invalid port in {target!r:.80}: must be between 1 and 65535")
     return host, int(port)
 
 
@@ -321,70 +329,71 @@ def host_and_port(target: str) -> tuple[str, int]:
 
 
 def to_json(check: Check) -> dict[str, Any]:
-    """Returns the JSON form of a check. Raises `BadCheck` if the cluster cannot run its kind."""
+    """Returns the JSON form of a check. Raises `BadCheckError` if the cluster cannot run its
+    kind."""
     if check.kind not in fields.PROBES:
-        raise BadCheck(f"a {check.kind} check can run only in an agent")
+        raise BadCheckError(f"a {check.kind} check can run only in an agent")
     interval_ms, timeout_ms = round(check.interval_s * 1000), round(check.timeout_s * 1000)
     return fields.check_to_json(check, check.kind, check.probe, interval_ms, timeout_ms)
 
 
-def check_of_json(told: Any) -> Check:
+def check_from_json(raw: Any) -> Check:
     """Parses the output of `to_json`. Zero or missing fields take their defaults. Raises
-    `BadCheck`."""
-    if not isinstance(told, dict):
-        raise BadCheck("a check must be an object")
-    kinds = [kind for kind in ("http", "tcp", "grpc") if told.get(kind) is not None]
+    `BadCheckError`."""
+    if not isinstance(raw, dict):
+        raise BadCheckError("a check must be an object")
+    kinds = [kind for kind in ("http", "tcp", "grpc") if raw.get(kind) is not None]
     if len(kinds) != 1:
-        raise BadCheck("a check needs exactly one of http, tcp and grpc")
-    probe = told[kinds[0]]
+        raise BadCheckError("a check needs exactly one of http, tcp and grpc")
+    probe = raw[kinds[0]]
     if not isinstance(probe, dict):
-        raise BadCheck(f"{kinds[0]} must be an object")
-    interval_s = _of(int, told, "interval_ms") / 1000 or limits.DEFAULT_INTERVAL_S
-    timeout_s = _of(int, told, "timeout_ms") / 1000
+        raise BadCheckError(f"{kinds[0]} must be an object")
+    interval_s = _of(int, raw, "interval_ms") / 1000 or limits.DEFAULT_INTERVAL_S
+    timeout_s = _of(int, raw, "timeout_ms") / 1000
     return validate(
         Check(
-            probe=_probe_of_json(kinds[0], probe),
-            name=_of(str, told, "name"),
+            probe=_probe_from_json(kinds[0], probe),
+            name=_of(str, raw, "name"),
             interval_s=interval_s,
             timeout_s=timeout_s or min(limits.DEFAULT_TIMEOUT_S, interval_s),
-            healthy_after=_of(int, told, "healthy_after") or limits.DEFAULT_HEALTHY_AFTER,
-            unhealthy_after=_of(int, told, "unhealthy_after") or limits.DEFAULT_UNHEALTHY_AFTER,
+            healthy_after=_of(int, raw, "healthy_after") or limits.DEFAULT_HEALTHY_AFTER,
+            unhealthy_after=_of(int, raw, "unhealthy_after") or limits.DEFAULT_UNHEALTHY_AFTER,
         )
     )
 
 
-def _probe_of_json(kind: str, told: dict[str, Any]) -> Probe:
-    tls_server_name = _of(str, told, "tls_server_name")
-    tls_skip_verify = _of(bool, told, "tls_skip_verify")
+def _probe_from_json(kind: str, raw: dict[str, Any]) -> Probe:
+    tls_server_name = _of(str, raw, "tls_server_name")
+    tls_skip_verify = _of(bool, raw, "tls_skip_verify")
     if kind != "http":
-        target, use_tls = _of(str, told, "target"), _of(bool, told, "use_tls")
+        target, use_tls = _of(str, raw, "target"), _of(bool, raw, "use_tls")
         if kind == "tcp":
             return TcpProbe(target, use_tls, tls_server_name, tls_skip_verify)
-        service = _of(str, told, "service")
+        service = _of(str, raw, "service")
         return GrpcProbe(target, service, use_tls, tls_server_name, tls_skip_verify)
-    headers = told.get("headers") or {}
-    expected = told.get("expected_statuses") or []
+    headers = raw.get("headers") or {}
+    expected = raw.get("expected_statuses") or []
     if not isinstance(headers, dict) or not all(isinstance(v, str) for v in headers.values()):
-        raise BadCheck("headers must be an object with string values")
+        raise BadCheckError("headers must be an object with string values")
     if not isinstance(expected, list) or not all(type(status) is int for status in expected):
-        raise BadCheck("expected_statuses must be a list of numbers")
+        raise BadCheckError("expected_statuses must be a list of numbers")
     return HttpProbe(
-        url=_of(str, told, "url"),
-        method=_of(str, told, "method") or "GET",
+        url=_of(str, raw, "url"),
+        method=_of(str, raw, "method") or "GET",
         headers=headers,
         expected=tuple(expected),
-        follow=told.get("follow_redirects") is True,
+        follow=raw.get("follow_redirects") is True,
         tls_server_name=tls_server_name,
         tls_skip_verify=tls_skip_verify,
     )
 
 
-_WANTED: Final[Mapping[type, str]] = {bool: "true or false", str: "a string", int: "an integer"}
+_TYPE_NAMES: Final[Mapping[type, str]] = {bool: "true or false", str: "a string", int: "an integer"}
 
 
-def _of(kind: type[T], told: dict[str, Any], name: str) -> T:
+def _of(kind: type[T], raw: dict[str, Any], name: str) -> T:
     """Returns a field of the given type, or the type's zero value if it is missing."""
-    found = told.get(name) or kind()
+    found = raw.get(name) or kind()
     if type(found) is not kind:
-        raise BadCheck(f"{name} must be {_WANTED[kind]}")
+        raise BadCheckError(f"{name} must be {_TYPE_NAMES[kind]}")
     return found

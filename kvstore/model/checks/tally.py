@@ -16,10 +16,18 @@ from typing import Final
 from kvstore.model.checks import limits
 from kvstore.model.checks.spec import Check
 
-__all__ = ("Finding", "Standing", "Tally", "Verdict", "pause_s", "shortened", "worst")
+__all__ = (
+    "ProbeResult",
+    "CheckStatus",
+    "ThresholdState",
+    "ProbeVerdict",
+    "next_delay_s",
+    "truncate_output",
+    "worst",
+)
 
 
-class Verdict(Enum):
+class ProbeVerdict(Enum):
     """The outcome of one probe, using Consul's terms."""
 
     PASSING = "passing"
@@ -27,7 +35,7 @@ class Verdict(Enum):
     CRITICAL = "critical"
 
 
-class Standing(Enum):
+class CheckStatus(Enum):
     """The instance status that a check implies. The values are registry status names."""
 
     STARTING = "STARTING"
@@ -36,19 +44,19 @@ class Standing(Enum):
     DOWN = "DOWN"
 
 
-_GRAVITY: Final = {
-    Standing.UP: 0,
-    Standing.DEGRADED: 1,
-    Standing.STARTING: 2,
-    Standing.DOWN: 3,
+_SEVERITY: Final = {
+    CheckStatus.UP: 0,
+    CheckStatus.DEGRADED: 1,
+    CheckStatus.STARTING: 2,
+    CheckStatus.DOWN: 3,
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class ProbeResult:
     """The result of one probe."""
 
-    verdict: Verdict
+    verdict: ProbeVerdict
     summary: str
     """One line, such as `HTTP 200` or `connection refused`."""
     output: str = ""
@@ -57,51 +65,53 @@ class Finding:
     @property
     def good(self) -> bool:
         """Whether the result counts as a success."""
-        return self.verdict is not Verdict.CRITICAL
+        return self.verdict is not ProbeVerdict.CRITICAL
 
 
 @dataclass(frozen=True, slots=True)
-class Tally:
+class ThresholdState:
     """The immutable state of a check. Each result produces a new one."""
 
-    standing: Standing = Standing.STARTING
-    in_row: int = 0
+    status: CheckStatus = CheckStatus.STARTING
+    streak: int = 0
     """Length of the current run of successes or failures."""
     good: bool = False
     """Whether the last result was a success."""
 
-    def after(self, check: Check, finding: Finding) -> Tally:
+    def after(self, check: Check, result: ProbeResult) -> ThresholdState:
         """Returns the state after another result."""
-        in_row = self.in_row + 1 if finding.good is self.good else 1
-        standing = self.standing
-        if not finding.good:
-            if in_row >= check.unhealthy_after and standing is not Standing.STARTING:
-                standing = Standing.DOWN
-        elif in_row >= check.healthy_after or standing in (Standing.UP, Standing.DEGRADED):
-            warns = finding.verdict is Verdict.WARNING
-            standing = Standing.DEGRADED if warns else Standing.UP
-        return Tally(standing, in_row, finding.good)
+        streak = self.streak + 1 if result.good is self.good else 1
+        status = self.status
+        if not result.good:
+            if streak >= check.unhealthy_after and status is not CheckStatus.STARTING:
+                status = CheckStatus.DOWN
+        elif streak >= check.healthy_after or status in (CheckStatus.UP, CheckStatus.DEGRADED):
+            warns = result.verdict is ProbeVerdict.WARNING
+            status = CheckStatus.DEGRADED if warns else CheckStatus.UP
+        return ThresholdState(status, streak, result.good)
 
 
-def pause_s(check: Check, tally: Tally, took_s: float, chance: float, *, eager: bool) -> float:
+def next_delay_s(
+    check: Check, tally: ThresholdState, took_s: float, random_fraction: float, *, eager: bool
+) -> float:
     """Returns the delay until the next probe, given that the last one took `took_s`.
 
-    `chance`, from 0 to 1, selects the jitter. With `eager`, a starting instance is probed more
-    often, so that it receives traffic sooner.
+    `random_fraction`, from 0 to 1, selects the jitter. With `eager`, a starting instance is probed
+    more often, so that it receives traffic sooner.
     """
     interval_s = check.interval_s
-    if eager and tally.standing is Standing.STARTING:
+    if eager and tally.status is CheckStatus.STARTING:
         interval_s = min(interval_s, limits.STARTING_INTERVAL_S)
-    jittered_s = interval_s * (1 + limits.JITTER * (2 * chance - 1))
-    return max(jittered_s - took_s, limits.PAUSE_MIN_S)
+    jittered_s = interval_s * (1 + limits.JITTER * (2 * random_fraction - 1))
+    return max(jittered_s - took_s, limits.DELAY_MIN_S)
 
 
-def worst(standings: Iterable[Standing]) -> Standing:
+def worst(statuses: Iterable[CheckStatus]) -> CheckStatus:
     """Returns the worst status of an instance's checks, or UP if there are none."""
-    return max(standings, key=_GRAVITY.__getitem__, default=Standing.UP)
+    return max(statuses, key=_SEVERITY.__getitem__, default=CheckStatus.UP)
 
 
-def shortened(output: bytes) -> str:
+def truncate_output(output: bytes) -> str:
     """Decodes output and truncates it to the size limit."""
     text = output[: limits.OUTPUT_BYTES_MAX].decode("utf-8", "replace")
     # Each invalid byte becomes a three-byte replacement character.

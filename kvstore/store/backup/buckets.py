@@ -23,8 +23,8 @@ __all__ = (
     "LONGEST_REVISION",
     "META",
     "NUMBER",
-    "OWN",
-    "OWN_JOURNAL",
+    "KVSTORE",
+    "KVSTORE_JOURNAL",
     "STORAGE_VERSION",
     "TERM",
     "stored_revision",
@@ -40,9 +40,9 @@ AUTH_USERS: Final = b"authUsers"
 AUTH_ROLES: Final = b"authRoles"
 EMPTY: Final = (b"alarm", b"cluster", b"members", b"members_removed")
 """Buckets that must exist but stay empty: a restored cluster inherits no members or alarms."""
-OWN: Final = b"kvstore"
+KVSTORE: Final = b"kvstore"
 """Records of the `meta` table that have no equivalent in etcd."""
-OWN_JOURNAL: Final = b"kvstore_journal"
+KVSTORE_JOURNAL: Final = b"kvstore_journal"
 """The compressed `journal` table. etcd preserves unknown buckets without reading them."""
 
 INDEX: Final = b"consistent_index"
@@ -57,19 +57,19 @@ AUTH_REVISION: Final = b"authRevision"
 NUMBER: Final = struct.Struct(">Q")
 
 _MAIN_BYTES: Final = 8
-_BETWEEN: Final = b"_"
+_SEPARATOR: Final = b"_"
 _REVISION_BYTES: Final = 17
 LONGEST_REVISION: Final = _REVISION_BYTES + len(TOMBSTONE_MARK)
 
 
 def stored_revision(key: bytes) -> bytes:
     """Converts a key of the `revisions` table to etcd's encoding."""
-    return key[:_MAIN_BYTES] + _BETWEEN + key[_MAIN_BYTES:]
+    return key[:_MAIN_BYTES] + _SEPARATOR + key[_MAIN_BYTES:]
 
 
 def revision_key_of(stored: bytes) -> bytes | None:
     """Converts etcd's encoding to a key of the `revisions` table. Returns None if it is invalid."""
-    sound = stored[_MAIN_BYTES : _MAIN_BYTES + 1] == _BETWEEN and (
+    valid = stored[_MAIN_BYTES : _MAIN_BYTES + 1] == _SEPARATOR and (
         len(stored) == _REVISION_BYTES or stored[_REVISION_BYTES:] == TOMBSTONE_MARK
     )
-    return stored[:_MAIN_BYTES] + stored[_MAIN_BYTES + 1 :] if sound else None
+    return stored[:_MAIN_BYTES] + stored[_MAIN_BYTES + 1 :] if valid else None

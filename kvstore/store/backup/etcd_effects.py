@@ -51,7 +51,7 @@ def missing_writes(file: BoltFile, requests: Sequence[etcd_files_pb2.Request]) -
             if field.name in ("put", "delete_range", "txn"):
                 missing += content.changes_keys(field.name, data)
             else:
-                content.note(field.name, data, results)
+                content.record(field.name, data, results)
     return missing + sum(not applied for applied in results.values())
 
 
@@ -117,10 +117,10 @@ class _Content:
         name, holds = _TARGETS.get(compare.target), _OPERATORS.get(compare.result)
         if name is None or holds is None:
             return True
-        wanted = getattr(compare, name)
-        return all(holds(getattr(kv, name), wanted) for kv in kvs or [kv_pb2.KeyValue()])
+        expected = getattr(compare, name)
+        return all(holds(getattr(kv, name), expected) for kv in kvs or [kv_pb2.KeyValue()])
 
-    def note(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
+    def record(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
         """Records whether the file reflects a request that does not operate on keys."""
         if kind == "compaction":
             return  # A missing compaction loses no data.
@@ -137,11 +137,11 @@ class _Content:
             enabled = dict(self._file.records(buckets.AUTH)).get(buckets.AUTH_ENABLED) == b"\1"
             results["auth"] = enabled == (kind == "auth_enable")
         elif kind.startswith("user_"):
-            self._note_user(kind, data, results)
+            self._record_user(kind, data, results)
         else:
-            self._note_role(kind, data, results)
+            self._record_role(kind, data, results)
 
-    def _note_user(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
+    def _record_user(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
         # Every user request has the name in field 1 and a role or password in field 2.
         request = pb.AuthUserGrantRoleRequest.FromString(data)
         user = self._users.get(request.user.encode())
@@ -164,7 +164,7 @@ class _Content:
             granted = request.role in user.roles
             results["grant", request.user, request.role] = granted == (kind == "user_grant_role")
 
-    def _note_role(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
+    def _record_role(self, kind: str, data: bytes, results: dict[Hashable, bool]) -> None:
         name = pb.AuthRoleAddRequest.FromString(data).name
         role = self._roles.get(name.encode())
         if kind in ("role_add", "role_delete"):

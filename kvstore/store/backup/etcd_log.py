@@ -24,9 +24,9 @@ from google.protobuf.message import DecodeError
 from kvstore.pb import etcd_files_pb2
 from kvstore.store.backup.etcd_effects import missing_writes
 from kvstore.store.backup.reading import BoltFile
-from kvstore.store.storage.errors import SnapshotCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError
 
-__all__ = ("log_segments", "refuse_behind_log")
+__all__ = ("log_segments", "check_not_behind_wal")
 
 _FRAME: Final = struct.Struct("<Q")
 _LENGTH: Final = (1 << 56) - 1
@@ -42,31 +42,33 @@ def log_segments(file: Path) -> list[Path]:
     return sorted(directory.with_name("wal").glob("*.wal")) if directory.name == "snap" else []
 
 
-def refuse_behind_log(file: Path, index: int, content: BoltFile | None = None) -> None:
-    """Raises SnapshotCorrupt if `file` is in an etcd data directory whose WAL has later writes.
+def check_not_behind_wal(file: Path, index: int, content: BoltFile | None = None) -> None:
+    """Raises SnapshotCorruptError if `file` is in an etcd data directory whose WAL has later
+    writes.
 
     `index` is the last entry applied to the file. If `content` is given, requests that it already
     reflects are ignored.
     """
-    again = "Start etcd and stop it cleanly, or run `etcdctl snapshot save` while it is running"
+    remedy = "Start etcd and stop it cleanly, or run `etcdctl snapshot save` while it is running"
     try:
-        writes = _writes_behind(index, log_segments(file))
-        lacking = len(writes) if content is None else missing_writes(content, writes)
+        writes = _writes_after(index, log_segments(file))
+        missing = len(writes) if content is None else missing_writes(content, writes)
     except DecodeError as error:
-        why = f"cannot read etcd's WAL, which may contain later writes. {again}"
-        raise SnapshotCorrupt(file, 0, why) from error
-    if lacking:
-        why = (
-            f"etcd's WAL has {lacking} later writes because etcd did not shut down cleanly. {again}"
+        reason = f"cannot read etcd's WAL, which may contain later writes. {remedy}"
+        raise SnapshotCorruptError(file, 0, reason) from error
+    if missing:
+        reason = (
+            f"etcd's WAL has {missing} later writes because etcd did not shut down cleanly. "
+            f"{remedy}"
         )
-        why += (
+        reason += (
             " (with 3.4, only the latter helps if the last writes were denied or exceeded the "
             "quota)"
         )
-        raise SnapshotCorrupt(file, 0, why)
+        raise SnapshotCorruptError(file, 0, reason)
 
 
-def _writes_behind(index: int, segments: Iterable[Path]) -> list[etcd_files_pb2.Request]:
+def _writes_after(index: int, segments: Iterable[Path]) -> list[etcd_files_pb2.Request]:
     """Returns the writes after `index`, in order. Raises DecodeError."""
     entries: list[etcd_files_pb2.Entry] = []
     for segment in segments:

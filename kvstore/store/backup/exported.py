@@ -19,7 +19,7 @@ from typing import Final
 
 import kvstore
 from kvstore.store.backup.buckets import NUMBER
-from kvstore.store.storage.errors import CopyStopped, StorageError, StoreFailed
+from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreFailedError
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
 from kvstore.store.storage.lmdb_image import read_all
 
@@ -33,16 +33,16 @@ _WRITE_BYTES: Final = 256 * 1024
 class ExportedStore:
     """The reading side of an export. Implements `snapshot_stream.Image`."""
 
-    def __init__(self, path: Path, ended: Callable[[], None] = lambda: None) -> None:
-        """Starts exporting the store file at `path`. Calls `ended` after the subprocess has
+    def __init__(self, path: Path, on_exit: Callable[[], None] = lambda: None) -> None:
+        """Starts exporting the store file at `path`. Calls `on_exit` after the subprocess has
         exited."""
         self._path = path
-        self._ended = ended
+        self._on_exit = on_exit
         self._lock = threading.Lock()
         self._is_stopped = False
         root = Path(kvstore.__file__).parents[1]
-        settings = {key: v for key, v in os.environ.items() if not key.startswith("KVSTORE_")}
-        settings["PYTHONPATH"] = os.pathsep.join(
+        env = {key: v for key, v in os.environ.items() if not key.startswith("KVSTORE_")}
+        env["PYTHONPATH"] = os.pathsep.join(
             filter(None, (str(root), os.environ.get("PYTHONPATH", "")))
         )
         try:
@@ -51,20 +51,20 @@ class ExportedStore:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                env=settings,
+                env=env,
             )
         except OSError as error:
-            raise StoreFailed(path, "creating a backup", str(error)) from error
+            raise StoreFailedError(path, "creating a backup", str(error)) from error
         assert self._process.stdout is not None
-        self._reading = self._process.stdout.fileno()
+        self._stdout_fd = self._process.stdout.fileno()
         with contextlib.suppress(OSError):  # a larger pipe is only an optimization
-            fcntl.fcntl(self._reading, fcntl.F_SETPIPE_SZ, COPY_PIPE_BYTES)
+            fcntl.fcntl(self._stdout_fd, fcntl.F_SETPIPE_SZ, COPY_PIPE_BYTES)
         try:
             (self.size_bytes,) = NUMBER.unpack(
-                read_all(self._reading, NUMBER.size).rjust(NUMBER.size, b"\0")
+                read_all(self._stdout_fd, NUMBER.size).rjust(NUMBER.size, b"\0")
             )
             if not self.size_bytes:
-                self._complain()
+                self._raise_if_failed()
         except BaseException:
             self.close()
             raise
@@ -72,20 +72,22 @@ class ExportedStore:
     def read(self) -> bytes:
         with self._lock:
             if self._is_stopped:
-                raise CopyStopped(self._path)
-            piece = read_all(self._reading, COPY_CHUNK_BYTES)
-        if not piece:
-            self._complain()
-        return piece
+                raise CopyCanceledError(self._path)
+            chunk = read_all(self._stdout_fd, COPY_CHUNK_BYTES)
+        if not chunk:
+            self._raise_if_failed()
+        return chunk
 
-    def _complain(self) -> None:
+    def _raise_if_failed(self) -> None:
         """Raises the subprocess's error if it failed."""
         if self._is_stopped:
-            raise CopyStopped(self._path)
-        _, said = self._process.communicate()
+            raise CopyCanceledError(self._path)
+        _, stderr = self._process.communicate()
         if self._process.returncode:
-            why = said.decode(errors="replace").strip() or f"exit code {self._process.returncode}"
-            raise StoreFailed(self._path, "creating a backup", why.splitlines()[-1])
+            reason = (
+                stderr.decode(errors="replace").strip() or f"exit code {self._process.returncode}"
+            )
+            raise StoreFailedError(self._path, "creating a backup", reason.splitlines()[-1])
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -98,26 +100,26 @@ class ExportedStore:
                 assert pipe is not None
                 pipe.close()
             self._process.wait()
-        self._ended()
+        self._on_exit()
 
 
 def _main(path: Path) -> int:
     """Writes the length of the backup file and then the file to standard output."""
     from kvstore.store.backup.exporting import exported_buckets
     from kvstore.store.backup.writing import BoltWriter
-    from kvstore.store.machine import Machine
+    from kvstore.store.machine import StateMachine
     from kvstore.store.storage.lmdb_store import LmdbStore
 
     os.nice(_NICE)
     try:
         with (
-            contextlib.closing(LmdbStore(path, Machine.TABLES, read_only=True)) as store,
+            contextlib.closing(LmdbStore(path, StateMachine.TABLES, read_only=True)) as store,
             contextlib.closing(store.read()) as txn,
             open(sys.stdout.fileno(), "wb", _WRITE_BYTES, closefd=False) as out,
         ):
             writer = BoltWriter(exported_buckets(txn))
             out.write(NUMBER.pack(writer.size_bytes))
-            out.writelines(writer.pieces())
+            out.writelines(writer.chunks())
     except StorageError as error:
         sys.stderr.write(f"{error}\n")
         return 1

@@ -20,18 +20,18 @@ from kvstore.pb import auth_pb2, etcd_files_pb2
 from kvstore.store.backup import buckets
 from kvstore.store.backup.writing import Bucket, Record, in_memory
 from kvstore.store.machine.auth.state import AuthState
-from kvstore.store.machine.draft import State
+from kvstore.store.machine.draft import AppliedState
 from kvstore.store.machine.leases import load_leases
 from kvstore.store.machine.membership import conf_state
 from kvstore.store.machine.meta import load_carried, load_state, load_sweep
 from kvstore.store.machine.tables import JOURNAL, REVISIONS, lease_id
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("JOURNAL_PIECE", "exported_buckets")
+__all__ = ("JOURNAL_CHUNK_RECORDS", "exported_buckets")
 
-_KEYS_AT_ONCE: Final = 300
+_BATCH_KEYS: Final = 300
 """A batch of this many records stays in the CPU cache, which makes the scan three times as fast."""
-JOURNAL_PIECE: Final = 1_000
+JOURNAL_CHUNK_RECORDS: Final = 1_000
 """The number of journal records that are compressed together."""
 
 
@@ -49,8 +49,8 @@ def exported_buckets(txn: ReadTxn) -> list[Bucket]:
         in_memory(buckets.LEASE, _leases(txn)),
         *_auth(state.auth),
         *(in_memory(name, ()) for name in buckets.EMPTY),
-        in_memory(buckets.OWN, load_carried(txn)),
-        in_memory(buckets.OWN_JOURNAL, list(_journal(txn))),
+        in_memory(buckets.KVSTORE, load_carried(txn)),
+        in_memory(buckets.KVSTORE_JOURNAL, list(_journal(txn))),
     ]
 
 
@@ -58,14 +58,14 @@ def _revision_sizes(txn: ReadTxn) -> Iterator[Sequence[int]]:
     """Yields the sizes of all revision records in batches, newest first."""
     stop = None
     while True:
-        keys, sizes = txn.last_keys(REVISIONS, stop, _KEYS_AT_ONCE)
+        keys, sizes = txn.last_keys(REVISIONS, stop, _BATCH_KEYS)
         if not keys:
             return
         yield [len(key) + 1 + size for key, size in zip(keys, sizes, strict=True)]
         stop = keys[-1]
 
 
-def _meta(txn: ReadTxn, state: State) -> list[Record]:
+def _meta(txn: ReadTxn, state: AppliedState) -> list[Record]:
     conf = conf_state(state.members.values())
     records = [
         (buckets.INDEX, buckets.NUMBER.pack(state.applied_index)),
@@ -119,12 +119,12 @@ def _auth(auth: AuthState) -> list[Bucket]:
         )
         for role in auth.roles.values()
     ]
-    switch = [
+    auth_records = [
         (buckets.AUTH_ENABLED, bytes((auth.enabled,))),
         (buckets.AUTH_REVISION, buckets.NUMBER.pack(auth.revision)),
     ]
     return [
-        in_memory(buckets.AUTH, switch),
+        in_memory(buckets.AUTH, auth_records),
         in_memory(buckets.AUTH_USERS, [(user.name, user.SerializeToString()) for user in users]),
         in_memory(buckets.AUTH_ROLES, [(role.name, role.SerializeToString()) for role in roles]),
     ]
@@ -132,5 +132,5 @@ def _auth(auth: AuthState) -> list[Bucket]:
 
 def _journal(txn: ReadTxn) -> Iterator[Record]:
     records = iter(txn.scan(JOURNAL))
-    while some := list(islice(records, JOURNAL_PIECE)):
-        yield some[0][0], zlib.compress(msgpack.packb(some), 1)
+    while batch := list(islice(records, JOURNAL_CHUNK_RECORDS)):
+        yield batch[0][0], zlib.compress(msgpack.packb(batch), 1)

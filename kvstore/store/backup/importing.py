@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.store.backup import buckets
-from kvstore.store.backup.exporting import JOURNAL_PIECE
+from kvstore.store.backup.exporting import JOURNAL_CHUNK_RECORDS
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.machine.auth.state import AuthState, Permission, Role, User
 from kvstore.store.machine.draft import Lease
@@ -43,17 +43,17 @@ from kvstore.store.machine.tables import (
     stamp_of,
     version_record,
 )
-from kvstore.store.storage.errors import SnapshotCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError
 from kvstore.store.storage.store import ReadTxn, Store, WriteTxn
 
 __all__ = ("import_file", "last_entry")
 
-_AT_ONCE: Final = 50_000
+_BATCH_KEYS: Final = 50_000
 """The number of keys that are sorted and written in one transaction."""
-_BYTES_AT_ONCE: Final = 32 * 1024**2
+_BATCH_BYTES: Final = 32 * 1024**2
 _JOURNAL_RECORD_MAX: Final = 64 * 1024**2
 """Far larger than the largest request that a record can come from."""
-_DAMAGED: Final = (DecodeError, ValueError, TypeError, zlib.error, msgpack.UnpackException)
+_DECODE_ERRORS: Final = (DecodeError, ValueError, TypeError, zlib.error, msgpack.UnpackException)
 
 
 def last_entry(file: BoltFile) -> tuple[int, int]:
@@ -66,7 +66,7 @@ def last_entry(file: BoltFile) -> tuple[int, int]:
 
 
 def import_file(file: BoltFile, path: Path, store: Store) -> None:
-    """Populates an empty store. Raises SnapshotCorrupt if the file is invalid."""
+    """Populates an empty store. Raises SnapshotCorruptError if the file is invalid."""
     try:
         newest = _import_keys(file, path, store)
         txn = store.write()
@@ -78,21 +78,21 @@ def import_file(file: BoltFile, path: Path, store: Store) -> None:
             txn.commit()
         finally:
             txn.close()
-    except _DAMAGED as error:
-        raise SnapshotCorrupt(path, 0, f"cannot decode a record ({error})") from error
+    except _DECODE_ERRORS as error:
+        raise SnapshotCorruptError(path, 0, f"cannot decode a record ({error})") from error
 
 
 def _import_keys(file: BoltFile, path: Path, store: Store) -> int:
     """Writes all revisions and indexes them by key. Returns the latest revision."""
     newest = 0
-    found = file.records(buckets.KEY)
-    while some := list(_some(found)):
+    records = file.records(buckets.KEY)
+    while batch := list(_next_batch(records)):
         revisions: list[tuple[bytes, bytes]] = []
         versions: list[tuple[bytes, bytes]] = []
-        for stored, value in some:
+        for stored, value in batch:
             at = buckets.revision_key_of(stored)
             if at is None:
-                raise SnapshotCorrupt(path, 0, f"invalid revision key {stored.hex()} (hex)")
+                raise SnapshotCorruptError(path, 0, f"invalid revision key {stored.hex()} (hex)")
             kv = kv_pb2.KeyValue.FromString(value)
             stamp = stamp_of(at[:STAMP_BYTES])
             is_put = len(at) == STAMP_BYTES
@@ -110,10 +110,10 @@ def _import_keys(file: BoltFile, path: Path, store: Store) -> int:
     return newest
 
 
-def _some(found: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+def _next_batch(records: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
     """Yields the next transaction's worth of records."""
-    left = _BYTES_AT_ONCE
-    for record in islice(found, _AT_ONCE):
+    left = _BATCH_BYTES
+    for record in islice(records, _BATCH_KEYS):
         yield record
         left -= len(record[1])
         if left < 0:
@@ -166,7 +166,7 @@ def _import_state(file: BoltFile, txn: WriteTxn, newest: int) -> None:
     if compacted:
         # The source cluster may not have finished this compaction.
         save_sweep(txn, SweepState(compacted, 0, 0))
-    put_carried(txn, dict(file.records(buckets.OWN)))
+    put_carried(txn, dict(file.records(buckets.KVSTORE)))
     # Without this feature, entries carry no user and every write would be denied.
     state = load_state(txn)
     if (auth.enabled or auth.users or auth.roles) and AUTH not in state.features:
@@ -179,22 +179,24 @@ def _number(records: dict[bytes, bytes], name: bytes) -> int:
 
 
 def _auth(file: BoltFile) -> AuthState:
-    switch = dict(file.records(buckets.AUTH))
-    revision = max(_number(switch, buckets.AUTH_REVISION), 1)
+    auth_records = dict(file.records(buckets.AUTH))
+    revision = max(_number(auth_records, buckets.AUTH_REVISION), 1)
     users, roles = {}, {}
     for _, value in file.records(buckets.AUTH_USERS):
         user = auth_pb2.User.FromString(value)
         name = user.name.decode()
-        held = tuple(sorted(user.roles))
+        user_roles = tuple(sorted(user.roles))
         # Tokens from the source cluster are invalidated, so users must log in again.
-        users[name] = User(name, user.password, held, user.options.no_password, revision, revision)
+        users[name] = User(
+            name, user.password, user_roles, user.options.no_password, revision, revision
+        )
     for _, value in file.records(buckets.AUTH_ROLES):
         role = auth_pb2.Role.FromString(value)
         permissions = [Permission(p.key, p.range_end, p.permType) for p in role.keyPermission]
         name = role.name.decode()
         roles[name] = Role(name, tuple(sorted(permissions)))
     return AuthState(
-        enabled=switch.get(buckets.AUTH_ENABLED) == b"\x01",
+        enabled=auth_records.get(buckets.AUTH_ENABLED) == b"\x01",
         revision=revision,
         since=revision,
         users=users,
@@ -203,18 +205,18 @@ def _auth(file: BoltFile) -> AuthState:
 
 
 def _import_journal(file: BoltFile, txn: WriteTxn) -> None:
-    for _, piece in file.records(buckets.OWN_JOURNAL):
-        for key, value in _journal_records(piece):
+    for _, chunk in file.records(buckets.KVSTORE_JOURNAL):
+        for key, value in _journal_records(chunk):
             txn.put(JOURNAL, key, value)
 
 
-def _journal_records(piece: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _journal_records(chunk: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Decompresses one record at a time, so that a small chunk cannot consume much memory."""
     unpacker = msgpack.Unpacker(
-        _Inflater(piece), max_buffer_size=_JOURNAL_RECORD_MAX, max_array_len=0, max_map_len=0
+        _Inflater(chunk), max_buffer_size=_JOURNAL_RECORD_MAX, max_array_len=0, max_map_len=0
     )
     count = unpacker.read_array_header()
-    if count > JOURNAL_PIECE:
+    if count > JOURNAL_CHUNK_RECORDS:
         raise ValueError("a journal chunk has too many records")
     for _ in range(count):
         if unpacker.read_array_header() != 2:

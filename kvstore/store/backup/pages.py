@@ -46,13 +46,13 @@ BUCKET_FLAG: Final = 1
 BUCKET: Final = struct.Struct("<QQ")
 """A bucket value: the root page and a sequence counter that etcd does not use."""
 
-_FACTS: Final = struct.Struct("<IIIIQQQQQ")
+_META_FIELDS: Final = struct.Struct("<IIIIQQQQQ")
 _CHECKSUM: Final = struct.Struct("<Q")
 _MAGIC: Final = 0xED0CDAED
 _VERSION: Final = 2
 _NO_FREE_LIST: Final = (1 << 64) - 1
 """Makes bbolt rebuild the freelist itself, which is how etcd always runs it."""
-META_BYTES: Final = HEADER.size + _FACTS.size + _CHECKSUM.size
+META_BYTES: Final = HEADER.size + _META_FIELDS.size + _CHECKSUM.size
 
 
 class Meta(NamedTuple):
@@ -68,8 +68,10 @@ class Meta(NamedTuple):
 
 def pack_meta(number: int, root: int, pages: int) -> bytes:
     """Encodes meta page 0 or 1."""
-    facts = _FACTS.pack(_MAGIC, _VERSION, PAGE_BYTES, 0, root, 0, _NO_FREE_LIST, pages, number)
-    page = HEADER.pack(number, _META, 0, 0) + facts + _CHECKSUM.pack(_fnv(facts))
+    fields = _META_FIELDS.pack(
+        _MAGIC, _VERSION, PAGE_BYTES, 0, root, 0, _NO_FREE_LIST, pages, number
+    )
+    page = HEADER.pack(number, _META, 0, 0) + fields + _CHECKSUM.pack(_fnv(fields))
     return page.ljust(PAGE_BYTES, b"\0")
 
 
@@ -77,10 +79,10 @@ def unpack_meta(start: bytes) -> Meta | None:
     """Decodes a meta page. Returns None if it is corrupt or not a meta page."""
     if len(start) < META_BYTES:
         return None
-    facts = start[HEADER.size : META_BYTES - _CHECKSUM.size]
-    magic, version, page_bytes, _, root, _, _, pages, transaction = _FACTS.unpack(facts)
+    fields = start[HEADER.size : META_BYTES - _CHECKSUM.size]
+    magic, version, page_bytes, _, root, _, _, pages, transaction = _META_FIELDS.unpack(fields)
     (checksum,) = _CHECKSUM.unpack(start[META_BYTES - _CHECKSUM.size : META_BYTES])
-    if (magic, version, checksum) != (_MAGIC, _VERSION, _fnv(facts)):
+    if (magic, version, checksum) != (_MAGIC, _VERSION, _fnv(fields)):
         return None
     return Meta(page_bytes, root, pages, transaction)
 

@@ -1,7 +1,7 @@
 """Reads a bbolt file, treating its contents as untrusted.
 
 A file from a data directory has no checksum, so every page must be consistent with its parent and
-keys must be strictly ascending. Any violation raises SnapshotCorrupt.
+keys must be strictly ascending. Any violation raises SnapshotCorruptError.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvstore.store.backup.pages import (
     unpack_meta,
 )
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import SnapshotCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError
 
 __all__ = ("BoltFile", "is_bolt")
 
@@ -38,12 +38,14 @@ def is_bolt(disk: Disk, path: Path) -> bool:
     """Returns whether a file has a bbolt meta page. The rest of the file is not checked."""
     file = disk.open(path)
     try:
-        return any(unpack_meta(start) for start in _starts(file.read_at(0, 2 * _PAGE_BYTES_MAX)))
+        return any(
+            unpack_meta(start) for start in _meta_candidates(file.read_at(0, 2 * _PAGE_BYTES_MAX))
+        )
     finally:
         file.close()
 
 
-def _starts(data: bytes | mmap.mmap) -> Iterator[bytes]:
+def _meta_candidates(data: bytes | mmap.mmap) -> Iterator[bytes]:
     """Yields the candidate meta pages: at offset 0 and after one page of each possible size."""
     yield data[:META_BYTES]
     size = PAGE_BYTES // 4
@@ -56,24 +58,24 @@ class BoltFile:
     """An open bbolt file. Use it as a context manager."""
 
     def __init__(self, path: Path, length: int) -> None:
-        """Maps the first `length` bytes. Raises SnapshotCorrupt."""
+        """Maps the first `length` bytes. Raises SnapshotCorruptError."""
         self._path = path
         with path.open("rb") as file:
             if length < 2 * META_BYTES:
-                self._refuse(0, "the file is too short to contain the meta pages")
+                self._raise_corrupt(0, "the file is too short to contain the meta pages")
             self._data = mmap.mmap(file.fileno(), length, access=mmap.ACCESS_READ)
-        metas = [meta for start in _starts(self._data) if (meta := unpack_meta(start))]
+        metas = [meta for start in _meta_candidates(self._data) if (meta := unpack_meta(start))]
         if not metas:
-            self._refuse(0, "both meta pages are invalid")
+            self._raise_corrupt(0, "both meta pages are invalid")
         self._meta: Meta = max(metas, key=lambda meta: meta.transaction)
         missing = self._meta.pages * self._meta.page_bytes - length
         if missing > 0:
-            self._refuse(length, f"the file is truncated: {missing:,} bytes are missing")
+            self._raise_corrupt(length, f"the file is truncated: {missing:,} bytes are missing")
         if self._meta.page_bytes < META_BYTES:
-            self._refuse(0, f"page size of {self._meta.page_bytes} bytes is too small")
+            self._raise_corrupt(0, f"page size of {self._meta.page_bytes} bytes is too small")
         self._owners: dict[int, bytes] = {}
         """The bucket that owns each page read so far; empty for the bucket directory."""
-        self._buckets = dict(self._listed())
+        self._buckets = dict(self._list_buckets())
 
     def __enter__(self) -> BoltFile:
         return self
@@ -93,21 +95,23 @@ class BoltFile:
         value = self._buckets.get(bucket)
         if value is None:
             return
-        before = None
+        previous_key = None
         root, _ = BUCKET.unpack_from(value)
         found = self._walk(root, bucket, set()) if root else self._elements(value[BUCKET.size :], 0)
         for flags, key, record in found:
             if flags:
-                self._refuse(0, f"bucket {bucket!r} contains a nested bucket")
-            if before is not None and key <= before:
-                self._refuse(0, f"the keys of bucket {bucket!r} are out of order at {key.hex()}")
-            before = key
+                self._raise_corrupt(0, f"bucket {bucket!r} contains a nested bucket")
+            if previous_key is not None and key <= previous_key:
+                self._raise_corrupt(
+                    0, f"the keys of bucket {bucket!r} are out of order at {key.hex()}"
+                )
+            previous_key = key
             yield key, record
 
-    def _listed(self) -> Iterator[tuple[bytes, bytes]]:
+    def _list_buckets(self) -> Iterator[tuple[bytes, bytes]]:
         for flags, name, value in self._walk(self._meta.root, b"", set()):
             if flags != BUCKET_FLAG or len(value) < BUCKET.size:
-                self._refuse(0, f"{name!r} is not a bucket")
+                self._raise_corrupt(0, f"{name!r} is not a bucket")
             yield name, value
 
     def _walk(
@@ -121,57 +125,61 @@ class BoltFile:
             yield from self._elements(page, number)
             return
         if kind != BRANCH or depth > _DEPTH_MAX:
-            self._refuse(self._offset(number), f"page {number} has unexpected type {kind}")
+            self._raise_corrupt(self._offset(number), f"page {number} has unexpected type {kind}")
         count = HEADER.unpack_from(page)[2]
         if HEADER.size + count * BRANCH_ELEMENT.size > len(page):
-            self._refuse(self._offset(number), f"page {number} is too short for its elements")
+            self._raise_corrupt(
+                self._offset(number), f"page {number} is too short for its elements"
+            )
         for at in range(count):
-            _, _, below = BRANCH_ELEMENT.unpack_from(page, HEADER.size + at * BRANCH_ELEMENT.size)
-            yield from self._walk(below, bucket, seen, depth + 1)
+            _, _, child = BRANCH_ELEMENT.unpack_from(page, HEADER.size + at * BRANCH_ELEMENT.size)
+            yield from self._walk(child, bucket, seen, depth + 1)
 
     def _page(self, number: int, bucket: bytes, seen: set[int]) -> bytes:
         size, pages = self._meta.page_bytes, self._meta.pages
         if not 1 < number < pages:
-            self._refuse(0, f"reference to invalid page {number} in a file of {pages} pages")
+            self._raise_corrupt(0, f"reference to invalid page {number} in a file of {pages} pages")
         start = number * size
-        own_number, _, _, more = HEADER.unpack_from(self._data, start)
-        if own_number != number or number + more >= pages:
-            self._refuse(
+        own_number, _, _, overflow = HEADER.unpack_from(self._data, start)
+        if own_number != number or number + overflow >= pages:
+            self._raise_corrupt(
                 start,
-                f"page {number} has an invalid header: page number {own_number}, {more} overflow "
-                "pages",
+                f"page {number} has an invalid header: page number {own_number}, {overflow} "
+                "overflow pages",
             )
         # Every page has one parent, so the work is bounded by the size of the file.
-        for each in range(number, number + more + 1):
+        for each in range(number, number + overflow + 1):
             if each in seen or self._owners.setdefault(each, bucket) != bucket:
-                self._refuse(start, f"page {each} is referenced more than once")
+                self._raise_corrupt(start, f"page {each} is referenced more than once")
             seen.add(each)
-        return self._data[start : start + (more + 1) * size]
+        return self._data[start : start + (overflow + 1) * size]
 
     def _elements(self, page: bytes, number: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yields the records of a leaf. `number` is used only in error messages."""
         if len(page) < HEADER.size:
-            self._refuse(self._offset(number), "an inline bucket is truncated")
+            self._raise_corrupt(self._offset(number), "an inline bucket is truncated")
         _, kind, count, _ = HEADER.unpack_from(page)
         first, size = HEADER.size, LEAF_ELEMENT.size
         if kind != LEAF or first + count * size > len(page):
-            self._refuse(
+            self._raise_corrupt(
                 self._offset(number), f"page {number} is not a valid leaf with {count} records"
             )
         end = first + count * size
         for at in range(first, first + count * size, size):
-            flags, place, key_bytes, value_bytes = LEAF_ELEMENT.unpack_from(page, at)
-            begin = at + place
+            flags, offset, key_bytes, value_bytes = LEAF_ELEMENT.unpack_from(page, at)
+            begin = at + offset
             if begin < end:
-                self._refuse(self._offset(number), f"the records of page {number} overlap")
+                self._raise_corrupt(self._offset(number), f"the records of page {number} overlap")
             middle = begin + key_bytes
             end = middle + value_bytes
             if end > len(page) or not key_bytes:
-                self._refuse(self._offset(number), f"a record of page {number} is out of bounds")
+                self._raise_corrupt(
+                    self._offset(number), f"a record of page {number} is out of bounds"
+                )
             yield flags, page[begin:middle], page[middle:end]
 
     def _offset(self, number: int) -> int:
         return number * self._meta.page_bytes
 
-    def _refuse(self, offset: int, why: str) -> None:
-        raise SnapshotCorrupt(self._path, offset, why)
+    def _raise_corrupt(self, offset: int, reason: str) -> None:
+        raise SnapshotCorruptError(self._path, offset, reason)

@@ -12,11 +12,11 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup import buckets
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.machine.tables import TOMBSTONE_MARK
-from kvstore.store.storage.errors import SnapshotCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError
 
 __all__ = ("Summary", "summary")
 
-_AT_ONCE: Final = 1_000
+_BATCH_RECORDS: Final = 1_000
 
 
 class Summary(NamedTuple):
@@ -35,7 +35,7 @@ class Summary(NamedTuple):
 def summary(file: BoltFile, path: Path) -> Summary:
     """Scans the whole file and returns its status."""
     crc, revision = 0, 0
-    living: set[int] = set()
+    live_keys: set[int] = set()
     """Hashes of the live keys, because the keys themselves may take gigabytes."""
     for name in file.names:
         parts = [name]
@@ -43,18 +43,18 @@ def summary(file: BoltFile, path: Path) -> Summary:
             parts += (key, value)
             if name == buckets.KEY:
                 revision = int.from_bytes(key[:8])
-                change = living.discard if key.endswith(TOMBSTONE_MARK) else living.add
+                change = live_keys.discard if key.endswith(TOMBSTONE_MARK) else live_keys.add
                 change(hash(_key_of(value, path)))
-            if len(parts) > 2 * _AT_ONCE:
+            if len(parts) > 2 * _BATCH_RECORDS:
                 crc = extend(crc, b"".join(parts))
                 parts.clear()
         crc = extend(crc, b"".join(parts))
     version = dict(file.records(buckets.META)).get(buckets.STORAGE_VERSION, b"")
-    return Summary(crc, revision, len(living), version.decode(errors="replace"))
+    return Summary(crc, revision, len(live_keys), version.decode(errors="replace"))
 
 
 def _key_of(value: bytes, path: Path) -> bytes:
     try:
         return KeyValue.FromString(value).key
     except DecodeError as error:
-        raise SnapshotCorrupt(path, 0, f"cannot decode a record ({error})") from error
+        raise SnapshotCorruptError(path, 0, f"cannot decode a record ({error})") from error

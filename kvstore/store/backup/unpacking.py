@@ -61,7 +61,7 @@ _ERRORS: Final = (
     zstd.ZstdError,
 )
 
-_Entry = tuple[str, Callable[[], IO[bytes]]]
+_ArchiveEntry = tuple[str, Callable[[], IO[bytes]]]
 
 
 class UnpackError(Exception):
@@ -192,7 +192,7 @@ class _TarReader(io.FileIO):
         return super().read(size)
 
 
-def _zip_entries(archive: zipfile.ZipFile) -> Iterator[_Entry]:
+def _zip_entries(archive: zipfile.ZipFile) -> Iterator[_ArchiveEntry]:
     for info in archive.infolist():
         # With other methods, `zipfile` decompresses without a memory limit.
         if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
@@ -200,15 +200,15 @@ def _zip_entries(archive: zipfile.ZipFile) -> Iterator[_Entry]:
         yield info.filename, partial(archive.open, info)
 
 
-def _tar_entries(archive: tarfile.TarFile) -> Iterator[_Entry]:
+def _tar_entries(archive: tarfile.TarFile) -> Iterator[_ArchiveEntry]:
     for info in archive:
         if info.isfile():
             yield info.name, cast("Callable[[], IO[bytes]]", partial(archive.extractfile, info))
 
 
-def _only_backup(entries: Iterator[_Entry]) -> IO[bytes]:
+def _only_backup(entries: Iterator[_ArchiveEntry]) -> IO[bytes]:
     """Opens the only entry that is a backup or a nested archive. Other files are ignored."""
-    found: list[_Entry] = []
+    found: list[_ArchiveEntry] = []
     for count, (name, open_entry) in enumerate(entries):
         if count >= _MAX_ENTRIES:
             raise UnpackError(f"the archive has more than {_MAX_ENTRIES:,} files; {_MANUALLY}")

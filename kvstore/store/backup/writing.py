@@ -32,10 +32,10 @@ __all__ = ("BoltWriter", "Bucket", "Record", "in_memory")
 Record = tuple[bytes, bytes]
 
 _FIRST_PAGE: Final = 2
-_LEAF_ROOM: Final = 4 * PAGE_BYTES - HEADER.size
+_LEAF_CAPACITY: Final = 4 * PAGE_BYTES - HEADER.size
 """The capacity of a four-page leaf. With single pages, 1 KB values would waste a quarter of
 each."""
-_FEWEST_BELOW: Final = 4
+_MIN_FANOUT: Final = 4
 """The minimum capacity of a branch, in child pages. bbolt requires at least two children."""
 
 
@@ -51,12 +51,14 @@ class Bucket(NamedTuple):
 
 def in_memory(name: bytes, records: Sequence[Record]) -> Bucket:
     """Creates a bucket from a small, unsorted list of records."""
-    found = sorted(records)
+    ordered = sorted(records)
 
     def sizes() -> Iterator[Sequence[int]]:
-        yield [len(key) + len(value) for key, value in reversed(found)]
+        yield [len(key) + len(value) for key, value in reversed(ordered)]
 
-    return Bucket(name, max((len(key) for key, _ in found), default=0), sizes, lambda: iter(found))
+    return Bucket(
+        name, max((len(key) for key, _ in ordered), default=0), sizes, lambda: iter(ordered)
+    )
 
 
 class BoltWriter:
@@ -68,8 +70,10 @@ class BoltWriter:
         directory: list[tuple[bytes, bytes]] = []
         # The bucket directory is a leaf that precedes all buckets. A few entries always take a
         # single page, regardless of their values.
-        listed = sum(len(bucket.name) + len(_EMPTY) + LEAF_ELEMENT.size for bucket in buckets)
-        assert HEADER.size + listed <= PAGE_BYTES, "too many buckets for this writer"
+        directory_bytes = sum(
+            len(bucket.name) + len(_EMPTY) + LEAF_ELEMENT.size for bucket in buckets
+        )
+        assert HEADER.size + directory_bytes <= PAGE_BYTES, "too many buckets for this writer"
         number = _FIRST_PAGE + 1
         for bucket in sorted(buckets, key=lambda each: each.name):
             tree = _Tree(bucket, number)
@@ -86,7 +90,7 @@ class BoltWriter:
     def size_bytes(self) -> int:
         return self._pages * PAGE_BYTES
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Yields the file in chunks of whole pages."""
         yield from (pack_meta(number, _FIRST_PAGE, self._pages) for number in (0, 1))
         yield self._directory
@@ -104,13 +108,13 @@ class _Tree:
         """The number of records in each leaf."""
         leaf_pages = self._count(bucket.sizes())
         self.is_empty = not self._counts
-        wide = BRANCH_ELEMENT.size + bucket.longest_key
-        self._most_below = max((PAGE_BYTES - HEADER.size) // wide, _FEWEST_BELOW)
-        self._branch_pages = _pages(HEADER.size + self._most_below * wide)
+        element_bytes = BRANCH_ELEMENT.size + bucket.longest_key
+        self._fanout = max((PAGE_BYTES - HEADER.size) // element_bytes, _MIN_FANOUT)
+        self._branch_pages = _pages(HEADER.size + self._fanout * element_bytes)
         branches = 0
         level = len(self._counts)
         while level > 1:
-            level = -(-level // self._most_below)
+            level = -(-level // self._fanout)
             branches += level
         self.end = start + leaf_pages + branches * self._branch_pages
         """The page number after the last page."""
@@ -119,41 +123,43 @@ class _Tree:
     def _count(self, sizes: Iterator[Sequence[int]]) -> int:
         """Assigns records to leaves, last record first. Returns the number of pages they occupy."""
         pages = 0
-        waiting: list[int] = []
-        for some in chain(sizes, (None,)):
-            waiting += some or ()
-            ends = list(accumulate((size + LEAF_ELEMENT.size for size in waiting), initial=0))
+        pending: list[int] = []
+        for batch in chain(sizes, (None,)):
+            pending += batch or ()
+            ends = list(accumulate((size + LEAF_ELEMENT.size for size in pending), initial=0))
             first = 0
-            while ends[-1] - ends[first] > (_LEAF_ROOM if some is not None else 0):
-                behind = max(bisect_right(ends, ends[first] + _LEAF_ROOM) - 1, first + 1)
-                self._counts.append(behind - first)
-                pages += _pages(HEADER.size + ends[behind] - ends[first])
-                first = behind
-            waiting = waiting[first:]
+            while ends[-1] - ends[first] > (_LEAF_CAPACITY if batch is not None else 0):
+                stop = max(bisect_right(ends, ends[first] + _LEAF_CAPACITY) - 1, first + 1)
+                self._counts.append(stop - first)
+                pages += _pages(HEADER.size + ends[stop] - ends[first])
+                first = stop
+            pending = pending[first:]
         self._counts.reverse()
         return pages
 
     def pages(self) -> Iterator[bytes]:
         """Yields all pages in order."""
         number = self._start
-        below: list[tuple[bytes, int]] = []
+        children: list[tuple[bytes, int]] = []
         records = self._bucket.records()
         for count in self._counts:
-            held = list(islice(records, count))
-            page = _leaf(number, held)
+            leaf_records = list(islice(records, count))
+            page = _leaf(number, leaf_records)
             yield page
-            below.append((held[0][0], number))
+            children.append((leaf_records[0][0], number))
             number += len(page) // PAGE_BYTES
-        while len(below) > 1:
-            above: list[tuple[bytes, int]] = []
-            branches = -(-len(below) // self._most_below)
+        while len(children) > 1:
+            parents: list[tuple[bytes, int]] = []
+            branches = -(-len(children) // self._fanout)
             for at in range(branches):
                 # Distribute children evenly, so that no branch has only one.
-                held_below = below[at * len(below) // branches : (at + 1) * len(below) // branches]
-                yield _branch(number, held_below, self._branch_pages)
-                above.append((held_below[0][0], number))
+                branch_children = children[
+                    at * len(children) // branches : (at + 1) * len(children) // branches
+                ]
+                yield _branch(number, branch_children, self._branch_pages)
+                parents.append((branch_children[0][0], number))
                 number += self._branch_pages
-            below = above
+            children = parents
         assert number == self.end, "the records changed between the two passes"
 
 
@@ -162,21 +168,21 @@ def _pages(size: int) -> int:
 
 
 def _leaf(number: int, records: Sequence[Record], flags: int = 0) -> bytes:
-    place = len(records) * LEAF_ELEMENT.size
+    offset = len(records) * LEAF_ELEMENT.size
     elements = []
     for key, value in records:
-        elements.append(LEAF_ELEMENT.pack(flags, place, len(key), len(value)))
-        place += len(key) + len(value) - LEAF_ELEMENT.size
+        elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
+        offset += len(key) + len(value) - LEAF_ELEMENT.size
     return _page(number, LEAF, elements, chain.from_iterable(records))
 
 
-def _branch(number: int, below: Sequence[tuple[bytes, int]], pages: int) -> bytes:
-    place = len(below) * BRANCH_ELEMENT.size
+def _branch(number: int, children: Sequence[tuple[bytes, int]], pages: int) -> bytes:
+    offset = len(children) * BRANCH_ELEMENT.size
     elements = []
-    for key, page in below:
-        elements.append(BRANCH_ELEMENT.pack(place, len(key), page))
-        place += len(key) - BRANCH_ELEMENT.size
-    return _page(number, BRANCH, elements, (key for key, _ in below), pages)
+    for key, page in children:
+        elements.append(BRANCH_ELEMENT.pack(offset, len(key), page))
+        offset += len(key) - BRANCH_ELEMENT.size
+    return _page(number, BRANCH, elements, (key for key, _ in children), pages)
 
 
 def _page(

@@ -1,8 +1,8 @@
 """The replicated state machine: MVCC keys, transactions, leases, members and alarms."""
 
 from kvstore.store.machine.apply import ApplyBatch
-from kvstore.store.machine.auth.asker import MEMBER, Asker, Proof
-from kvstore.store.machine.auth.rights import ANONYMOUS, Rights
+from kvstore.store.machine.auth.asker import MEMBER, AuthMethod, Principal
+from kvstore.store.machine.auth.rights import ANONYMOUS, UserPermissions
 from kvstore.store.machine.auth.state import AuthState
 from kvstore.store.machine.command import (
     ABSENT,
@@ -21,19 +21,19 @@ from kvstore.store.machine.command import (
     member_attributes_payload,
     read_outcomes,
 )
-from kvstore.store.machine.config import MachineConfig
+from kvstore.store.machine.config import StateMachineConfig
 from kvstore.store.machine.draft import Lease
-from kvstore.store.machine.foresight import Foreseen, foresee, keys_named
-from kvstore.store.machine.hashing import HashAnswer
+from kvstore.store.machine.foresight import Prediction, keys_named, predict
+from kvstore.store.machine.hashing import HashResult
 from kvstore.store.machine.jobs import Job, run
-from kvstore.store.machine.journal import Cause, JournalRecord
-from kvstore.store.machine.machine import Machine
+from kvstore.store.machine.journal import ChangeCause, JournalRecord
+from kvstore.store.machine.machine import StateMachine
 from kvstore.store.machine.membership import ConfContext, Member
 from kvstore.store.machine.meta import FormatError
 from kvstore.store.machine.quota import cost_bytes
-from kvstore.store.machine.ranges import RangeAnswer
-from kvstore.store.machine.results import DELETE, PUT, Change, Login, Result
-from kvstore.store.machine.view import View
+from kvstore.store.machine.ranges import RangeResult
+from kvstore.store.machine.results import DELETE, PUT, ApplyResult, Change, Login
+from kvstore.store.machine.view import StateView
 
 __all__ = (
     "ABSENT",
@@ -43,39 +43,39 @@ __all__ = (
     "MEMBER",
     "PUT",
     "ApplyBatch",
-    "Asker",
+    "Principal",
     "AuthState",
     "BatchAction",
     "BatchFailure",
     "BatchItem",
     "BatchOutcome",
-    "Cause",
+    "ChangeCause",
     "Change",
     "Command",
     "CommandError",
     "CommandKind",
     "ConfContext",
-    "Foreseen",
+    "Prediction",
     "FormatError",
-    "HashAnswer",
+    "HashResult",
     "Job",
     "JournalRecord",
     "Lease",
     "Login",
-    "Machine",
-    "MachineConfig",
+    "StateMachine",
+    "StateMachineConfig",
     "Member",
-    "Proof",
-    "RangeAnswer",
-    "Result",
-    "Rights",
-    "View",
+    "AuthMethod",
+    "RangeResult",
+    "ApplyResult",
+    "UserPermissions",
+    "StateView",
     "batch_payload",
     "cost_bytes",
     "decode",
     "encode",
     "expiry_payload",
-    "foresee",
+    "predict",
     "keys_named",
     "member_attributes_payload",
     "read_outcomes",

@@ -11,19 +11,19 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.store.machine.command import CommandKind
-from kvstore.store.machine.draft import Draft
+from kvstore.store.machine.draft import PendingState
 from kvstore.store.machine.tables import ALARMS, member_id
 from kvstore.store.machine.wire import bytes_field, int_field
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("change", "load_alarms", "refusal")
+__all__ = ("change", "load_alarms", "alarm_error")
 
 _ALARMS_FIELD = 2
 _MEMBER_FIELD = 1
 _TYPE_FIELD = 2
 _ID_BYTES = 8
 
-_REFUSED_BY_CORRUPT = frozenset(
+_REJECTED_BY_CORRUPT = frozenset(
     (
         CommandKind.PUT,
         CommandKind.DELETE_RANGE,
@@ -36,7 +36,7 @@ _REFUSED_BY_CORRUPT = frozenset(
         CommandKind.RESERVE_BATCH,
     )
 )
-_REFUSED_BY_NOSPACE = frozenset((CommandKind.PUT, CommandKind.LEASE_GRANT))
+_REJECTED_BY_NOSPACE = frozenset((CommandKind.PUT, CommandKind.LEASE_GRANT))
 
 
 def load_alarms(txn: ReadTxn) -> frozenset[tuple[int, int]]:
@@ -47,37 +47,37 @@ def load_alarms(txn: ReadTxn) -> frozenset[tuple[int, int]]:
     )
 
 
-def refusal(alarms: frozenset[tuple[int, int]], kind: int) -> EtcdError | None:
+def alarm_error(alarms: frozenset[tuple[int, int]], kind: int) -> EtcdError | None:
     """Returns the error with which `alarms` reject a whole command, or None."""
     types = {alarm for _, alarm in alarms}
-    if AlarmType.CORRUPT in types and kind in _REFUSED_BY_CORRUPT:
+    if AlarmType.CORRUPT in types and kind in _REJECTED_BY_CORRUPT:
         return errors.CORRUPT
-    if AlarmType.NOSPACE in types and kind in _REFUSED_BY_NOSPACE:
+    if AlarmType.NOSPACE in types and kind in _REJECTED_BY_NOSPACE:
         return errors.NO_SPACE
     return None
 
 
-def change(draft: Draft, request: AlarmRequest) -> bytes:
+def change(pending: PendingState, request: AlarmRequest) -> bytes:
     """Activates, clears or lists alarms. Returns an AlarmResponse without its header."""
-    alarms = draft.state.alarms
+    alarms = pending.state.alarms
     alarm = (request.memberID, int(request.alarm))
     key = member_id(alarm[0]) + (alarm[1] & 0xFFFFFFFF).to_bytes(4)
     match request.action:
         case AlarmRequest.GET:
-            shown = sorted(item for item in alarms if request.alarm in (AlarmType.NONE, item[1]))
+            reported = sorted(item for item in alarms if request.alarm in (AlarmType.NONE, item[1]))
         case AlarmRequest.ACTIVATE:
-            shown = [alarm] if request.alarm != AlarmType.NONE else []
-            if shown and alarm not in alarms:
-                draft.txn.put(ALARMS, key, b"")
-                draft.state = draft.state._replace(alarms=alarms | {alarm})
+            reported = [alarm] if request.alarm != AlarmType.NONE else []
+            if reported and alarm not in alarms:
+                pending.txn.put(ALARMS, key, b"")
+                pending.state = pending.state._replace(alarms=alarms | {alarm})
         case AlarmRequest.DEACTIVATE:
-            shown = [alarm] if alarm in alarms else []
-            if shown:
-                draft.txn.delete(ALARMS, key)
-                draft.state = draft.state._replace(alarms=alarms - {alarm})
+            reported = [alarm] if alarm in alarms else []
+            if reported:
+                pending.txn.delete(ALARMS, key)
+                pending.state = pending.state._replace(alarms=alarms - {alarm})
         case _:
-            shown = []
+            reported = []
     return b"".join(
         bytes_field(_ALARMS_FIELD, int_field(_MEMBER_FIELD, number) + int_field(_TYPE_FIELD, kind))
-        for number, kind in shown
+        for number, kind in reported
     )

@@ -20,36 +20,36 @@ from google.protobuf.message import DecodeError
 
 from kvstore import __version__
 from kvstore.errors import EtcdError, detach
-from kvstore.store.machine.alarms import refusal
-from kvstore.store.machine.auth.entering import enter
+from kvstore.store.machine.alarms import alarm_error
+from kvstore.store.machine.auth.entering import authorize_entry
 from kvstore.store.machine.command import CommandError, CommandKind, UnknownCommandError, decode
-from kvstore.store.machine.draft import Draft, Lease
+from kvstore.store.machine.draft import Lease, PendingState
 from kvstore.store.machine.handlers import HANDLERS, apply_conf_change
 from kvstore.store.machine.jobs import Job
-from kvstore.store.machine.results import Change, Login, Result, new_result
+from kvstore.store.machine.results import ApplyResult, Change, Login, new_result
 from raft.types import Entry, EntryKind
 
-__all__ = ("ApplyBatch", "Owner")
+__all__ = ("ApplyBatch", "BatchOwner")
 
 _AS_USER: Final = int(CommandKind.AS_USER)
 
 
-class Owner(Protocol):
+class BatchOwner(Protocol):
     """The state machine methods that a batch calls."""
 
-    def seal(self, draft: Draft) -> bool:
+    def prepare_commit(self, pending: PendingState) -> bool:
         """Writes the record that marks the batch as applied. Returns False if no commit is
         needed."""
 
-    def adopt(self, draft: Draft) -> None:
+    def adopt(self, pending: PendingState) -> None:
         """Makes the committed pending state the current state."""
 
-    def drop(self, draft: Draft) -> None:
+    def drop(self, pending: PendingState) -> None:
         """Discards the pending state unless it was adopted. Idempotent."""
 
 
 class ApplyBatch:
-    """A batch of entries being applied, created by `Machine.begin`.
+    """A batch of entries being applied, created by `StateMachine.begin`.
 
     Call `step` until it returns True. Alternatively, call `apply` until it returns True, and then
     `commit` or `commit_in_background`. `results` grows as entries are applied, but is provisional
@@ -57,10 +57,10 @@ class ApplyBatch:
     """
 
     __slots__ = (
-        "_draft",
         "_entries",
         "_job",
         "_owner",
+        "_pending",
         "_request_id",
         "_waiting",
         "changes",
@@ -72,48 +72,48 @@ class ApplyBatch:
 
     def __init__(
         self,
-        draft: Draft,
+        pending: PendingState,
         entries: list[Entry],
         waiting: Container[int] | None,
-        owner: Owner,
+        owner: BatchOwner,
     ) -> None:
-        self._draft = draft
+        self._pending = pending
         self._entries = entries
         self._waiting = waiting
         self._owner = owner
         self._job: Job[bytes] | None = None
         self._request_id = 0
-        self.results: list[Result] = []
+        self.results: list[ApplyResult] = []
         """One result per entry, in order."""
-        self.changes: list[Change] = draft.changes
+        self.changes: list[Change] = pending.changes
         """All events of the batch in ascending order; empty if it has `overflowed`."""
-        self.revoked: list[int] = draft.revoked
+        self.revoked: list[int] = pending.revoked
         """The revoked leases. Process them before `granted`, because an ID may have been reused."""
-        self.granted: dict[int, Lease] = draft.granted
+        self.granted: dict[int, Lease] = pending.granted
         """The granted leases that still exist. The leader assigns their deadlines."""
-        self.logins: list[Login] = draft.logins
+        self.logins: list[Login] = pending.logins
 
     @property
     def overflowed(self) -> bool:
         """Whether there were too many events to list, so that watchers must read the history."""
-        return self._draft.overflowed
+        return self._pending.overflowed
 
     @property
-    def certain(self) -> tuple[int, int] | None:
+    def certain_revision(self) -> tuple[int, int] | None:
         """The index of the current (or last) entry and the revision after it.
 
         None if that revision depends on keys that the entry has not read yet, if an alarm is
         active, or if authentication is enabled.
         """
-        draft = self._draft
-        if draft.state.alarms or draft.guarded:
+        pending = self._pending
+        if pending.state.alarms or pending.auth_enabled:
             return None
         if self._job is None:
-            return draft.applied[0], draft.revision
-        if not draft.sub:
+            return pending.applied[0], pending.revision
+        if not pending.sub:
             return None
         index = self._entries[len(self.results)].index
-        return index, draft.revision + 1 + draft.revisions_to_come
+        return index, pending.revision + 1 + pending.revisions_to_come
 
     def step(self, max_ops: int = 512) -> bool:
         """Applies about `max_ops` key changes. Returns True once the batch is committed."""
@@ -139,14 +139,14 @@ class ApplyBatch:
 
     def commit(self) -> None:
         """Commits the batch and updates the state machine. On failure, nothing changes."""
-        draft, owner = self._draft, self._owner
+        pending, owner = self._pending, self._owner
         try:
-            if owner.seal(draft):
-                draft.txn.commit()
+            if owner.prepare_commit(pending):
+                pending.txn.commit()
         except BaseException:
             self.abandon()
             raise
-        owner.adopt(draft)
+        owner.adopt(pending)
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
         """Commits a batch begun with `long`, without blocking.
@@ -155,8 +155,8 @@ class ApplyBatch:
         machine then passes to `committed`. Until then, the batch may only be abandoned.
         """
         try:
-            self._owner.seal(self._draft)
-            self._draft.txn.commit_in_background(report)
+            self._owner.prepare_commit(self._pending)
+            self._pending.txn.commit_in_background(report)
         except BaseException:
             self.abandon()
             raise
@@ -166,14 +166,14 @@ class ApplyBatch:
         if error is not None:
             self.abandon()
             raise error
-        self._owner.adopt(self._draft)
+        self._owner.adopt(self._pending)
 
     def abandon(self) -> None:
         """Rolls back the batch. Idempotent until the batch is committed."""
-        self._owner.drop(self._draft)
+        self._owner.drop(self._pending)
 
     def _work(self, max_ops: int) -> bool:
-        draft, results = self._draft, self.results
+        pending, results = self._pending, self.results
         entries = self._entries
         while len(results) < len(entries):
             if max_ops <= 0:
@@ -185,34 +185,34 @@ class ApplyBatch:
                 # The job yielded, which ends this time slice.
                 return False
             # A transaction with a hundred puts costs a hundred operations.
-            max_ops -= draft.sub
-            draft.finish_entry(entry.index, entry.term)
+            max_ops -= pending.sub
+            pending.finish_entry(entry.index, entry.term)
             results.append(result)
         return True
 
-    def _open(self, entry: Entry) -> Result | None:
+    def _open(self, entry: Entry) -> ApplyResult | None:
         """Starts applying an entry. Returns None if it yielded."""
-        draft = self._draft
-        draft.term = entry.term
+        pending = self._pending
+        pending.term = entry.term
         if entry.kind == EntryKind.CONF_CHANGE:
-            return apply_conf_change(draft, entry.data)
+            return apply_conf_change(pending, entry.data)
         command = decode(entry.data)
         if command is None:
-            return Result(0, draft.revision)
+            return ApplyResult(0, pending.revision)
         kind, request_id, payload = command
-        draft.wanted = self._waiting is None or request_id in self._waiting
+        pending.needs_response = self._waiting is None or request_id in self._waiting
 
         # Authorization and alarms can reject a command before it is parsed.
-        if draft.guarded or kind == _AS_USER:
+        if pending.auth_enabled or kind == _AS_USER:
             try:
-                kind, payload = enter(draft, kind, payload)
+                kind, payload = authorize_entry(pending, kind, payload)
             except EtcdError as error:
                 detach(error)
-                return Result(request_id, draft.revision, error=error)
-        if draft.state.alarms:
-            refused = refusal(draft.state.alarms, kind)
-            if refused is not None:
-                return Result(request_id, draft.revision, error=refused)
+                return ApplyResult(request_id, pending.revision, error=error)
+        if pending.state.alarms:
+            rejection = alarm_error(pending.state.alarms, kind)
+            if rejection is not None:
+                return ApplyResult(request_id, pending.revision, error=rejection)
 
         # A short command returns its response. A long one returns a job that later slices resume.
         handler = HANDLERS.get(kind)
@@ -222,28 +222,28 @@ class ApplyBatch:
                 "does not support; run the version that wrote it"
             )
         try:
-            outcome = handler(draft, payload)
+            outcome = handler(pending, payload)
         except EtcdError as error:
             detach(error)  # On most members, no client is waiting for it.
-            return Result(request_id, draft.revision, error=error)
+            return ApplyResult(request_id, pending.revision, error=error)
         if isinstance(outcome, bytes):
-            fields = request_id, draft.reading_revision, outcome, None, None, False
+            fields = request_id, pending.reading_revision, outcome, None, None, False
             return new_result(fields)
         self._request_id = request_id
         self._job = outcome
         return self._resume(outcome)
 
-    def _resume(self, job: Job[bytes]) -> Result | None:
+    def _resume(self, job: Job[bytes]) -> ApplyResult | None:
         """Resumes an entry. Returns None if it yielded again."""
         try:
             next(job)
         except StopIteration as stop:
-            result = Result(self._request_id, self._draft.reading_revision, stop.value)
+            result = ApplyResult(self._request_id, self._pending.reading_revision, stop.value)
         except EtcdError as error:
             detach(error)
-            result = Result(self._request_id, self._draft.revision, error=error)
+            result = ApplyResult(self._request_id, self._pending.revision, error=error)
         else:
             return None
         self._job = None
-        assert result.error is None or not self._draft.sub, f"changes before {result.error!r}"
+        assert result.error is None or not self._pending.sub, f"changes before {result.error!r}"
         return result

@@ -4,7 +4,7 @@ Items are independent: one whose condition fails is skipped and reported, and th
 applied. They are evaluated in order, so each sees the changes of earlier items, and a key changed
 by an earlier item has the batch's revision.
 
-The proposing member raises TTLs that are too short (`settled_items`), for the reason given in
+The proposing member raises TTLs that are too short (`with_final_ttls`), for the reason given in
 `leases`.
 """
 
@@ -23,13 +23,13 @@ from kvstore.store.machine.command import (
     CommandError,
     outcomes_body,
 )
-from kvstore.store.machine.draft import Draft
+from kvstore.store.machine.draft import PendingState
 from kvstore.store.machine.jobs import Job
-from kvstore.store.machine.leases import begin, end, has_keys
+from kvstore.store.machine.leases import create_lease, delete_lease, has_keys
 from kvstore.store.machine.limits import LEASE_TTL_MAX_S, SLICE_BATCH
 from kvstore.store.machine.tables import Version
 
-__all__ = ("apply", "largest", "settled_items", "void")
+__all__ = ("apply", "largest", "with_final_ttls", "void")
 
 # An enum member lookup costs as much as ten integer comparisons.
 _DELETE: Final = int(BatchAction.DELETE)
@@ -44,26 +44,26 @@ def largest(items: Iterable[BatchItem]) -> int:
     return max([len(item.key) + len(item.value) for item in items], default=0)
 
 
-def settled_items(items: Iterable[BatchItem], shortest_s: int) -> list[BatchItem]:
+def with_final_ttls(items: Iterable[BatchItem], min_ttl_s: int) -> list[BatchItem]:
     """Returns the items with their TTLs raised to the minimum, ready to propose."""
     return [
-        item._replace(ttl_s=shortest_s)
-        if item.action == _PUT_NEW_LEASE and 0 < item.ttl_s < shortest_s
+        item._replace(ttl_s=min_ttl_s)
+        if item.action == _PUT_NEW_LEASE and 0 < item.ttl_s < min_ttl_s
         else item
         for item in items
     ]
 
 
 def apply(
-    draft: Draft, items: list[BatchItem], shortest_s: int, reserve: bool = False
+    pending: PendingState, items: list[BatchItem], min_ttl_s: int, reserve: bool = False
 ) -> Job[bytes]:
     """Applies a batch and returns the outcome of each item (see `outcomes_body`).
 
-    New leases have a TTL of at least `shortest_s`. With `reserve`, puts are applied despite
+    New leases have a TTL of at least `min_ttl_s`. With `reserve`, puts are applied despite
     NOSPACE.
     """
-    full = not reserve and any(alarm == AlarmType.NOSPACE for _, alarm in draft.state.alarms)
-    rights = draft.rights
+    full = not reserve and any(alarm == AlarmType.NOSPACE for _, alarm in pending.state.alarms)
+    permissions = pending.permissions
     outcomes: list[tuple[int, int]] = []
     left = SLICE_BATCH
     for item in items:
@@ -71,33 +71,35 @@ def apply(
             left = SLICE_BATCH
             yield
         left -= 1
-        if rights is not None and not may_change(rights, draft.txn, item):
+        if permissions is not None and not may_change(permissions, pending.txn, item):
             outcomes.append((BatchFailure.DENIED, 0))
             continue
-        before = draft.newest(item.key)
-        failure = _refusal(draft, item, before, full)
+        before = pending.newest(item.key)
+        failure = _check_item(pending, item, before, full)
         if failure is not _NONE:
             outcomes.append((failure, before.main if before is not None else 0))
             continue
-        draft.journal.reason = item.reason
-        _change(draft, item, before, shortest_s)
-        outcomes.append((_NONE, draft.revision + 1))
-    draft.journal.reason = ""
-    return outcomes_body(outcomes) if draft.wanted else b""
+        pending.journal.reason = item.reason
+        _change(pending, item, before, min_ttl_s)
+        outcomes.append((_NONE, pending.revision + 1))
+    pending.journal.reason = ""
+    return outcomes_body(outcomes) if pending.needs_response else b""
 
 
-def void(draft: Draft, items: list[BatchItem]) -> Job[bytes]:
+def void(pending: PendingState, items: list[BatchItem]) -> Job[bytes]:
     """Returns VOID outcomes for a batch that was prepared in another term, changing nothing."""
     outcomes = []
     for at, item in enumerate(items, 1):
-        before = draft.newest(item.key)
+        before = pending.newest(item.key)
         outcomes.append((BatchFailure.VOID, before.main if before is not None else 0))
         if at % SLICE_BATCH == 0:
             yield
-    return outcomes_body(outcomes) if draft.wanted else b""
+    return outcomes_body(outcomes) if pending.needs_response else b""
 
 
-def _refusal(draft: Draft, item: BatchItem, before: Version | None, full: bool) -> BatchFailure:
+def _check_item(
+    pending: PendingState, item: BatchItem, before: Version | None, full: bool
+) -> BatchFailure:
     """Returns why an item cannot be applied, or NONE if it can."""
     actual = before.main if before is not None else 0
     if item.expected_mod not in (ANY_REVISION, actual):
@@ -106,33 +108,33 @@ def _refusal(draft: Draft, item: BatchItem, before: Version | None, full: bool) 
     if action == _DELETE:
         return BatchFailure.CONFLICT if before is None else _NONE
     if action == _PUT_LEASE:
-        if draft.lease(item.lease) is None:
+        if pending.lease(item.lease) is None:
             return BatchFailure.LEASE_NOT_FOUND
     elif action == _PUT_NEW_LEASE:
         if not item.lease or not 0 < item.ttl_s <= LEASE_TTL_MAX_S:
             return BatchFailure.BAD_LEASE
-        if draft.lease(item.lease) is not None:
+        if pending.lease(item.lease) is not None:
             return BatchFailure.LEASE_EXISTS
     elif action != _PUT_KEEP:
         raise CommandError(f"batch item has action {action}, which this version does not support")
     return BatchFailure.NO_SPACE if full else _NONE
 
 
-def _change(draft: Draft, item: BatchItem, before: Version | None, shortest_s: int) -> None:
+def _change(pending: PendingState, item: BatchItem, before: Version | None, min_ttl_s: int) -> None:
     """Applies an item that passed its checks."""
     old_lease = before.lease if before is not None else 0
     action = item.action
     if action == _DELETE:
-        draft.deletes += 1
-        draft.delete(item.key, old_lease)
+        pending.deletes += 1
+        pending.delete(item.key, old_lease)
     elif action == _PUT_KEEP:
-        draft.put(item.key, item.value, old_lease, before)
+        pending.put(item.key, item.value, old_lease, before)
         return
     else:
         if action == _PUT_NEW_LEASE:
-            begin(draft, item.lease, max(item.ttl_s, shortest_s))
-        draft.put(item.key, item.value, item.lease, before)
+            create_lease(pending, item.lease, max(item.ttl_s, min_ttl_s))
+        pending.put(item.key, item.value, item.lease, before)
         if action == _PUT_LEASE:
             return
-    if old_lease and not has_keys(draft.txn, old_lease):
-        end(draft, old_lease)
+    if old_lease and not has_keys(pending.txn, old_lease):
+        delete_lease(pending, old_lease)

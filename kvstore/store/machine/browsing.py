@@ -27,15 +27,15 @@ from kvstore.store.machine.tables import (
 )
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("Folder", "Level", "Written", "below", "versions")
+__all__ = ("KeyFolder", "KeyListing", "KeyRevision", "list_level", "versions")
 
 _WALK_COST: Final = 5
 """The fixed cost of one scan step, in value reads."""
-Written = tuple[int, bytes | None]
+KeyRevision = tuple[int, bytes | None]
 """A revision that wrote a key, and the encoded KeyValue, or None for a deletion."""
 
 
-class Folder(NamedTuple):
+class KeyFolder(NamedTuple):
     """The keys that share a prefix up to the next delimiter."""
 
     prefix: bytes
@@ -46,30 +46,31 @@ class Folder(NamedTuple):
     """Whether there are more keys than `count`."""
 
 
-class Level(NamedTuple):
+class KeyListing(NamedTuple):
     """The folders and keys directly below a prefix, in key order."""
 
-    folders: list[Folder]
+    folders: list[KeyFolder]
     keys: list[tuple[bytes, Version]]
     last: bytes
     """The key or folder after which to continue; empty if the listing is complete."""
 
 
-def below(
+def list_level(
     txn: ReadTxn,
     revision: int,
     span: tuple[bytes, bytes | None],
-    cut: int,
+    prefix_length: int,
     delimiter: bytes,
     limit: int,
-) -> Job[Level]:
-    """Lists up to `limit` entries in [start, stop), whose keys share their first `cut` bytes.
+) -> Job[KeyListing]:
+    """Lists up to `limit` entries in [start, stop), whose keys share their first `prefix_length`
+    bytes.
 
     With an empty delimiter, there are no folders.
     """
     floor = floor_of(revision)
     stop = None if span[1] is None else ordered_key(span[1])
-    folders: list[Folder] = []
+    folders: list[KeyFolder] = []
     keys: list[tuple[bytes, Version]] = []
     position: bytes | None = ordered_key(span[0])
     last = b""
@@ -79,17 +80,17 @@ def below(
     while position is not None:
         # Double the scan size until a folder is found. Folders tend to be next to other folders, so
         # then restart with one key.
-        room = limit - len(folders) - len(keys)
-        want = min(want, max(room, 1), SLICE_VALUES // 2)
+        remaining = limit - len(folders) - len(keys)
+        want = min(want, max(remaining, 1), SLICE_VALUES // 2)
         found, position = walk(txn, position, stop, floor=floor, want=want, records=SLICE_RECORDS)
-        if found and room <= 0:
-            return Level(folders, keys, last)
+        if found and remaining <= 0:
+            return KeyListing(folders, keys, last)
         # A short result means that the scan skipped versions that are not live.
         spent += _WALK_COST + (len(found) if len(found) == want else SLICE_VALUES)
         want *= 2
         for record_key, record in found:
             key = key_of(record_key)
-            end = key.find(delimiter, cut) if delimiter else -1
+            end = key.find(delimiter, prefix_length) if delimiter else -1
             if end < 0:
                 last = key
                 keys.append((key, read_version(record_key, record)))
@@ -97,48 +98,48 @@ def below(
 
             # This key starts a folder. Count its keys up to the limit and continue after it.
             last = key[: end + len(delimiter)]
-            behind = _behind(last, stop)
-            folder = _count(txn, last, (ordered_key(key), behind), floor, max(left, 1))
+            folder_end = _folder_end(last, stop)
+            folder = _count(txn, last, (ordered_key(key), folder_end), floor, max(left, 1))
             folders.append(folder)
             left -= folder.count
             spent += _WALK_COST + folder.count
-            position = None if behind == stop else behind
+            position = None if folder_end == stop else folder_end
             want = 1
             break
         if spent >= SLICE_VALUES:
             yield
             spent = 0
-    return Level(folders, keys, b"")
+    return KeyListing(folders, keys, b"")
 
 
-def _behind(prefix: bytes, stop: bytes | None) -> bytes | None:
+def _folder_end(prefix: bytes, stop: bytes | None) -> bytes | None:
     """Returns the end of a folder in `keys`, capped at `stop`."""
     end = prefix_end(prefix)
-    behind = None if end is None else ordered_key(end)
-    if behind is None or (stop is not None and stop < behind):
+    folder_end = None if end is None else ordered_key(end)
+    if folder_end is None or (stop is not None and stop < folder_end):
         return stop
-    return behind
+    return folder_end
 
 
 def _count(
     txn: ReadTxn, prefix: bytes, span: tuple[bytes, bytes | None], floor: bytes, left: int
-) -> Folder:
-    most = min(FOLDER_COUNTED, left)
-    found, resume = walk(txn, *span, floor=floor, want=most + 1, records=SLICE_RECORDS)
+) -> KeyFolder:
+    cap = min(FOLDER_COUNTED, left)
+    found, resume = walk(txn, *span, floor=floor, want=cap + 1, records=SLICE_RECORDS)
     count = len(found)
-    return Folder(prefix, min(count, most), count > most or resume is not None)
+    return KeyFolder(prefix, min(count, cap), count > cap or resume is not None)
 
 
 def versions(
-    txn: ReadTxn, key: bytes, revision: int, limit: int, most_bytes: int
-) -> Job[tuple[list[Written], int]]:
+    txn: ReadTxn, key: bytes, revision: int, limit: int, max_bytes: int
+) -> Job[tuple[list[KeyRevision], int]]:
     """Returns the retained versions of a key up to `revision`, newest first.
 
     Also returns the revision at which to continue, or 0 if there are no older versions. The first
     version is included regardless of its size.
     """
-    found: list[Written] = []
-    left = most_bytes
+    found: list[KeyRevision] = []
+    left = max_bytes
     while (version := newest_any(txn, key, revision)) is not None:
         kv = stored(txn, version) if version.version else None
         left -= len(kv or b"")

@@ -32,7 +32,7 @@ __all__ = (
     "encode",
     "encode_as",
     "expiry_payload",
-    "is_settled",
+    "has_final_ttls",
     "login_payload",
     "member_attributes_payload",
     "outcomes_body",
@@ -178,9 +178,9 @@ def encode(kind: int, request_id: int, payload: bytes) -> bytes:
     return _HEAD.pack(kind, request_id) + payload
 
 
-def encode_as(asker: bytes, kind: int, request_id: int, payload: bytes) -> bytes:
-    """Like `encode`, but wraps the command in AS_USER with the serialized principal `asker`."""
-    return b"".join((_HEAD.pack(CommandKind.AS_USER, request_id), _BYTE[kind], asker, payload))
+def encode_as(principal: bytes, kind: int, request_id: int, payload: bytes) -> bytes:
+    """Like `encode`, but wraps the command in AS_USER with the serialized principal `principal`."""
+    return b"".join((_HEAD.pack(CommandKind.AS_USER, request_id), _BYTE[kind], principal, payload))
 
 
 _BYTE: Final = [bytes((kind,)) for kind in range(256)]
@@ -237,24 +237,24 @@ def read_login(payload: bytes) -> tuple[str, bytes, int]:
 
 
 def batch_payload(
-    time_ms: int, if_term: int, items: Sequence[BatchItem], *, settled: bool = False
+    time_ms: int, if_term: int, items: Sequence[BatchItem], *, final_ttls: bool = False
 ) -> bytes:
     """Encodes a BATCH payload: independent changes that share one revision.
 
     `time_ms` is the proposer's wall clock in Unix time. If `if_term` is nonzero, the batch takes
-    effect only if its entry has that term. With `settled`, the TTLs are final. Without it, as in
+    effect only if its entry has that term. With `final_ttls`, the TTLs are final. Without it, as in
     logs from early versions, each member applies its own minimum TTL.
     """
     packed: bytes = msgpack.packb([time_ms, if_term, items])
-    return _SETTLED + packed[1:] if settled else packed
+    return _FINAL_TTLS + packed[1:] if final_ttls else packed
 
 
-def is_settled(payload: bytes) -> bool:
+def has_final_ttls(payload: bytes) -> bool:
     """Returns whether a BATCH payload has final TTLs."""
-    return payload.startswith(_SETTLED)
+    return payload.startswith(_FINAL_TTLS)
 
 
-_SETTLED: Final = b"\xdc\x00\x03"
+_FINAL_TTLS: Final = b"\xdc\x00\x03"
 """A non-minimal msgpack header for a three-element array. It decodes like the one-byte form, so
 older versions ignore the flag."""
 
@@ -330,8 +330,10 @@ def _unpack(payload: bytes, *lengths: int) -> list:  # type: ignore[type-arg]
     except (ValueError, TypeError) as error:
         raise CommandError(f"command payload is not msgpack: {error}") from error
     if not isinstance(fields, list) or len(fields) not in lengths:
-        wanted = " or ".join(map(str, lengths))
-        raise CommandError(f"command payload is not a list of {wanted} elements: {payload[:100]!r}")
+        expected = " or ".join(map(str, lengths))
+        raise CommandError(
+            f"command payload is not a list of {expected} elements: {payload[:100]!r}"
+        )
     return fields
 
 

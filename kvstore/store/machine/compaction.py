@@ -105,7 +105,7 @@ def remove(txn: WriteTxn, work: list[Superseding], target: int) -> None:
     Revisions are processed in order, so at most one superseded version remains for each, and none
     for the first version of a key.
     """
-    kept = revision_key(target, 0)
+    retained_from = revision_key(target, 0)
     for record_key, key in work:
         ordered = ordered_key(key)
         stamp = stamp_of(record_key[:_REVISION_END])
@@ -113,9 +113,9 @@ def remove(txn: WriteTxn, work: list[Superseding], target: int) -> None:
         if older is not None and older[0].startswith(ordered):
             version_key, record = older
             at = stamp_of(version_key[-STAMP_BYTES:])
-            if at < kept:
+            if at < retained_from:
                 txn.delete(REVISIONS, at if record else at + TOMBSTONE_MARK)
                 txn.delete(KEYS, version_key)
-        if len(record_key) > _REVISION_END and record_key < kept:
+        if len(record_key) > _REVISION_END and record_key < retained_from:
             txn.delete(REVISIONS, record_key)
             txn.delete(KEYS, ordered + stamp)

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from kvstore.store.machine.limits import JOURNAL_MAX_AGE_MS, JOURNAL_MAX_RECORDS, JOURNAL_PREFIX
 from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
 
-__all__ = ("MachineConfig",)
+__all__ = ("StateMachineConfig",)
 
 
 @dataclass(frozen=True, slots=True)
-class MachineConfig:
+class StateMachineConfig:
     """The state machine settings. The defaults match etcd's."""
 
     min_lease_ttl_s: int = 2
@@ -26,7 +26,7 @@ class MachineConfig:
     """The learner limit for changes that do not carry their own (see `membership`)."""
     quota_bytes: int = DEFAULT_QUOTA_BYTES
     """0 selects etcd's default of 2 GiB, and a negative value is unlimited. Used only by
-    `Machine.over_quota`."""
+    `StateMachine.over_quota`."""
     journal_prefix: bytes = JOURNAL_PREFIX
     """The prefix of the keys whose changes are journaled. Empty matches all keys."""
     journal_max_records: int = JOURNAL_MAX_RECORDS

@@ -15,17 +15,17 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.machine.auth.rights import Rights
+from kvstore.store.machine.auth.rights import UserPermissions
 from kvstore.store.machine.auth.state import EMPTY as NO_USERS
 from kvstore.store.machine.auth.state import AuthState
-from kvstore.store.machine.config import MachineConfig
+from kvstore.store.machine.config import StateMachineConfig
 from kvstore.store.machine.jobs import Job
-from kvstore.store.machine.journal import EMPTY, Cause, Extent, Journal
+from kvstore.store.machine.journal import EMPTY, ChangeCause, Journal, JournalExtent
 from kvstore.store.machine.limits import (
     CHANGES_MAX,
     SLICE_DELETES,
+    VERSION_CACHE_ENTRIES,
     VERSION_KEY_BYTES,
-    VERSIONS_KEPT,
 )
 from kvstore.store.machine.membership import Member
 from kvstore.store.machine.mvcc import fetch, newest, stored, walk
@@ -51,7 +51,7 @@ from kvstore.store.machine.tables import (
 from kvstore.store.machine.wire import pair, tombstone, tombstone_event
 from kvstore.store.storage.store import WriteTxn
 
-__all__ = ("Draft", "Lease", "State")
+__all__ = ("PendingState", "Lease", "AppliedState")
 
 
 class Lease(NamedTuple):
@@ -64,7 +64,7 @@ class Lease(NamedTuple):
     """The remaining time at the last checkpoint; 0 if there was none since the last renewal."""
 
 
-class State(NamedTuple):
+class AppliedState(NamedTuple):
     """All state except keys, at an applied entry. The mappings are never modified in place."""
 
     revision: int
@@ -76,14 +76,14 @@ class State(NamedTuple):
     removed: frozenset[int]
     alarms: frozenset[tuple[int, int]]
     """The active alarms as (member ID, alarm type)."""
-    journal: Extent = EMPTY
+    journal: JournalExtent = EMPTY
     features: Mapping[str, str] = MappingProxyType({})
     """The enabled features, each with the first version that supports it (see `features`)."""
     auth: AuthState = NO_USERS
     """The users, roles and tokens."""
 
 
-class Draft:
+class PendingState:
     """The working state of one batch. Handlers modify it, and the batch commits it."""
 
     __slots__ = (
@@ -91,35 +91,35 @@ class Draft:
         "_journaled",
         "_versions",
         "applied",
+        "auth_enabled",
         "changes",
         "compact_revision",
         "config",
         "deletes",
         "granted",
-        "guarded",
         "journal",
         "keys_change",
         "lease_overlay",
         "logins",
+        "needs_response",
         "overflowed",
+        "permissions",
         "puts",
         "revision",
         "revisions_to_come",
         "revoked",
-        "rights",
         "state",
         "sub",
         "term",
         "txn",
-        "wanted",
     )
 
     def __init__(
         self,
         txn: WriteTxn,
-        state: State,
+        state: AppliedState,
         leases: Mapping[int, Lease],
-        config: MachineConfig,
+        config: StateMachineConfig,
         versions: dict[bytes, Version],
     ) -> None:
         """Starts from `state`. `versions` is a cache shared across batches.
@@ -133,16 +133,16 @@ class Draft:
         # The current entry.
         self.term = 0
         """The term of the current entry."""
-        self.wanted = True
+        self.needs_response = True
         """Whether a local client is waiting for the current entry's response. If not, reads needed
         only for the response are skipped."""
 
         # The state, including this batch's changes so far.
         self.state = state
         """The state at the start of the batch. Handlers replace its members, alarms and version."""
-        self.guarded = state.auth.enabled
+        self.auth_enabled = state.auth.enabled
         """Whether authentication is enabled."""
-        self.rights: Rights | None = None
+        self.permissions: UserPermissions | None = None
         """The permissions of the current entry's principal; None for full access."""
         self.logins: list[Login] = []
         self.applied = (state.applied_index, state.applied_term)
@@ -194,13 +194,13 @@ class Draft:
         """Marks an entry as applied."""
         self.finish_request()
         self.revisions_to_come = 0
-        self.journal.cause = Cause.CLIENT
+        self.journal.cause = ChangeCause.CLIENT
         self.applied = (index, term)
 
-    def final_state(self) -> State:
+    def final_state(self) -> AppliedState:
         """Returns the state after the batch is committed."""
         state = self.state
-        return State(
+        return AppliedState(
             self.revision,
             self.compact_revision,
             *self.applied,
@@ -257,13 +257,13 @@ class Draft:
 
         # Update the version cache, the journal and the events for watchers.
         if len(key) <= VERSION_KEY_BYTES:
-            if len(self._versions) >= VERSIONS_KEPT:
+            if len(self._versions) >= VERSION_CACHE_ENTRIES:
                 self._versions.clear()
             self._versions[key] = Version(at, create, version, lease)
         self.sub = sub + 1
         if key.startswith(self._journaled):
             self.journal.append(main, sub, PUT, key, value)
-        if self._lists(1):
+        if self._should_list(1):
             self.changes.append(new_change((main, sub, PUT, key, kv, version == 1, lease)))
 
     def delete(self, key: bytes, lease: int) -> None:
@@ -281,11 +281,11 @@ class Draft:
         if lease:
             txn.delete(LEASE_KEYS, lease_id(lease) + key)
         self.sub = sub + 1
-        if self._lists(1):
+        if self._should_list(1):
             event = tombstone_event(key, main)
             self.changes.append(Change(main, sub, DELETE, key, event, False, 0))
 
-    def delete_many(self, doomed: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]) -> None:
+    def delete_many(self, victims: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]) -> None:
         """Deletes many keys, given as (key, ordered key) pairs in key order.
 
         `leases` are their records in LEASE_KEYS.
@@ -293,37 +293,37 @@ class Draft:
         # Working table by table is cheaper than key by key.
         main = self.revision + 1
         first = self.sub
-        stamps = [revision_key(main, sub) for sub in range(first, first + len(doomed))]
-        self.keys_change -= len(doomed)
+        stamps = [revision_key(main, sub) for sub in range(first, first + len(victims))]
+        self.keys_change -= len(victims)
         txn = self.txn
         journaled = self._journaled
-        for sub, (key, _) in enumerate(doomed, first):
+        for sub, (key, _) in enumerate(victims, first):
             if key.startswith(journaled):
                 self.journal.append(main, sub, DELETE, key, self._last_value(key))
         txn.put_many(
             REVISIONS,
             [
                 (at + TOMBSTONE_MARK, tombstone(key))
-                for at, (key, _) in zip(stamps, doomed, strict=True)
+                for at, (key, _) in zip(stamps, victims, strict=True)
             ],
         )
         txn.put_many(
             KEYS,
             [
                 (ordered + stamp_of(at), b"")
-                for at, (_, ordered) in zip(stamps, doomed, strict=True)
+                for at, (_, ordered) in zip(stamps, victims, strict=True)
             ],
         )
         if self._versions:
-            for key, _ in doomed:
+            for key, _ in victims:
                 self._versions.pop(key, None)
         for attached in leases:
             txn.delete(LEASE_KEYS, attached)
-        self.sub = first + len(doomed)
-        if self._lists(len(doomed)):
+        self.sub = first + len(victims)
+        if self._should_list(len(victims)):
             self.changes += [
                 Change(main, sub, DELETE, key, tombstone_event(key, main), False, 0)
-                for sub, (key, _) in enumerate(doomed, first)
+                for sub, (key, _) in enumerate(victims, first)
             ]
 
     def _last_value(self, key: bytes) -> bytes:
@@ -333,7 +333,7 @@ class Draft:
         value: bytes = KeyValue.FromString(self.stored(version)).value
         return value
 
-    def _lists(self, count: int) -> bool:
+    def _should_list(self, count: int) -> bool:
         """Returns whether to list `count` more changes. Discards the list if it would overflow."""
         if not self.overflowed and len(self.changes) + count > CHANGES_MAX:
             self.overflowed = True
@@ -374,13 +374,13 @@ class Draft:
             found = part.found
             if previous is not None:
                 previous += fetch(self.txn, found)
-            doomed = [(key_of(record_key), record_key[:-STAMP_BYTES]) for record_key, _ in found]
+            victims = [(key_of(record_key), record_key[:-STAMP_BYTES]) for record_key, _ in found]
             attached = [
                 lease_bytes(record) + key
-                for (_, record), (key, _) in zip(found, doomed, strict=True)
+                for (_, record), (key, _) in zip(found, victims, strict=True)
                 if lease_bytes(record)
             ]
-            self.delete_many(doomed, attached)
+            self.delete_many(victims, attached)
             deleted += len(found)
             position = part.resume
             if position is not None:

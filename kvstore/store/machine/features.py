@@ -4,8 +4,8 @@ A member stops at the first entry that it does not understand, and diverges if i
 differently. Every addition to the log, whether a new kind of command or a new effect of an existing
 one, therefore has a name in `KNOWN`. The leader queries each member for the names that it supports
 (`kvstore.store.node.features`) and proposes an entry that enables those supported by all. From that
-entry on, they are permanently in `Machine.features` on every member. Features in `ON_DEMAND` are
-enabled only when first needed, so the cluster can be downgraded until then.
+entry on, they are permanently in `StateMachine.features` on every member. Features in `ON_DEMAND`
+are enabled only when first needed, so the cluster can be downgraded until then.
 
 Once a feature is enabled, a version that does not support it rejects the data and reports the
 required version. While no feature is enabled, the data has the original format.
@@ -22,7 +22,7 @@ from kvstore import __version__
 from kvstore.store.machine.command import CommandError, UnknownCommandError
 
 if TYPE_CHECKING:
-    from kvstore.store.machine.draft import Draft
+    from kvstore.store.machine.draft import PendingState
 
 __all__ = (
     "AUTH",
@@ -32,7 +32,7 @@ __all__ = (
     "enable",
     "features_payload",
     "pack_features",
-    "unknown",
+    "unsupported_error",
     "unpack_features",
 )
 
@@ -60,22 +60,22 @@ def features_payload(features: Mapping[str, str], members: Sequence[int]) -> byt
     return packed
 
 
-def enable(draft: Draft, payload: bytes) -> bytes:
+def enable(pending: PendingState, payload: bytes) -> bytes:
     """Enables features, unless a member has joined since support was queried."""
     try:
         features, members = msgpack.unpackb(payload)
-        asked = frozenset(members)
+        queried = frozenset(members)
         features = _checked(features)
     except (ValueError, TypeError) as error:
         raise CommandError(f"cannot decode features: {error}") from error
-    if draft.state.members.keys() <= asked:
-        if why := unknown(features):
-            raise UnknownCommandError(why)
-        draft.state = draft.state._replace(features={**draft.state.features, **features})
+    if pending.state.members.keys() <= queried:
+        if reason := unsupported_error(features):
+            raise UnknownCommandError(reason)
+        pending.state = pending.state._replace(features={**pending.state.features, **features})
     return b""
 
 
-def unknown(features: Mapping[str, str]) -> str:
+def unsupported_error(features: Mapping[str, str]) -> str:
     """Returns an error message if this version does not support one of the features, or ""."""
     for name, version in sorted(features.items()):
         if name not in KNOWN:

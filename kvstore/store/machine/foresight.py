@@ -29,9 +29,9 @@ from kvstore.store.machine.auth.asker import split
 from kvstore.store.machine.command import CommandKind, batch_length, decode
 from raft.types import Entry, EntryKind
 
-__all__ = ("Foreseen", "foresee", "keys_named")
+__all__ = ("Prediction", "predict", "keys_named")
 
-_FEW: Final = 32
+_SMALL_TXN_MAX: Final = 32
 """A transaction with at most this many compares or operations is fast in any state."""
 
 _WITHOUT_REVISION = frozenset(
@@ -45,26 +45,26 @@ _WITHOUT_REVISION = frozenset(
 )
 
 
-class Foreseen(NamedTuple):
+class Prediction(NamedTuple):
     """The predictable part of an entry's result."""
 
     request_id: int
     revision: int
     """The store's revision after the entry."""
-    answerable: bool
+    complete: bool
     """Whether the whole response is known: success at `revision`, with an empty body."""
 
 
-def foresee(entry: Entry, revision: int) -> Foreseen | None:
+def predict(entry: Entry, revision: int) -> Prediction | None:
     """Predicts the result of `entry` at `revision`. Returns None if it depends on the state."""
     if entry.kind != EntryKind.NORMAL:
         return None
     command = decode(entry.data)
     if command is None:
-        return Foreseen(0, revision, False)
+        return Prediction(0, revision, False)
     kind, request_id, payload = command
     if kind in _WITHOUT_REVISION:
-        return Foreseen(request_id, revision, False)
+        return Prediction(request_id, revision, False)
     if kind != CommandKind.PUT:
         return None
     try:
@@ -73,7 +73,7 @@ def foresee(entry: Entry, revision: int) -> Foreseen | None:
         return None
     if put.lease or put.ignore_value or put.ignore_lease:
         return None
-    return Foreseen(request_id, revision + 1, not put.prev_kv)
+    return Prediction(request_id, revision + 1, not put.prev_kv)
 
 
 def keys_named(entry: Entry) -> int:
@@ -101,11 +101,11 @@ def keys_named(entry: Entry) -> int:
 
 
 def _keys_in(request: TxnRequest) -> int:
-    guards, success, failure = request.compare, request.success, request.failure
-    if max(len(guards), len(success), len(failure)) > _FEW:
+    compares, success, failure = request.compare, request.success, request.failure
+    if max(len(compares), len(success), len(failure)) > _SMALL_TXN_MAX:
         return 0
-    for guard in guards:
-        if guard.range_end:
+    for compare in compares:
+        if compare.range_end:
             return 0
     if _names_keys(success) and _names_keys(failure):
         return max(len(success), len(failure), 1)

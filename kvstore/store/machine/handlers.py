@@ -23,186 +23,190 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.machine import alarms, batch, features, leases, membership, txn
 from kvstore.store.machine.auth import checks, entering
-from kvstore.store.machine.auth.rights import Rights
+from kvstore.store.machine.auth.rights import UserPermissions
 from kvstore.store.machine.command import (
     CommandError,
     CommandKind,
-    is_settled,
+    has_final_ttls,
     read_batch,
     read_expiry,
     read_member_attributes,
 )
 from kvstore.store.machine.compaction import keeps_hash
-from kvstore.store.machine.draft import Draft
+from kvstore.store.machine.draft import PendingState
 from kvstore.store.machine.jobs import Job
-from kvstore.store.machine.journal import Cause
-from kvstore.store.machine.meta import Compaction, note_compaction, put_member
+from kvstore.store.machine.journal import ChangeCause
+from kvstore.store.machine.meta import Compaction, put_member, save_compaction
 from kvstore.store.machine.quota import txn_cost
-from kvstore.store.machine.results import Result
+from kvstore.store.machine.results import ApplyResult
 from raft.types import ConfChange
 
 __all__ = ("HANDLERS", "apply_conf_change")
 
-Handler: TypeAlias = Callable[[Draft, bytes], "bytes | Job[bytes]"]
+Handler: TypeAlias = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
 
 
-def _put(draft: Draft, payload: bytes) -> bytes:
+def _put(pending: PendingState, payload: bytes) -> bytes:
     request = PutRequest.FromString(payload)
-    if draft.rights is not None:
-        checks.check_put(draft.rights, draft.txn, request)
-    if request.lease and draft.lease(request.lease) is None:
+    if pending.permissions is not None:
+        checks.check_put(pending.permissions, pending.txn, request)
+    if request.lease and pending.lease(request.lease) is None:
         raise errors.LEASE_NOT_FOUND
-    before = draft.newest(request.key)
+    before = pending.newest(request.key)
     if before is None and (request.ignore_value or request.ignore_lease):
         raise errors.KEY_NOT_FOUND
-    return txn.put(draft, request, before)
+    return txn.put(pending, request, before)
 
 
-def _delete_range(draft: Draft, payload: bytes) -> Job[bytes]:
+def _delete_range(pending: PendingState, payload: bytes) -> Job[bytes]:
     request = DeleteRangeRequest.FromString(payload)
-    if draft.rights is not None:
-        checks.check_delete(draft.rights, request)
-    return txn.delete_range(draft, request)
+    if pending.permissions is not None:
+        checks.check_delete(pending.permissions, request)
+    return txn.delete_range(pending, request)
 
 
-def _txn(draft: Draft, payload: bytes) -> bytes | Job[bytes]:
+def _txn(pending: PendingState, payload: bytes) -> bytes | Job[bytes]:
     request = TxnRequest.FromString(payload)
-    if draft.state.alarms and txn_cost(request):
-        types = {alarm for _, alarm in draft.state.alarms}
+    if pending.state.alarms and txn_cost(request):
+        types = {alarm for _, alarm in pending.state.alarms}
         if AlarmType.NOSPACE in types:
             raise errors.NO_SPACE
-    if draft.rights is not None:
-        return _checked_txn(draft, request, draft.rights)
-    return txn.write_txn(draft, request)
+    if pending.permissions is not None:
+        return _checked_txn(pending, request, pending.permissions)
+    return txn.write_txn(pending, request)
 
 
-def _checked_txn(draft: Draft, request: TxnRequest, rights: Rights) -> Job[bytes]:
-    yield from checks.check_txn(rights, draft.txn, request)
-    outcome = txn.write_txn(draft, request)
+def _checked_txn(
+    pending: PendingState, request: TxnRequest, permissions: UserPermissions
+) -> Job[bytes]:
+    yield from checks.check_txn(permissions, pending.txn, request)
+    outcome = txn.write_txn(pending, request)
     if isinstance(outcome, bytes):
         return outcome
     return (yield from outcome)
 
 
-def _compact(draft: Draft, payload: bytes) -> bytes:
-    if draft.rights is not None:
-        draft.rights.administer()
+def _compact(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_admin()
     revision = CompactionRequest.FromString(payload).revision
-    if revision <= draft.compact_revision:
+    if revision <= pending.compact_revision:
         raise errors.COMPACTED
-    if revision > draft.revision:
+    if revision > pending.revision:
         raise errors.FUTURE_REVISION
     if keeps_hash(payload):
-        note_compaction(draft.txn, Compaction(revision, draft.compact_revision))
-    draft.compact_revision = revision
+        save_compaction(pending.txn, Compaction(revision, pending.compact_revision))
+    pending.compact_revision = revision
     return b""
 
 
-def _lease_grant(draft: Draft, payload: bytes) -> bytes:
-    if draft.rights is not None:
-        draft.rights.identify()
+def _lease_grant(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_authenticated()
     request = LeaseGrantRequest.FromString(payload)
-    return leases.grant(draft, request, leases.shortest_to_grant(draft, payload))
+    return leases.grant(pending, request, leases.min_grant_ttl(pending, payload))
 
 
-def _lease_revoke(draft: Draft, payload: bytes) -> Job[bytes]:
+def _lease_revoke(pending: PendingState, payload: bytes) -> Job[bytes]:
     number = LeaseRevokeRequest.FromString(payload).ID
-    if draft.rights is not None:
-        draft.rights.identify()
-        checks.check_lease_writing(draft.rights, draft.txn, number)
-    draft.journal.cause = Cause.LEASE_REVOKED
-    yield from leases.revoke(draft, number)
+    if pending.permissions is not None:
+        pending.permissions.require_authenticated()
+        checks.check_lease_writing(pending.permissions, pending.txn, number)
+    pending.journal.cause = ChangeCause.LEASE_REVOKED
+    yield from leases.revoke(pending, number)
     return b""
 
 
-def _lease_expire(draft: Draft, payload: bytes) -> Job[bytes]:
+def _lease_expire(pending: PendingState, payload: bytes) -> Job[bytes]:
     term, numbers, time_ms = read_expiry(payload)
     # Deadlines are tracked by one term's leader and are meaningless in another term.
-    if term == draft.term:
-        draft.journal.cause = Cause.LEASE_EXPIRED
-        draft.journal.advance(time_ms)
-        yield from leases.expire(draft, numbers)
+    if term == pending.term:
+        pending.journal.cause = ChangeCause.LEASE_EXPIRED
+        pending.journal.advance(time_ms)
+        yield from leases.expire(pending, numbers)
     return b""
 
 
-def _lease_checkpoint(draft: Draft, payload: bytes) -> bytes:
-    leases.checkpoint(draft, LeaseCheckpointRequest.FromString(payload))
+def _lease_checkpoint(pending: PendingState, payload: bytes) -> bytes:
+    leases.checkpoint(pending, LeaseCheckpointRequest.FromString(payload))
     return b""
 
 
-def _batch(draft: Draft, payload: bytes, reserve: bool = False) -> Job[bytes]:
+def _batch(pending: PendingState, payload: bytes, reserve: bool = False) -> Job[bytes]:
     time_ms, if_term, items = read_batch(payload)
-    if if_term not in (0, draft.term):
-        return batch.void(draft, items)
-    draft.journal.cause = Cause.REGISTRY
-    draft.journal.advance(time_ms)
-    shortest_s = 0 if is_settled(payload) else draft.config.min_lease_ttl_s
-    return batch.apply(draft, items, shortest_s, reserve)
+    if if_term not in (0, pending.term):
+        return batch.void(pending, items)
+    pending.journal.cause = ChangeCause.REGISTRY
+    pending.journal.advance(time_ms)
+    min_ttl_s = 0 if has_final_ttls(payload) else pending.config.min_lease_ttl_s
+    return batch.apply(pending, items, min_ttl_s, reserve)
 
 
-def _reserve_batch(draft: Draft, payload: bytes) -> Job[bytes]:
-    return _batch(draft, payload, features.HEALTH_RESERVE in draft.state.features)
+def _reserve_batch(pending: PendingState, payload: bytes) -> Job[bytes]:
+    return _batch(pending, payload, features.HEALTH_RESERVE in pending.state.features)
 
 
-def _alarm(draft: Draft, payload: bytes) -> bytes:
-    if draft.rights is not None:
-        draft.rights.administer()
-    return alarms.change(draft, AlarmRequest.FromString(payload))
+def _alarm(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_admin()
+    return alarms.change(pending, AlarmRequest.FromString(payload))
 
 
-def _member_attributes(draft: Draft, payload: bytes) -> bytes:
+def _member_attributes(pending: PendingState, payload: bytes) -> bytes:
     number, name, client_urls = read_member_attributes(payload)
-    member = draft.state.members.get(number)
+    member = pending.state.members.get(number)
     # The member may have been removed while it was publishing its attributes.
     if member is not None:
-        _set_member(draft, member._replace(name=name, client_urls=client_urls))
+        _set_member(pending, member._replace(name=name, client_urls=client_urls))
     return b""
 
 
-def _cluster_version(draft: Draft, payload: bytes) -> bytes:
-    draft.state = draft.state._replace(cluster_version=payload.decode())
+def _cluster_version(pending: PendingState, payload: bytes) -> bytes:
+    pending.state = pending.state._replace(cluster_version=payload.decode())
     return b""
 
 
-def _set_member(draft: Draft, member: membership.Member) -> None:
-    put_member(draft.txn, member.id, member)
-    members = {**draft.state.members, member.id: member}
-    draft.state = draft.state._replace(members=members)
+def _set_member(pending: PendingState, member: membership.Member) -> None:
+    put_member(pending.txn, member.id, member)
+    members = {**pending.state.members, member.id: member}
+    pending.state = pending.state._replace(members=members)
 
 
-def _remove_member(draft: Draft, number: int) -> None:
-    put_member(draft.txn, number, None)
-    members = {key: member for key, member in draft.state.members.items() if key != number}
-    draft.state = draft.state._replace(members=members, removed=draft.state.removed | {number})
+def _remove_member(pending: PendingState, number: int) -> None:
+    put_member(pending.txn, number, None)
+    members = {key: member for key, member in pending.state.members.items() if key != number}
+    pending.state = pending.state._replace(
+        members=members, removed=pending.state.removed | {number}
+    )
 
 
-def apply_conf_change(draft: Draft, data: bytes) -> Result:
+def apply_conf_change(pending: PendingState, data: bytes) -> ApplyResult:
     """Applies a CONF_CHANGE entry. An invalid change has no effect."""
     try:
         change = ConfChange.decode(data)
     except ValueError as error:
         raise CommandError(f"cannot decode a membership change: {error}") from error
     context = membership.ConfContext.decode(change.context)
-    state = draft.state
-    refused = membership.refusal(
+    state = pending.state
+    rejection = membership.change_error(
         change,
         context,
         state.members,
         state.removed,
-        max_learners=draft.config.max_learners,
+        max_learners=pending.config.max_learners,
     )
-    if refused is None:
+    if rejection is None:
         member = membership.apply_change(change, context, state.members)
         if member is None:
-            _remove_member(draft, change.node_id)
+            _remove_member(pending, change.node_id)
         else:
-            _set_member(draft, member)
-    return Result(
+            _set_member(pending, member)
+    return ApplyResult(
         context.request_id,
-        draft.revision,
-        error=refused,
+        pending.revision,
+        error=rejection,
         conf_change=change,
-        conf_valid=refused is None,
+        conf_valid=rejection is None,
     )
 
 

@@ -19,8 +19,8 @@ from google_crc32c import extend
 from kvstore import errors
 from kvstore.store.machine.jobs import Job
 from kvstore.store.machine.limits import (
-    PIECE_BYTES,
-    PIECE_RECORDS,
+    HASH_CHUNK_BYTES,
+    HASH_CHUNK_RECORDS,
     SLICE_BYTES,
     SLICE_RECORDS,
     SLICE_VALUES,
@@ -53,11 +53,11 @@ from kvstore.store.machine.wire import key_span
 from kvstore.store.storage.store import ReadTxn
 
 __all__ = (
-    "HashAnswer",
+    "HashResult",
     "HistoryHash",
-    "Piece",
+    "ChunkHash",
     "hash_kv",
-    "hash_piece",
+    "hash_chunk",
     "hash_span",
     "hash_state",
     "next_hash",
@@ -65,11 +65,11 @@ __all__ = (
 
 _REVISION_KEY_BYTES = 16
 
-_KEPT_CHECK_COST = 4
+_RETAINED_CHECK_COST = 4
 """The cost of checking whether a revision is still retained, in hashed records."""
 
 
-class HashAnswer(NamedTuple):
+class HashResult(NamedTuple):
     """A CRC-32C and the revisions that it covers."""
 
     hash: int
@@ -77,14 +77,14 @@ class HashAnswer(NamedTuple):
     hash_revision: int
 
 
-def hash_kv(txn: ReadTxn, current: int, compact: int, revision: int) -> Job[HashAnswer]:
+def hash_kv(txn: ReadTxn, current: int, compact: int, revision: int) -> Job[HashResult]:
     """Computes etcd's HashKV at `revision`. 0 selects the current revision and history."""
     if revision > current:
         raise errors.FUTURE_REVISION
     if revision > 0:
         for done in load_compactions(txn):
             if done.revision == revision and done.hash >= 0:
-                return HashAnswer(done.hash, done.before, revision)
+                return HashResult(done.hash, done.before, revision)
             if done.revision == revision > load_sweep(txn).target:
                 compact = done.before
         if revision < compact:
@@ -92,7 +92,7 @@ def hash_kv(txn: ReadTxn, current: int, compact: int, revision: int) -> Job[Hash
     hashing = HistoryHash(compact, revision if revision > 0 else current)
     while not hashing.step(txn, SLICE_RECORDS, SLICE_BYTES):
         yield
-    return HashAnswer(hashing.crc, compact, hashing.revision)
+    return HashResult(hashing.crc, compact, hashing.revision)
 
 
 class HistoryHash:
@@ -108,17 +108,17 @@ class HistoryHash:
         self.revision = revision
         self.crc: int = extend(0, b"key")
         self._keep_at = compact  # Changes if a live key is found.
-        self._looking: bytes | None = b"" if compact >= 0 else None
+        self._search_position: bytes | None = b"" if compact >= 0 else None
         """The position of the search for a live key; None once it has finished."""
         self._position = b""
 
     def step(self, txn: ReadTxn, records: int, size: int) -> bool:
         """Hashes up to `records` records or `size` bytes. Returns True once `crc` is final."""
-        if self._looking is not None:
+        if self._search_position is not None:
             floor = floor_of(self.revision)
-            part = walk(txn, self._looking, None, floor=floor, want=1, records=records)
-            self._looking = None if part.found else part.resume
-            if self._looking is not None:
+            part = walk(txn, self._search_position, None, floor=floor, want=1, records=records)
+            self._search_position = None if part.found else part.resume
+            if self._search_position is not None:
                 return False
             if part.found:
                 self._keep_at = self.revision
@@ -144,7 +144,7 @@ def next_hash(txn: ReadTxn, sweep: SweepState) -> HistoryHash | None:
     return None
 
 
-class Piece(NamedTuple):
+class ChunkHash(NamedTuple):
     """The hash of the revisions in [`start`, `stop`), which are keys of `revisions`."""
 
     start: bytes
@@ -155,12 +155,12 @@ class Piece(NamedTuple):
     """The start of the next chunk; None if this is the last."""
 
 
-def hash_piece(txn: ReadTxn, compact: int, start: bytes, revision: int) -> Piece:
+def hash_chunk(txn: ReadTxn, compact: int, start: bytes, revision: int) -> ChunkHash:
     """Hashes one time slice of the history, from `start` up to at most `revision`."""
     stop = revision_key(revision + 1, 0)
-    limits = PIECE_RECORDS, PIECE_BYTES
-    following, parts = _hashed_slice(txn, (start, stop), compact, compact, limits)
-    return Piece(start, following or stop, compact, extend(0, b"".join(parts)), following)
+    limits = HASH_CHUNK_RECORDS, HASH_CHUNK_BYTES
+    next_start, parts = _hashed_slice(txn, (start, stop), compact, compact, limits)
+    return ChunkHash(start, next_start or stop, compact, extend(0, b"".join(parts)), next_start)
 
 
 def hash_span(txn: ReadTxn, compact: int, start: bytes, stop: bytes) -> Job[int]:
@@ -187,16 +187,16 @@ def _hashed_slice(
     records, size = limits
     for record_key, kv in txn.scan(REVISIONS, span[0], span[1]):
         main = int.from_bytes(record_key[:8])
-        if main > compact or _is_kept(txn, record_key, kv, keep_at):
+        if main > compact or _is_retained(txn, record_key, kv, keep_at):
             parts += (record_key[:8], b"_", record_key[8:], kv)
-        records -= 1 if main > compact else _KEPT_CHECK_COST
+        records -= 1 if main > compact else _RETAINED_CHECK_COST
         size -= len(kv)
         if records <= 0 or size <= 0:
             return record_key + b"\x00", parts
     return None, parts
 
 
-def _is_kept(txn: ReadTxn, record_key: bytes, kv: bytes, keep_at: int) -> bool:
+def _is_retained(txn: ReadTxn, record_key: bytes, kv: bytes, keep_at: int) -> bool:
     """Returns whether a revision at or below the compact revision is in the "keep" set."""
     if len(record_key) > _REVISION_KEY_BYTES:
         return False

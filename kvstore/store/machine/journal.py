@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from kvstore.store.machine.config import MachineConfig
+from kvstore.store.machine.config import StateMachineConfig
 from kvstore.store.machine.limits import (
     JOURNAL_PRUNED_PER_COMMAND,
     JOURNAL_PRUNED_PER_RECORD,
@@ -36,8 +36,8 @@ from kvstore.store.storage.store import ReadTxn, WriteTxn
 
 __all__ = (
     "EMPTY",
-    "Cause",
-    "Extent",
+    "ChangeCause",
+    "JournalExtent",
     "Journal",
     "JournalRecord",
     "journal_at",
@@ -48,7 +48,7 @@ __all__ = (
 )
 
 
-class Cause(IntEnum):
+class ChangeCause(IntEnum):
     """The kind of command that changed a key. The values are persisted."""
 
     CLIENT = 0
@@ -71,11 +71,11 @@ class JournalRecord(NamedTuple):
     key: bytes
     value: bytes
     """The new value of a put, or the last value before a deletion."""
-    cause: Cause
+    cause: ChangeCause
     reason: str
 
 
-class Extent(NamedTuple):
+class JournalExtent(NamedTuple):
     """A summary of the journal, which is part of the state."""
 
     clock_ms: int
@@ -88,7 +88,7 @@ class Extent(NamedTuple):
     """The age clock value of the oldest record; 0 if the journal is empty."""
 
 
-EMPTY: Final = Extent(0, 0, 0, 0)
+EMPTY: Final = JournalExtent(0, 0, 0, 0)
 
 
 class Journal:
@@ -106,19 +106,19 @@ class Journal:
         "reason",
     )
 
-    def __init__(self, txn: WriteTxn, extent: Extent, config: MachineConfig) -> None:
+    def __init__(self, txn: WriteTxn, extent: JournalExtent, config: StateMachineConfig) -> None:
         self._txn = txn
         self._clock_ms, self._age_ms, self._count, self._oldest_ms = extent
         self._max_records = config.journal_max_records
         self._max_age_ms = config.journal_max_age_ms
-        self.cause = Cause.CLIENT
+        self.cause = ChangeCause.CLIENT
         """The cause recorded for the current entry's changes."""
         self.reason = ""
 
     @property
-    def extent(self) -> Extent:
+    def extent(self) -> JournalExtent:
         """The journal's summary after this batch."""
-        return Extent(self._clock_ms, self._age_ms, self._count, self._oldest_ms)
+        return JournalExtent(self._clock_ms, self._age_ms, self._count, self._oldest_ms)
 
     def advance(self, time_ms: int) -> None:
         """Advances the clocks to a command's timestamp (0 for none) and prunes old records."""
@@ -144,8 +144,8 @@ class Journal:
             assert oldest is not None, "the journal has fewer records than its count"
             txn.delete(JOURNAL, oldest[0])
             self._count -= 1
-            following = txn.seek(JOURNAL, _FIRST)
-            self._oldest_ms = _age_of(following)
+            next_record = txn.seek(JOURNAL, _FIRST)
+            self._oldest_ms = _age_of(next_record)
             at_most -= 1
 
     def _is_over(self) -> bool:
@@ -164,15 +164,15 @@ def _age_of(found: tuple[bytes, bytes] | None) -> int:
     return age_ms
 
 
-def load_extent(txn: ReadTxn, clock_ms: int, age_ms: int) -> Extent:
+def load_extent(txn: ReadTxn, clock_ms: int, age_ms: int) -> JournalExtent:
     """Loads the journal's summary from a newly opened store."""
-    return Extent(clock_ms, age_ms, txn.count(JOURNAL), _age_of(txn.seek(JOURNAL, _FIRST)))
+    return JournalExtent(clock_ms, age_ms, txn.count(JOURNAL), _age_of(txn.seek(JOURNAL, _FIRST)))
 
 
 def _read(at: bytes, record: bytes) -> JournalRecord:
     time_ms, op, key, value, cause, reason, _ = msgpack.unpackb(record)
     main, sub = int.from_bytes(at[:8]), int.from_bytes(at[8:])
-    return JournalRecord(main, sub, time_ms, op, key, value, Cause(cause), reason)
+    return JournalRecord(main, sub, time_ms, op, key, value, ChangeCause(cause), reason)
 
 
 def journal_scan(

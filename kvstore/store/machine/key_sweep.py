@@ -46,7 +46,7 @@ from kvstore.store.machine.tables import (
 from kvstore.store.machine.wire import is_first_version, varint_bytes
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
-__all__ = ("KeySweep", "pays", "was_cut_off")
+__all__ = ("KeySweep", "is_key_sweep_cheaper", "was_interrupted")
 
 _LISTS: Final = b"swept/"
 """The key prefix of the lists in `meta`, followed by a number. Lists are sorted and have fixed-size
@@ -61,7 +61,7 @@ _DELETION: Final = stamp_of(TOMBSTONE_MARK)
 _LIST_ITEMS: Final = 2500
 _SORTED: Final = 1500
 """The number of items sorted in memory at a time. Most are already in order."""
-_PIECE: Final = 250
+_BATCH_VERSIONS: Final = 250
 """The number of versions read at a time."""
 _SAMPLE: Final = 32
 
@@ -70,8 +70,18 @@ class KeySweep:
     """One key-order sweep for the compaction at `target`. It starts over after a restart."""
 
     __slots__ = (
-        "_doomed", "_doomed_bytes", "_found", "_last", "_last_bytes", "_listed", "_lists",
-        "_merged", "_recent", "_revisions", "_walked", "_written",
+        "_found",
+        "_last",
+        "_last_bytes",
+        "_listed",
+        "_lists",
+        "_merged",
+        "_recent",
+        "_revisions",
+        "_to_delete",
+        "_to_delete_bytes",
+        "_walked",
+        "_written",
         "target",
     )  # fmt: skip
 
@@ -83,9 +93,9 @@ class KeySweep:
         self._last_bytes = 0
         """The size of its record."""
         self._walked = False
-        self._doomed: list[bytes] = []
+        self._to_delete: list[bytes] = []
         """The keys in `keys` of the versions to delete next."""
-        self._doomed_bytes = 0
+        self._to_delete_bytes = 0
         """An upper bound on the total size of the long keys among them."""
         self._found: list[bytes] = []
         """The stamps and marks of those versions, for the next list."""
@@ -102,35 +112,35 @@ class KeySweep:
         self._revisions: list[bytes] = []
         """The revisions to delete next."""
 
-    def look(self, txn: ReadTxn, max_revisions: int) -> bool:
+    def scan(self, txn: ReadTxn, max_revisions: int) -> bool:
         """Continues the scan. Returns True when `remove` has work to do."""
         if self._merged is None and not self._walked:
             self._walk(txn, max_revisions * KEY_SWEEP_LOOKS, max_revisions * KEY_SWEEP_REMOVALS)
         return (
             self._merged is not None
             or self._walked
-            or len(self._doomed) >= max_revisions * KEY_SWEEP_REMOVALS
-            or self._doomed_bytes >= KEY_SWEEP_BYTES
+            or len(self._to_delete) >= max_revisions * KEY_SWEEP_REMOVALS
+            or self._to_delete_bytes >= KEY_SWEEP_BYTES
         )
 
     def _walk(self, txn: ReadTxn, left: int, want: int) -> None:
         """Scans `left` versions, or until about `want` are marked for deletion."""
-        while left > 0 and len(self._doomed) < want:
-            most = min(left, _PIECE)
-            keys, sizes = txn.last_keys(KEYS, self._last or None, most)
+        while left > 0 and len(self._to_delete) < want:
+            batch_size = min(left, _BATCH_VERSIONS)
+            keys, sizes = txn.last_keys(KEYS, self._last or None, batch_size)
             if not keys:
-                self._judge([b""], [0])  # The first version in the table has no newer one.
+                self._mark_obsolete([b""], [0])  # The first version in the table has no newer one.
                 self._walked = True
                 return
-            self._judge(keys, sizes)
-            if len(keys) < most:  # The batch is short only if the keys are long.
-                self._doomed_bytes += sum(map(len, keys))
-            left -= most
+            self._mark_obsolete(keys, sizes)
+            if len(keys) < batch_size:  # The batch is short only if the keys are long.
+                self._to_delete_bytes += sum(map(len, keys))
+            left -= batch_size
 
-    def _judge(self, keys: list[bytes], sizes: list[int]) -> None:
+    def _mark_obsolete(self, keys: list[bytes], sizes: list[int]) -> None:
         """Marks versions for deletion among the previous one and `keys`, deferring the last."""
         settled, older = floor_of(self.target), floor_of(self.target - 1)
-        doomed, found = self._doomed, self._found
+        to_delete, found = self._to_delete, self._found
         key, size = self._last, self._last_bytes
         ordered, stamp = key[:-STAMP_BYTES], key[-STAMP_BYTES:]
         is_older = stamp >= older
@@ -142,7 +152,7 @@ class KeySweep:
             if is_older and (
                 not size or (its_key == ordered and (newer_is_older or at >= settled))
             ):
-                doomed.append(key)
+                to_delete.append(key)
                 found.append(stamp + (_PUT if size else _DELETION))
             key, ordered, stamp, size = before, its_key, at, sizes[number]
             is_older = newer_is_older
@@ -151,7 +161,7 @@ class KeySweep:
     def remove(self, txn: WriteTxn, max_revisions: int) -> bool:
         """Deletes the marked versions or listed revisions. Returns True when the sweep is done."""
         if self._merged is None:
-            if self._doomed:
+            if self._to_delete:
                 self._remove_versions(txn)
             if self._walked or self._listed >= KEY_SWEEP_LISTED:
                 self._join_recent()
@@ -174,10 +184,10 @@ class KeySweep:
         return self._walked
 
     def _remove_versions(self, txn: WriteTxn) -> None:
-        self._doomed.reverse()  # Deleting is cheaper in ascending order.
-        txn.delete_many(KEYS, self._doomed)
-        self._doomed.clear()
-        self._doomed_bytes = 0
+        self._to_delete.reverse()  # Deleting is cheaper in ascending order.
+        txn.delete_many(KEYS, self._to_delete)
+        self._to_delete.clear()
+        self._to_delete_bytes = 0
         self._found.sort(reverse=True)
         txn.put(META, _list_key(self._written), _packed(self._found))
         self._written += 1
@@ -193,12 +203,12 @@ class KeySweep:
         self._recent = []
 
 
-def was_cut_off(txn: ReadTxn) -> bool:
+def was_interrupted(txn: ReadTxn) -> bool:
     """Returns whether an earlier sweep was interrupted and left orphaned revisions."""
     return next(txn.scan(META, _LISTS, _LISTS_END), None) is not None
 
 
-def pays(txn: ReadTxn, sweep: SweepState, overwritten: Overwritten) -> bool:
+def is_key_sweep_cheaper(txn: ReadTxn, sweep: SweepState, overwritten: Overwritten) -> bool:
     """Estimates from a sample whether this sweep is cheaper than the one in `compaction`."""
     versions = txn.count(KEYS)
     if versions < KEY_SWEEP_VERSIONS:
@@ -234,25 +244,25 @@ def _in_order(lists: list[bytes]) -> Iterator[list[bytes]]:
     Sorting a chunk of every list together, up to a bound that all have reached, is twice as fast as
     `heapq.merge`.
     """
-    places = [0] * len(lists)
+    offsets = [0] * len(lists)
     ahead: list[list[bytes]] = [[] for _ in lists]
-    piece = max(_SORTED // max(len(lists), 1), 1)
+    per_list = max(_SORTED // max(len(lists), 1), 1)
     while True:
         # Buffer the same number of items from each list. No list has unread items below the
         # smallest of their last items.
         for number, items in enumerate(lists):
-            start = places[number]
-            places[number] = end = min(
-                start + _ITEM_BYTES * (piece - len(ahead[number])), len(items)
+            start = offsets[number]
+            offsets[number] = end = min(
+                start + _ITEM_BYTES * (per_list - len(ahead[number])), len(items)
             )
             ahead[number] += [items[at : at + _ITEM_BYTES] for at in range(start, end, _ITEM_BYTES)]
-        known = min([waiting[-1] for waiting in ahead if waiting], default=None)
-        if known is None:
+        bound = min([buffered[-1] for buffered in ahead if buffered], default=None)
+        if bound is None:
             return
-        together: list[bytes] = []
-        for number, waiting in enumerate(ahead):
-            end = bisect_right(waiting, known)
-            together += waiting[:end]
-            ahead[number] = waiting[end:]
-        together.sort()
-        yield [item if item[-1] else item[:-1] for item in together]
+        merged: list[bytes] = []
+        for number, buffered in enumerate(ahead):
+            end = bisect_right(buffered, bound)
+            merged += buffered[:end]
+            ahead[number] = buffered[end:]
+        merged.sort()
+        yield [item if item[-1] else item[:-1] for item in merged]

@@ -6,9 +6,9 @@ __all__ = (
     "CHANGES_MAX",
     "COUNT_CACHE_ENTRIES",
     "COUNT_CHANGES",
-    "COUNT_PLACE_BYTES",
-    "COUNT_STRETCHES",
-    "COUNT_STRETCH_KEYS",
+    "COUNT_BOUNDARY_BYTES",
+    "COUNT_SEGMENTS",
+    "COUNT_SEGMENT_KEYS",
     "FOLDER_COUNTED",
     "FOLDER_COUNTED_ALL",
     "JOURNAL_MAX_AGE_MS",
@@ -25,9 +25,9 @@ __all__ = (
     "LEASE_TTL_MAX_S",
     "LOOK_BYTES",
     "OVERWRITTEN_GAP",
-    "OVERWRITTEN_STRETCHES",
-    "PIECE_BYTES",
-    "PIECE_RECORDS",
+    "OVERWRITTEN_RANGES",
+    "HASH_CHUNK_BYTES",
+    "HASH_CHUNK_RECORDS",
     "RANGE_CACHE_BLOCKS",
     "RANGE_CACHE_BYTES",
     "RANGE_CACHE_ENTRY_BYTES",
@@ -47,7 +47,7 @@ __all__ = (
     "SWEEP_HASHED_BYTES",
     "SWEEP_HASHED_RECORDS",
     "SWEPT_BYTES_PER_REVISION",
-    "VERSIONS_KEPT",
+    "VERSION_CACHE_ENTRIES",
     "VERSION_KEY_BYTES",
 )
 
@@ -60,8 +60,8 @@ SLICE_VALUES = 1_000
 SLICE_BYTES = 4 * 1024**2
 """The number of bytes hashed per slice (about 1 ms per MiB)."""
 
-PIECE_RECORDS = 500
-PIECE_BYTES = 256 * 1024
+HASH_CHUNK_RECORDS = 500
+HASH_CHUNK_BYTES = 256 * 1024
 """The size of the history chunks that members compare. Each takes less than a millisecond."""
 
 SLICE_DELETES = 512
@@ -77,7 +77,7 @@ SLICE_OPERATIONS = 512
 STALE_RUN = 24
 """The number of superseded versions that a scan steps over before it seeks to the next key."""
 
-VERSIONS_KEPT = 16_384
+VERSION_CACHE_ENTRIES = 16_384
 VERSION_KEY_BYTES = 256
 """The capacity and maximum key length of the cache of latest versions, which speeds up the next
 write to a key. It takes at most about 6 MB."""
@@ -85,11 +85,11 @@ write to a key. It takes at most about 6 MB."""
 COUNT_CACHE_ENTRIES = 256
 """The number of cached range counts. A client may page through a range at a much older revision."""
 
-COUNT_STRETCH_KEYS = 512
-COUNT_STRETCHES = 16_384
+COUNT_SEGMENT_KEYS = 512
+COUNT_SEGMENTS = 16_384
 """The number of keys per counted segment, and the maximum number of segments. Segments grow in
 larger stores."""
-COUNT_PLACE_BYTES = 512
+COUNT_BOUNDARY_BYTES = 512
 """The maximum key length for a segment boundary. With these limits, the counts take about 5 MB, or
 30 MB with long keys."""
 COUNT_CHANGES = 16_384
@@ -118,7 +118,7 @@ REMOVAL_LOOKS = 16
 """The cost of deleting one version, in scanned versions."""
 
 OVERWRITTEN_GAP = 100
-OVERWRITTEN_STRETCHES = 1024
+OVERWRITTEN_RANGES = 1024
 """The shortest run of revisions that the sweep skips, and the maximum number of tracked ranges."""
 
 KEY_SWEEP_LOOKS = 40

@@ -22,10 +22,10 @@ from kvstore.store.machine import membership
 from kvstore.store.machine.apply import ApplyBatch
 from kvstore.store.machine.auth.state import AuthState
 from kvstore.store.machine.compaction import Superseding, look_ahead, remove, retarget
-from kvstore.store.machine.config import MachineConfig
-from kvstore.store.machine.draft import Draft, Lease
+from kvstore.store.machine.config import StateMachineConfig
+from kvstore.store.machine.draft import Lease, PendingState
 from kvstore.store.machine.hashing import HistoryHash, next_hash
-from kvstore.store.machine.key_sweep import KeySweep, pays, was_cut_off
+from kvstore.store.machine.key_sweep import KeySweep, is_key_sweep_cheaper, was_interrupted
 from kvstore.store.machine.leases import load_leases
 from kvstore.store.machine.limits import SWEEP_HASHED_BYTES, SWEEP_HASHED_RECORDS
 from kvstore.store.machine.membership import Member
@@ -34,8 +34,8 @@ from kvstore.store.machine.meta import (
     SweepState,
     load_state,
     load_sweep,
-    note_compaction,
     put_member,
+    save_compaction,
     save_state,
     save_sweep,
 )
@@ -44,27 +44,27 @@ from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES, EMPTY_STORE_BYTES
 from kvstore.store.machine.range_cache import RangeCache
 from kvstore.store.machine.ranges import CountCache
 from kvstore.store.machine.tables import TABLES, Version
-from kvstore.store.machine.view import View
+from kvstore.store.machine.view import StateView
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store, TableSpec, WriteTxn
 from raft.types import ConfState, Entry
 
-__all__ = ("Machine",)
+__all__ = ("StateMachine",)
 
 
-class Machine:
+class StateMachine:
     """A member's state machine, as of the last committed or held batch."""
 
     TABLES: ClassVar[tuple[TableSpec, ...]] = TABLES
     """The tables that the store must be opened with."""
 
-    def __init__(self, store: Store, config: MachineConfig | None = None) -> None:
+    def __init__(self, store: Store, config: StateMachineConfig | None = None) -> None:
         """Loads the state from the store. Raises FormatError for an unknown layout."""
-        self.config = config or MachineConfig()
+        self.config = config or StateMachineConfig()
         self._store = store
 
         # Uncommitted batches.
-        self._open_batch: Draft | None = None
+        self._open_batch: PendingState | None = None
         self._held: WriteTxn | None = None
         """The open transaction with the held batches."""
         self._failure: StorageError | None = None
@@ -87,9 +87,9 @@ class Machine:
             self._state = self._stored = load_state(txn)
             self._leases = {lease.id: lease for lease in load_leases(txn)}
             self._sweep = load_sweep(txn)
-            self._key_sweep = KeySweep(txn, self._sweep.target) if was_cut_off(txn) else None
+            self._key_sweep = KeySweep(txn, self._sweep.target) if was_interrupted(txn) else None
             """The key-order sweep in progress, if it is used instead of the one in `compaction`."""
-            self._judged = NEVER_COMPACTED
+            self._strategy_chosen_for = NEVER_COMPACTED
             """The last compaction for which a sweep strategy was chosen."""
         finally:
             txn.close()
@@ -168,12 +168,12 @@ class Machine:
         data_bytes = max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0)
         return quota > 0 and data_bytes + cost_bytes >= quota
 
-    def view(self) -> View:
+    def view(self) -> StateView:
         """Pins the current state for reading. Close the view promptly."""
         self.settle()
         state = self._state
         txn = self._store.read()
-        return View(
+        return StateView(
             txn, state.revision, state.compact_revision, self._counts, self._cache, state.auth
         )
 
@@ -224,9 +224,9 @@ class Machine:
             txn = self._store.write(long=long)
             if hold:
                 self._held = txn
-        draft = Draft(txn, self._state, self._leases, self.config, self._versions)
-        self._open_batch = draft
-        return ApplyBatch(draft, entries, waiting, self)
+        pending = PendingState(txn, self._state, self._leases, self.config, self._versions)
+        self._open_batch = pending
+        return ApplyBatch(pending, entries, waiting, self)
 
     @property
     def holds(self) -> bool:
@@ -234,8 +234,8 @@ class Machine:
         return self._held is not None
 
     def settle(self) -> None:
-        """Commits the held batches. After raising StoreFull or StoreFailed once, it always
-        raises."""
+        """Commits the held batches. After raising StoreFullError or StoreFailedError once, it
+        always raises."""
         if self._failure is not None:
             raise self._failure
         txn = self._held
@@ -253,46 +253,46 @@ class Machine:
             txn.close()
         self._stored = self._state
 
-    def seal(self, draft: Draft) -> bool:
+    def prepare_commit(self, pending: PendingState) -> bool:
         """Writes the new state for a batch. Returns False if there is nothing to commit now."""
-        if draft.applied[0] == self._state.applied_index or draft.txn is self._held:
+        if pending.applied[0] == self._state.applied_index or pending.txn is self._held:
             return False
-        save_state(draft.txn, self._state, draft.final_state())
+        save_state(pending.txn, self._state, pending.final_state())
         return True
 
-    def drop(self, draft: Draft) -> None:
+    def drop(self, pending: PendingState) -> None:
         """Discards an abandoned batch."""
-        if self._open_batch is draft:
+        if self._open_batch is pending:
             self._open_batch = None
             self._versions.clear()
-            draft.txn.close()
-            if draft.txn is self._held:
+            pending.txn.close()
+            if pending.txn is self._held:
                 self._held = None
                 self._failure = StorageError(
                     "a batch failed, and earlier uncommitted batches were lost with it"
                 )
 
-    def adopt(self, draft: Draft) -> None:
+    def adopt(self, pending: PendingState) -> None:
         """Makes a committed or held batch the current state."""
-        assert self._open_batch is draft, "committed a batch that is not open"
+        assert self._open_batch is pending, "committed a batch that is not open"
         self._open_batch = None
-        after = draft.final_state()
-        if draft.keys_change != draft.puts:
+        after = pending.final_state()
+        if pending.keys_change != pending.puts:
             # Some puts superseded an earlier version, or keys were deleted.
             self._overwritten.add(self._state.revision + 1, after.revision)
         self._state = after
-        if draft.txn is not self._held:
-            draft.txn.close()
+        if pending.txn is not self._held:
+            pending.txn.close()
             self._stored = after
-        self.puts += draft.puts
-        self.deletes += draft.deletes
-        self.keys_change += draft.keys_change
+        self.puts += pending.puts
+        self.deletes += pending.deletes
+        self.keys_change += pending.keys_change
         if self.marks is not None:
             self.marks.append((after.revision, self.keys_change))
-        changes = None if draft.overflowed else draft.changes
+        changes = None if pending.overflowed else pending.changes
         self._cache.committed(changes, after.revision)
         self._counts.live.committed(changes, after.revision)
-        for number, lease in draft.lease_overlay.items():
+        for number, lease in pending.lease_overlay.items():
             if lease is None:
                 self._leases.pop(number, None)
             else:
@@ -317,33 +317,33 @@ class Machine:
             return True
         if self._open_batch is not None:
             return False
-        if self._sweep.target != self._state.compact_revision and not self._set_out():
+        if self._sweep.target != self._state.compact_revision and not self._retarget_sweep():
             return False
 
         # Find versions to delete, using the cheaper strategy for this compaction.
         view = self._store.read()
         try:
-            if self._key_sweep is None and self._judged != self._sweep.target:
-                self._judged = self._sweep.target
-                if pays(view, self._sweep, self._overwritten):
+            if self._key_sweep is None and self._strategy_chosen_for != self._sweep.target:
+                self._strategy_chosen_for = self._sweep.target
+                if is_key_sweep_cheaper(view, self._sweep, self._overwritten):
                     self._key_sweep = KeySweep(view, self._sweep.target)
-            along_keys = self._key_sweep
-            if along_keys is None:
+            key_sweep = self._key_sweep
+            if key_sweep is None:
                 work, progress = look_ahead(view, self._sweep, self._overwritten, max_revisions)
             else:
                 work, progress = [], self._sweep
-                if not along_keys.look(view, max_revisions):
+                if not key_sweep.scan(view, max_revisions):
                     return False
         finally:
             view.close()
 
         # Progress alone does not justify a transaction.
-        if work or progress.done or along_keys is not None:
-            progress = self._remove(work, progress, along_keys, max_revisions)
+        if work or progress.done or key_sweep is not None:
+            progress = self._remove(work, progress, key_sweep, max_revisions)
         self._sweep = progress
         return self.swept
 
-    def _set_out(self) -> bool:
+    def _retarget_sweep(self) -> bool:
         """Retargets the sweep at a newer compaction. Returns False if that needs more slices.
 
         If a hash was requested for that revision, it is computed first, after the current sweep.
@@ -363,7 +363,7 @@ class Machine:
                 return False
         finally:
             view.close()
-        self._write(lambda txn: note_compaction(txn, hashing.result()))
+        self._write(lambda txn: save_compaction(txn, hashing.result()))
         self._hashing = None
         self._sweep = retarget(self._sweep, hashing.revision)
         return True
@@ -372,17 +372,17 @@ class Machine:
         self,
         work: list[Superseding],
         progress: SweepState,
-        along_keys: KeySweep | None,
+        key_sweep: KeySweep | None,
         max_revisions: int,
     ) -> SweepState:
         """Deletes the versions that the sweep found and persists its progress."""
 
         def change(txn: WriteTxn) -> None:
             nonlocal progress
-            if along_keys is None:
+            if key_sweep is None:
                 remove(txn, work, progress.target)
-            elif along_keys.remove(txn, max_revisions):
-                progress = SweepState(progress.target, along_keys.target, 0)
+            elif key_sweep.remove(txn, max_revisions):
+                progress = SweepState(progress.target, key_sweep.target, 0)
                 self._key_sweep = None
             save_sweep(txn, progress)
             faults.point("sweep.before_commit")

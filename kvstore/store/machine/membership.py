@@ -23,7 +23,7 @@ __all__ = (
     "apply_change",
     "conf_state",
     "pack_member",
-    "refusal",
+    "change_error",
     "unpack_member",
 )
 
@@ -54,18 +54,20 @@ class ConfContext(NamedTuple):
 
         `max_learners` is stored in the slot of `promote`, which no version reads for a new learner.
         """
-        either = self.max_learners if self.member.is_learner and self.max_learners else self.promote
-        packed: bytes = msgpack.packb([self.request_id, either, list(self.member)])
+        flag_or_limit = (
+            self.max_learners if self.member.is_learner and self.max_learners else self.promote
+        )
+        packed: bytes = msgpack.packb([self.request_id, flag_or_limit, list(self.member)])
         return packed
 
     @classmethod
     def decode(cls, context: bytes) -> ConfContext:
         """Parses the output of `encode`. Raises CommandError if it is invalid."""
         try:
-            request_id, either, member = msgpack.unpackb(context)
-            if type(either) is int:
-                return cls(request_id, _member(member), max_learners=either)
-            return cls(request_id, _member(member), bool(either))
+            request_id, flag_or_limit, member = msgpack.unpackb(context)
+            if type(flag_or_limit) is int:
+                return cls(request_id, _member(member), max_learners=flag_or_limit)
+            return cls(request_id, _member(member), bool(flag_or_limit))
         except (ValueError, TypeError) as error:
             raise CommandError(
                 f"cannot decode the context of a membership change: {error}"
@@ -97,7 +99,7 @@ def conf_state(members: Iterable[Member]) -> ConfState:
     return ConfState(tuple(sorted(voters)), tuple(sorted(learners)))
 
 
-def refusal(
+def change_error(
     change: ConfChange,
     context: ConfContext,
     members: Mapping[int, Member],
@@ -109,30 +111,30 @@ def refusal(
 
     `max_learners` applies if the change does not carry its own limit.
     """
-    known = members.get(change.node_id)
+    existing = members.get(change.node_id)
     if change.node_id in removed:
         return errors.MEMBER_NOT_FOUND
 
     # Promote a learner to a voter.
     if change.kind == ConfChangeKind.ADD_VOTER and context.promote:
-        if known is None:
+        if existing is None:
             return errors.MEMBER_NOT_FOUND
-        return None if known.is_learner else errors.MEMBER_NOT_LEARNER
+        return None if existing.is_learner else errors.MEMBER_NOT_LEARNER
 
     # Add a new member.
     if change.kind in (ConfChangeKind.ADD_VOTER, ConfChangeKind.ADD_LEARNER):
-        if known is not None:
+        if existing is not None:
             return errors.MEMBER_EXISTS
         if _urls_taken(change.node_id, context.member, members):
             return errors.PEER_URL_EXISTS
         learners = sum(member.is_learner for member in members.values())
-        most = context.max_learners or max_learners
-        if change.kind == ConfChangeKind.ADD_LEARNER and learners >= most:
+        limit = context.max_learners or max_learners
+        if change.kind == ConfChangeKind.ADD_LEARNER and learners >= limit:
             return errors.TOO_MANY_LEARNERS
         return None
 
     # Remove a member or update its addresses.
-    if known is None:
+    if existing is None:
         return errors.MEMBER_NOT_FOUND
     if change.kind == ConfChangeKind.REMOVE:
         voters = conf_state(members.values()).voters
@@ -142,12 +144,12 @@ def refusal(
     return errors.PEER_URL_EXISTS if taken else None
 
 
-def _urls_taken(node_id: int, wanted: Member, members: Mapping[int, Member]) -> bool:
+def _urls_taken(node_id: int, candidate: Member, members: Mapping[int, Member]) -> bool:
     return any(
         url in member.peer_urls
         for member in members.values()
         if member.id != node_id
-        for url in wanted.peer_urls
+        for url in candidate.peer_urls
     )
 
 
@@ -155,14 +157,14 @@ def apply_change(
     change: ConfChange, context: ConfContext, members: Mapping[int, Member]
 ) -> Member | None:
     """Returns the affected member after a valid change, or None if it was removed."""
-    known = members.get(change.node_id)
+    existing = members.get(change.node_id)
     match change.kind:
         case ConfChangeKind.REMOVE:
             return None
-        case ConfChangeKind.ADD_VOTER if context.promote and known is not None:
-            return known._replace(is_learner=False)
-        case ConfChangeKind.UPDATE if known is not None:
-            return known._replace(peer_urls=context.member.peer_urls)
+        case ConfChangeKind.ADD_VOTER if context.promote and existing is not None:
+            return existing._replace(is_learner=False)
+        case ConfChangeKind.UPDATE if existing is not None:
+            return existing._replace(peer_urls=context.member.peer_urls)
         case _:
             learner = change.kind == ConfChangeKind.ADD_LEARNER
             return context.member._replace(id=change.node_id, is_learner=learner)

@@ -18,12 +18,12 @@ from kvstore.store.machine.auth.records import (
     put_auth_records,
     save_auth,
 )
-from kvstore.store.machine.draft import State
-from kvstore.store.machine.features import pack_features, unknown, unpack_features
+from kvstore.store.machine.draft import AppliedState
+from kvstore.store.machine.features import pack_features, unpack_features, unsupported_error
 from kvstore.store.machine.journal import load_extent
 from kvstore.store.machine.membership import Member, pack_member, unpack_member
 from kvstore.store.machine.tables import MEMBERS, META, REMOVED, member_id
-from kvstore.store.storage.errors import StoreOfOtherProgram
+from kvstore.store.storage.errors import IncompatibleStoreError
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
 __all__ = (
@@ -37,7 +37,7 @@ __all__ = (
     "load_hashed",
     "load_state",
     "load_sweep",
-    "note_compaction",
+    "save_compaction",
     "put_carried",
     "put_member",
     "save_state",
@@ -58,11 +58,11 @@ _FORMAT_WITH_FEATURES: Final = b"kvstore machine 2"
 """The format once a feature is enabled. The first version has no features and rejects such a
 store."""
 _APPLIED = struct.Struct(">QQQq")
-_LOG_PLACE_BYTES: Final = 16
+_LOG_POSITION_BYTES: Final = 16
 """The length of the index and term at the start of that record."""
 _SWEEP = struct.Struct(">qQQ")
 _COMPACTION = struct.Struct(">qqq")
-_COMPACTIONS_KEPT: Final = 10
+_COMPACTIONS_RETAINED: Final = 10
 _CARRIED: Final = (_CLUSTER_VERSION_KEY, _CLOCK_KEY, _FEATURES_KEY, _COMPACTIONS_KEY)
 _CLOCK = struct.Struct(">QQ")
 
@@ -70,7 +70,7 @@ _EMPTY_REVISION: Final = 1
 NEVER_COMPACTED: Final = -1
 
 
-class FormatError(StoreOfOtherProgram):
+class FormatError(IncompatibleStoreError):
     """The store has a table layout that this version does not support."""
 
 
@@ -99,7 +99,7 @@ class Compaction(NamedTuple):
     """The hash; negative until it is computed."""
 
 
-def load_state(txn: ReadTxn) -> State:
+def load_state(txn: ReadTxn) -> AppliedState:
     """Loads all state except keys and leases. An empty store yields the initial state."""
     # Never modify a store that this version does not fully understand.
     written = txn.get(META, _FORMAT_KEY)
@@ -109,8 +109,8 @@ def load_state(txn: ReadTxn) -> State:
             "version that wrote it, or replace the member"
         )
     features = unpack_features(txn.get(META, _FEATURES_KEY))
-    if why := unknown(features):
-        raise FormatError(why)
+    if reason := unsupported_error(features):
+        raise FormatError(reason)
 
     applied = txn.get(META, _APPLIED_KEY)
     index, term, revision, compact = (
@@ -121,7 +121,7 @@ def load_state(txn: ReadTxn) -> State:
     for _, record in txn.scan(MEMBERS):
         member = unpack_member(record)
         members[member.id] = member
-    return State(
+    return AppliedState(
         revision=revision,
         compact_revision=compact,
         applied_index=index,
@@ -145,10 +145,10 @@ def load_hashed(txn: ReadTxn) -> bytes:
     applied = txn.get(META, _APPLIED_KEY) or b""
     keys = (_CLUSTER_VERSION_KEY, _CLOCK_KEY, _FEATURES_KEY)
     records = b"".join(txn.get(META, key) or b"" for key in keys)
-    return applied[_LOG_PLACE_BYTES:] + records + hashed_auth(txn)
+    return applied[_LOG_POSITION_BYTES:] + records + hashed_auth(txn)
 
 
-def save_state(txn: WriteTxn, before: State, after: State) -> None:
+def save_state(txn: WriteTxn, before: AppliedState, after: AppliedState) -> None:
     """Writes a batch's changes to the state. Handlers write members and alarms themselves."""
     if before.applied_index == 0:
         txn.put(META, _FORMAT_KEY, _FORMAT)
@@ -225,8 +225,8 @@ def load_compactions(txn: ReadTxn) -> list[Compaction]:
     return [Compaction(*fields) for fields in _COMPACTION.iter_unpack(record)]
 
 
-def note_compaction(txn: WriteTxn, noted: Compaction) -> None:
+def save_compaction(txn: WriteTxn, compaction: Compaction) -> None:
     """Adds a compaction or updates its hash. The last ten are retained, as in etcd."""
-    others = [each for each in load_compactions(txn) if each.revision != noted.revision]
-    kept = sorted([*others, noted])[-_COMPACTIONS_KEPT:]
-    txn.put(META, _COMPACTIONS_KEY, b"".join(_COMPACTION.pack(*each) for each in kept))
+    others = [each for each in load_compactions(txn) if each.revision != compaction.revision]
+    retained = sorted([*others, compaction])[-_COMPACTIONS_RETAINED:]
+    txn.put(META, _COMPACTIONS_KEY, b"".join(_COMPACTION.pack(*each) for each in retained))

@@ -21,19 +21,28 @@ from kvstore.store.machine.tables import (
     read_version,
     stamp_of,
 )
-from kvstore.store.storage.errors import StoreCorrupt
+from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("Found", "Part", "fetch", "gone", "newest", "newest_any", "stored", "walk")
+__all__ = (
+    "LiveVersion",
+    "ScanStep",
+    "fetch",
+    "missing_revision_error",
+    "newest",
+    "newest_any",
+    "stored",
+    "walk",
+)
 
-Found = tuple[bytes, bytes]
+LiveVersion = tuple[bytes, bytes]
 """A live version: its key and record in `keys`."""
 
 
-class Part(NamedTuple):
+class ScanStep(NamedTuple):
     """The result of one scan step, and where to resume (None at the end of the range)."""
 
-    found: list[Found]
+    found: list[LiveVersion]
     resume: bytes | None
 
 
@@ -61,27 +70,27 @@ def walk(
     floor: bytes,
     want: int | None,
     records: int,
-) -> Part:
+) -> ScanStep:
     """Scans one step of `keys` and returns the live version of each key, in key order.
 
     `floor` is `floor_of` the revision to read. The step ends after `want` live versions (unlimited
     if None), after about `records` version records, or at `stop`.
     """
-    found: list[Found] = []
+    found: list[LiveVersion] = []
     position: bytes | None = start
     left = records
     while position is not None:
-        position, left = _stretch(txn, (position, stop), floor, found, (want, left))
+        position, left = _scan_run(txn, (position, stop), floor, found, (want, left))
         if left <= 0 or (want is not None and len(found) >= want):
             break
-    return Part(found, position)
+    return ScanStep(found, position)
 
 
-def _stretch(
+def _scan_run(
     txn: ReadTxn,
     span: tuple[bytes, bytes | None],
     floor: bytes,
-    found: list[Found],
+    found: list[LiveVersion],
     bounds: tuple[int | None, int],
 ) -> tuple[bytes | None, int]:
     """Runs one cursor scan until it reaches a limit or a long run of invisible versions.
@@ -117,12 +126,12 @@ def _stretch(
     return None, left
 
 
-def fetch(txn: ReadTxn, found: list[Found]) -> list[bytes]:
+def fetch(txn: ReadTxn, found: list[LiveVersion]) -> list[bytes]:
     """Returns the encoded KeyValues of live versions, in the same order."""
     keys = [stamp_of(record_key[-STAMP_BYTES:]) for record_key, _ in found]
     pairs = txn.get_many(REVISIONS, keys)
     if None in pairs:
-        raise gone(keys[pairs.index(None)])
+        raise missing_revision_error(keys[pairs.index(None)])
     return pairs  # type: ignore[return-value]
 
 
@@ -130,16 +139,16 @@ def stored(txn: ReadTxn, version: Version) -> bytes:
     """Returns the encoded KeyValue of a live version."""
     pair = txn.get(REVISIONS, version.key)
     if pair is None:
-        raise gone(version.key)
+        raise missing_revision_error(version.key)
     return pair
 
 
-def gone(revision: bytes) -> StoreCorrupt:
+def missing_revision_error(revision: bytes) -> StoreCorruptError:
     """Returns the error for a version record that points to a missing revision.
 
     Both are written in one transaction, and a version never outlives its revision. The engine must
     therefore have lost the record, which is corruption that checksums cannot detect.
     """
-    return StoreCorrupt(
+    return StoreCorruptError(
         "of this member", f"table {REVISIONS}", f"revision {revision.hex()} (hex) is missing"
     )

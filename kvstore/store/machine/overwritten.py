@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import Final
 
-from kvstore.store.machine.limits import OVERWRITTEN_GAP, OVERWRITTEN_STRETCHES
+from kvstore.store.machine.limits import OVERWRITTEN_GAP, OVERWRITTEN_RANGES
 
 __all__ = ("NEVER", "Overwritten")
 
@@ -32,7 +32,7 @@ class Overwritten:
         if first <= self._lasts[-1] + OVERWRITTEN_GAP:
             self._lasts[-1] = last
             return
-        if len(self._firsts) >= OVERWRITTEN_STRETCHES:
+        if len(self._firsts) >= OVERWRITTEN_RANGES:
             # Merge adjacent pairs of ranges, including the gap between them.
             self._firsts = self._firsts[::2]
             self._lasts = [*self._lasts[1::2], *self._lasts[len(self._lasts) & ~1 :]]

@@ -26,7 +26,7 @@ from kvstore.store.machine.results import PUT, Change
 from kvstore.store.machine.tables import AFTER_ALL_STAMPS, ordered_key
 from kvstore.store.machine.wire import varint
 
-__all__ = ("RangeCache", "Stretch", "kvs_fields")
+__all__ = ("RangeCache", "PairRun", "kvs_fields")
 
 _KVS: Final = b"\x12"
 _CHEAPER: Final = 16
@@ -35,7 +35,7 @@ _FIELD_HEADS: Final = tuple(_KVS + varint(size) for size in range(RANGE_CACHE_PA
 """The tag and length prefix of a pair in a RangeResponse, indexed by the pair's length."""
 
 
-class Stretch(NamedTuple):
+class PairRun(NamedTuple):
     """Consecutive pairs, and where to resume (None at the end of the range)."""
 
     fields: Sequence[bytes]
@@ -127,7 +127,7 @@ class RangeCache:
 
     def take(
         self, position: bytes, stop: bytes | None, revision: int, want: int | None
-    ) -> Stretch | None:
+    ) -> PairRun | None:
         """Returns up to `want` pairs from `position` within one block, or None on a cache miss.
 
         `position` and `stop` are positions in `keys`, and `want` must be positive or None.
@@ -150,9 +150,9 @@ class RangeCache:
             resume = keys[after - 1] + AFTER_ALL_STAMPS
         last = keys[after - 1] if after > first else b""
         cost = 1 + (after - first) // _CHEAPER
-        return Stretch(block.fields[first:after], last, resume, cost)
+        return PairRun(block.fields[first:after], last, resume, cost)
 
-    def room(self, position: bytes, stop: bytes | None) -> bytes | None:
+    def gap_end(self, position: bytes, stop: bytes | None) -> bytes | None:
         """Returns the start of the next block after `position`, capped at `stop`."""
         at = bisect_right(self._starts, position)
         if at < len(self._starts) and (stop is None or self._starts[at] < stop):
@@ -173,19 +173,19 @@ class RangeCache:
         self._blocks[block.start] = block
         self._cost += block.cost
         while self._cost > self._max_bytes or len(self._blocks) > RANGE_CACHE_BLOCKS:
-            self._make_room()
+            self._evict()
 
     @property
     def size_bytes(self) -> int:
         """The approximate memory use of the blocks."""
         return self._cost
 
-    def _at(self, place: bytes) -> _Block | None:
-        at = bisect_right(self._starts, place)
+    def _at(self, position: bytes) -> _Block | None:
+        at = bisect_right(self._starts, position)
         if not at:
             return None
         block = self._blocks[self._starts[at - 1]]
-        return block if block.stop is None or place < block.stop else None
+        return block if block.stop is None or position < block.stop else None
 
     def _change(self, change: Change) -> None:
         key = ordered_key(change.key)
@@ -202,7 +202,7 @@ class RangeCache:
         ):
             self._drop(block)
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         """Evicts the oldest block, or moves it to the back if it was read (second chance)."""
         block = next(iter(self._blocks.values()))
         if block.used:

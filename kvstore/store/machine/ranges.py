@@ -21,8 +21,8 @@ from kvstore.store.machine.limits import (
     SLICE_VALUES,
 )
 from kvstore.store.machine.live_counts import LiveCounts
-from kvstore.store.machine.mvcc import Found, fetch, gone, walk
-from kvstore.store.machine.range_cache import RangeCache, Stretch, kvs_fields
+from kvstore.store.machine.mvcc import LiveVersion, fetch, missing_revision_error, walk
+from kvstore.store.machine.range_cache import PairRun, RangeCache, kvs_fields
 from kvstore.store.machine.tables import (
     AFTER_ALL_STAMPS,
     KEYS,
@@ -39,7 +39,7 @@ from kvstore.store.machine.tables import (
 from kvstore.store.machine.wire import int_field, pair, varint
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("CountCache", "RangeAnswer", "RangeReader", "select")
+__all__ = ("CountCache", "RangeResult", "RangeReader", "select")
 
 _ORDER_NONE: Final = RangeRequest.SortOrder.NONE
 _ASCEND: Final = RangeRequest.SortOrder.ASCEND
@@ -58,7 +58,7 @@ _NO_REVISION: Final = -1
 """The revision of a temporary, empty count cache that commits do not update."""
 
 
-class RangeAnswer(NamedTuple):
+class RangeResult(NamedTuple):
     """A RangeResponse without its header, plus metadata for pagination."""
 
     chunks: list[bytes]
@@ -113,7 +113,7 @@ class RangeReader(NamedTuple):
     """Both caches are only for committed states, because an open batch's revision may still
     change."""
 
-    def range(self, request: RangeRequest) -> Job[RangeAnswer]:
+    def range(self, request: RangeRequest) -> Job[RangeResult]:
         """Executes a request. Raises COMPACTED or FUTURE_REVISION."""
         revision = request.revision
         if revision <= 0:
@@ -126,10 +126,10 @@ class RangeReader(NamedTuple):
             request.count_only or request.keys_only or _is_filtered(request)
         ):
             return self._point(request.key, revision)
-        answer = yield from self._range(request, revision)
-        return answer
+        result = yield from self._range(request, revision)
+        return result
 
-    def _point(self, key: bytes, revision: int) -> RangeAnswer:
+    def _point(self, key: bytes, revision: int) -> RangeResult:
         ordered = ordered_key(key)
         found = self.txn.seek(KEYS, ordered + floor_of(revision))
         if (
@@ -142,24 +142,24 @@ class RangeReader(NamedTuple):
         revision_key = stamp_of(found[0][-STAMP_BYTES:])
         kv = self.txn.get(REVISIONS, revision_key)
         if kv is None:
-            raise gone(revision_key)
+            raise missing_revision_error(revision_key)
         body = b"".join((_KVS, varint(len(kv)), kv, _COUNT_ONE))
-        return RangeAnswer([body], 1, False, 1, key)
+        return RangeResult([body], 1, False, 1, key)
 
-    def _range(self, request: RangeRequest, revision: int) -> Job[RangeAnswer]:
+    def _range(self, request: RangeRequest, revision: int) -> Job[RangeResult]:
         bounds = range_bounds(request.key, request.range_end)
         if request.count_only:
             count = yield from self._count(*bounds, revision)
-            return RangeAnswer([int_field(_COUNT_FIELD, count)], count, False, 0, b"")
-        if _is_plain(request):
-            answer = yield from self._in_key_order(request, bounds, revision)
+            return RangeResult([int_field(_COUNT_FIELD, count)], count, False, 0, b"")
+        if _is_simple(request):
+            result = yield from self._in_key_order(request, bounds, revision)
         else:
-            answer = yield from self._sorted(request, bounds, revision)
-        return answer
+            result = yield from self._sorted(request, bounds, revision)
+        return result
 
     def _in_key_order(
         self, request: RangeRequest, bounds: tuple[bytes, bytes | None], revision: int
-    ) -> Job[RangeAnswer]:
+    ) -> Job[RangeResult]:
         """Encodes pairs during the scan, for requests without sorting or filters."""
         start, stop = bounds
         limit = max(request.limit, 0)
@@ -174,16 +174,16 @@ class RangeReader(NamedTuple):
 
             # Read each run from the cache if possible, otherwise from the store.
             want = limit - returned if limit else None
-            stretch = self._kept(request, (position, stop), revision, want)
-            if stretch is None:
+            run = self._from_cache(request, (position, stop), revision, want)
+            if run is None:
                 walks += 1
                 keep = walks <= RANGE_CACHE_SLICES
-                stretch = self._walked(request, (position, stop), revision, want, keep=keep)
-            chunks.append(b"".join(stretch.fields))
-            returned += len(stretch.fields)
-            last = stretch.last or last
-            spent += stretch.cost
-            position = stretch.resume
+                run = self._from_store(request, (position, stop), revision, want, keep=keep)
+            chunks.append(b"".join(run.fields))
+            returned += len(run.fields)
+            last = run.last or last
+            spent += run.cost
+            position = run.resume
 
         # If the limit was reached, the rest of the range must still be counted.
         count = returned
@@ -193,21 +193,21 @@ class RangeReader(NamedTuple):
         last_key = key_of_ordered(last) if last else b""
         if more and self.counts is not None:
             self.counts.put(ordered_key(last_key + b"\x00"), stop, revision, count - returned)
-        return _answer(chunks, count=count, more=more, returned=returned, last_key=last_key)
+        return _result(chunks, count=count, more=more, returned=returned, last_key=last_key)
 
-    def _kept(
+    def _from_cache(
         self,
         request: RangeRequest,
         span: tuple[bytes, bytes | None],
         revision: int,
         want: int | None,
-    ) -> Stretch | None:
+    ) -> PairRun | None:
         """Returns the start of a span from the cache, or None on a miss."""
         if self.cache is None or request.keys_only:
             return None
         return self.cache.take(*span, revision, want)
 
-    def _walked(
+    def _from_store(
         self,
         request: RangeRequest,
         span: tuple[bytes, bytes | None],
@@ -215,13 +215,13 @@ class RangeReader(NamedTuple):
         want: int | None,
         *,
         keep: bool,
-    ) -> Stretch:
+    ) -> PairRun:
         """Reads the start of a span from the store, up to the next cached block."""
         start, stop = span
         edge, cache = stop, None
         if self.cache is not None and self.cache.revision == revision and not request.keys_only:
             cache = self.cache
-            edge = cache.room(start, stop)
+            edge = cache.gap_end(start, stop)
         floor = floor_of(revision)
         found, resume = walk(self.txn, start, edge, floor=floor, want=want, records=SLICE_VALUES)
         cost = SLICE_VALUES
@@ -237,15 +237,15 @@ class RangeReader(NamedTuple):
         if cache is not None and keep:
             cache.keep((start, resume), [item[0][:-STAMP_BYTES] for item in found], fields)
         last = found[-1][0][:-STAMP_BYTES] if found else b""
-        return Stretch(fields, last, None if resume == stop else resume, cost)
+        return PairRun(fields, last, None if resume == stop else resume, cost)
 
     def _sorted(
         self, request: RangeRequest, bounds: tuple[bytes, bytes | None], revision: int
-    ) -> Job[RangeAnswer]:
+    ) -> Job[RangeResult]:
         """Selects the versions, then filters, sorts and applies the limit."""
         limit = max(request.limit, 0)
-        cut_first = limit and request.sort_order == _ORDER_NONE and not _is_filtered(request)
-        want = limit + 1 if cut_first else None
+        limit_first = limit and request.sort_order == _ORDER_NONE and not _is_filtered(request)
+        want = limit + 1 if limit_first else None
         found, resume = yield from select(self.txn, bounds, revision, want)
         count = len(found)
         if resume is not None:
@@ -262,12 +262,12 @@ class RangeReader(NamedTuple):
                 yield
             chunks.append(b"".join(self._encoded(request, found[at : at + SLICE_VALUES])))
         last_key = key_of(found[-1][0]) if found else b""
-        return _answer(chunks, count=count, more=more, returned=len(found), last_key=last_key)
+        return _result(chunks, count=count, more=more, returned=len(found), last_key=last_key)
 
     def _count(self, start: bytes, stop: bytes | None, revision: int) -> Job[int]:
-        known = self.counts.get(start, stop, revision) if self.counts is not None else None
-        if known is not None:
-            return known
+        cached = self.counts.get(start, stop, revision) if self.counts is not None else None
+        if cached is not None:
+            return cached
         live = self.counts.live if self.counts is not None else LiveCounts(_NO_REVISION)
         count = yield from live.count(self.txn, start, stop, revision)
         if self.counts is not None and count > SLICE_RECORDS:
@@ -278,13 +278,13 @@ class RangeReader(NamedTuple):
         self, start: bytes, rest: tuple[bytes, bytes | None], revision: int, before: int
     ) -> Job[int]:
         """Counts the keys after the first `before` keys from `start`."""
-        known = self.counts.get(start, rest[1], revision) if self.counts is not None else None
-        if known is not None:
-            return known - before
+        cached = self.counts.get(start, rest[1], revision) if self.counts is not None else None
+        if cached is not None:
+            return cached - before
         count = yield from self._count(rest[0], rest[1], revision)
         return count
 
-    def _sort(self, request: RangeRequest, found: list[Found]) -> Job[None]:
+    def _sort(self, request: RangeRequest, found: list[LiveVersion]) -> Job[None]:
         target = request.sort_target
         descending = request.sort_order == _DESCEND
         if target == _BY_KEY:
@@ -302,30 +302,30 @@ class RangeReader(NamedTuple):
         elif target in _SORT_KEYS:
             found.sort(key=_SORT_KEYS[target], reverse=descending)
 
-    def _encoded(self, request: RangeRequest, found: list[Found]) -> list[bytes]:
+    def _encoded(self, request: RangeRequest, found: list[LiveVersion]) -> list[bytes]:
         """Returns the `kvs` fields for the versions."""
         if request.keys_only:
-            return kvs_fields([_bare(*item) for item in found])
+            return kvs_fields([_without_value(*item) for item in found])
         return kvs_fields(fetch(self.txn, found))
 
 
-def _answer(
+def _result(
     chunks: list[bytes], *, count: int, more: bool, returned: int, last_key: bytes
-) -> RangeAnswer:
+) -> RangeResult:
     if more:
         chunks.append(_MORE)
     chunks.append(int_field(_COUNT_FIELD, count))
-    return RangeAnswer(chunks, count, more, returned, last_key)
+    return RangeResult(chunks, count, more, returned, last_key)
 
 
-_NOTHING: Final = RangeAnswer([], 0, False, 0, b"")
+_NOTHING: Final = RangeResult([], 0, False, 0, b"")
 
 
 def select(
     txn: ReadTxn, bounds: tuple[bytes, bytes | None], revision: int, want: int | None
-) -> Job[tuple[list[Found], bytes | None]]:
+) -> Job[tuple[list[LiveVersion], bytes | None]]:
     """Returns up to `want` live versions of a range in key order, and where to resume."""
-    found: list[Found] = []
+    found: list[LiveVersion] = []
     floor = floor_of(revision)
     position: bytes | None = bounds[0]
     while True:
@@ -339,7 +339,7 @@ def select(
         yield
 
 
-def _is_plain(request: RangeRequest) -> bool:
+def _is_simple(request: RangeRequest) -> bool:
     """Returns whether the result is a contiguous part of the range in key order."""
     order, target = request.sort_order, request.sort_target
     return target == _BY_KEY and order in (_ORDER_NONE, _ASCEND) and not _is_filtered(request)
@@ -354,7 +354,7 @@ def _is_filtered(request: RangeRequest) -> bool:
     )
 
 
-def _passes(request: RangeRequest, item: Found) -> bool:
+def _passes(request: RangeRequest, item: LiveVersion) -> bool:
     """Returns whether a version passes the inclusive revision filters. 0 means no bound."""
     version = read_version(*item)
     low_mod, high_mod = request.min_mod_revision, request.max_mod_revision
@@ -374,7 +374,7 @@ _SORT_KEYS: Final = {
 }
 
 
-def _bare(record_key: bytes, record: bytes) -> bytes:
+def _without_value(record_key: bytes, record: bytes) -> bytes:
     """Encodes a KeyValue without its value, using only the version record."""
     version = read_version(record_key, record)
     return pair(

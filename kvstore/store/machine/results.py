@@ -13,13 +13,13 @@ from typing import Final, NamedTuple, cast
 from kvstore.errors import EtcdError
 from raft.types import ConfChange
 
-__all__ = ("DELETE", "PUT", "Change", "Login", "Result", "new_change", "new_result")
+__all__ = ("DELETE", "PUT", "Change", "Login", "ApplyResult", "new_change", "new_result")
 
 PUT: Final = 0
 DELETE: Final = 1
 
 
-class Result(NamedTuple):
+class ApplyResult(NamedTuple):
     """The result of an entry. An `error` is deterministic, and the entry is still applied."""
 
     request_id: int
@@ -61,6 +61,8 @@ class Login(NamedTuple):
     """The auth revision."""
 
 
-new_result: Final = cast("Callable[[Iterable[object]], Result]", partial(tuple.__new__, Result))
+new_result: Final = cast(
+    "Callable[[Iterable[object]], ApplyResult]", partial(tuple.__new__, ApplyResult)
+)
 new_change: Final = cast("Callable[[Iterable[object]], Change]", partial(tuple.__new__, Change))
 """Fast constructors that take a sequence of all fields."""

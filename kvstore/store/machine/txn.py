@@ -21,7 +21,7 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.machine.draft import Draft
+from kvstore.store.machine.draft import PendingState
 from kvstore.store.machine.jobs import Job
 from kvstore.store.machine.limits import SLICE_OPERATIONS, SLICE_VALUES
 from kvstore.store.machine.mvcc import fetch, newest, stored
@@ -58,7 +58,7 @@ class TxnPath(NamedTuple):
     """One path for each nested transaction in `ops`, in order."""
 
 
-class _Pace:
+class _SliceBudget:
     """An operation budget per slice. Nested transactions can have tens of thousands of
     operations."""
 
@@ -77,15 +77,18 @@ class _Pace:
 
 
 def choose_path(
-    reader: RangeReader, request: TxnRequest, pace: _Pace, judged: bool | None = None
+    reader: RangeReader,
+    request: TxnRequest,
+    budget: _SliceBudget,
+    compare_result: bool | None = None,
 ) -> Job[TxnPath]:
     """Evaluates all compares on the path against the state of `reader`.
 
-    `judged` is the result of the outermost compares, if it is already known.
+    `compare_result` is the result of the outermost compares, if it is already known.
     """
-    succeeded = judged is not False
-    for compare in request.compare if judged is None else ():
-        if pace.full():
+    succeeded = compare_result is not False
+    for compare in request.compare if compare_result is None else ():
+        if budget.full():
             yield
         holds = yield from _holds(reader, compare)
         if not holds:
@@ -94,10 +97,10 @@ def choose_path(
     ops = request.success if succeeded else request.failure
     nested = []
     for op in ops:
-        if pace.full():
+        if budget.full():
             yield
         if op.WhichOneof("request") == "request_txn":
-            path = yield from choose_path(reader, op.request_txn, pace)
+            path = yield from choose_path(reader, op.request_txn, budget)
             nested.append(path)
     return TxnPath(succeeded, ops, nested)
 
@@ -117,9 +120,9 @@ def _holds(reader: RangeReader, compare: Compare) -> Job[bool]:
     for at in range(0, len(found), SLICE_VALUES):
         if at:
             yield
-        some = found[at : at + SLICE_VALUES]
-        values = map(_value, fetch(txn, some)) if by_value else repeat(b"")
-        for item, value in zip(some, values, strict=False):
+        batch = found[at : at + SLICE_VALUES]
+        values = map(_value, fetch(txn, batch)) if by_value else repeat(b"")
+        for item, value in zip(batch, values, strict=False):
             if not _version_holds(compare, read_version(*item), value):
                 return False
     return True
@@ -153,16 +156,16 @@ def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
             return _compares(compare.result, 0, 0)
 
 
-def _compares(result: int, actual: _Operand, wanted: _Operand) -> bool:
+def _compares(result: int, actual: _Operand, expected: _Operand) -> bool:
     match result:
         case Compare.EQUAL:
-            return actual == wanted
+            return actual == expected
         case Compare.NOT_EQUAL:
-            return actual != wanted
+            return actual != expected
         case Compare.GREATER:
-            return actual > wanted
+            return actual > expected
         case Compare.LESS:
-            return actual < wanted
+            return actual < expected
         case _:
             # etcd treats an unknown result operator as true.
             return True
@@ -178,24 +181,24 @@ def _ops_on(path: TxnPath) -> Iterator[RequestOp]:
             yield op
 
 
-def _check_puts(draft: Draft, path: TxnPath, pace: _Pace) -> Job[None]:
+def _check_puts(pending: PendingState, path: TxnPath, budget: _SliceBudget) -> Job[None]:
     for op in _ops_on(path):
-        if pace.full():
+        if budget.full():
             yield
         if op.WhichOneof("request") == "request_put":
-            _check_put(draft, op.request_put)
+            _check_put(pending, op.request_put)
 
 
-def _check_put(draft: Draft, request: PutRequest) -> None:
-    if (request.ignore_value or request.ignore_lease) and draft.newest(request.key) is None:
+def _check_put(pending: PendingState, request: PutRequest) -> None:
+    if (request.ignore_value or request.ignore_lease) and pending.newest(request.key) is None:
         raise errors.KEY_NOT_FOUND
-    if request.lease and draft.lease(request.lease) is None:
+    if request.lease and pending.lease(request.lease) is None:
         raise errors.LEASE_NOT_FOUND
 
 
-def _check_ranges(reader: RangeReader, path: TxnPath, pace: _Pace) -> Job[None]:
+def _check_ranges(reader: RangeReader, path: TxnPath, budget: _SliceBudget) -> Job[None]:
     for op in _ops_on(path):
-        if pace.full():
+        if budget.full():
             yield
         if op.WhichOneof("request") == "request_range":
             revision = op.request_range.revision
@@ -207,94 +210,96 @@ def _check_ranges(reader: RangeReader, path: TxnPath, pace: _Pace) -> Job[None]:
                 raise errors.COMPACTED
 
 
-def write_txn(draft: Draft, request: TxnRequest) -> bytes | Job[bytes]:
+def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
     """Applies a transaction and returns its TxnResponse without the header.
 
     Most transactions compare a few keys and put one. Those take a fast path without a job.
     """
-    judged = _judge_at_once(draft, request)
-    if judged is None:
-        return _write_txn(draft, request, None)
-    ops = request.success if judged else request.failure
+    compare_result = _compare_fast(pending, request)
+    if compare_result is None:
+        return _write_txn(pending, request, None)
+    ops = request.success if compare_result else request.failure
     if len(ops) != 1 or not ops[0].HasField("request_put"):
-        return _write_txn(draft, request, judged)
+        return _write_txn(pending, request, compare_result)
     request_put = ops[0].request_put
-    _check_put(draft, request_put)
-    body = put(draft, request_put, draft.newest(request_put.key))
-    if not draft.wanted:
+    _check_put(pending, request_put)
+    body = put(pending, request_put, pending.newest(request_put.key))
+    if not pending.needs_response:
         return b""
-    response = _response(_PUT_FIELD, _nested_header(draft.reading_revision) + body)
-    return _SUCCEEDED + response if judged else response
+    response = _response(_PUT_FIELD, _nested_header(pending.reading_revision) + body)
+    return _SUCCEEDED + response if compare_result else response
 
 
-def _judge_at_once(draft: Draft, request: TxnRequest) -> bool | None:
+def _compare_fast(pending: PendingState, request: TxnRequest) -> bool | None:
     """Evaluates the compares without yielding. Returns None if there are too many or any ranges."""
-    guards = request.compare
-    if len(guards) > SLICE_OPERATIONS:
+    compares = request.compare
+    if len(compares) > SLICE_OPERATIONS:
         return None
     holds = True
-    for compare in guards:
+    for compare in compares:
         if compare.range_end:
             return None
         if holds:
-            version = draft.newest(compare.key)
+            version = pending.newest(compare.key)
             if version is None:
                 holds = _absent_holds(compare)
             else:
                 by_value = compare.target == Compare.VALUE
-                value = _value(draft.stored(version)) if by_value else b""
+                value = _value(pending.stored(version)) if by_value else b""
                 holds = _version_holds(compare, version, value)
     return holds
 
 
-def _write_txn(draft: Draft, request: TxnRequest, judged: bool | None) -> Job[bytes]:
-    reader = draft.reader()
-    pace = _Pace()
-    path = yield from choose_path(reader, request, pace, judged)
-    yield from _check_puts(draft, path, pace)
-    yield from _check_ranges(reader, path, pace)
-    return (yield from _execute(draft, path, pace))
+def _write_txn(
+    pending: PendingState, request: TxnRequest, compare_result: bool | None
+) -> Job[bytes]:
+    reader = pending.reader()
+    budget = _SliceBudget()
+    path = yield from choose_path(reader, request, budget, compare_result)
+    yield from _check_puts(pending, path, budget)
+    yield from _check_ranges(reader, path, budget)
+    return (yield from _execute(pending, path, budget))
 
 
 def read_txn(reader: RangeReader, request: TxnRequest) -> Job[bytes]:
     """Executes a read-only transaction and returns its TxnResponse without the header."""
-    pace = _Pace()
-    path = yield from choose_path(reader, request, pace)
-    yield from _check_ranges(reader, path, pace)
+    budget = _SliceBudget()
+    path = yield from choose_path(reader, request, budget)
+    yield from _check_ranges(reader, path, budget)
     parts = [_SUCCEEDED if path.succeeded else b""]
     for op in path.ops:
         assert op.WhichOneof("request") == "request_range", "write in a read-only transaction"
-        answer = yield from reader.range(op.request_range)
-        parts.append(_response(1, _nested_header(reader.revision) + answer.body))
+        result = yield from reader.range(op.request_range)
+        parts.append(_response(1, _nested_header(reader.revision) + result.body))
     return b"".join(parts)
 
 
-def _execute(draft: Draft, path: TxnPath, pace: _Pace) -> Job[bytes]:
-    wanted = draft.wanted
+def _execute(pending: PendingState, path: TxnPath, budget: _SliceBudget) -> Job[bytes]:
+    needs_response = pending.needs_response
     parts = [_SUCCEEDED if path.succeeded else b""]
     nested = iter(path.nested)
     for op in path.ops:
-        if pace.full():
+        if budget.full():
             yield
         kind = op.WhichOneof("request")
         header = b""
         body = b""
         if kind == "request_range":
-            if wanted:
-                reader = draft.reader()
-                answer = yield from reader.range(op.request_range)
-                body = answer.body
+            if needs_response:
+                reader = pending.reader()
+                result = yield from reader.range(op.request_range)
+                body = result.body
         elif kind == "request_put":
-            body = put(draft, op.request_put, draft.newest(op.request_put.key))
+            body = put(pending, op.request_put, pending.newest(op.request_put.key))
         elif kind == "request_delete_range":
-            body = yield from delete_range(draft, op.request_delete_range)
+            body = yield from delete_range(pending, op.request_delete_range)
         elif kind == "request_txn":
-            body = yield from _execute(draft, next(nested), pace)
+            body = yield from _execute(pending, next(nested), budget)
             header = _EMPTY_HEADER
-        if wanted:
-            header = header or _nested_header(draft.reading_revision)
+        if needs_response:
+            header = header or _nested_header(pending.reading_revision)
             parts.append(_response(_OP_FIELD[kind], header + body) if kind else _NO_RESPONSE)
-    return b"".join(parts) if wanted else b""
+    return b"".join(parts) if needs_response else b""
 
 
 _EMPTY_HEADER: Final = bytes_field(_HEADER, b"")
@@ -310,7 +315,7 @@ def _response(field: int, body: bytes) -> bytes:
     return bytes_field(_RESPONSES_FIELD, bytes_field(field, body))
 
 
-def put(draft: Draft, request: PutRequest, before: Version | None) -> bytes:
+def put(pending: PendingState, request: PutRequest, before: Version | None) -> bytes:
     """Applies a validated put and returns its PutResponse without the header.
 
     `before` is the key's live version.
@@ -320,20 +325,20 @@ def put(draft: Draft, request: PutRequest, before: Version | None) -> bytes:
     body = b""
     if before is not None:
         if request.ignore_value:
-            value = KeyValue.FromString(draft.stored(before)).value
+            value = KeyValue.FromString(pending.stored(before)).value
         if request.ignore_lease:
             lease = before.lease
-        if request.prev_kv and draft.wanted:
-            kv = draft.stored(before)
+        if request.prev_kv and pending.needs_response:
+            kv = pending.stored(before)
             body = b"".join((_PREV_KV, varint(len(kv)), kv))
-    draft.put(request.key, value, lease, before)
+    pending.put(request.key, value, lease, before)
     return body
 
 
-def delete_range(draft: Draft, request: DeleteRangeRequest) -> Job[bytes]:
+def delete_range(pending: PendingState, request: DeleteRangeRequest) -> Job[bytes]:
     """Deletes a range and returns the DeleteRangeResponse without its header."""
-    previous: list[bytes] | None = [] if request.prev_kv and draft.wanted else None
-    deleted = yield from draft.delete_range(request.key, request.range_end, previous)
+    previous: list[bytes] | None = [] if request.prev_kv and pending.needs_response else None
+    deleted = yield from pending.delete_range(request.key, request.range_end, previous)
     parts = [int_field(_DELETED_FIELD, deleted)]
     for kv in previous or ():
         parts += (_PREV_KVS, varint(len(kv)), kv)

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.store.machine.auth.asker import Asker
+from kvstore.store.machine.auth.asker import Principal
 from kvstore.store.machine.auth.checks import (
     check_lease_reading,
     check_lease_writing,
@@ -21,12 +21,12 @@ from kvstore.store.machine.auth.checks import (
 )
 from kvstore.store.machine.auth.state import EMPTY as NO_USERS
 from kvstore.store.machine.auth.state import AuthState
-from kvstore.store.machine.browsing import Level, Written, below, versions
+from kvstore.store.machine.browsing import KeyListing, KeyRevision, list_level, versions
 from kvstore.store.machine.hashing import (
-    HashAnswer,
-    Piece,
+    ChunkHash,
+    HashResult,
+    hash_chunk,
     hash_kv,
-    hash_piece,
     hash_span,
     hash_state,
 )
@@ -42,19 +42,19 @@ from kvstore.store.machine.leases import attached_keys
 from kvstore.store.machine.limits import SLICE_VALUES
 from kvstore.store.machine.mvcc import newest, stored
 from kvstore.store.machine.range_cache import RangeCache
-from kvstore.store.machine.ranges import CountCache, RangeAnswer, RangeReader
+from kvstore.store.machine.ranges import CountCache, RangeReader, RangeResult
 from kvstore.store.machine.results import DELETE, PUT, Change
 from kvstore.store.machine.tables import REVISIONS, revision_key
 from kvstore.store.machine.txn import read_txn
 from kvstore.store.machine.wire import tombstone_event
 from kvstore.store.storage.store import ReadTxn
 
-__all__ = ("View",)
+__all__ = ("StateView",)
 
 _REVISION_KEY_BYTES: Final = 16
 
 
-class View:
+class StateView:
     """The state at `revision`. Use it as a context manager and close it promptly."""
 
     __slots__ = ("_reader", "_txn", "auth", "compact_revision", "revision")
@@ -76,7 +76,7 @@ class View:
         self.auth = auth
         """The users, roles and tokens in this state."""
 
-    def __enter__(self) -> View:
+    def __enter__(self) -> StateView:
         return self
 
     def __exit__(
@@ -93,35 +93,35 @@ class View:
 
     # Authorization checks, called only while authentication is enabled.
 
-    def permit_range(self, asker: Asker | None, request: RangeRequest) -> None:
-        """Raises EtcdError unless `asker` (None for anonymous) may read the range."""
-        rights = self.auth.rights(asker)
-        if rights is not None:
-            check_range(rights, request)
+    def permit_range(self, principal: Principal | None, request: RangeRequest) -> None:
+        """Raises EtcdError unless `principal` (None for anonymous) may read the range."""
+        permissions = self.auth.permissions(principal)
+        if permissions is not None:
+            check_range(permissions, request)
 
-    def permit_txn(self, asker: Asker | None, request: TxnRequest) -> Job[None]:
+    def permit_txn(self, principal: Principal | None, request: TxnRequest) -> Job[None]:
         """Like `permit_range`, for a transaction."""
-        rights = self.auth.rights(asker)
-        if rights is not None:
-            yield from check_txn(rights, self._txn, request)
+        permissions = self.auth.permissions(principal)
+        if permissions is not None:
+            yield from check_txn(permissions, self._txn, request)
 
     def permit_leases(
-        self, asker: Asker | None, numbers: Iterable[int], *, writing: bool
+        self, principal: Principal | None, numbers: Iterable[int], *, writing: bool
     ) -> Job[None]:
         """Like `permit_range`, for read or write access to the keys of leases."""
-        rights = self.auth.rights(asker)
-        if rights is None:
+        permissions = self.auth.permissions(principal)
+        if permissions is None:
             return
-        rights.identify()
+        permissions.require_authenticated()
         for at, number in enumerate(numbers, 1):
             if writing:
-                check_lease_writing(rights, self._txn, number)
+                check_lease_writing(permissions, self._txn, number)
             else:
-                check_lease_reading(rights, self._txn, number)
+                check_lease_reading(permissions, self._txn, number)
             if at % SLICE_VALUES == 0:
                 yield
 
-    def range(self, request: RangeRequest) -> Job[RangeAnswer]:
+    def range(self, request: RangeRequest) -> Job[RangeResult]:
         """Executes a range request. Raises COMPACTED or FUTURE_REVISION."""
         return self._reader.range(request)
 
@@ -132,13 +132,13 @@ class View:
         """
         return read_txn(self._reader, request)
 
-    def hash_kv(self, revision: int) -> Job[HashAnswer]:
+    def hash_kv(self, revision: int) -> Job[HashResult]:
         """Computes etcd's HashKV at `revision` (0: latest). Raises COMPACTED or FUTURE_REVISION."""
         return hash_kv(self._txn, self.revision, self.compact_revision, revision)
 
-    def hash_piece(self, start: bytes, revision: int) -> Piece:
+    def hash_chunk(self, start: bytes, revision: int) -> ChunkHash:
         """Hashes the next chunk of history from `start`, up to at most `revision`."""
-        return hash_piece(self._txn, self.compact_revision, start, revision)
+        return hash_chunk(self._txn, self.compact_revision, start, revision)
 
     def hash_span(self, start: bytes, stop: bytes, compact: int) -> Job[int]:
         """Hashes the span of another member's chunk, using that member's compact revision."""
@@ -162,17 +162,18 @@ class View:
         version = newest(self._txn, key, revision)
         return stored(self._txn, version) if version is not None else None
 
-    def below(
-        self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
-    ) -> Job[Level]:
-        """Lists the keys and folders directly below a prefix of `cut` bytes; see `browsing`."""
-        return below(self._txn, self.revision, span, cut, delimiter, limit)
+    def list_level(
+        self, span: tuple[bytes, bytes | None], prefix_length: int, delimiter: bytes, limit: int
+    ) -> Job[KeyListing]:
+        """Lists the keys and folders directly below a prefix of `prefix_length` bytes; see
+        `browsing`."""
+        return list_level(self._txn, self.revision, span, prefix_length, delimiter, limit)
 
     def versions(
-        self, key: bytes, revision: int, limit: int, most_bytes: int
-    ) -> Job[tuple[list[Written], int]]:
+        self, key: bytes, revision: int, limit: int, max_bytes: int
+    ) -> Job[tuple[list[KeyRevision], int]]:
         """Lists a key's versions up to `revision` (0: latest), newest first; see `browsing`."""
-        return versions(self._txn, key, revision or self.revision, limit, most_bytes)
+        return versions(self._txn, key, revision or self.revision, limit, max_bytes)
 
     def changes(self, start_revision: int, stop_revision: int) -> Iterator[Change]:
         """Yields the events with start_revision <= revision < stop_revision, in ascending order.

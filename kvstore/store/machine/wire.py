@@ -108,7 +108,7 @@ def is_first_version(kv: bytes, mod_bytes: int) -> bool:
     length, the offsets of the next two fields are known. If it is shorter, the first of those
     offsets falls inside a varint, whose bytes never equal the expected tag.
     """
-    behind = kv[1] + 2
-    if behind > _SHORT_KEY_END:
-        behind = key_span(kv)[1]
-    return kv[behind + mod_bytes + 1] == _MOD and kv[behind + 2 * mod_bytes + 3] == 1
+    key_end = kv[1] + 2
+    if key_end > _SHORT_KEY_END:
+        key_end = key_span(kv)[1]
+    return kv[key_end + mod_bytes + 1] == _MOD and kv[key_end + 2 * mod_bytes + 3] == 1

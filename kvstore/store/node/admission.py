@@ -16,77 +16,78 @@ from kvstore.store.machine import Member, member_attributes_payload
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.data.founding import GENESIS, has_run
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
-from kvstore.store.node.lifecycle import Running
+from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.limits import (
-    NEWCOMER_PATIENCE_S,
-    UNSEEN_FOUNDERS_CHECK_S,
-    UNSEEN_FOUNDERS_TOLD_S,
+    JOIN_CHECK_TIMEOUT_S,
+    UNSTARTED_MEMBERS_CHECK_S,
+    UNSTARTED_MEMBERS_WARN_S,
 )
 from kvstore.store.node.member_calls import integer_of, integers_of
-from kvstore.store.node.transport import WHO_LEADS, Place, Standing
+from kvstore.store.node.transport import LEADER_QUERY, JoinState, JoinStatus
 from raft.types import Entry
 
-__all__ = ("Newcomers",)
+__all__ = ("JoinChecker",)
 
 _LOG = logging.getLogger(__name__)
-_LET_IN: Final = "member_let_in"
+_ADMIT: Final = "member_let_in"
 
 
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
     """The part of `Node` that join checks use."""
 
 
-class Newcomers:
+class JoinChecker:
     """Decides, on behalf of the cluster, whether a member with no data may start."""
 
-    def __init__(self, node: _Member, running: Running) -> None:
+    def __init__(self, node: _Member, running: MemberRuntime) -> None:
         self._running = running
         self._node = node
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the handlers of the peer RPCs that the leader serves."""
 
-        async def let_in(question: Any) -> list[int]:
-            place = await self._let_in(integer_of(question))
-            return [int(place.standing), place.term]
+        async def admit(request: Any) -> list[int]:
+            status = await self._admit(integer_of(request))
+            return [int(status.state), status.term]
 
-        return {_LET_IN: let_in}
+        return {_ADMIT: admit}
 
-    async def place(self, asker: int) -> Place:
-        """Returns the status of a member that has no data, or only the leader for `WHO_LEADS`."""
+    async def join_status(self, requester_id: int) -> JoinStatus:
+        """Returns the status of a member that has no data, or only the leader for
+        `LEADER_QUERY`."""
         node = self._node
         raft = self._running.core.raft
-        filed = await self._filed_changes() if asker in raft.conf.voters else []
-        known = self._known(asker)
-        if known is not None:
-            standing = known
-        elif asker == WHO_LEADS:
-            standing = Standing.UNDECIDED
+        on_disk = await self._conf_changes_on_disk() if requester_id in raft.conf.voters else []
+        local_status = self._local_status(requester_id)
+        if local_status is not None:
+            state = local_status
+        elif requester_id == LEADER_QUERY:
+            state = JoinState.UNDECIDED
         elif raft.last_index == GENESIS[0] and not node.leader_id:
             # Fewer entries would mean that this member was added and awaits a snapshot, which
             # implies that the cluster already exists.
-            standing = Standing.EMPTY
-        elif self._does_not_matter(asker, filed):
-            standing = Standing.LET_IN
+            state = JoinState.EMPTY
+        elif self._is_safe_without(requester_id, on_disk):
+            state = JoinState.ADMITTED
         elif node.leader_id:
-            return await self._ask_leader(asker)
+            return await self._forward_to_leader(requester_id)
         else:
-            standing = Standing.UNDECIDED
-        return Place(standing, node.term, node.leader_id)
+            state = JoinState.UNDECIDED
+        return JoinStatus(state, node.term, node.leader_id)
 
-    def _known(self, member_id: int) -> Standing | None:
+    def _local_status(self, member_id: int) -> JoinState | None:
         """Returns the member's status if local state determines it. Both results are permanent."""
         machine = self._node.machine
         if member_id in machine.removed_members:
-            return Standing.REMOVED
+            return JoinState.REMOVED
         member = machine.members.get(member_id)
         progress = self._running.core.raft.progress().get(member_id)
         has_acknowledged = progress is not None and progress.match > 0
         if has_acknowledged or (member is not None and has_run(member)):
-            return Standing.HAS_RUN
+            return JoinState.HAS_RUN
         return None
 
-    async def _filed_changes(self) -> list[Entry]:
+    async def _conf_changes_on_disk(self) -> list[Entry]:
         """Returns the uncommitted membership changes that have been only on disk since a
         restart."""
         running = self._running
@@ -102,10 +103,12 @@ class Newcomers:
             if not result.done():
                 result.set_result(entries if error is None else [])
 
-        running.ask_disk(lambda: [e for at in indexes for e in reader.read(at, at, 1)], report)
+        running.submit_disk_read(
+            lambda: [e for at in indexes for e in reader.read(at, at, 1)], report
+        )
         return await result
 
-    def _does_not_matter(self, member_id: int, filed: list[Entry]) -> bool:
+    def _is_safe_without(self, member_id: int, on_disk: list[Entry]) -> bool:
         """Returns whether safety is independent of any vote that the member may have cast.
 
         With an even number of voters, any two majorities share at least one other voter. The member
@@ -114,49 +117,52 @@ class Newcomers:
         """
         node, raft = self._node, self._running.core.raft
         voters = raft.conf.voters
-        may_be_others = (
-            raft.voters_in_doubt(member_id, filed) or node.machine.applied_index < raft.commit_index
+        voters_uncertain = (
+            raft.voters_in_doubt(member_id, on_disk)
+            or node.machine.applied_index < raft.commit_index
         )
-        if node.member_id not in voters or may_be_others:
+        if node.member_id not in voters or voters_uncertain:
             return False
         can_decide = bool(self._node.leader_id) and len(voters) > 2
         return member_id in voters and len(voters) % 2 == 0 and not can_decide
 
-    async def _ask_leader(self, asker: int) -> Place:
+    async def _forward_to_leader(self, requester_id: int) -> JoinStatus:
         try:
-            async with asyncio.timeout(NEWCOMER_PATIENCE_S):
-                return await self._ask_leader_or_do_it(asker)
+            async with asyncio.timeout(JOIN_CHECK_TIMEOUT_S):
+                return await self._forward_or_admit(requester_id)
         except (EtcdError, TimeoutError) as error:
             if isinstance(error, EtcdError):
                 detach(error)
-            _LOG.info("cannot admit member %x with an empty data directory yet: %r", asker, error)
+            _LOG.info(
+                "cannot admit member %x with an empty data directory yet: %r", requester_id, error
+            )
         return self._undecided
 
     @property
-    def _undecided(self) -> Place:
-        return Place(Standing.UNDECIDED, self._node.term, self._node.leader_id)
+    def _undecided(self) -> JoinStatus:
+        return JoinStatus(JoinState.UNDECIDED, self._node.term, self._node.leader_id)
 
-    async def _ask_leader_or_do_it(self, asker: int) -> Place:
+    async def _forward_or_admit(self, requester_id: int) -> JoinStatus:
         try:
-            standing, term = integers_of(await self._node.calls.ask_leader(_LET_IN, asker))
-            return Place(Standing.told(standing), term, self._node.leader_id)
+            state, term = integers_of(await self._node.calls.call_leader(_ADMIT, requester_id))
+            return JoinStatus(JoinState.from_wire(state), term, self._node.leader_id)
         except EtcdError as error:
             if error.code is not Code.UNIMPLEMENTED:
                 raise
             detach(error)
         # The leader runs an older version without this RPC, but it commits any member's proposal.
-        return await self._let_in(asker)
+        return await self._admit(requester_id)
 
-    async def _let_in(self, member_id: int) -> Place:
+    async def _admit(self, member_id: int) -> JoinStatus:
         """Commits an entry without the member, which makes anything that it did earlier irrelevant.
 
         The entry is a no-op: it republishes this member's attributes.
         """
         node = self._node
         await node.linearize()
-        known = self._known(member_id)
-        if known is not None:
-            return Place(known, node.term, node.leader_id)
+        local_status = self._local_status(member_id)
+        if local_status is not None:
+            return JoinStatus(local_status, node.term, node.leader_id)
         if member_id not in node.machine.members:
             return self._undecided
         term = node.term
@@ -169,23 +175,26 @@ class Newcomers:
         _LOG.info(
             "admitted member %x, which has never run and has an empty data directory", member_id
         )
-        return Place(Standing.LET_IN, term, node.leader_id)
+        return JoinStatus(JoinState.ADMITTED, term, node.leader_id)
 
     # ---- initial members that never started ------------------------------------------------
 
-    async def watch(self) -> None:
+    async def warn_about_unstarted(self) -> None:
         """Periodically warns, on the leader, about initial members that have never started.
 
         While such a member exists, a member that lost its disk is indistinguishable from a new one.
         """
-        told: dict[int, float] = {}
+        warned_at: dict[int, float] = {}
         while True:
-            await asyncio.sleep(UNSEEN_FOUNDERS_CHECK_S)
+            await asyncio.sleep(UNSTARTED_MEMBERS_CHECK_S)
             now = self._node.clock()
-            for member in self._unseen():
-                if now - told.get(member.id, -UNSEEN_FOUNDERS_TOLD_S) < UNSEEN_FOUNDERS_TOLD_S:
+            for member in self._never_started():
+                if (
+                    now - warned_at.get(member.id, -UNSTARTED_MEMBERS_WARN_S)
+                    < UNSTARTED_MEMBERS_WARN_S
+                ):
                     continue
-                told[member.id] = now
+                warned_at[member.id] = now
                 _LOG.warning(
                     "%s (%s) has never run. Start it, or remove it with `kvstore member remove "
                     "%x`. Until then, it could bootstrap this cluster again together with a "
@@ -195,7 +204,7 @@ class Newcomers:
                     member.id,
                 )
 
-    def _unseen(self) -> list[Member]:
+    def _never_started(self) -> list[Member]:
         """Returns the initial members that have never started: they have a name but no client
         URLs."""
         node = self._node

@@ -5,44 +5,44 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from kvstore.store.machine import BatchOutcome, Member, Result, read_outcomes
+from kvstore.store.machine import ApplyResult, BatchOutcome, Member, read_outcomes
 from kvstore.store.machine.wire import bytes_field, int_field
 
 __all__ = (
-    "Answer",
-    "BatchAnswer",
-    "HashAnswer",
+    "ReadResult",
+    "BatchResult",
+    "HashResult",
     "LeaseTimes",
     "Member",
     "NodeStatus",
     "Response",
-    "batch_answer",
+    "decode_batch_result",
     "encode_header",
     "encode_renewal",
 )
 
 
-class Answer(NamedTuple):
+class ReadResult(NamedTuple):
     """The result of a read: the revision for the header, and the encoded response without it."""
 
     revision: int
     body: bytes
 
 
-Response = Answer | Result
+Response = ReadResult | ApplyResult
 """The result of a read or a write. Both have a `revision` and a `body`."""
 
 
-class BatchAnswer(NamedTuple):
+class BatchResult(NamedTuple):
     """The result of a batch: the resulting store revision and the outcome of each item."""
 
     revision: int
     outcomes: list[BatchOutcome]
 
 
-def batch_answer(result: Result) -> BatchAnswer:
+def decode_batch_result(result: ApplyResult) -> BatchResult:
     """Decodes the result of a batch entry."""
-    return BatchAnswer(result.revision, read_outcomes(result.body))
+    return BatchResult(result.revision, read_outcomes(result.body))
 
 
 class LeaseTimes(NamedTuple):
@@ -53,7 +53,7 @@ class LeaseTimes(NamedTuple):
     keys: list[bytes]
 
 
-class HashAnswer(NamedTuple):
+class HashResult(NamedTuple):
     """A hash of the state at `hash_revision`, for comparison between members."""
 
     revision: int
@@ -80,7 +80,9 @@ class NodeStatus(NamedTuple):
 
 def encode_header(cluster_id: int, member_id: int, revision: int, term: int) -> bytes:
     """Encodes the `header` field (number 1) of a response, omitting zero values like protobuf."""
-    return bytes_field(1, _whose(cluster_id, member_id) + int_field(3, revision) + _when(term))
+    return bytes_field(
+        1, _encode_ids(cluster_id, member_id) + int_field(3, revision) + _encode_term(term)
+    )
 
 
 def encode_renewal(lease_id: int, ttl_s: int) -> bytes:
@@ -89,12 +91,12 @@ def encode_renewal(lease_id: int, ttl_s: int) -> bytes:
 
 
 @lru_cache(maxsize=16)
-def _whose(cluster_id: int, member_id: int) -> bytes:
+def _encode_ids(cluster_id: int, member_id: int) -> bytes:
     """Encodes the constant part of a header. Cached, because IDs are long varints."""
     return int_field(1, cluster_id) + int_field(2, member_id)
 
 
 @lru_cache(maxsize=16)
-def _when(term: int) -> bytes:
+def _encode_term(term: int) -> bytes:
     """Encodes the term field of a header."""
     return int_field(4, term)

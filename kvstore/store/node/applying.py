@@ -25,23 +25,31 @@ from itertools import chain, islice
 from typing import Final
 
 from kvstore.base import faults
-from kvstore.base.metrics import Durations, exponential
-from kvstore.store.machine import ApplyBatch, AuthState, Change, Login, Machine, Result, keys_named
+from kvstore.base.metrics import FastHistogram, exponential
+from kvstore.store.machine import (
+    ApplyBatch,
+    ApplyResult,
+    AuthState,
+    Change,
+    Login,
+    StateMachine,
+    keys_named,
+)
 from kvstore.store.machine.command import CommandKind
-from kvstore.store.node.early_answers import Foresight
+from kvstore.store.node.early_answers import ResultPredictor
 from kvstore.store.node.lease_deadlines import Lessor
 from kvstore.store.node.limits import (
-    ANSWERED_FIRST_ENTRIES,
     APPLY_BATCH_BYTES,
     APPLY_BATCH_ENTRIES,
     APPLY_SLICE_OPERATIONS,
-    COMMIT_PATIENCE_S,
-    FORESIGHT_AFTER_SLICES,
+    COMMIT_TIMEOUT_S,
+    EARLY_RESPONSE_ENTRIES,
     HELD_BATCH_BYTES,
     HELD_BATCH_ENTRIES,
     HELD_ENTRIES,
     HELD_ENTRY_BYTES,
     LONG_BATCH_SLICES,
+    PREDICT_AFTER_SLICES,
     SLOW_APPLY_S,
 )
 from kvstore.store.node.log_memory import LogMemory
@@ -54,7 +62,7 @@ from raft.types import ConfChangeKind, Entry, EntryKind
 __all__ = ("Applier",)
 
 _LOG = logging.getLogger(__name__)
-_ANSWER_ONLY: Final = frozenset(
+_KEY_ONLY_KINDS: Final = frozenset(
     bytes((kind,)) for kind in (CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN)
 )
 """Entry kinds (by first byte) that affect only their proposer and watchers."""
@@ -70,7 +78,7 @@ class Applier:
 
     def __init__(
         self,
-        machine: Machine,
+        machine: StateMachine,
         *,
         member_id: int,
         raft: RaftNode,
@@ -99,20 +107,20 @@ class Applier:
         self._batch: ApplyBatch | None = None
         self._entries: list[Entry] = []
         self._slices = 0
-        self._answered = 0
+        self._delivered = 0
         """The number of the batch's results that were delivered before its commit."""
-        self._unsettled = 0
+        self._held_entries = 0
         """The number of held entries. Large entries count as several."""
-        self._overdue = False
+        self._flush_due = False
         """Whether the held entries are due to be flushed."""
         self._committing = False
         self._commit_began = 0.0
-        self._foresight = Foresight()
+        self._predictor = ResultPredictor()
         self.on_loop: Callable[[Callable[[], None]], None] | None = None
         """Schedules a callback on the event loop from any thread. If None, commits are
         synchronous."""
         self._began = 0.0
-        self.durations = Durations(exponential(0.0001, 2, 20))
+        self.durations = FastHistogram(exponential(0.0001, 2, 20))
         """The apply duration of batches."""
         self.slow = 0
         """The number of batches that took longer than SLOW_APPLY_S."""
@@ -122,7 +130,7 @@ class Applier:
         self.on_auth: Callable[[AuthState, Sequence[Login]], None] = lambda _auth, _logins: None
         """Called with the new authentication state and logins before any client gets a response."""
         self._auth = machine.auth
-        self.write_answers: Callable[[], None] | None = None
+        self.flush_responses: Callable[[], None] | None = None
         """Flushes pending responses to clients. If None, responding before the apply is
         pointless."""
         self._paused = False
@@ -138,22 +146,22 @@ class Applier:
         """Whether `step` has work to do."""
         if self._batch is not None:
             return not self._committing
-        return self._overdue or (bool(self._queue) and not self._paused)
+        return self._flush_due or (bool(self._queue) and not self._paused)
 
     @property
-    def commit_hangs(self) -> bool:
+    def commit_stalled(self) -> bool:
         """Whether a background commit has exceeded its timeout."""
-        return self._committing and self._clock() - self._commit_began > COMMIT_PATIENCE_S
+        return self._committing and self._clock() - self._commit_began > COMMIT_TIMEOUT_S
 
     @property
-    def owes(self) -> bool:
+    def has_early_responses(self) -> bool:
         """Whether a client has received the result of an entry that is not applied yet."""
-        return self._foresight.outstanding
+        return self._predictor.outstanding
 
     @property
     def settled_index(self) -> int:
         """The highest index up to which entries are applied or have a certain result."""
-        return self._foresight.index if self._foresight.outstanding else self.applied_index
+        return self._predictor.index if self._predictor.outstanding else self.applied_index
 
     def queue(self, entries: Sequence[Entry]) -> None:
         """Queues newly committed entries."""
@@ -161,7 +169,7 @@ class Applier:
         if self._looks_ahead:
             self._look_ahead()
         elif self._batch is None and not self._paused:
-            self._answer_first()
+            self._respond_before_apply()
 
     def abandon(self) -> None:
         """Aborts the batch in progress, for shutdown."""
@@ -171,7 +179,7 @@ class Applier:
             self._batch = None
         self._committing = False
         try:
-            self.settle()
+            self.flush()
         except StorageError as error:
             _LOG.warning(
                 "cannot flush the latest entries to the store; they remain in the WAL: %s", error
@@ -180,23 +188,23 @@ class Applier:
     def pause(self) -> None:
         """Stops starting new batches, because a snapshot is about to replace the state."""
         self._paused = True
-        self.settle()
+        self.flush()
 
     def tick(self) -> None:
         """Schedules a flush of the held entries, so that they are held for at most one tick."""
-        self._overdue = self.machine.holds
+        self._flush_due = self.machine.holds
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Flushes the held entries, for readers that access the store directly.
 
         Raises StorageError, which is fatal for the member.
         """
-        self._unsettled = 0
-        self._overdue = False
+        self._held_entries = 0
+        self._flush_due = False
         if self.machine.holds:
             self.machine.settle()
 
-    def replace(self, machine: Machine) -> None:
+    def replace(self, machine: StateMachine) -> None:
         """Switches to another state machine, and drops the queued entries that it already
         covers."""
         assert self._batch is None, "state replaced during an open transaction"
@@ -205,12 +213,12 @@ class Applier:
         self._paused = False
         if machine.applied_index > self.applied_index:
             self.applied_index = machine.applied_index
-            self._proposals.lose_sight()
+            self._proposals.discard_proposed()
             while self._queue and self._queue[0].index <= self.applied_index:
                 self._queue.popleft()
-            self._foresight.forget(self.applied_index)
+            self._predictor.discard_through(self.applied_index)
             self._raft.applied_to(self.applied_index)
-            self._tell_auth(())
+            self._notify_auth(())
             self.on_changes(None)
 
     def step(self) -> bool:
@@ -219,18 +227,18 @@ class Applier:
             return False
         # Begin the next batch.
         if self._batch is None:
-            if self._overdue or self._unsettled >= HELD_ENTRIES:
-                self.settle()
+            if self._flush_due or self._held_entries >= HELD_ENTRIES:
+                self.flush()
             if self._paused or not self._queue:
                 return False
-            if not self.owes and faults.maybe("apply.wait"):
+            if not self.has_early_responses and faults.maybe("apply.wait"):
                 return True
             faults.point("apply.before")
-            self._answer_first()
+            self._respond_before_apply()
             self._entries = self._next_entries()
             self._began = self._clock()
             self._slices = 0
-            self._answered = 0
+            self._delivered = 0
             hold = self._may_be_held()
             self._batch = self.machine.begin(self._entries, self._proposals.waiting, hold=hold)
             if hold:
@@ -241,9 +249,9 @@ class Applier:
         # it.
         complete = self._batch.apply(APPLY_SLICE_OPERATIONS)
         self._slices += 1
-        if self._slices > FORESIGHT_AFTER_SLICES:
+        if self._slices > PREDICT_AFTER_SLICES:
             if not complete:
-                self._answer_finished(self._batch)
+                self._respond_to_finished(self._batch)
             self._look_ahead()
         if complete:
             self._commit(self._batch)
@@ -272,7 +280,7 @@ class Applier:
             changes += named
             if not named or changes > HELD_BATCH_ENTRIES:
                 return False
-        self._unsettled += changes + size_bytes // HELD_ENTRY_BYTES
+        self._held_entries += changes + size_bytes // HELD_ENTRY_BYTES
         return True
 
     def _commit(self, batch: ApplyBatch) -> None:
@@ -302,65 +310,65 @@ class Applier:
 
         This is the case during a long batch, and until all entries predicted after it are applied.
         """
-        return self._foresight.outstanding or (
-            self._batch is not None and self._slices > FORESIGHT_AFTER_SLICES
+        return self._predictor.outstanding or (
+            self._batch is not None and self._slices > PREDICT_AFTER_SLICES
         )
 
-    def _answer_first(self) -> None:
+    def _respond_before_apply(self) -> None:
         """Responds to the puts of a small batch before applying them, if their result is certain.
 
         This is safe because nothing else runs on the loop before the apply.
         """
         machine = self.machine
-        few = len(self._queue) <= ANSWERED_FIRST_ENTRIES and len(self._proposals) > 0
-        if not few or self.write_answers is None or machine.alarms or machine.auth.enabled:
+        few = len(self._queue) <= EARLY_RESPONSE_ENTRIES and len(self._proposals) > 0
+        if not few or self.flush_responses is None or machine.alarms or machine.auth.enabled:
             return
-        self._foresight.anchor(self.applied_index, machine.revision)
+        self._predictor.anchor(self.applied_index, machine.revision)
         if self._look_ahead():
-            self.write_answers()
+            self.flush_responses()
 
-    def _answer_finished(self, batch: ApplyBatch) -> None:
+    def _respond_to_finished(self, batch: ApplyBatch) -> None:
         """Responds to the clients whose entries precede the slow entry in the batch.
 
         Their results are final, because they follow from the log whether or not the store commits.
         Lease and membership entries have other side effects, so they wait for the commit.
         """
-        settle = self._proposals.settle
-        for place in range(self._answered, len(batch.results)):
-            entry = self._entries[place]
-            if entry.kind == EntryKind.NORMAL and entry.data[:1] in _ANSWER_ONLY:
-                result = batch.results[place]
-                pending = settle(result.request_id)
+        flush = self._proposals.settle
+        for position in range(self._delivered, len(batch.results)):
+            entry = self._entries[position]
+            if entry.kind == EntryKind.NORMAL and entry.data[:1] in _KEY_ONLY_KINDS:
+                result = batch.results[position]
+                pending = flush(result.request_id)
                 if pending is not None:
                     pending.done(None if result.error else result, result.error)
-        self._answered = max(self._answered, len(batch.results))
+        self._delivered = max(self._delivered, len(batch.results))
 
     def _look_ahead(self) -> bool:
         """Responds to clients whose entries are not applied yet but have a certain result.
 
         Returns whether there were any.
         """
-        foresight, batch, queue = self._foresight, self._batch, self._queue
+        predictor, batch, queue = self._predictor, self._batch, self._queue
         if batch is not None:
-            certain = batch.certain
+            certain = batch.certain_revision
             if certain is not None:
-                foresight.anchor(*certain)
-        here: Sequence[Entry] = self._entries if batch is not None else ()
-        last = queue[-1].index if queue else here[-1].index if here else 0
-        if foresight.index < self.applied_index or foresight.index >= last:
+                predictor.anchor(*certain)
+        current: Sequence[Entry] = self._entries if batch is not None else ()
+        last = queue[-1].index if queue else current[-1].index if current else 0
+        if predictor.index < self.applied_index or predictor.index >= last:
             return False
         # Neither list has gaps, so the position of the next entry can be computed.
-        skip_here = foresight.index + 1 - here[0].index if here else 0
-        skip_queue = foresight.index + 1 - queue[0].index if queue else 0
-        ahead = chain(here[max(skip_here, 0) :], islice(queue, max(skip_queue, 0), None))
-        settle = self._proposals.settle
-        answered = False
-        for result in foresight.look(ahead):
-            pending = settle(result.request_id)
+        skip_current = predictor.index + 1 - current[0].index if current else 0
+        skip_queue = predictor.index + 1 - queue[0].index if queue else 0
+        ahead = chain(current[max(skip_current, 0) :], islice(queue, max(skip_queue, 0), None))
+        flush = self._proposals.settle
+        responded = False
+        for result in predictor.predict(ahead):
+            pending = flush(result.request_id)
             if pending is not None:
                 pending.done(result, None)
-                answered = True
-        return answered
+                responded = True
+        return responded
 
     def _next_entries(self) -> list[Entry]:
         queue = self._queue
@@ -383,21 +391,21 @@ class Applier:
         if took_s > SLOW_APPLY_S:
             self.slow += 1
         # Collect the batch's effects and the clients that wait for its results.
-        self._foresight.check(entries[0].index, batch.results)
+        self._predictor.check(entries[0].index, batch.results)
         self.applied_index = entries[-1].index
         if batch.logins or self.machine.auth is not self._auth:
-            self._tell_auth(batch.logins)
+            self._notify_auth(batch.logins)
         members_changed = False
-        answers = []
-        settle = self._proposals.settle
+        responses = []
+        flush = self._proposals.settle
         for result in batch.results:
             if result.conf_change is not None:
                 self._conf_change(result)
                 members_changed = True
-            pending = settle(result.request_id)
+            pending = flush(result.request_id)
             if pending is not None:
-                answers.append((pending.done, result))
-        self._proposals.outlive(entries[-1].term)
+                responses.append((pending.done, result))
+        self._proposals.requeue_lost(entries[-1].term)
         if self._lessor.primary and (batch.granted or batch.revoked):
             self._leases(batch, inherited=entries[0].term < self._term())
         # Notify Raft and the overlay first, then clients, then watchers.
@@ -405,7 +413,7 @@ class Applier:
         self._log_memory.trim()
         if batch.overflowed or batch.changes:
             self.on_changes(None if batch.overflowed else batch.changes)
-        for done, result in answers:
+        for done, result in responses:
             if result.error is not None:
                 done(None, result.error)
             else:
@@ -418,11 +426,11 @@ class Applier:
             self._on_members()
         faults.point("apply.answered")
 
-    def _tell_auth(self, logins: Sequence[Login]) -> None:
+    def _notify_auth(self, logins: Sequence[Login]) -> None:
         self._auth = self.machine.auth
         self.on_auth(self._auth, logins)
 
-    def _conf_change(self, result: Result) -> None:
+    def _conf_change(self, result: ApplyResult) -> None:
         """Applies a configuration change to Raft. It takes effect on apply, not earlier."""
         change = result.conf_change
         assert change is not None

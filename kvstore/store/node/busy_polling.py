@@ -19,12 +19,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from kvstore.store.node.limits import CPU_KEPT_S, CPU_WANTED_S, WRITES_FOLLOW_S
+from kvstore.store.node.limits import BUSY_POLL_BACKOFF_S, BUSY_POLL_WINDOW_S, CPU_CONTENTION_S
 
-__all__ = ("BusyPolling", "is_rationed")
+__all__ = ("BusyPolling", "has_cpu_quota")
 
 
-def is_rationed(root: Path = Path("/")) -> bool:
+def has_cpu_quota(root: Path = Path("/")) -> bool:
     """Returns whether this process has a CPU quota (cgroup v2: cpu.max)."""
     try:
         own = (root / "proc/self/cgroup").read_text().split("::", 1)[1].strip()
@@ -35,34 +35,34 @@ def is_rationed(root: Path = Path("/")) -> bool:
 
 
 class BusyPolling:
-    """Keeps an event loop polling for `WRITES_FOLLOW_S` after closely spaced writes."""
+    """Keeps an event loop polling for `BUSY_POLL_WINDOW_S` after closely spaced writes."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, log_rests: Callable[[], bool]) -> None:
-        """`log_rests` returns whether the WAL writer is idle."""
+    def __init__(self, loop: asyncio.AbstractEventLoop, wal_idle: Callable[[], bool]) -> None:
+        """`wal_idle` returns whether the WAL writer is idle."""
         self._loop = loop
-        self._log_rests = log_rests
+        self._wal_idle = wal_idle
         self._wrote_at = 0.0
-        self._rests_until = 0.0
-        self._polls = False
+        self._backoff_until = 0.0
+        self._polling = False
 
     def wrote(self) -> None:
         """Records a WAL write, and starts polling if it closely followed the previous one."""
         now = time.perf_counter()
-        follows = now - self._wrote_at < WRITES_FOLLOW_S
+        consecutive = now - self._wrote_at < BUSY_POLL_WINDOW_S
         self._wrote_at = now
-        if follows and not self._polls and now >= self._rests_until:
-            self._polls = True
+        if consecutive and not self._polling and now >= self._backoff_until:
+            self._polling = True
             self._loop.call_soon(self._poll)
 
     def _poll(self) -> None:
         # While a callback is scheduled, the loop polls for I/O without blocking.
         now = time.perf_counter()
-        self._polls = now < self._wrote_at + WRITES_FOLLOW_S and self._log_rests()
-        if self._polls:
+        self._polling = now < self._wrote_at + BUSY_POLL_WINDOW_S and self._wal_idle()
+        if self._polling:
             os.sched_yield()
             back_at = time.perf_counter()
-            if back_at - now > CPU_KEPT_S:
-                self._rests_until = back_at + CPU_WANTED_S
-                self._polls = False
+            if back_at - now > CPU_CONTENTION_S:
+                self._backoff_until = back_at + BUSY_POLL_BACKOFF_S
+                self._polling = False
             else:
                 self._loop.call_soon(self._poll)

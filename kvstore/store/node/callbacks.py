@@ -47,7 +47,7 @@ async def awaited(
     try:
         return await outcome
     except asyncio.CancelledError:
-        came = not outcome.cancelled() and outcome.exception() is None
-        if came and abandoned is not None:
+        succeeded = not outcome.cancelled() and outcome.exception() is None
+        if succeeded and abandoned is not None:
             abandoned(outcome.result())
         raise

@@ -15,16 +15,16 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.store.node.limits import FOLLOWER_ASKS_S, NOTICE_PAUSE_S
+from kvstore.store.node.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
 from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Message
 
-__all__ = ("ASKING", "Notices")
+__all__ = ("FORWARDED_REQUESTS", "CommitNotifier")
 
-ASKING: Final = frozenset((ForwardProposal, ForwardRead))
+FORWARDED_REQUESTS: Final = frozenset((ForwardProposal, ForwardRead))
 """The messages with which a follower forwards a client request."""
 
 
-class Notices:
+class CommitNotifier:
     """The latest unsent notice for each follower."""
 
     def __init__(
@@ -35,63 +35,67 @@ class Notices:
         self._waiting: dict[int, CommitNotice] = {}
         self._appended: dict[int, tuple[float, float]] = {}
         """The times of the last two appends sent to each follower."""
-        self._asked: dict[int, float] = {}
+        self._forwarded_at: dict[int, float] = {}
         """The time at which each follower last forwarded a client request."""
         self._timer: asyncio.TimerHandle | None = None
 
     def received(self, messages: Sequence[Message]) -> None:
         """Sends the pending notice to any peer that forwards a client request in `messages`."""
         for message in messages:
-            if type(message) in ASKING:
+            if type(message) in FORWARDED_REQUESTS:
                 peer_id = message.sender
-                self._asked[peer_id] = self._loop.time()
+                self._forwarded_at[peer_id] = self._loop.time()
                 notice = self._waiting.pop(peer_id, None)
                 if notice is not None:
                     self._send(peer_id, [notice])
 
-    def leaving(self, peer_id: int, messages: list[Message]) -> None:
+    def on_send(self, peer_id: int, messages: list[Message]) -> None:
         """Records outgoing messages. An append among them supersedes the peer's pending notice."""
         if Append in map(type, messages):
             self._waiting.pop(peer_id, None)
             last, _ = self._appended.get(peer_id, (-1.0, 0.0))
             self._appended[peer_id] = self._loop.time(), last
 
-    def writes_follow(self, peer_id: int) -> bool:
+    def has_write_burst(self, peer_id: int) -> bool:
         """Returns whether the last two appends to this follower were closely spaced."""
         last, before = self._appended.get(peer_id, (0.0, -1.0))
-        return last - before <= NOTICE_PAUSE_S
+        return last - before <= NOTICE_DELAY_S
 
     def has_clients(self, peer_id: int) -> bool:
         """Returns whether this follower has recently forwarded a client request."""
-        asked_at = self._asked.get(peer_id)
-        return asked_at is not None and self._loop.time() - asked_at < FOLLOWER_ASKS_S
+        forwarded_at = self._forwarded_at.get(peer_id)
+        return forwarded_at is not None and self._loop.time() - forwarded_at < FOLLOWER_ACTIVE_S
 
     def add(self, notice: CommitNotice) -> None:
         """Schedules a notice, to be sent after this iteration's client responses at the
         earliest."""
         peer_id = notice.to
-        if self.has_clients(peer_id) or not self.writes_follow(peer_id):
+        if self.has_clients(peer_id) or not self.has_write_burst(peer_id):
             # Client responses are flushed at the end of the next loop iteration. Waking two
             # followers takes as long as processing a put, so it must happen after that.
-            self._loop.call_soon(self._loop.call_soon, self._tell_one, notice)
+            self._loop.call_soon(self._loop.call_soon, self._send_one, notice)
             return
         self._waiting[peer_id] = notice
         if self._timer is None:
-            self._timer = self._loop.call_later(NOTICE_PAUSE_S, self._tell, dict(self._waiting))
+            self._timer = self._loop.call_later(
+                NOTICE_DELAY_S, self._send_overdue, dict(self._waiting)
+            )
 
-    def _tell_one(self, notice: CommitNotice) -> None:
+    def _send_one(self, notice: CommitNotice) -> None:
         self._send(notice.to, [notice])
 
-    def _tell(self, late: dict[int, CommitNotice]) -> None:
+    def _send_overdue(self, overdue: dict[int, CommitNotice]) -> None:
         """Sends the notices that were pending when the timer was set, and rearms it for newer
         ones."""
         self._timer = None
-        for peer_id, notice in late.items():
+        for peer_id, notice in overdue.items():
             if self._waiting.get(peer_id) is notice:
                 del self._waiting[peer_id]
                 self._send(peer_id, [notice])
         if self._waiting:
-            self._timer = self._loop.call_later(NOTICE_PAUSE_S, self._tell, dict(self._waiting))
+            self._timer = self._loop.call_later(
+                NOTICE_DELAY_S, self._send_overdue, dict(self._waiting)
+            )
 
     def close(self) -> None:
         """Discards all pending notices."""

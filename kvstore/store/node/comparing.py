@@ -23,34 +23,34 @@ from typing import Any, Final, Protocol
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import View
-from kvstore.store.machine.hashing import Piece
+from kvstore.store.machine import StateView
+from kvstore.store.machine.hashing import ChunkHash
 from kvstore.store.machine.jobs import Job
 from kvstore.store.node.interfaces import ClusterMember, StateReader
-from kvstore.store.node.limits import COMPARISON_REST_S
-from kvstore.store.node.member_calls import HASH_SPAN, UNREADABLE_ANSWER, UNREADABLE_QUESTION
+from kvstore.store.node.limits import CORRUPTION_CHECK_DELAY_S
+from kvstore.store.node.member_calls import HASH_SPAN, MALFORMED_REQUEST, MALFORMED_RESPONSE
 
-__all__ = ("NOBODY", "Comparison", "outvoted")
+__all__ = ("UNKNOWN_MEMBER", "CorruptionChecker", "outvoted")
 
 _LOG = logging.getLogger(__name__)
 
-NOBODY: Final = 0
+UNKNOWN_MEMBER: Final = 0
 """The member ID in the alarm if hashes differ and there is no majority, as in etcd."""
 
 
 def outvoted(hashes: Mapping[int, int], members: int) -> set[int] | None:
     """Returns the members whose hash differs from the majority's, or None without a majority."""
-    (right, votes), *_ = Counter(hashes.values()).most_common(1)
+    (majority_hash, votes), *_ = Counter(hashes.values()).most_common(1)
     if 2 * votes <= members:
         return None
-    return {member_id for member_id, found in hashes.items() if found != right}
+    return {member_id for member_id, digest in hashes.items() if digest != majority_hash}
 
 
 class _Member(ClusterMember, StateReader, Protocol):
     """The part of `Node` that the corruption check uses."""
 
 
-class Comparison:
+class CorruptionChecker:
     """Compares history hashes with other members, and serves their hash requests."""
 
     def __init__(
@@ -62,7 +62,7 @@ class Comparison:
         """The number of successful comparisons with a member."""
         self.not_compared = 0
         """The number of times that a member could not be compared."""
-        self.sounder: frozenset[int] = frozenset()
+        self.healthy_members: frozenset[int] = frozenset()
         """If this member was found to be corrupt, the members that should take over leadership."""
 
     async def run(self) -> None:
@@ -72,41 +72,43 @@ class Comparison:
         until = node.revision
         others: Sequence[int] = node.remote_members
         differing: set[int] = set()
-        named: set[int] = set()
+        reported: set[int] = set()
         start: bytes | None = b""
         while others and start is not None:
-            piece = await self._piece(start, until)
-            theirs = await self._hashes(others, piece, until)
+            chunk = await self._hash_chunk(start, until)
+            theirs = await self._hashes(others, chunk, until)
             others = list(theirs)
-            contradicting = {each for each in theirs if theirs[each] != piece.hash}
+            contradicting = {each for each in theirs if theirs[each] != chunk.hash}
             if contradicting:
                 differing |= contradicting
-                await self._accuse(piece, {node.member_id: piece.hash, **theirs}, named)
-            start = piece.next
+                await self._raise_alarms(chunk, {node.member_id: chunk.hash, **theirs}, reported)
+            start = chunk.next
             if start is not None:
-                await asyncio.sleep(COMPARISON_REST_S)
+                await asyncio.sleep(CORRUPTION_CHECK_DELAY_S)
                 if not node.is_leader:
                     return
         self.equal += len(set(others) - differing)
 
-    async def _accuse(self, piece: Piece, hashes: Mapping[int, int], named: set[int]) -> None:
-        """Raises an alarm for each member that is outvoted on a chunk and not yet in `named`."""
+    async def _raise_alarms(
+        self, chunk: ChunkHash, hashes: Mapping[int, int], reported: set[int]
+    ) -> None:
+        """Raises an alarm for each member that is outvoted on a chunk and not yet in `reported`."""
         node = self._node
-        wrong = outvoted(hashes, len(node.machine.members))
-        if wrong is not None and node.member_id in wrong:
-            self.sounder = frozenset(hashes.keys() - wrong)
-        first, last = int.from_bytes(piece.start[:8]), int.from_bytes(piece.stop[:8])
+        corrupt = outvoted(hashes, len(node.machine.members))
+        if corrupt is not None and node.member_id in corrupt:
+            self.healthy_members = frozenset(hashes.keys() - corrupt)
+        first, last = int.from_bytes(chunk.start[:8]), int.from_bytes(chunk.stop[:8])
         where = f"between revisions {first} and {last}"
-        for member_id in sorted({NOBODY} if wrong is None else wrong):
-            if member_id in named:
+        for member_id in sorted({UNKNOWN_MEMBER} if corrupt is None else corrupt):
+            if member_id in reported:
                 continue
-            named.add(member_id)
-            if member_id == NOBODY:
-                told = ", ".join(f"{each:x}: {found:08x}" for each, found in hashes.items())
+            reported.add(member_id)
+            if member_id == UNKNOWN_MEMBER:
+                summary = ", ".join(f"{each:x}: {digest:08x}" for each, digest in hashes.items())
                 _LOG.critical(
                     "member hashes differ %s, and no majority identifies the corrupt one: %s",
                     where,
-                    told,
+                    summary,
                 )
             else:
                 _LOG.critical(
@@ -114,9 +116,9 @@ class Comparison:
                 )
             await self._raise_alarm(rpc_pb2.CORRUPT, member_id)
 
-    async def _piece(self, start: bytes, until: int) -> Piece:
-        def reading(view: View) -> Job[Piece]:
-            return view.hash_piece(start, until)
+    async def _hash_chunk(self, start: bytes, until: int) -> ChunkHash:
+        def reading(view: StateView) -> Job[ChunkHash]:
+            return view.hash_chunk(start, until)
             yield
 
         return await self._node.reading(reading, linearizable=False)
@@ -130,43 +132,45 @@ class Comparison:
         node = self._node
         until = node.revision
         others: Sequence[int] = node.remote_members
-        found: dict[int, None] = {}
-        doubted = False
+        mismatched: dict[int, None] = {}
+        suspect = False
         start: bytes | None = b""
         while others and start is not None:
-            piece = await self._piece(start, until)
-            theirs = await self._hashes(others, piece, until)
+            chunk = await self._hash_chunk(start, until)
+            theirs = await self._hashes(others, chunk, until)
             others = list(theirs)
-            contradicting = [each for each in theirs if theirs[each] != piece.hash]
+            contradicting = [each for each in theirs if theirs[each] != chunk.hash]
             if contradicting:
-                found |= dict.fromkeys(contradicting)
-                hashes = {node.member_id: piece.hash, **theirs}
-                wrong = outvoted(hashes, len(node.machine.members))
-                doubted = doubted or wrong is None or node.member_id in wrong
-            start = piece.next
-        self.equal += len(set(others) - found.keys())
-        if found and not doubted:
-            told = ", ".join(f"{each:x}" for each in found)
-            _LOG.critical("the data of %s differs from that of this member and the majority", told)
-        return list(found) if doubted else []
+                mismatched |= dict.fromkeys(contradicting)
+                hashes = {node.member_id: chunk.hash, **theirs}
+                corrupt = outvoted(hashes, len(node.machine.members))
+                suspect = suspect or corrupt is None or node.member_id in corrupt
+            start = chunk.next
+        self.equal += len(set(others) - mismatched.keys())
+        if mismatched and not suspect:
+            summary = ", ".join(f"{each:x}" for each in mismatched)
+            _LOG.critical(
+                "the data of %s differs from that of this member and the majority", summary
+            )
+        return list(mismatched) if suspect else []
 
-    async def _hashes(self, others: Sequence[int], piece: Piece, until: int) -> dict[int, int]:
+    async def _hashes(self, others: Sequence[int], chunk: ChunkHash, until: int) -> dict[int, int]:
         """Returns each member's hash of a chunk, omitting members that cannot be compared."""
-        found = {}
+        hashes = {}
         for member_id in others:
-            theirs = await self._ask(member_id, piece, until)
+            theirs = await self._fetch_hash(member_id, chunk, until)
             if theirs is not None:
-                found[member_id] = theirs
-        return found
+                hashes[member_id] = theirs
+        return hashes
 
-    async def _ask(self, member_id: int, piece: Piece, until: int) -> int | None:
+    async def _fetch_hash(self, member_id: int, chunk: ChunkHash, until: int) -> int | None:
         """Returns a member's hash of a chunk, or None if it cannot be compared."""
-        needed = max(until, piece.compact_revision)
-        question = [needed, piece.compact_revision, piece.start, piece.stop]
+        needed = max(until, chunk.compact_revision)
+        request = [needed, chunk.compact_revision, chunk.start, chunk.stop]
         try:
-            theirs = await self._node.calls.ask(member_id, HASH_SPAN, question)
+            theirs = await self._node.calls.call(member_id, HASH_SPAN, request)
             if type(theirs) is not int:
-                raise UNREADABLE_ANSWER
+                raise MALFORMED_RESPONSE
         except EtcdError as error:
             detach(error)
             self.not_compared += 1
@@ -174,23 +178,23 @@ class Comparison:
             return None
         return theirs
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
         return {HASH_SPAN: self._hash_span}
 
-    async def _hash_span(self, question: Any) -> int:
-        match question:
+    async def _hash_span(self, request: Any) -> int:
+        match request:
             case [int(revision), int(compact), bytes(start), bytes(stop)] if (
                 -1 <= compact <= revision
             ):
                 pass
             case _:
-                raise UNREADABLE_QUESTION
+                raise MALFORMED_REQUEST
         if revision > self._node.revision:
             # This member is merely lagging, so wait for the missing entries.
             await self._node.linearize()
 
-        def reading(view: View) -> Job[int]:
+        def reading(view: StateView) -> Job[int]:
             if view.compact_revision > compact:
                 raise COMPACTED
             if view.revision < revision:

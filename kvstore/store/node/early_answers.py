@@ -28,18 +28,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from kvstore.store.machine import Result, foresee
-from kvstore.store.node.limits import MAX_FORESEEN_BYTES, MAX_FORESEEN_ENTRIES
+from kvstore.store.machine import ApplyResult, predict
+from kvstore.store.node.limits import MAX_PREDICTED_BYTES, MAX_PREDICTED_ENTRIES
 from raft.types import Entry
 
-__all__ = ("Foresight", "ForesightError")
+__all__ = ("ResultPredictor", "PredictionError")
 
 
-class ForesightError(Exception):
+class PredictionError(Exception):
     """An entry's result differs from the one sent to its proposer. This indicates a bug."""
 
 
-class Foresight:
+class ResultPredictor:
     """Predicts the results of committed entries before they are applied."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Foresight:
     @property
     def full(self) -> bool:
         """Whether the limit on predicted entries has been reached."""
-        return len(self._expected) >= MAX_FORESEEN_ENTRIES or self._bytes >= MAX_FORESEEN_BYTES
+        return len(self._expected) >= MAX_PREDICTED_ENTRIES or self._bytes >= MAX_PREDICTED_BYTES
 
     def anchor(self, index: int, revision: int) -> None:
         """Records that the revision after entry `index` is certain to be `revision`.
@@ -70,28 +70,28 @@ class Foresight:
             self.index = index
             self._revision = revision
 
-    def look(self, entries: Iterable[Entry]) -> list[Result]:
+    def predict(self, entries: Iterable[Entry]) -> list[ApplyResult]:
         """Predicts the entries after `index`, up to the first one whose result is uncertain.
 
         Returns the results of those whose complete response is known.
         """
-        known: list[Result] = []
+        results: list[ApplyResult] = []
         for entry in entries:
             if entry.index <= self.index:
                 continue
             assert entry.index == self.index + 1, f"entry {entry.index} after {self.index}"
-            seen = None if self.full else foresee(entry, self._revision)
-            if seen is None:
+            prediction = None if self.full else predict(entry, self._revision)
+            if prediction is None:
                 break
             self.index = entry.index
-            self._revision = seen.revision
-            self._expected.append((entry.index, seen.revision, len(entry.data)))
+            self._revision = prediction.revision
+            self._expected.append((entry.index, prediction.revision, len(entry.data)))
             self._bytes += len(entry.data)
-            if seen.answerable:
-                known.append(Result(seen.request_id, seen.revision))
-        return known
+            if prediction.complete:
+                results.append(ApplyResult(prediction.request_id, prediction.revision))
+        return results
 
-    def check(self, first_index: int, results: Sequence[Result]) -> None:
+    def check(self, first_index: int, results: Sequence[ApplyResult]) -> None:
         """Checks the results of the applied entries from `first_index` on against the
         predictions."""
         expected = self._expected
@@ -101,12 +101,12 @@ class Foresight:
             self._bytes -= size
             result = results[index - first_index]
             if result.revision != revision:
-                raise ForesightError(
+                raise PredictionError(
                     f"entry {index} produced revision {result.revision}, error {result.error}, "
                     f"but revision {revision} was predicted"
                 )
 
-    def forget(self, applied_index: int) -> None:
+    def discard_through(self, applied_index: int) -> None:
         """Discards the predictions up to `applied_index`, after the state has been replaced."""
         while self._expected and self._expected[0][0] <= applied_index:
             self._bytes -= self._expected.popleft()[2]

@@ -4,7 +4,6 @@ Their messages are addressed to the operator and include a remedy. Errors that a
 clients are in `kvstore.errors`.
 """
 
-# ruff: noqa: N818  (an error is named by what happened)
 from __future__ import annotations
 
 import shlex
@@ -17,11 +16,11 @@ if TYPE_CHECKING:
     from kvstore.store.machine.membership import Member
 
 __all__ = (
-    "BadConfiguration",
-    "ClusterUnreachable",
-    "DataDirUnusable",
-    "ForeignDataDir",
-    "NotAMember",
+    "ConfigurationError",
+    "ClusterUnreachableError",
+    "DataDirUnusableError",
+    "ForeignDataDirError",
+    "NotAMemberError",
     "StartupError",
     "StopKind",
     "StopReason",
@@ -33,30 +32,30 @@ class StartupError(Exception):
     """The member cannot start."""
 
 
-class BadConfiguration(StartupError):
+class ConfigurationError(StartupError):
     """The settings contradict each other or the cluster."""
 
 
-class ClusterUnreachable(StartupError):
+class ClusterUnreachableError(StartupError):
     """No member of the existing cluster responded."""
 
 
-class NotAMember(StartupError):
+class NotAMemberError(StartupError):
     """The cluster does not know this member, or has removed it."""
 
 
-class ForeignDataDir(StartupError):
+class ForeignDataDirError(StartupError):
     """The data directory belongs to another cluster or another member."""
 
 
-class DataDirUnusable(StartupError):
+class DataDirUnusableError(StartupError):
     """The data directory cannot be trusted. It has not been modified."""
 
 
 class StopKind(Enum):
     """Why a running member stopped."""
 
-    ASKED = "asked"
+    REQUESTED = "asked"
     REMOVED = "removed"
     DISK = "disk"
     STORE = "store"
@@ -77,7 +76,7 @@ class StopReason:
     @property
     def fatal(self) -> bool:
         """Whether the process must exit immediately with an error code."""
-        return self.kind not in (StopKind.ASKED, StopKind.REMOVED)
+        return self.kind not in (StopKind.REQUESTED, StopKind.REMOVED)
 
 
 def how_to_replace(
@@ -92,12 +91,12 @@ def how_to_replace(
     """
     urls = [url for each in members if each.id != member_id for url in each.client_urls]
     endpoints = [f"--endpoints={','.join(urls)}"] if urls else []
-    which = [f"{member_id:x}"] if member_id else ["ID"]
+    id_argument = [f"{member_id:x}"] if member_id else ["ID"]
     successor = [f"--name={name}", f"--peer-urls={','.join(peer_urls)}"]
-    command = shlex.join(["kvstore", *endpoints, "member", "replace", *which, *successor])
-    where = "" if urls else " on the host of a healthy member"
-    found = "" if member_id else " (`kvstore member list` shows the ID)"
+    command = shlex.join(["kvstore", *endpoints, "member", "replace", *id_argument, *successor])
+    host_hint = "" if urls else " on the host of a healthy member"
+    id_hint = "" if member_id else " (`kvstore member list` shows the ID)"
     return (
-        f"Replace this member: run `{command}`{where}{found}, and follow its instructions on this "
-        "host."
+        f"Replace this member: run `{command}`{host_hint}{id_hint}, and follow its instructions "
+        "on this host."
     )

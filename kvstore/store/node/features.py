@@ -12,13 +12,13 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.store.machine import Machine, Result
+from kvstore.store.machine import ApplyResult, StateMachine
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.machine.features import HEALTH_RESERVE, KNOWN, ON_DEMAND, features_payload
 from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
-from kvstore.store.node.member_calls import UNREADABLE_ANSWER, LeaderCalls
+from kvstore.store.node.member_calls import MALFORMED_RESPONSE, PeerRpcClient
 
-__all__ = ("FeatureChoice",)
+__all__ = ("FeatureNegotiator",)
 
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "features"
@@ -26,14 +26,14 @@ _METHOD: Final = "features"
 _WARNING_INTERVAL_S: Final = 60.0
 
 
-class FeatureChoice:
+class FeatureNegotiator:
     """Negotiates features with the other members."""
 
     def __init__(
         self,
-        machine: Callable[[], Machine],
-        calls: LeaderCalls,
-        submit: Callable[[int, bytes], Awaitable[Result]],
+        machine: Callable[[], StateMachine],
+        calls: PeerRpcClient,
+        submit: Callable[[int, bytes], Awaitable[ApplyResult]],
     ) -> None:
         self._machine = machine
         self._calls = calls
@@ -42,26 +42,30 @@ class FeatureChoice:
         self.has_instances: Callable[[], bool] = lambda: False
         """Set by the registry, whose catalog is also readable while the store is swapped."""
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
-        return {_METHOD: self._known}
+        return {_METHOD: self._list_supported}
 
-    async def _known(self, _question: Any) -> list[str]:
+    async def _list_supported(self, _request: Any) -> list[str]:
         return list(KNOWN)
 
     async def decide(self) -> None:
         """Queries all members, including learners, and enables the features that all support."""
-        on = self._machine().features
-        wanted = {name: KNOWN[name] for name in KNOWN if name not in on and name not in ON_DEMAND}
-        if HEALTH_RESERVE not in on and self._needs_reserve():
-            wanted[HEALTH_RESERVE] = KNOWN[HEALTH_RESERVE]
+        enabled = self._machine().features
+        candidates = {
+            name: KNOWN[name] for name in KNOWN if name not in enabled and name not in ON_DEMAND
+        }
+        if HEALTH_RESERVE not in enabled and self._needs_reserve():
+            candidates[HEALTH_RESERVE] = KNOWN[HEALTH_RESERVE]
         members = sorted(self._machine().members)
         for member_id in members:
-            if not wanted:
+            if not candidates:
                 return
-            known = await self._ask(member_id)
-            wanted = {name: version for name, version in wanted.items() if name in known}
-        await self._turn_on(wanted, members)
+            supported = await self._fetch_supported(member_id)
+            candidates = {
+                name: version for name, version in candidates.items() if name in supported
+            }
+        await self._enable(candidates, members)
 
     def _needs_reserve(self) -> bool:
         """Returns whether the store holds instances and has used 90% of its quota.
@@ -88,7 +92,7 @@ class FeatureChoice:
         while name not in machine.features:
             members = sorted(machine.members)
             for member_id in members:
-                if name not in await self._ask(member_id):
+                if name not in await self._fetch_supported(member_id):
                     raise EtcdError(
                         Code.FAILED_PRECONDITION,
                         f"kvstore: the feature {name!r} requires support from every member, but "
@@ -96,25 +100,25 @@ class FeatureChoice:
                         f"report it; start that member with kvstore {KNOWN[name]} or later, or "
                         "remove it",
                     )
-            await self._turn_on({name: KNOWN[name]}, members)
+            await self._enable({name: KNOWN[name]}, members)
             machine = self._machine()
 
-    async def _ask(self, member_id: int) -> Collection[str]:
+    async def _fetch_supported(self, member_id: int) -> Collection[str]:
         """Returns the features that a member supports, or none if the query fails."""
         try:
-            known = await self._calls.ask(member_id, _METHOD, None)
-            if type(known) is not list:
-                raise UNREADABLE_ANSWER
+            supported = await self._calls.call(member_id, _METHOD, None)
+            if type(supported) is not list:
+                raise MALFORMED_RESPONSE
         except EtcdError as error:
             detach(error)
             _LOG.debug("cannot query the features of member %x: %s", member_id, error)
             return ()
-        return known
+        return supported
 
-    async def _turn_on(self, wanted: Mapping[str, str], members: Sequence[int]) -> None:
-        if wanted:
-            await self._submit(CommandKind.FEATURES, features_payload(wanted, members))
+    async def _enable(self, candidates: Mapping[str, str], members: Sequence[int]) -> None:
+        if candidates:
+            await self._submit(CommandKind.FEATURES, features_payload(candidates, members))
             _LOG.info(
                 "enabled %s on all members; older versions are rejected from now on",
-                ", ".join(wanted),
+                ", ".join(candidates),
             )

@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.interfaces import ClusterMember
-from kvstore.store.node.limits import FOLLOWING_PAUSE_S, LEARNERS_FED
-from kvstore.store.node.member_calls import UNREADABLE_ANSWER, UNREADABLE_QUESTION, integers_of
+from kvstore.store.node.limits import LEARNER_FAN_OUT, RELAY_POLL_INTERVAL_S
+from kvstore.store.node.member_calls import MALFORMED_REQUEST, MALFORMED_RESPONSE, integers_of
 from raft.errors import InvariantBroken, WireError
 from raft.messages import Append, from_wire, to_wire
 
 if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
+    from kvstore.store.node.lifecycle import MemberRuntime
 
-__all__ = ("Following", "source_of")
+__all__ = ("LearnerRelay", "source_of")
 
 _ENTRIES: Final = "entries"
 """The peer RPC that takes [member, index, term] and returns the committed entries after the index
@@ -34,85 +34,85 @@ as a wire-format `Append`, or None. Earlier versions do not support it."""
 
 def source_of(learner: int, learners: Sequence[int]) -> int:
     """Returns the learner that relays to `learner`, or 0 if the leader replicates to it."""
-    place = learners.index(learner) if learner in learners else 0
-    return 0 if place < LEARNERS_FED else learners[place // LEARNERS_FED - 1]
+    position = learners.index(learner) if learner in learners else 0
+    return 0 if position < LEARNER_FAN_OUT else learners[position // LEARNER_FAN_OUT - 1]
 
 
-class Following:
+class LearnerRelay:
     """Fetches entries from an upstream learner and serves them to downstream learners."""
 
-    def __init__(self, node: ClusterMember, running: Running) -> None:
+    def __init__(self, node: ClusterMember, running: MemberRuntime) -> None:
         self._node = node
         self._running = running
         self._committed = asyncio.Event()
         """Set and replaced whenever the commit index advances."""
-        self._told = 0
+        self._notified_index = 0
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
-        return {_ENTRIES: self._give}
+        return {_ENTRIES: self._serve_entries}
 
     # ---- serving ---------------------------------------------------------------------------
 
-    async def _give(self, question: Any) -> Any:
-        asked = integers_of(question)
-        if len(asked) != 3:
-            raise UNREADABLE_QUESTION
-        learner, index, term = asked
+    async def _serve_entries(self, request: Any) -> Any:
+        arguments = integers_of(request)
+        if len(arguments) != 3:
+            raise MALFORMED_REQUEST
+        learner, index, term = arguments
         running = self._running
         raft = running.core.raft
-        running.loop.on_turn = self._look
+        running.loop.on_turn = self._wake_waiters
         try:
             async with asyncio.timeout(running.timing.election_s):
                 while raft.commit_index <= index:
                     await self._committed.wait()
         except TimeoutError:
             pass  # An empty response shows that this member is alive.
-        found = raft.committed_behind(learner, index, term)
-        return None if found is None else to_wire(found)
+        append = raft.committed_behind(learner, index, term)
+        return None if append is None else to_wire(append)
 
-    def _look(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wakes the pending requests if the commit index has advanced."""
         commit = self._running.core.raft.commit_index
-        if commit > self._told:
-            self._told = commit
+        if commit > self._notified_index:
+            self._notified_index = commit
             self._committed.set()
             self._committed = asyncio.Event()
 
     # ---- fetching --------------------------------------------------------------------------
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Polls the upstream learner for entries whenever this member has one."""
         running = self._running
         raft = running.core.raft
         while True:
             source = source_of(self._node.member_id, raft.conf.learners)
-            if not source or running.space.aside:
+            if not source or running.space.fenced:
                 await asyncio.sleep(running.timing.election_s)
                 continue
-            question = [self._node.member_id, raft.commit_index, raft.term]
+            request = [self._node.member_id, raft.commit_index, raft.term]
             try:
-                answer = await self._node.calls.ask(
-                    source, _ENTRIES, question, 2 * running.timing.election_s
+                response = await self._node.calls.call(
+                    source, _ENTRIES, request, 2 * running.timing.election_s
                 )
-                if answer is not None and not running.space.aside:
-                    self._take(answer)
+                if response is not None and not running.space.fenced:
+                    self._accept(response)
             except EtcdError as error:
                 detach(error)
                 await asyncio.sleep(running.timing.election_s)
             # Entries committed during this delay are batched into the next response.
-            await asyncio.sleep(FOLLOWING_PAUSE_S)
+            await asyncio.sleep(RELAY_POLL_INTERVAL_S)
 
-    def _take(self, answer: Any) -> None:
+    def _accept(self, response: Any) -> None:
         running = self._running
         try:
-            message = from_wire(answer)
+            message = from_wire(response)
         except WireError as error:
-            raise UNREADABLE_ANSWER from error
+            raise MALFORMED_RESPONSE from error
         if not isinstance(message, Append):
-            raise UNREADABLE_ANSWER
+            raise MALFORMED_RESPONSE
         try:
             running.core.raft.take_committed(message)
         except InvariantBroken as error:
-            running.loop.broken(error)
+            running.loop.fail(error)
         running.loop.wake()

@@ -14,15 +14,15 @@ from typing import Any, Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import CompactionRequest
-from kvstore.store.machine import View
+from kvstore.store.machine import StateView
 from kvstore.store.machine.compaction import keep_hash
-from kvstore.store.node.answers import HashAnswer
-from kvstore.store.node.limits import MAX_HASHES_ASKED, TELL_HASH_ASKED_S
-from kvstore.store.node.member_calls import LeaderCalls, integer_of
+from kvstore.store.node.answers import HashResult
+from kvstore.store.node.limits import HASH_NOTICE_TIMEOUT_S, MAX_HASHES_REQUESTED
+from kvstore.store.node.member_calls import PeerRpcClient, integer_of
 
 __all__ = ("HistoryHashes",)
 
-_ASKED: Final = "hash_asked"
+_HASH_REQUESTED: Final = "hash_asked"
 
 
 class HistoryHashes:
@@ -30,49 +30,52 @@ class HistoryHashes:
 
     def __init__(
         self,
-        calls: LeaderCalls,
-        reading: Callable[..., Awaitable[HashAnswer]],
+        calls: PeerRpcClient,
+        reading: Callable[..., Awaitable[HashResult]],
         connected_members: Callable[[], Iterable[int]],
     ) -> None:
         self._calls = calls
         self._reading = reading
         self._connected_members = connected_members
-        self._asked: dict[int, None] = {}
+        self._requested: dict[int, None] = {}
 
-    async def at(self, revision: int) -> HashAnswer:
+    async def at(self, revision: int) -> HashResult:
         """Returns the hash of this member's history up to a revision, or the current one for 0."""
 
-        def reading(view: View) -> Any:
-            answer = yield from view.hash_kv(revision)
-            return HashAnswer(view.revision, *answer)
+        def reading(view: StateView) -> Any:
+            result = yield from view.hash_kv(revision)
+            return HashResult(view.revision, *result)
 
-        answer = await self._reading(reading, linearizable=False)
-        if answer.hash_revision not in self._asked:
+        result = await self._reading(reading, linearizable=False)
+        if result.hash_revision not in self._requested:
             await asyncio.gather(
-                *(self._tell(each, answer.hash_revision) for each in self._connected_members())
+                *(
+                    self._notify_peer(each, result.hash_revision)
+                    for each in self._connected_members()
+                )
             )
-            self._note(answer.hash_revision)
-        return answer
+            self._remember(result.hash_revision)
+        return result
 
     def compaction(self, request: bytes) -> bytes:
         """Marks an encoded CompactionRequest to retain the hash if its revision was requested."""
         revision = CompactionRequest.FromString(request).revision
-        return keep_hash(request) if revision in self._asked else request
+        return keep_hash(request) if revision in self._requested else request
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
-        return {_ASKED: self._told}
+        return {_HASH_REQUESTED: self._on_peer_notice}
 
-    async def _tell(self, member_id: int, revision: int) -> None:
+    async def _notify_peer(self, member_id: int, revision: int) -> None:
         try:
-            await self._calls.ask(member_id, _ASKED, revision, TELL_HASH_ASKED_S)
+            await self._calls.call(member_id, _HASH_REQUESTED, revision, HASH_NOTICE_TIMEOUT_S)
         except EtcdError as error:
             detach(error)  # The member is unreachable, or too old to support this RPC.
 
-    async def _told(self, question: Any) -> None:
-        self._note(integer_of(question))
+    async def _on_peer_notice(self, request: Any) -> None:
+        self._remember(integer_of(request))
 
-    def _note(self, revision: int) -> None:
-        self._asked[revision] = None
-        if len(self._asked) > MAX_HASHES_ASKED:
-            del self._asked[next(iter(self._asked))]
+    def _remember(self, revision: int) -> None:
+        self._requested[revision] = None
+        if len(self._requested) > MAX_HASHES_REQUESTED:
+            del self._requested[next(iter(self._requested))]

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol
 
-from kvstore.store.node.busy_polling import BusyPolling, is_rationed
+from kvstore.store.node.busy_polling import BusyPolling, has_cpu_quota
 from kvstore.store.node.threads import ThreadWorker, Worker
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.layout import Layout
@@ -40,7 +40,7 @@ class Host(Protocol):
         """Returns the file system. Without `sync`, writes are not durable (--unsafe-no-fsync)."""
 
     def lock(self, layout: Layout) -> Lock:
-        """Locks a data directory for this process. Raises DirectoryLocked."""
+        """Locks a data directory for this process. Raises DirectoryLockedError."""
 
     def cache_id(self, path: Path) -> str:
         """Returns an ID for the page cache that holds all writes to this file, synced or not.
@@ -56,10 +56,10 @@ class Host(Protocol):
         """Starts a thread for blocking work, which reports its results to the calling event
         loop."""
 
-    def expect_writes(self, log_rests: Callable[[], bool]) -> None:
+    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
         """Hints that the member has written to its WAL and may write again soon.
 
-        `log_rests` returns whether the WAL writer is idle. It must be the same function on every
+        `wal_idle` returns whether the WAL writer is idle. It must be the same function on every
         call.
         """
 
@@ -78,9 +78,9 @@ class OsHost:
     ) -> None:
         """Every store commit runs inside a `time_commit()` context, in the committing thread."""
         self._time_commit = time_commit
-        self._chance = random.Random()
+        self._rng = random.Random()
         self._polling: BusyPolling | None = None
-        self._rationed = is_rationed()
+        self._has_cpu_quota = has_cpu_quota()
 
     def disk(self, *, sync: bool) -> Disk:
         return OsDisk(sync=sync)
@@ -97,15 +97,15 @@ class OsHost:
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)
 
-    def expect_writes(self, log_rests: Callable[[], bool]) -> None:
-        if self._rationed:
+    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
+        if self._has_cpu_quota:
             return
         if self._polling is None:
-            self._polling = BusyPolling(asyncio.get_running_loop(), log_rests)
+            self._polling = BusyPolling(asyncio.get_running_loop(), wal_idle)
         self._polling.wrote()
 
     def wall_s(self) -> float:
         return time.time()
 
     def below(self, bound: int) -> int:
-        return self._chance.randrange(bound)
+        return self._rng.randrange(bound)

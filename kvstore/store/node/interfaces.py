@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Protocol, TypeVar
 
 from kvstore.errors import EtcdError
-from kvstore.store.machine import Asker, Machine, Result
+from kvstore.store.machine import ApplyResult, Principal, StateMachine
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.member_calls import LeaderCalls
+from kvstore.store.node.member_calls import PeerRpcClient
 from kvstore.store.node.read_queue import Caller, Reading
 
 __all__ = ("ClusterMember", "Proposer", "ServingReader", "StateReader")
@@ -27,7 +27,7 @@ class ClusterMember(Protocol):
     member_id: int
 
     @property
-    def calls(self) -> LeaderCalls: ...
+    def calls(self) -> PeerRpcClient: ...
 
     @property
     def term(self) -> int: ...
@@ -54,7 +54,7 @@ class StateReader(Protocol):
     """Read access to the state machine."""
 
     @property
-    def machine(self) -> Machine: ...
+    def machine(self) -> StateMachine: ...
 
     @property
     def revision(self) -> int: ...
@@ -73,14 +73,16 @@ class ServingReader(StateReader, Protocol):
     def stopped(self) -> bool: ...
 
     @property
-    def aside_for(self) -> EtcdError | None: ...
+    def fenced_error(self) -> EtcdError | None: ...
 
 
 class Proposer(Protocol):
     """Replication of commands through Raft."""
 
     def write(
-        self, kind: int, payload: bytes, done: Done[Result], asker: Asker | None = None
+        self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
     ) -> None: ...
 
-    async def submit(self, kind: int, payload: bytes, asker: Asker | None = None) -> Result: ...
+    async def submit(
+        self, kind: int, payload: bytes, principal: Principal | None = None
+    ) -> ApplyResult: ...

@@ -12,21 +12,21 @@ from typing import Any
 
 from kvstore import errors
 from kvstore.errors import EtcdError
-from kvstore.store.machine import Job, View
+from kvstore.store.machine import Job, StateView
 from kvstore.store.machine.features import AUTH
 from kvstore.store.node.answers import LeaseTimes
 from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.data.free_space import DiskSpace
+from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.interfaces import ServingReader
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.member_calls import (
+    MALFORMED_RESPONSE,
     RENEW,
     RENEW_PERMITTED,
     TIMES,
-    UNREADABLE_ANSWER,
-    LeaderCalls,
+    PeerRpcClient,
     integer_and_flag_of,
     integers_of,
 )
@@ -44,8 +44,8 @@ class LeaseCalls:
         node: ServingReader,
         core: MemberCore,
         loop: MemberLoop,
-        calls: LeaderCalls,
-        space: DiskSpace,
+        calls: PeerRpcClient,
+        space: DiskMonitor,
     ) -> None:
         self._space = space
         self._node = node
@@ -69,38 +69,38 @@ class LeaseCalls:
         return sorted(leases, key=lambda lease_id: lessor.remaining_s(lease_id, now) or 0.0)
 
     @property
-    def _refusal(self) -> EtcdError | None:
+    def _rejection(self) -> EtcdError | None:
         """The error with which this member rejects all renewals, or None."""
-        return errors.STOPPED if self._node.stopped else self._node.aside_for
+        return errors.STOPPED if self._node.stopped else self._node.fenced_error
 
     def keep_alive(self, lease_id: int, done: Done[int], permitted: bool = False) -> None:
         """Renews a lease locally or on the leader. `done` receives the TTL, or 0 if it is gone."""
-        if (refusal := self._refusal) is not None:
-            done(None, refusal)
+        if (error := self._rejection) is not None:
+            done(None, error)
         elif not self._core.is_leader:
             self._calls.renew(lease_id, done, self._method(permitted))
-        elif not (permitted or self._open):
-            self._judge(done, lambda: self.keep_alive(lease_id, done, True))
+        elif not (permitted or self._auth_disabled):
+            self._renew_unchecked(done, lambda: self.keep_alive(lease_id, done, True))
         elif self._core.renew_lease(lease_id, done):
             self._loop.wake()
 
-    def renew_at_once(self, lease_id: int) -> int:
+    def try_renew(self, lease_id: int) -> int:
         """Renews a lease if that needs neither waiting nor a permission check.
 
         Returns the TTL, or 0 if the caller must use `keep_alive`.
         """
         core, node = self._core, self._node
-        if core.applier.machine.auth.enabled or node.stopped or self._space.aside:
+        if core.applier.machine.auth.enabled or node.stopped or self._space.fenced:
             return 0
-        return core.renew_at_once(lease_id)
+        return core.try_renew(lease_id)
 
     def _method(self, permitted: bool) -> str:
         """Returns the RPC to call on the leader. Older versions support only RENEW."""
-        known = permitted and AUTH in self._core.machine.features
-        return RENEW_PERMITTED if known else RENEW
+        checked = permitted and AUTH in self._core.machine.features
+        return RENEW_PERMITTED if checked else RENEW
 
     @property
-    def _open(self) -> bool:
+    def _auth_disabled(self) -> bool:
         """Whether authentication is disabled and no committed entry can have enabled it. Leader
         only.
 
@@ -115,7 +115,7 @@ class LeaseCalls:
             not auth.enabled and core.applier.applied_index == core.raft.commit_index
         )
 
-    def _judge(self, done: Done[Any], renew: Callable[[], None]) -> None:
+    def _renew_unchecked(self, done: Done[Any], renew: Callable[[], None]) -> None:
         """Runs an unchecked renewal if authentication is confirmed to be disabled. Leader only."""
 
         def ready(error: EtcdError | None) -> None:
@@ -139,8 +139,8 @@ class LeaseCalls:
 
         `done` receives their TTLs, with 0 for each lease that does not exist.
         """
-        if (refusal := self._refusal) is not None:
-            done(None, refusal)
+        if (error := self._rejection) is not None:
+            done(None, error)
         elif not lease_ids:
             done([], None)
         elif len(lease_ids) > MAX_RENEWALS_PER_CALL:
@@ -151,8 +151,8 @@ class LeaseCalls:
             self._calls.renew_many(lease_ids, done, self._method(permitted))
 
     def _renew_here(self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool) -> None:
-        if not (permitted or self._open):
-            self._judge(done, lambda: self._renew_here(lease_ids, done, True))
+        if not (permitted or self._auth_disabled):
+            self._renew_unchecked(done, lambda: self._renew_here(lease_ids, done, True))
         elif self._core.renew_many(lease_ids, done):
             self._loop.wake()
 
@@ -160,16 +160,16 @@ class LeaseCalls:
         """Returns a lease's remaining and granted TTL according to the leader."""
         if self._core.is_leader:
             return await self._own_times(lease_id, keys)
-        answer = await self._calls.ask_leader(TIMES, [lease_id, keys])
-        match answer:
+        response = await self._calls.call_leader(TIMES, [lease_id, keys])
+        match response:
             case [int(ttl), int(granted_ttl), [*attached]]:
                 return LeaseTimes(ttl, granted_ttl, attached)
-        raise UNREADABLE_ANSWER
+        raise MALFORMED_RESPONSE
 
     async def _own_times(self, lease_id: int, keys: bool) -> LeaseTimes:
         """Serves a TTL query on the leader. Raises LEADER_CHANGED on other members."""
 
-        def reading(view: View) -> Job[list[bytes]]:
+        def reading(view: StateView) -> Job[list[bytes]]:
             if not keys:
                 return []
             return (yield from view.lease_keys(lease_id))
@@ -192,16 +192,16 @@ class LeaseCalls:
             return []
         return await awaited(lambda done: self._renew_here(lease_ids, done, permitted))
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
 
-        async def renewals(question: Any) -> Any:
-            return await self._own_renewals(integers_of(question), False)
+        async def renewals(request: Any) -> Any:
+            return await self._own_renewals(integers_of(request), False)
 
-        async def permitted(question: Any) -> Any:
-            return await self._own_renewals(integers_of(question), True)
+        async def permitted(request: Any) -> Any:
+            return await self._own_renewals(integers_of(request), True)
 
-        async def times(question: Any) -> Any:
-            return list(await self._own_times(*integer_and_flag_of(question)))
+        async def times(request: Any) -> Any:
+            return list(await self._own_times(*integer_and_flag_of(request)))
 
         return {RENEW: renewals, RENEW_PERMITTED: permitted, TIMES: times}

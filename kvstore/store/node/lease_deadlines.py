@@ -29,7 +29,7 @@ from kvstore.store.node.limits import (
     LEASE_EXPIRY_RETRY_S,
     LEASE_HOLD_CHECK_S,
     MAX_LEASE_BATCH,
-    MAX_LEASES_LOOKED_AT,
+    MAX_LEASES_PER_TICK,
 )
 
 __all__ = ("Lessor", "minimum_ttl_s")
@@ -106,19 +106,19 @@ class Lessor:
         self._deadlines.clear()
         self._heap.clear()
         self._expiring.clear()
-        for dones in waiting.values():
-            for done in dones:
+        for callbacks in waiting.values():
+            for done in callbacks:
                 done(None, NOT_PRIMARY_LESSOR)
 
     def granted(self, lease_id: int, ttl_s: int, now: float, *, inherited: bool = False) -> None:
         """Tracks a newly granted lease. `inherited` means that an earlier leader proposed it."""
         if not self._primary:
             return
-        known = lease_id in self._deadlines
+        tracked = lease_id in self._deadlines
         deadline = self._clock.at(now) + ttl_s + (self._extension_s if inherited else 0.0)
         self._ttls[lease_id] = ttl_s
         self._deadlines[lease_id] = deadline
-        if not known:
+        if not tracked:
             heapq.heappush(self._heap, (deadline, lease_id))
             if len(self._heap) > 2 * len(self._deadlines) + _HEAP_SLACK:
                 self._rebuild()
@@ -181,35 +181,35 @@ class Lessor:
         now = self._clock.at(now)
         ttls = [0] * len(lease_ids)
         renewed: list[int] = []
-        ending: list[int] = []
+        expiring_ids: list[int] = []
         table, deadlines = self._ttls, self._deadlines
-        for place, lease_id in enumerate(lease_ids):
+        for position, lease_id in enumerate(lease_ids):
             ttl_s = table.get(lease_id)
             if ttl_s is None or not self._exists(lease_id):
                 continue
             if self._is_over(lease_id, now):
-                ending.append(lease_id)
+                expiring_ids.append(lease_id)
                 continue
             deadlines[lease_id] = now + ttl_s
-            ttls[place] = ttl_s
+            ttls[position] = ttl_s
             renewed.append(lease_id)
         if renewed and self.on_renewed is not None:
             self.on_renewed(renewed, now)
-        if not ending:
+        if not expiring_ids:
             done(ttls, None)
             return
-        missing = len(ending)
+        missing = len(expiring_ids)
         failure: EtcdError | None = None
 
-        def ended(_ttl: int | None, error: EtcdError | None) -> None:
+        def on_revoked(_ttl: int | None, error: EtcdError | None) -> None:
             nonlocal missing, failure
             missing -= 1
             failure = failure or error
             if not missing:
                 done(None if failure else ttls, failure)
 
-        for lease_id in ending:
-            self._waiting.setdefault(lease_id, []).append(ended)
+        for lease_id in expiring_ids:
+            self._waiting.setdefault(lease_id, []).append(on_revoked)
 
     def _is_over(self, lease_id: int, now: float) -> bool:
         """Returns whether it is too late to renew a lease."""
@@ -244,11 +244,11 @@ class Lessor:
             float(MAX_LEASE_BATCH), self._allowance + elapsed * LEASE_EXPIRIES_PER_S
         )
         batch: list[int] = []
-        looked_at = 0
+        examined = 0
         while self._heap and self._heap[0][0] <= now and len(batch) < int(self._allowance):
-            if looked_at == MAX_LEASES_LOOKED_AT:
+            if examined == MAX_LEASES_PER_TICK:
                 break
-            looked_at += 1
+            examined += 1
             _, lease_id = heapq.heappop(self._heap)
             deadline = self._deadlines.get(lease_id)
             if deadline is None:
@@ -256,9 +256,9 @@ class Lessor:
             if not self._exists(lease_id):
                 self.revoked(lease_id)
                 continue
-            again_at = self._expiring.get(lease_id, deadline)
-            if again_at > now:
-                heapq.heappush(self._heap, (again_at, lease_id))
+            retry_at = self._expiring.get(lease_id, deadline)
+            if retry_at > now:
+                heapq.heappush(self._heap, (retry_at, lease_id))
                 continue
             if self.held is not None and self.held(lease_id):
                 heapq.heappush(self._heap, (now + LEASE_HOLD_CHECK_S, lease_id))

@@ -1,8 +1,9 @@
 """Assembles, starts and stops the components of a member.
 
-`launch` opens the files and builds the components, `Running.begin` starts them, and `Running.end`
-stops them in reverse order. While the member runs, its loop delegates everything outside the core
-to `Running`: peers, snapshots and the background compaction sweep.
+`launch` opens the files and builds the components, `MemberRuntime.start` starts them, and
+`MemberRuntime.stop` stops them in reverse order. While the member runs, its loop delegates
+everything outside the core to `MemberRuntime`: peers, snapshots and the background compaction
+sweep.
 """
 
 from __future__ import annotations
@@ -16,33 +17,39 @@ from typing import Any
 
 from kvstore.base import faults
 from kvstore.base.metrics import Metrics
-from kvstore.store.machine import Machine, Member, View
+from kvstore.store.machine import Member, StateMachine, StateView
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
-from kvstore.store.node.data.bootstrap import Opened, open_member
+from kvstore.store.node.data.bootstrap import OpenedMember, open_member
 from kvstore.store.node.data.first_member import ConflictMarker
 from kvstore.store.node.data.founding import GENESIS
-from kvstore.store.node.data.free_space import DiskSpace
+from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.host import Host
 from kvstore.store.node.limits import (
     STOP_TRANSFER_S,
-    SWEEP_CALM_S,
-    SWEEP_LOOKS,
+    SWEEP_IDLE_S,
+    SWEEP_SCAN_FACTOR,
     SWEEP_SLICE_REVISIONS,
     SWEEP_SLICES,
 )
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.member_calls import Handler, LeaderCalls, answer_call
+from kvstore.store.node.member_calls import Handler, PeerRpcClient, serve_call
 from kvstore.store.node.member_hooks import Overlay
 from kvstore.store.node.peer_history import PeerHistoryCheck
 from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.threads import Report, Worker
 from kvstore.store.node.timing import Timing
-from kvstore.store.node.transport import Cluster, LocalMember, PeerNetwork, TellPlace, knows_nobody
+from kvstore.store.node.transport import (
+    Cluster,
+    JoinStatusLookup,
+    LocalMember,
+    PeerNetwork,
+    undecided,
+)
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store
 from kvstore.store.watch.hub import WatchHub
@@ -52,7 +59,7 @@ from raft.messages import Message
 from raft.node import Persist, RaftNode
 from raft.types import Fetch, Role
 
-__all__ = ("Running", "launch")
+__all__ = ("MemberRuntime", "launch")
 
 _LOG = logging.getLogger(__name__)
 _LEAVE_ELECTIONS = 3
@@ -69,18 +76,18 @@ async def launch(
     host: Host,
     network: PeerNetwork,
     fail: Callable[[StopReason], None],
-    tell: Callable[[str], None],
-) -> Running:
+    report_waiting: Callable[[str], None],
+) -> MemberRuntime:
     """Opens or creates the member's files and builds its components. Raises StartupError.
 
     `header` encodes the header of a watch response. `fail` is called with the reason when the
-    member must stop. `tell` receives a description of what the startup is waiting for.
+    member must stop. `report_waiting` receives a description of what the startup is waiting for.
     """
     copies = host.worker("kvstore-copy")
     try:
-        opened = await open_member(config, host, copies, network, tell)
+        opened = await open_member(config, host, copies, network, report_waiting)
         try:
-            return Running(config, metrics, header, host, opened, copies, network, fail)
+            return MemberRuntime(config, metrics, header, host, opened, copies, network, fail)
         except BaseException:
             await copies.run(opened.files.close)
             raise
@@ -89,7 +96,7 @@ async def launch(
         raise
 
 
-class Running:
+class MemberRuntime:
     """The components of a started member."""
 
     def __init__(
@@ -98,7 +105,7 @@ class Running:
         metrics: Metrics,
         header: Callable[[int], bytes],
         host: Host,
-        opened: Opened,
+        opened: OpenedMember,
         copies: Worker,
         network: PeerNetwork,
         fail: Callable[[StopReason], None],
@@ -109,7 +116,7 @@ class Running:
         self.opened = opened
         self.network = network
         self.copies = copies
-        self.answers = host.worker("kvstore-answers")
+        self.response_worker = host.worker("kvstore-answers")
         self._log_reads = host.worker("kvstore-log")
         self.cluster_id = opened.cluster_id
         self.member_id = opened.member_id
@@ -120,28 +127,28 @@ class Running:
         self._connected: dict[int, Member] = {}
         # Membership and compaction sweep state.
         self._leaving: dict[int, Member] = {}
-        self._lasting: Mapping[int, Member] = {}
-        self._ended = False
-        self._tell_members: Callable[[], None] = lambda: None
+        self._durable_members: Mapping[int, Member] = {}
+        self._stopped = False
+        self._notify_members_changed: Callable[[], None] = lambda: None
         self._counted = (0, 0, 0, 0, 0)
-        self._leads = opened.leads and config.initial_election_tick_advance
+        self._campaigns_first = opened.campaigns_first and config.initial_election_tick_advance
         self._install: asyncio.Task[None] | None = None
-        self._sweep_rests = False
+        self._sweep_delayed = False
         self._sweep_slices = 0
         """The number of sweep slices since the last delay."""
-        self._asked = (0, 0.0)
+        self._activity = (0, 0.0)
         """The last index and read confirmation time, from which the sweep detects client
         activity."""
-        self._asked_at = 0.0
+        self._active_at = 0.0
         self._sweep_waiters: list[Callable[[], None]] = []
-        self._answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
+        self._rpc_handlers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         # Components that depend on this object, and callbacks set by higher layers.
-        self.space = DiskSpace(self)
+        self.space = DiskMonitor(self)
         self.on_tick: Callable[[], None] = lambda: None
         """Called on every tick."""
-        self.place: TellPlace = knows_nobody
+        self.join_status: JoinStatusLookup = undecided
         """Returns the join status of a member that has no data."""
-        self.told_removed = asyncio.Event()
+        self.removal_notified = asyncio.Event()
         """Set when this member has applied its own removal, or a peer has rejected it as
         removed."""
         # The core, its loop and the peer transport.
@@ -158,7 +165,7 @@ class Running:
             expect_writes=host.expect_writes,
             fsync=not config.unsafe_no_fsync,
         )
-        self.calls = LeaderCalls(
+        self.calls = PeerRpcClient(
             self.peers, own, lambda: self.core.leader_id, self.timing.request_s
         )
         self.snapshots = Snapshots(self)
@@ -174,7 +181,9 @@ class Running:
 
     # ---- building --------------------------------------------------------------------------
 
-    def _build_core(self, header: Callable[[int], bytes], host: Host, opened: Opened) -> MemberCore:
+    def _build_core(
+        self, header: Callable[[int], bytes], host: Host, opened: OpenedMember
+    ) -> MemberCore:
         config = self.config
         start = opened.start
         raft = RaftNode(
@@ -182,7 +191,7 @@ class Running:
                 opened.member_id,
                 election_ticks=self.timing.election_ticks,
                 pre_vote=config.pre_vote,
-                write_patience_timeouts=self.timing.disk_patience_timeouts,
+                write_patience_timeouts=self.timing.disk_stall_timeouts,
                 votes_from_term=start.votes_from_term,
                 random=host.below,
             ),
@@ -214,11 +223,11 @@ class Running:
             catchup_entries=config.snapshot_catchup_entries,
             wall_s=host.wall_s,
         )
-        core.on_members = self._members
+        core.on_members = self._update_peers
         return core
 
-    def _local(self, opened: Opened) -> LocalMember:
-        self.answer_all(self.space.answer_table())
+    def _local(self, opened: OpenedMember) -> LocalMember:
+        self.register_rpcs(self.space.rpc_handlers())
 
         def unreachable(peer_id: int) -> None:
             self.core.raft.report_unreachable(peer_id)
@@ -233,42 +242,42 @@ class Running:
             on_unreachable=unreachable,
             on_snapshot=lambda message, path: self.snapshots.received(message, path),
             prepare_snapshot=lambda meta, path: self.snapshots.prepare(meta, path),
-            answers=self._answers,
+            rpc_handlers=self._rpc_handlers,
             cluster=lambda: Cluster(
-                opened.cluster_id, tuple(self.lasting_members().values()) or self._seeds
+                opened.cluster_id, tuple(self.durable_members().values()) or self._seeds
             ),
             removed=lambda member_id: member_id in self.core.machine.removed_members,
-            on_removed=self.told_removed.set,
-            place=lambda asker: self.place(asker),
+            on_removed=self.removal_notified.set,
+            join_status=lambda requester_id: self.join_status(requester_id),
             admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
         )
 
-    def answer(self, method: str, handler: Handler) -> None:
+    def register_rpc(self, method: str, handler: Handler) -> None:
         """Registers the handler of a peer RPC."""
-        self._answers[method] = lambda payload: answer_call(handler, payload)
+        self._rpc_handlers[method] = lambda payload: serve_call(handler, payload)
 
-    def answer_all(self, handlers: Mapping[str, Handler]) -> None:
+    def register_rpcs(self, handlers: Mapping[str, Handler]) -> None:
         """Registers several peer RPC handlers."""
         for method, handler in handlers.items():
-            self.answer(method, handler)
+            self.register_rpc(method, handler)
 
-    def support(self, overlay: Overlay) -> None:
+    def attach_overlay(self, overlay: Overlay) -> None:
         """Subscribes `overlay` to this member's events."""
         core = self.core
         core.applier.on_changes = overlay.changed
-        self._tell_members = overlay.members_changed
-        core.on_leadership = overlay.led
+        self._notify_members_changed = overlay.members_changed
+        core.on_leadership = overlay.leadership_changed
         core.lessor.on_renewed = overlay.renewed
         core.lessor.held = overlay.held
         if core.is_leader:
-            overlay.led(True)
+            overlay.leadership_changed(True)
 
     # ---- lifecycle -------------------------------------------------------------------------
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Starts the peer transport, the loop and periodic snapshots."""
         await self.peers.start()
-        self._members()
+        self._update_peers()
         self.loop.start()
         if self.config.initial_election_tick_advance:
             self._advance_election()
@@ -288,24 +297,24 @@ class Running:
         voters = self.core.raft.conf.voters
         connected = [voter for voter in voters if self.peers.active_since(voter) is not None]
         if self.core.raft.term > GENESIS[1]:
-            self._leads = False
-        first = self._leads and all(self.member_id <= voter for voter in connected)
+            self._campaigns_first = False
+        first = self._campaigns_first and all(self.member_id <= voter for voter in connected)
         ready = voters == (self.member_id,) or (first and len(connected) >= len(voters) // 2)
         if self.core.leader_changes:
             # A leadership transfer leaves the cluster briefly without a leader, which must not
             # trigger another campaign.
-            self._leads = False
+            self._campaigns_first = False
         elif ready and self.core.raft.role is not Role.CANDIDATE:
             self.core.raft.campaign()
             self.loop.wake()
 
-    async def end(self, *, clean: bool) -> None:
+    async def stop(self, *, clean: bool) -> None:
         """Stops all components in order. With `clean`, the store is marked as cleanly closed."""
-        self._ended = True
+        self._stopped = True
         self._peer_history.close()
         self.opened.files.end_bulk()
         if clean and self.core.is_leader:
-            await self.hand_over(self.space.heirs)
+            await self.hand_over(self.space.leader_candidates)
         await self.snapshots.stop()
         self.core.close()
         self.calls.close()
@@ -317,7 +326,7 @@ class Running:
         await self._log_reads.close()
         await self.copies.run(lambda: self._close_files(clean))
         await self.copies.close()
-        await self.answers.close()
+        await self.response_worker.close()
 
     def _close_files(self, clean: bool) -> None:
         self.opened.wal.close()
@@ -326,19 +335,23 @@ class Running:
     async def hand_over(self, voters: Iterable[int]) -> None:
         """Transfers leadership to the most up-to-date of `voters`, to avoid an election timeout."""
         deadline = self._loop.time() + min(STOP_TRANSFER_S, 3 * self.timing.election_s)
-        heirs = set(voters) - {self.member_id}
+        candidates = set(voters) - {self.member_id}
         while self.core.is_leader and (left_s := deadline - self._loop.time()) > 0:
             # Other members may be stopping too, so skip those that have disconnected.
-            heirs = {heir for heir in heirs if self.peers.active_since(heir) is not None}
-            if not heirs:
+            candidates = {
+                candidate
+                for candidate in candidates
+                if self.peers.active_since(candidate) is not None
+            }
+            if not candidates:
                 return
             progress = self.core.raft.progress()
             # Prefer recently active members, but do not require it, because every quorum check
             # resets that flag.
-            target = max(heirs, key=lambda h: (progress[h].recent_active, progress[h].match))
+            target = max(candidates, key=lambda h: (progress[h].recent_active, progress[h].match))
             if await self.transfer(target, left_s):
                 return
-            heirs.remove(target)
+            candidates.remove(target)
 
     async def _drain(self) -> None:
         """Waits for the in-flight WAL write, apply and reads, and writes the final hard state."""
@@ -350,9 +363,9 @@ class Running:
                 break
             self.loop.wake()
             await asyncio.sleep(0.001)
-        words = core.last_words() if core.persisting is None else None
-        if words is not None:
-            await self.loop.write_last(words)
+        final_batch = core.final_batch() if core.persisting is None else None
+        if final_batch is not None:
+            await self.loop.write_last(final_batch)
 
     async def transfer(self, target: int, timeout_s: float) -> bool:
         """Transfers leadership to `target`, and returns whether that succeeded."""
@@ -378,7 +391,7 @@ class Running:
             # A snapshot would copy the corruption, and the WAL would then be truncated up to it.
             self.snapshots.hold_copies()
             try:
-                self.opened.files.condemn_store()
+                self.opened.files.quarantine_store()
                 what_next = "The store will be rebuilt at the next start."
             except (StorageError, OSError) as error:
                 what_next = (
@@ -410,7 +423,7 @@ class Running:
             if error is None:
                 self.loop.fetched(fetch, entries)
             elif fetch.peer == self.member_id or not isinstance(error, StorageError):
-                self.loop.broken(error)
+                self.loop.fail(error)
             else:
                 _LOG.error(
                     "sending a snapshot to %x because the WAL cannot be read: %s", fetch.peer, error
@@ -429,7 +442,7 @@ class Running:
         def report(task: asyncio.Task[None]) -> None:
             error = None if task.cancelled() else task.exception()
             if error is not None:
-                self.loop.broken(error)
+                self.loop.fail(error)
 
         task = self._loop.create_task(self.swaps.install(persist))
         task.add_done_callback(report)
@@ -442,29 +455,29 @@ class Running:
         sweep's data from the CPU caches.
         """
         core, machine = self.core, self.core.machine
-        if machine.swept or self._sweep_rests:
-            self._tell_swept()
+        if machine.swept or self._sweep_delayed:
+            self._notify_swept()
             return False
-        now, asked = core.clock(), (core.raft.last_index, core.rounds.confirmed_at)
-        if asked != self._asked:
-            self._asked, self._asked_at = asked, now
-        if not self._sweep_slices or self._asked_at < now:
+        now, activity = core.clock(), (core.raft.last_index, core.rounds.confirmed_at)
+        if activity != self._activity:
+            self._activity, self._active_at = activity, now
+        if not self._sweep_slices or self._active_at < now:
             machine.sweep(1 if faults.maybe("sweep.one_revision") else SWEEP_SLICE_REVISIONS)
-            self._tell_swept()
+            self._notify_swept()
             self._sweep_slices += 1
-            calm = now - self._asked_at >= SWEEP_CALM_S
-            if calm and self._sweep_slices < SWEEP_SLICES and not machine.swept:
+            idle = now - self._active_at >= SWEEP_IDLE_S
+            if idle and self._sweep_slices < SWEEP_SLICES and not machine.swept:
                 return True
         config = self.config
-        looks = self._sweep_slices * SWEEP_SLICE_REVISIONS * SWEEP_LOOKS
-        pause_s = config.compaction_sleep_ms / 1000 * looks / config.compaction_batch_limit
+        scanned = self._sweep_slices * SWEEP_SLICE_REVISIONS * SWEEP_SCAN_FACTOR
+        delay_s = config.compaction_sleep_ms / 1000 * scanned / config.compaction_batch_limit
         self._sweep_slices = 0
-        self._sweep_rests = True
-        self._loop.call_later(pause_s, self._sweep_on)
+        self._sweep_delayed = True
+        self._loop.call_later(delay_s, self._resume_sweep)
         return False
 
-    def _sweep_on(self) -> None:
-        self._sweep_rests = False
+    def _resume_sweep(self) -> None:
+        self._sweep_delayed = False
         if not self.core.machine.swept:
             self.loop.wake()
 
@@ -474,7 +487,7 @@ class Running:
         self.loop.background_awaited = True
         self.loop.wake()
 
-    def _tell_swept(self) -> None:
+    def _notify_swept(self) -> None:
         if self._sweep_waiters and self.core.machine.swept:
             waiters, self._sweep_waiters = self._sweep_waiters, []
             self.loop.background_awaited = False
@@ -485,26 +498,26 @@ class Running:
         """Updates the metrics and the durable member list, and runs per-tick work."""
         self._count()
         self.on_tick()
-        self.lasting_members()
-        if self._leads:
+        self.durable_members()
+        if self._campaigns_first:
             self._advance_election()
 
-    def retire(self, *, at_once: bool = False) -> None:
+    def retire(self, *, immediately: bool = False) -> None:
         """Stops this removed member, by default after a delay that lets its last messages out."""
-        rest_s = 0.0 if at_once else self.timing.election_s
-        self._loop.call_later(rest_s, self._fail, StopReason(StopKind.REMOVED, _REMOVED))
+        delay_s = 0.0 if immediately else self.timing.election_s
+        self._loop.call_later(delay_s, self._fail, StopReason(StopKind.REMOVED, _REMOVED))
 
     def _count(self) -> None:
         """Copies the core's counters into the metrics, on which the core does not depend."""
         core = self.core
-        present = (
+        current = (
             core.leader_changes,
             core.failed_proposals,
             core.rounds.slow,
             core.rounds.failed,
             core.applier.slow,
         )
-        if present == self._counted:
+        if current == self._counted:
             return
         metrics = self.metrics
         counters = (
@@ -514,34 +527,36 @@ class Running:
             metrics.reads_failed,
             metrics.slow_apply,
         )
-        for counter, now, before in zip(counters, present, self._counted, strict=True):
+        for counter, now, before in zip(counters, current, self._counted, strict=True):
             counter.inc(now - before)
-        self._counted = present
+        self._counted = current
 
-    def _members(self) -> None:
+    def _update_peers(self) -> None:
         """Updates the peer connections to the current membership and the seed members.
 
         A removed member stays connected briefly, so that it learns of its removal.
         """
         machine = self.core.machine
         if self.core.removed:
-            self.told_removed.set()
+            self.removal_notified.set()
         members = {m.id: m for m in self._seeds if m.id not in machine.removed_members}
         members.update(machine.members)
         members.pop(self.member_id, None)
         for member_id in self._connected.keys() - members.keys() - self._leaving.keys():
             self._leaving[member_id] = self._connected[member_id]
-            self._loop.call_later(_LEAVE_ELECTIONS * self.timing.election_s, self._gone, member_id)
+            self._loop.call_later(
+                _LEAVE_ELECTIONS * self.timing.election_s, self._disconnect_removed, member_id
+            )
         self._connected = members
         self.peers.update([*members.values(), *self._leaving.values()])
-        self._tell_members()
+        self._notify_members_changed()
 
-    def lasting_members(self) -> Mapping[int, Member]:
+    def durable_members(self) -> Mapping[int, Member]:
         """Returns the latest membership that is durable on this member. Only this is sent to
         peers."""
         if self.core.raft.conf_on_disk:
-            self._lasting = self.core.machine.members
-        return self._lasting
+            self._durable_members = self.core.machine.members
+        return self._durable_members
 
     @property
     def connected_members(self) -> list[int]:
@@ -549,16 +564,16 @@ class Running:
         others = sorted(self.core.machine.members.keys() - {self.member_id})
         return [peer for peer in others if self.peers.active_since(peer) is not None]
 
-    def _gone(self, member_id: int) -> None:
+    def _disconnect_removed(self, member_id: int) -> None:
         del self._leaving[member_id]
-        if not self._ended:
-            self._members()
+        if not self._stopped:
+            self._update_peers()
 
     # ---- files -----------------------------------------------------------------------------
 
-    def ask_disk(self, question: Callable[[], object], report: Report) -> None:
+    def submit_disk_read(self, operation: Callable[[], object], report: Report) -> None:
         """Runs a disk operation in a thread, because it may block on a stalled disk."""
-        self._log_reads.submit(question, report)
+        self._log_reads.submit(operation, report)
 
     def scratch_dir(self) -> Path:
         """Returns the directory for large temporary files, on the data disk."""
@@ -572,11 +587,11 @@ class Running:
 class _History:
     """The current state machine, adapted for the watch hub."""
 
-    def __init__(self, running: Running, opened: Opened) -> None:
+    def __init__(self, running: MemberRuntime, opened: OpenedMember) -> None:
         self._running = running
         self._first = opened.machine
 
-    def _machine(self) -> Machine:
+    def _machine(self) -> StateMachine:
         core = getattr(self._running, "core", None)
         return self._first if core is None else core.machine
 
@@ -584,5 +599,5 @@ class _History:
     def revision(self) -> int:
         return self._machine().revision
 
-    def view(self) -> View:
+    def view(self) -> StateView:
         return self._machine().view()

@@ -12,50 +12,50 @@ REQUEST_TIMEOUT_BASE_S = 5.0
 MAX_APPLY_LAG_ENTRIES = 5_000
 """Writes are rejected while this many committed entries are neither applied nor predicted."""
 
-MAX_FORESEEN_ENTRIES = 50_000
-MAX_FORESEEN_BYTES = 64 * 1024**2
+MAX_PREDICTED_ENTRIES = 50_000
+MAX_PREDICTED_BYTES = 64 * 1024**2
 """Limits on the entries that get an early response during a long apply: about a second's worth."""
 
-FORESIGHT_AFTER_SLICES = 2
+PREDICT_AFTER_SLICES = 2
 """The number of slices of a batch after which the results of later entries are predicted."""
 
-ANSWERED_FIRST_ENTRIES = 4
+EARLY_RESPONSE_ENTRIES = 4
 """The maximum number of queued entries for which simple puts get a response before the apply."""
 
 LONG_BATCH_SLICES = 8
 """The number of slices after which a batch is restarted so that it can commit in a thread. Up to
 this size (4,096 keys), a commit takes about 10 ms."""
 
-NOTICE_PAUSE_S = 0.005
+NOTICE_DELAY_S = 0.005
 """While writes are closer together than this, commit notices are piggybacked on the next append.
 The last notice is delayed by at most twice this interval."""
-FOLLOWER_ASKS_S = 1.0
+FOLLOWER_ACTIVE_S = 1.0
 """The period after a forwarded request during which a follower gets commit notices without
 delay."""
 
-THRIFT_PAUSE_S = 0.005
-THRIFT_BYTES = 64 * 1024
+DEFERRED_SEND_DELAY_S = 0.005
+DEFERRED_SEND_BYTES = 64 * 1024
 """Under load, messages to followers outside the fastest quorum are batched for this long, or up to
 this size."""
 
-APPLY_PAUSE_S = 0.005
+APPLY_DELAY_S = 0.005
 """The delay with which a follower batches applies if no client or watcher is waiting for them."""
 
-LEARNERS_FED = 10
+LEARNER_FAN_OUT = 10
 """The fan-out of the learner relay tree, for the leader and for each learner."""
 
-FOLLOWING_PAUSE_S = 0.05
+RELAY_POLL_INTERVAL_S = 0.05
 """The delay between a learner's requests to its upstream learner."""
 
-LEARNERS_AT_ONCE = 20
-LEARNERS_PAUSE_S = 0.05
+LEARNERS_PER_ROUND = 20
+LEARNER_ROUND_INTERVAL_S = 0.05
 """After a write, the leader replicates to this many learners at a time, at this interval."""
 
-WRITES_FOLLOW_S = 0.002
+BUSY_POLL_WINDOW_S = 0.002
 """The loop busy-polls while WAL writes are closer together than this."""
 
-CPU_KEPT_S = 0.001
-CPU_WANTED_S = 0.25
+CPU_CONTENTION_S = 0.001
+BUSY_POLL_BACKOFF_S = 0.25
 """If another process keeps a yielded CPU for longer than the first value, busy polling is suspended
 for the second. (Other members return the CPU sooner.)"""
 
@@ -68,7 +68,7 @@ MAX_PENDING_WRITE_BYTES = 128 * 1024**2
 """Limits on the writes that have no response yet. If a disk stalls, they may stay in memory until
 they time out."""
 
-CROWDED_OUT_PART = 0.7
+BACKLOG_TIMEOUT_FRACTION = 0.7
 """While too much of the log is uncommitted, a write is rejected after this fraction of its
 timeout."""
 
@@ -97,14 +97,14 @@ SLOW_APPLY_S = 0.1
 SLICE_S = 0.005
 """The time after which interruptible work yields to the event loop."""
 
-LONG_TURN_S = 0.05
+LOOP_STALL_S = 0.05
 """The duration above which a loop iteration is counted and logged as a stall."""
 
-LARGE_ANSWER_BYTES = 1024**2
+LARGE_RESPONSE_BYTES = 1024**2
 """The size from which a range response is assembled in a thread. From this size on, `bytes.join`
 releases the GIL."""
 
-MAX_ANSWERS_IN_THREAD_BYTES = 512 * 1024**2
+MAX_RESPONSES_IN_THREAD_BYTES = 512 * 1024**2
 """The total size of large responses that may wait to be assembled. Further reads are rejected."""
 
 MAX_WAITING_READS = 50_000
@@ -113,7 +113,7 @@ MAX_WAITING_READS = 50_000
 MAX_PINNED_VIEWS = 24
 """The maximum number of reads that hold a store transaction across loop iterations."""
 
-MAX_PINNED_VIEWS_OF_ONE = MAX_PINNED_VIEWS // 2
+MAX_PINNED_VIEWS_PER_CLIENT = MAX_PINNED_VIEWS // 2
 """The share of those that one client may hold, so that it cannot starve others."""
 
 READ_PIN_LIMIT_S = 30.0
@@ -136,12 +136,12 @@ MAX_LEASE_BATCH = 500
 
 LEASE_HOLD_CHECK_S = 1.0
 """The interval at which a held lease is rechecked."""
-MAX_LEASES_LOOKED_AT = 5_000
+MAX_LEASES_PER_TICK = 5_000
 """The maximum number of lease deadlines examined per tick (about 2 µs each)."""
 MAX_RENEWALS_PER_CALL = 10_000
 """The maximum number of leases per call of `Node.renew_leases`, and per RPC that it makes."""
 
-LEASE_FORWARD_PAUSE_S = 0.05
+LEASE_FORWARD_RETRY_S = 0.05
 """The delay between attempts to forward a keep-alive to the leader."""
 
 HEALTHY_CONNECTION_S = 5.0
@@ -150,19 +150,19 @@ HEALTHY_CONNECTION_S = 5.0
 LEARNER_READY_PERCENT = 90
 """The percentage of the leader's log that a learner must have to be promoted."""
 
-NEWS_PAUSE_S = 0.02
+PROPAGATION_POLL_S = 0.02
 """The polling interval while waiting for a membership change to propagate."""
 
 CONF_CHANGE_RETRY_S = 0.05
 """The delay before retrying a membership change that Raft rejected temporarily."""
 
-COMPARISON_REST_S = 0.2
+CORRUPTION_CHECK_DELAY_S = 0.2
 """The delay between chunks of the corruption check. Each chunk makes every member flush its held
 entries."""
 
 SNAPSHOT_MIN_WAL_BYTES = 64 * 1024**2
 """The minimum WAL growth between periodic snapshots."""
-SNAPSHOT_FILES_KEPT = 2
+SNAPSHOT_FILES_RETAINED = 2
 
 LOG_BEHIND_SNAPSHOT_BYTES = 8 * 1024**2
 """An existing snapshot is sent to a follower only if the WAL after it is at most this size or an
@@ -190,13 +190,13 @@ MIN_FREE_DISK_BYTES = 256 * 1024**2
 ENOUGH_FREE_DISK_BYTES = MIN_FREE_DISK_BYTES + 64 * 1024**2
 """The free space at which a fenced member resumes. The margin keeps the next WAL segment from
 fencing it again."""
-DISK_PATIENCE_S = 5.0
+DISK_TIMEOUT_S = 5.0
 """The minimum time after which a disk is considered stalled. An fsync can take two seconds."""
-COMMIT_PATIENCE_S = 30.0
+COMMIT_TIMEOUT_S = 30.0
 """The time after which a background commit is considered stalled. Committing millions of deletions
 takes seconds."""
 DISK_CHECK_S = 1.0
-DISK_NEWS_S = 5.0
+DISK_REPORT_TTL_S = 5.0
 """The validity of a peer's report of a disk problem."""
 
 PUBLISH_RETRY_S = 1.0
@@ -212,8 +212,8 @@ MAX_STREAM_CHUNK_KEYS = 10_000
 FIRST_STREAM_CHUNK_KEYS = 10
 """The maximum and initial number of keys per chunk of a streamed range."""
 
-MAX_HASHES_ASKED = 1_000
-TELL_HASH_ASKED_S = 1.0
+MAX_HASHES_REQUESTED = 1_000
+HASH_NOTICE_TIMEOUT_S = 1.0
 """The number of HashKV revisions to remember, and the timeout for notifying a peer of one."""
 
 PEER_CALL_TIMEOUT_S = 5.0
@@ -221,34 +221,34 @@ STOP_TRANSFER_S = 2.0
 """The timeout of the leadership transfer at shutdown."""
 
 JOIN_TIMEOUT_S = 10.0
-JOIN_ATTEMPT_PAUSE_S = 0.3
+JOIN_RETRY_S = 0.3
 """The timeout and retry interval for a joining member's first contact with its cluster."""
 
-LOOK_FOR_CLUSTER_S = 0.5
+BOOTSTRAP_WAIT_S = 0.5
 """The time that an initial member waits for unresponsive members, which may have data."""
 
-WAITING_UNTOLD_S = 1.0
-WAITING_TOLD_S = 60.0
+WAITING_LOG_DELAY_S = 1.0
+WAITING_LOG_INTERVAL_S = 60.0
 """The delay before a starting member logs what it is waiting for, and the repeat interval."""
 
-FORCED_SILENCE_S = 2.0
+FORCED_PEER_WAIT_S = 2.0
 FORCED_ELECTIONS = 5
 """The time that --force-new-cluster waits for other members and, if any respond, the number of
 election timeouts that it waits for their leader."""
 
-NEWCOMER_PATIENCE_S = 3.0
+JOIN_CHECK_TIMEOUT_S = 3.0
 """The timeout for forwarding a join check to the leader."""
 
-UNSEEN_FOUNDERS_CHECK_S = 15.0
-UNSEEN_FOUNDERS_TOLD_S = 3600.0
+UNSTARTED_MEMBERS_CHECK_S = 15.0
+UNSTARTED_MEMBERS_WARN_S = 3600.0
 """The intervals at which the leader checks for, and warns about, never-started initial members."""
 
 SWEEP_SLICE_REVISIONS = 100
-SWEEP_LOOKS = 5
+SWEEP_SCAN_FACTOR = 5
 """The number of superseding revisions per sweep slice (1 to 3 ms), and the factor by which more
 revisions may be scanned to find them. Slices are followed by the same delay as in etcd."""
 SWEEP_SLICES = 10
-SWEEP_CALM_S = 0.1
+SWEEP_IDLE_S = 0.1
 """After this much idle time, the sweep runs this many slices between delays instead of one."""
 
 REMOVAL_CHECK_ELECTIONS = 5

@@ -23,18 +23,18 @@ class LogMemory:
     def __init__(self, raft: RaftNode, catchup_entries: int) -> None:
         self._raft = raft
         self._catchup_entries = catchup_entries
-        self._pieces: deque[tuple[int, int]] = deque()
+        self._batches: deque[tuple[int, int]] = deque()
         """The (last index, size in bytes) of each written batch that may still be in memory."""
         self._bytes = 0
 
     def add(self, first: int, last: int, size_bytes: int) -> None:
         """Records that entries `first` to `last` are being written, replacing any from `first`
         on."""
-        pieces = self._pieces
-        while pieces and pieces[-1][0] >= first:
-            self._bytes -= pieces.pop()[1]
+        batches = self._batches
+        while batches and batches[-1][0] >= first:
+            self._bytes -= batches.pop()[1]
         size_bytes += (last - first + 1) * ENTRY_MEMORY_BYTES
-        pieces.append((last, size_bytes))
+        batches.append((last, size_bytes))
         self._bytes += size_bytes
 
     def trim(self) -> None:
@@ -43,7 +43,7 @@ class LogMemory:
         Unapplied entries and the last --snapshot-catchup-entries applied ones stay in memory, up to
         MAX_RAFT_LOG_BYTES of persisted entries.
         """
-        raft, pieces = self._raft, self._pieces
+        raft, batches = self._raft, self._batches
         stable = raft.stable_index
         target = raft.applied_index - self._catchup_entries
         if self._bytes <= MAX_RAFT_LOG_BYTES:
@@ -51,15 +51,15 @@ class LogMemory:
             if target - raft.first_index < max(1, self._catchup_entries // 10):
                 return
         else:
-            enough = self._bytes - MAX_RAFT_LOG_BYTES * 3 // 4
-            for last, size_bytes in pieces:
-                if enough <= 0 or last > stable:
+            excess = self._bytes - MAX_RAFT_LOG_BYTES * 3 // 4
+            for last, size_bytes in batches:
+                if excess <= 0 or last > stable:
                     break
-                enough -= size_bytes
+                excess -= size_bytes
                 target = max(target, last)
         target = min(target, stable)
-        while pieces and pieces[0][0] <= target:
-            self._bytes -= pieces.popleft()[1]
+        while batches and batches[0][0] <= target:
+            self._bytes -= batches.popleft()[1]
         raft.unload_log(target)
         if faults.maybe("log.forgotten"):
             raft.compact_log(min(target, raft.applied_index))

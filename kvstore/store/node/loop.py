@@ -22,33 +22,33 @@ from typing import Any, Final, Protocol
 
 from kvstore.base.metrics import Metrics
 from kvstore.store.machine.command import UnknownCommandError
-from kvstore.store.node.commit_notices import Notices
+from kvstore.store.node.commit_notices import CommitNotifier
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.limits import (
-    APPLY_PAUSE_S,
-    LEARNERS_AT_ONCE,
-    LEARNERS_PAUSE_S,
-    LONG_TURN_S,
+    APPLY_DELAY_S,
+    LEARNER_ROUND_INTERVAL_S,
+    LEARNERS_PER_ROUND,
+    LOOP_STALL_S,
 )
 from kvstore.store.node.member import MemberCore, Work
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.thrift import Thrift
-from kvstore.store.storage.errors import StorageError, StoreCorrupt
+from kvstore.store.node.thrift import DeferredSender
+from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.wal import Wal, WalBatch
 from raft.messages import Append, AppendReply, CommitNotice, Message
 from raft.node import Persist
 from raft.types import Entry, Fetch
 
-__all__ = ("MemberLoop", "Outside")
+__all__ = ("MemberLoop", "LoopDelegate")
 
 _LOG = logging.getLogger(__name__)
 _WATCHDOG_S: Final = 0.02
-_OF_WRITES: Final = frozenset((Append, AppendReply))
-_COMPLAINT_PAUSE_S: Final = 10.0
+_WRITE_MESSAGES: Final = frozenset((Append, AppendReply))
+_STALL_LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log messages about loop stalls. Every stall is counted."""
 
 
-class Outside(Protocol):
+class LoopDelegate(Protocol):
     """The operations that the loop delegates."""
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
@@ -78,7 +78,7 @@ class MemberLoop:
         core: MemberCore,
         wal: Wal,
         disk: Worker,
-        outside: Outside,
+        delegate: LoopDelegate,
         metrics: Metrics,
         *,
         fail: Callable[[StopReason], None],
@@ -88,14 +88,14 @@ class MemberLoop:
         self.core = core
         self.wal = wal
         self.disk = disk
-        self._outside = outside
+        self._delegate = delegate
         self._metrics = metrics
         self._fail = fail
         self._expect_writes = expect_writes
         self._fsync = fsync
         self._loop = asyncio.get_running_loop()
-        self._notices = Notices(self._loop, outside.send)
-        self._thrift = Thrift(self._loop, outside.send, self._notices)
+        self._notices = CommitNotifier(self._loop, delegate.send)
+        self._deferred = DeferredSender(self._loop, delegate.send, self._notices)
         core.applier.on_loop = self._from_thread
         self.on_turn: Callable[[], None] = lambda: None
         """Called in every turn, after Raft has run."""
@@ -113,12 +113,12 @@ class MemberLoop:
         self._stored = False
         """Whether a WAL write has completed since the last turn."""
         self._apply_due = False
-        """Whether committed entries have waited for `APPLY_PAUSE_S` or are being applied."""
+        """Whether committed entries have waited for `APPLY_DELAY_S` or are being applied."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._next_tick = 0.0
         self._late_ticks = 0
-        self._looked_at = 0.0
-        self._complained_at = -_COMPLAINT_PAUSE_S
+        self._checked_at = 0.0
+        self._stall_logged_at = -_STALL_LOG_INTERVAL_S
 
     # ---- lifecycle -------------------------------------------------------------------------
 
@@ -138,14 +138,14 @@ class MemberLoop:
         for timer in self._timers.values():
             timer.cancel()
         self._notices.close()
-        self._thrift.close()
-        await self._in_time(self.disk.close())
+        self._deferred.close()
+        await self._with_disk_timeout(self.disk.close())
 
     async def write_last(self, batch: WalBatch) -> None:
         """Performs the final WAL write. Raises StorageError on timeout, like `stop`."""
-        await self._in_time(self.disk.run(lambda: self.wal.write(batch, True)))
+        await self._with_disk_timeout(self.disk.run(lambda: self.wal.write(batch, True)))
 
-    async def _in_time(self, work: Awaitable[None]) -> None:
+    async def _with_disk_timeout(self, work: Awaitable[None]) -> None:
         """Waits for the WAL thread, up to the disk stall timeout.
 
         The member has not acknowledged anything that is not on disk by then.
@@ -153,11 +153,11 @@ class MemberLoop:
         try:
             # Do not wrap this in a task, which would start later. A vote may still arrive, and its
             # write must be queued after this one.
-            async with asyncio.timeout(self.core.timing.disk_patience_s):
+            async with asyncio.timeout(self.core.timing.disk_stall_s):
                 await work
         except TimeoutError:
-            sentence = "timed out waiting for a WAL write during shutdown"
-            raise StorageError(sentence) from None
+            message = "timed out waiting for a WAL write during shutdown"
+            raise StorageError(message) from None
 
     def wake(self) -> None:
         """Schedules a turn at the end of this loop iteration."""
@@ -176,10 +176,10 @@ class MemberLoop:
         """Processes messages received from one peer."""
         voters = self.core.raft.conf.voters
         if self.core.is_leader:
-            self._thrift.received(messages, self.core.term, voters)
+            self._deferred.received(messages, self.core.term, voters)
             self._notices.received(messages)
         self.core.receive(messages)
-        if messages and type(messages[0]) in _OF_WRITES and messages[0].sender in voters:
+        if messages and type(messages[0]) in _WRITE_MESSAGES and messages[0].sender in voters:
             # Learners are excluded, because no write waits for them.
             self.wrote()
         else:
@@ -216,7 +216,7 @@ class MemberLoop:
         try:
             busy = self._work()
         except Exception as error:
-            self.broken(error)
+            self.fail(error)
             return
         finally:
             self._turning = False
@@ -229,7 +229,7 @@ class MemberLoop:
         stored, self._stored = self._stored, False
         work = core.turn(self._send)
         if work.persist is not None or work.snapshot_targets or work.fetches:
-            self._carry_out(work)
+            self._perform(work)
         self.on_turn()
         busy = False
         if core.applier.busy and self._applies_now(stored):
@@ -245,20 +245,22 @@ class MemberLoop:
             # Watches that replay history read the store, so they pause while it is being replaced.
             busy |= core.hub.pump()
             if core.applier.idle and (self.background_awaited or not core.machine.swept):
-                busy |= self._outside.background()
+                busy |= self._delegate.background()
         if core.raft.learners_wait and "learners" not in self._timers:
             # Wait a millisecond, so that this turn's client responses are sent first.
-            self._timers["learners"] = self._loop.call_later(0.001, self._feed_learners)
+            self._timers["learners"] = self._loop.call_later(0.001, self._replicate_to_learners)
         return busy or core.has_work
 
-    def _feed_learners(self) -> None:
+    def _replicate_to_learners(self) -> None:
         """Replicates to one group of learners, and reschedules itself until all are up to date."""
         raft = self.core.raft
         if not raft.learners_wait:
             del self._timers["learners"]
             return
-        raft.feed_learners(LEARNERS_AT_ONCE)
-        self._timers["learners"] = self._loop.call_later(LEARNERS_PAUSE_S, self._feed_learners)
+        raft.feed_learners(LEARNERS_PER_ROUND)
+        self._timers["learners"] = self._loop.call_later(
+            LEARNER_ROUND_INTERVAL_S, self._replicate_to_learners
+        )
         self._schedule()
 
     def _applies_now(self, stored: bool) -> bool:
@@ -268,14 +270,14 @@ class MemberLoop:
         The leader waits for a follower's WAL write, and the WAL thread needs the GIL to start.
         Unless a local client is waiting, a follower therefore gives the write priority, but still
         applies after each write so that applying cannot starve. Without watchers, it defers the
-        apply by `APPLY_PAUSE_S` and batches all entries committed by then. If members share CPUs,
+        apply by `APPLY_DELAY_S` and batches all entries committed by then. If members share CPUs,
         a follower that keeps working after its acknowledgment delays the leader in reading it.
         """
         core = self.core
         if (
             core.is_leader
             or core.proposals.waiting
-            or core.applier.owes
+            or core.applier.has_early_responses
             or core.jobs.busy
             or core.rounds.waits_for_apply
         ):
@@ -285,7 +287,7 @@ class MemberLoop:
         if self._apply_due or core.hub.streams:
             return True
         if "apply" not in self._timers:
-            self._timers["apply"] = self._loop.call_later(APPLY_PAUSE_S, self._apply_late)
+            self._timers["apply"] = self._loop.call_later(APPLY_DELAY_S, self._apply_late)
         return False
 
     def _apply_late(self) -> None:
@@ -301,19 +303,19 @@ class MemberLoop:
             else:
                 by_peer[message.to].append(message)
         for peer_id, messages in by_peer.items():
-            self._notices.leaving(peer_id, messages)
-            self._thrift.send(peer_id, messages)
+            self._notices.on_send(peer_id, messages)
+            self._deferred.send(peer_id, messages)
 
-    def _carry_out(self, work: Work) -> None:
+    def _perform(self, work: Work) -> None:
         if work.persist is not None:
             if work.batch is None:
-                self._outside.begin_install(work.persist)
+                self._delegate.begin_install(work.persist)
             else:
                 self._write(work.persist, work.batch)
         for peer_id in work.snapshot_targets:
-            self._outside.send_snapshot(peer_id)
+            self._delegate.send_snapshot(peer_id)
         for fetch in work.fetches:
-            self._outside.fetch(fetch)
+            self._delegate.fetch(fetch)
 
     def _write(self, persist: Persist, batch: WalBatch) -> None:
         wal = self.wal
@@ -327,12 +329,12 @@ class MemberLoop:
         def report(took_s: Any, error: BaseException | None) -> None:
             self._writing = False
             if error is not None:
-                self.broken(error)
+                self.fail(error)
                 return
             try:
                 self._written(persist)
             except Exception as failure:
-                self.broken(failure)
+                self.fail(failure)
             self._metrics.wal_fsync_seconds.add(took_s)
             self._metrics.wal_written_bytes.value += len(batch.records)
 
@@ -347,16 +349,16 @@ class MemberLoop:
         core.persisted(persist)
         if not self._running:
             return
-        if promises := core.raft.take_messages():
+        if replies := core.raft.take_messages():
             # Send these first, because the leader is blocked on them.
-            self._send(promises)
+            self._send(replies)
         if core.has_work or (core.applier.busy and self._applies_now(stored=True)):
             self._stored = True
             self._turn()
         if core.is_leader:
-            self._expect_writes(self._log_rests)
+            self._expect_writes(self._wal_idle)
 
-    def _log_rests(self) -> bool:
+    def _wal_idle(self) -> bool:
         return not self._writing
 
     def _from_thread(self, call: Callable[[], None]) -> None:
@@ -368,7 +370,7 @@ class MemberLoop:
         try:
             call()
         except Exception as error:
-            self.broken(error)
+            self.fail(error)
             return
         self.wake()
 
@@ -385,12 +387,12 @@ class MemberLoop:
         else:
             self._write(persist, batch)
 
-    def broken(self, error: BaseException) -> None:
+    def fail(self, error: BaseException) -> None:
         """Stops the member because of a fatal error."""
         if not self._running:
             return
         self._running = False
-        if isinstance(error, StoreCorrupt):
+        if isinstance(error, StoreCorruptError):
             kind = StopKind.STORE
         elif isinstance(error, StorageError | OSError):
             kind = StopKind.DISK
@@ -413,7 +415,7 @@ class MemberLoop:
         """
         if not self._running:
             return
-        now = self._look(self._next_tick)
+        now = self._check_stall(self._next_tick)
         interval = self.core.timing.tick_s
         missed = int((now - self._next_tick) / interval)
         self._next_tick += interval * (missed + 1)
@@ -425,7 +427,7 @@ class MemberLoop:
         if not self._running:
             return
         self.core.tick()
-        self._outside.after_tick()
+        self._delegate.after_tick()
         self._schedule()
         if self._late_ticks > 0:
             self._late_ticks -= 1
@@ -434,19 +436,19 @@ class MemberLoop:
     def _watch(self, due: float) -> None:
         """Detects loop stalls while there is work. An idle member wakes up only for ticks."""
         del self._timers["watch"]
-        self._look(due)
+        self._check_stall(due)
 
-    def _look(self, due: float) -> float:
+    def _check_stall(self, due: float) -> float:
         """Counts a stall if the timer due at `due` fired late, and returns the current time.
 
         Detection is by sampling, so longer stalls are detected more reliably.
         """
         now = self._loop.time()
-        late = now - max(due, self._looked_at)
-        self._looked_at = now
-        if late > LONG_TURN_S:
-            self._metrics.long_loop_turns.inc()
-            if now - self._complained_at >= _COMPLAINT_PAUSE_S:
-                self._complained_at = now
+        late = now - max(due, self._checked_at)
+        self._checked_at = now
+        if late > LOOP_STALL_S:
+            self._metrics.event_loop_stalls.inc()
+            if now - self._stall_logged_at >= _STALL_LOG_INTERVAL_S:
+                self._stall_logged_at = now
                 _LOG.warning("the event loop was blocked for %.0f ms", late * 1000)
         return now

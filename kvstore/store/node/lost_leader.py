@@ -14,24 +14,24 @@ from collections.abc import Callable
 from raft.node import RaftNode
 from raft.types import NO_NODE
 
-__all__ = ("LostLeader",)
+__all__ = ("LostLeaderDetector",)
 
 
-class LostLeader:
+class LostLeaderDetector:
     """Monitors a follower's connection to its leader."""
 
     def __init__(
-        self, raft: RaftNode, connected_since: Callable[[int], float | None], patience_s: float
+        self, raft: RaftNode, connected_since: Callable[[int], float | None], timeout_s: float
     ) -> None:
         self._raft = raft
         self._connected_since = connected_since
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._missed = NO_NODE
         self._missed_since = 0.0
         """The leader that is disconnected, and since when. This uses the clock instead of ticks,
         because ticks arrive in bursts after a stall."""
 
-    def heard(self, peer_id: int) -> None:
+    def on_message(self, peer_id: int) -> None:
         """Records that a message from this peer was received."""
         if peer_id == self._missed:
             self._missed = NO_NODE
@@ -44,5 +44,5 @@ class LostLeader:
             self._missed = NO_NODE
         elif leader_id != self._missed:
             self._missed, self._missed_since = leader_id, now
-        elif now - self._missed_since >= self._patience_s:
+        elif now - self._missed_since >= self._timeout_s:
             raft.give_up_leader()

@@ -16,10 +16,10 @@ from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine import MEMBER
 from kvstore.store.machine.command import CommandKind, member_attributes_payload
-from kvstore.store.node.admission import Newcomers
-from kvstore.store.node.comparing import Comparison
-from kvstore.store.node.features import FeatureChoice
-from kvstore.store.node.following import Following
+from kvstore.store.node.admission import JoinChecker
+from kvstore.store.node.comparing import CorruptionChecker
+from kvstore.store.node.features import FeatureNegotiator
+from kvstore.store.node.following import LearnerRelay
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.learner_staleness import LearnerStaleness
 from kvstore.store.node.limits import (
@@ -27,13 +27,13 @@ from kvstore.store.node.limits import (
     REVISION_COMPACTION_CHECK_S,
     VERSION_CHECK_S,
 )
-from kvstore.store.node.member_news import MemberNews
+from kvstore.store.node.member_news import MembershipPropagation
 from kvstore.store.watch.hub import WatchHub
 
 if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
+    from kvstore.store.node.lifecycle import MemberRuntime
 
-__all__ = ("CLUSTER_VERSION", "Duties", "PeriodicCompaction")
+__all__ = ("CLUSTER_VERSION", "BackgroundTasks", "PeriodicCompaction")
 
 _LOG = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class PeriodicCompaction:
         self._period_s = period_s
         self._compacted_at: float | None = None
 
-    def note(self, now: float, revision: int) -> int | None:
+    def record(self, now: float, revision: int) -> int | None:
         """Records the current revision. Returns the revision to compact to, if a compaction is
         due."""
         self._history.append((now, revision))
@@ -87,50 +87,52 @@ class _Member(ClusterMember, StateReader, Proposer, Protocol):
     def watches(self) -> WatchHub: ...
 
     @property
-    def stands_aside(self) -> bool: ...
+    def fenced(self) -> bool: ...
 
     def alarms(self) -> list[tuple[int, int]]: ...
 
 
-class Duties:
+class BackgroundTasks:
     """Runs the background tasks of a member."""
 
-    def __init__(self, node: _Member, running: Running, news: MemberNews) -> None:
+    def __init__(
+        self, node: _Member, running: MemberRuntime, propagation: MembershipPropagation
+    ) -> None:
         self._node = node
         self._running = running
-        self._news = news
-        self.comparison = Comparison(node, self.raise_alarm)
-        self.features = FeatureChoice(lambda: node.machine, node.calls, node.submit)
-        self.newcomers = Newcomers(node, running)
-        self.following = Following(node, running)
+        self._propagation = propagation
+        self.corruption_checker = CorruptionChecker(node, self.raise_alarm)
+        self.features = FeatureNegotiator(lambda: node.machine, node.calls, node.submit)
+        self.join_checker = JoinChecker(node, running)
+        self.relay = LearnerRelay(node, running)
         self.staleness = LearnerStaleness(node)
-        running.place = self.newcomers.place
-        running.on_tick = self.weigh_store
+        running.join_status = self.join_checker.join_status
+        running.on_tick = self.check_quota
         self._tasks: list[asyncio.Task[None]] = []
-        self._alarming: asyncio.Task[None] | None = None
+        self._alarm_task: asyncio.Task[None] | None = None
         """The task that is raising an alarm, if any."""
-        self._weighed = 0
+        self._quota_checked_at = 0
         """The revision at the last quota check."""
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
-        parts = (self.comparison, self.features, self.newcomers, self.following)
-        return {name: answer for part in parts for name, answer in part.answer_table().items()}
+        parts = (self.corruption_checker, self.features, self.join_checker, self.relay)
+        return {name: handler for part in parts for name, handler in part.rpc_handlers().items()}
 
     def start(self) -> None:
         """Starts all tasks that the configuration enables."""
         config = self._node.config
-        self._weighed = self._node.revision
-        self._spawn(self.newcomers.watch, "unstarted members")
+        self._quota_checked_at = self._node.revision
+        self._spawn(self.join_checker.warn_about_unstarted, "unstarted members")
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
         self._spawn(self._running.space.watch, "disk")
-        self._spawn(self.following.follow, "learner relay")
+        self._spawn(self.relay.run, "learner relay")
         self._spawn(self._decide_features, "features")
         if config.learner_max_staleness_s:
             self._spawn(self.staleness.run, "learner staleness")
-        self._spawn(self._news.leave_when_removed, "removal")
-        self._spawn(self._news.ask_without_leader, "membership propagation")
+        self._spawn(self._propagation.leave_when_removed, "removal")
+        self._spawn(self._propagation.resolve_without_leader, "membership propagation")
         if config.auto_compaction_retention > 0:
             if config.auto_compaction_mode == "revision":
                 self._spawn(self._compact_by_revision, "compaction")
@@ -138,15 +140,15 @@ class Duties:
                 self._spawn(self._compact_by_time, "compaction")
         if self._hash_check_s > 0:
             self._spawn(self._compare, "hash check")
-            self._spawn(self._step_back, "step-down on corruption")
+            self._spawn(self._step_down_if_corrupt, "step-down on corruption")
         if config.watch_progress_interval_s > 0:
             self._spawn(self._progress, "watch progress")
 
-    def _spawn(self, duty: Callable[[], Awaitable[None]], name: str) -> None:
+    def _spawn(self, task_function: Callable[[], Awaitable[None]], name: str) -> None:
         async def run() -> None:
             while True:
                 try:
-                    await duty()
+                    await task_function()
                     return
                 except EtcdError as error:
                     detach(error)
@@ -227,13 +229,13 @@ class Duties:
 
     async def _compact_by_time(self) -> None:
         node = self._node
-        notes = PeriodicCompaction(node.config.auto_compaction_retention)
+        schedule = PeriodicCompaction(node.config.auto_compaction_retention)
         while True:
-            await asyncio.sleep(notes.interval_s)
+            await asyncio.sleep(schedule.interval_s)
             if not node.is_leader:
-                notes.reset()
+                schedule.reset()
                 continue
-            target = notes.note(node.clock(), node.revision)
+            target = schedule.record(node.clock(), node.revision)
             if target is not None:
                 await self._compact(target)
 
@@ -260,20 +262,20 @@ class Duties:
 
     # ---- alarms ----------------------------------------------------------------------------
 
-    def weigh_store(self) -> None:
+    def check_quota(self) -> None:
         """Raises the NOSPACE alarm if writes accepted by other members have exceeded our quota."""
         node = self._node
         revision = node.revision
-        if revision == self._weighed or node.stands_aside:
+        if revision == self._quota_checked_at or node.fenced:
             return
         if node.machine.over_quota(0) and (node.member_id, rpc_pb2.NOSPACE) not in node.alarms():
             self.alarm_soon(rpc_pb2.NOSPACE)
         else:
-            self._weighed = revision
+            self._quota_checked_at = revision
 
     def alarm_soon(self, alarm: rpc_pb2.AlarmType) -> None:
         """Raises an alarm for this member in the background, one at a time."""
-        if self._alarming is not None:
+        if self._alarm_task is not None:
             return
 
         async def run() -> None:
@@ -283,18 +285,18 @@ class Duties:
                 detach(error)
                 _LOG.warning("could not raise the alarm: %s", error)
             finally:
-                self._alarming = None
+                self._alarm_task = None
 
-        task = self._alarming = asyncio.get_running_loop().create_task(run())
+        task = self._alarm_task = asyncio.get_running_loop().create_task(run())
         self._tasks.append(task)
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self._discard_task)
 
-    async def alarmed(self) -> None:
+    async def wait_for_alarm(self) -> None:
         """Waits until the pending alarm has been raised or has failed."""
-        if self._alarming is not None:
-            await asyncio.wait((self._alarming,))
+        if self._alarm_task is not None:
+            await asyncio.wait((self._alarm_task,))
 
-    def _forget(self, task: asyncio.Task[None]) -> None:
+    def _discard_task(self, task: asyncio.Task[None]) -> None:
         if task in self._tasks:
             self._tasks.remove(task)
 
@@ -316,20 +318,20 @@ class Duties:
     def _hash_check_s(self) -> float:
         """The shorter of the two configured check intervals. One check serves both."""
         config = self._node.config
-        wanted = (config.compact_hash_check_s, config.corrupt_check_s)
-        return min((interval for interval in wanted if interval > 0), default=0.0)
+        intervals = (config.compact_hash_check_s, config.corrupt_check_s)
+        return min((interval for interval in intervals if interval > 0), default=0.0)
 
     async def _compare(self) -> None:
         while True:
             await asyncio.sleep(self._hash_check_s)
             if self._node.is_leader:
-                await self.comparison.run()
+                await self.corruption_checker.run()
 
-    async def _step_back(self) -> None:
+    async def _step_down_if_corrupt(self) -> None:
         """Transfers leadership whenever this member is the leader and known to be corrupt."""
         while True:
             await asyncio.sleep(VERSION_CHECK_S)
-            sounder = self.comparison.sounder
-            if sounder and self._node.is_leader:
+            healthy = self.corruption_checker.healthy_members
+            if healthy and self._node.is_leader:
                 _LOG.warning("this member's data is corrupt; transferring leadership")
-                await self._running.hand_over(sounder & set(self._running.core.raft.conf.voters))
+                await self._running.hand_over(healthy & set(self._running.core.raft.conf.voters))

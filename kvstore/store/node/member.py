@@ -41,7 +41,7 @@ from kvstore.errors import (
     TOO_MANY_REQUESTS,
     EtcdError,
 )
-from kvstore.store.machine import MEMBER, Asker, Machine, Result
+from kvstore.store.machine import MEMBER, ApplyResult, Principal, StateMachine
 from kvstore.store.machine.command import CommandKind, encode, encode_as, expiry_payload
 from kvstore.store.machine.features import AUTH
 from kvstore.store.node.applying import Applier
@@ -50,7 +50,7 @@ from kvstore.store.node.lease_clock import LeaseClock
 from kvstore.store.node.lease_deadlines import Lessor
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
 from kvstore.store.node.log_memory import LogMemory
-from kvstore.store.node.lost_leader import LostLeader
+from kvstore.store.node.lost_leader import LostLeaderDetector
 from kvstore.store.node.proposals import Pending, Proposals, RequestIds
 from kvstore.store.node.read_index import ReadRounds
 from kvstore.store.node.read_queue import Read, ReadJobs
@@ -86,7 +86,7 @@ class MemberCore:
         raft: RaftNode,
         encode_log: LogWriter,
         hard_state: HardState,
-        machine: Machine,
+        machine: StateMachine,
         hub: WatchHub,
         timing: Timing,
         clock: Callable[[], float],
@@ -139,7 +139,7 @@ class MemberCore:
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         """Called when this member gains (True) or loses (False) leadership."""
         self._confirmed_s = timing.confirmed_s
-        self._lost_leader = LostLeader(raft, connected_since, timing.lost_leader_s)
+        self._lost_leader = LostLeaderDetector(raft, connected_since, timing.lost_leader_s)
         self._connected_since = connected_since
         self._max_request_bytes = max_request_bytes
         self._inbox: deque[Sequence[Message]] = deque()
@@ -157,7 +157,7 @@ class MemberCore:
     # ---- requests --------------------------------------------------------------------------
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         """The state machine. Installing a snapshot replaces this object."""
         return self.applier.machine
 
@@ -176,23 +176,23 @@ class MemberCore:
         )
 
     def write(
-        self, kind: int, payload: bytes, done: Done[Result], asker: Asker | None = None
+        self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
     ) -> None:
-        """Replicates a command on behalf of `asker`, and calls `done` once it is applied
+        """Replicates a command on behalf of `principal`, and calls `done` once it is applied
         locally."""
         # Internal commands have their own limits, and must not fail on the client request limit.
-        is_request = kind not in _INTERNAL_KINDS and asker is not MEMBER
+        is_request = kind not in _INTERNAL_KINDS and principal is not MEMBER
         if not self._admits(len(payload) if is_request else 0, done):
             return
         request_id = self.proposals.new_id()
         self.proposals.wait(request_id, done, self.clock(), len(payload))
-        if asker is None or AUTH not in self.machine.features:
+        if principal is None or AUTH not in self.machine.features:
             data = encode(kind, request_id, payload)
         else:
-            data = encode_as(asker.packed, kind, request_id, payload)
+            data = encode_as(principal.packed, kind, request_id, payload)
         self.proposals.enqueue(request_id, data)
 
-    def _admits(self, request_bytes: int, done: Done[Result]) -> bool:
+    def _admits(self, request_bytes: int, done: Done[ApplyResult]) -> bool:
         """Returns whether another write is accepted. If not, passes the error to `done`."""
         error: EtcdError | None = None
         if self._stopped:
@@ -208,14 +208,16 @@ class MemberCore:
             done(None, error)
         return error is None
 
-    def change_membership(self, build: Callable[[int], ConfChange], done: Done[Result]) -> bool:
+    def change_membership(
+        self, build: Callable[[int], ConfChange], done: Done[ApplyResult]
+    ) -> bool:
         """Proposes the change that `build` creates. Returns False if it must be retried later."""
         request_id = self.proposals.new_id()
         change = build(request_id)
         try:
             self.raft.propose_conf_change(change)
-        except ConfChangeRefused as refused:
-            if refused.retryable and not self._stopped:
+        except ConfChangeRefused as error:
+            if error.retryable and not self._stopped:
                 return False
             # Earlier checks ruled out all other causes, so the change would leave no voter.
             done(None, STOPPED if self._stopped else NOT_ENOUGH_STARTED)
@@ -254,7 +256,7 @@ class MemberCore:
 
         Returns whether a turn is needed.
         """
-        ttl_s = self.renew_at_once(lease_id)
+        ttl_s = self.try_renew(lease_id)
         if ttl_s:
             done(ttl_s, None)
             return False
@@ -262,7 +264,7 @@ class MemberCore:
         self._renewals.append((lease_id, done))
         return True
 
-    def renew_at_once(self, lease_id: int) -> int:
+    def try_renew(self, lease_id: int) -> int:
         """Renews a lease if this leader can do so without waiting. Returns the TTL, or 0 if not."""
         now = self.clock()
         return self.lessor.extend(lease_id, now) if self._may_renew(now) else 0
@@ -316,8 +318,8 @@ class MemberCore:
     def _has_applied_all(self) -> bool:
         """Returns whether all committed entries are applied, including those of earlier terms."""
         applier = self.applier
-        is_level = applier.applied_index >= self.raft.commit_index
-        return is_level and applier.machine.applied_term == self.term
+        caught_up = applier.applied_index >= self.raft.commit_index
+        return caught_up and applier.machine.applied_term == self.term
 
     def _must_be_up_to_date(self, lease_ids: Iterable[int]) -> bool:
         """Returns whether these renewals must wait for all committed entries to be applied.
@@ -335,7 +337,7 @@ class MemberCore:
         """Queues decoded messages from one peer for the next turn."""
         self._inbox.append(messages)
         if messages:
-            self._lost_leader.heard(messages[0].sender)
+            self._lost_leader.on_message(messages[0].sender)
 
     def tick(self) -> None:
         """Advances logical time by one tick."""
@@ -344,7 +346,7 @@ class MemberCore:
         self._lost_leader.tick(now)
         self._hold_writes = False
         if self._full_at is not None:
-            for pending in self.proposals.crowded_out(now):
+            for pending in self.proposals.take_overdue(now):
                 self.failed_proposals += 1
                 pending.done(None, TOO_MANY_REQUESTS)
         self._full_at = None
@@ -372,7 +374,7 @@ class MemberCore:
         self.raft.persisted(persist)
         self.log_memory.trim()
 
-    def state_behind_snapshot(self, persist: Persist) -> HardState:
+    def hard_state_after_snapshot(self, persist: Persist) -> HardState:
         """Returns the hard state with which to reset the WAL to `persist.snapshot`.
 
         The commit index is capped at the snapshot, because it must never be persisted before the
@@ -381,7 +383,7 @@ class MemberCore:
         assert persist.snapshot is not None
         return self.hard_state._replace(commit=persist.snapshot.index)
 
-    def installed(self, persist: Persist, machine: Machine) -> WalBatch | None:
+    def installed(self, persist: Persist, machine: StateMachine) -> WalBatch | None:
         """Reports that the snapshot of `persist` is installed. Returns the batch to write next."""
         assert persist is self.persisting, "reported a snapshot that is not being installed"
         assert persist.snapshot is not None
@@ -389,7 +391,7 @@ class MemberCore:
         self.lessor.demote()
         self.resume(machine)
         self.on_members()
-        self._unwritten = self.hard_state != self.state_behind_snapshot(persist)
+        self._unwritten = self.hard_state != self.hard_state_after_snapshot(persist)
         return self._encode_log(persist.entries) if persist.entries else None
 
     def pause(self) -> None:
@@ -397,12 +399,12 @@ class MemberCore:
         self.jobs.paused = True
         self.applier.pause()
 
-    def resume(self, machine: Machine) -> None:
+    def resume(self, machine: StateMachine) -> None:
         """Resumes applies and reads on the state machine of the new store."""
         self.applier.replace(machine)
         self.jobs.paused = False
 
-    def turn_away(self) -> None:
+    def reject_leaderless_writes(self) -> None:
         """Rejects the writes that are waiting for a leader, so that clients can fail over."""
         if self.leader_id == NO_NODE:
             for pending in self.proposals.withdraw():
@@ -412,7 +414,7 @@ class MemberCore:
     def close(self) -> None:
         """Fails all pending requests with "server stopped", and rejects new ones."""
         self._stopped = True
-        self.turn_away()
+        self.reject_leaderless_writes()
         for pending in self.proposals.close():
             pending.done(None, STOPPED)
         self._gather_renewals()
@@ -442,7 +444,7 @@ class MemberCore:
             self._gather_renewals()
         now = self.clock()
         for _ in range(_READY_ROUNDS):
-            self._follow_raft()
+            self._sync_with_raft()
             self._propose_queued()
             self.rounds.flush(now, has_leader=self.leader_id != NO_NODE)
             if not raft.has_ready():
@@ -494,7 +496,7 @@ class MemberCore:
             self.log_memory.add(entries[0].index, entries[-1].index, len(batch.records))
         return batch
 
-    def last_words(self) -> WalBatch | None:
+    def final_batch(self) -> WalBatch | None:
         """Returns the unwritten hard state, if any, to persist at a clean shutdown."""
         return self._encode_log(()) if self._unwritten else None
 
@@ -535,7 +537,7 @@ class MemberCore:
             else:
                 self.proposals.proposed(chunk, self.raft.term)
 
-    def _follow_raft(self) -> None:
+    def _sync_with_raft(self) -> None:
         """Copies Raft's term, leader and role, and notifies the components that depend on them."""
         raft = self.raft
         self.term = raft.term
@@ -543,19 +545,19 @@ class MemberCore:
             return
         now = self.clock()
         new_leader = raft.leader_id not in (NO_NODE, self.leader_id)
-        led = self.is_leader
+        was_leader = self.is_leader
         self.leader_id = raft.leader_id
         self.role = raft.role
         if new_leader:
             self.leader_seen_at = now
             self.leader_changes += 1
             self.rounds.leader_changed()
-        if self.is_leader and not led:
+        if self.is_leader and not was_leader:
             _LOG.info("became leader in term %d", self.term)
             leases = self.machine.leases
             self.lessor.promote(((id_, lease.ttl_s) for id_, lease in leases.items()), now)
             self.on_leadership(True)
-        elif led and not self.is_leader:
+        elif was_leader and not self.is_leader:
             _LOG.info("lost leadership in term %d", self.term)
             self.lessor.demote()
             self.on_leadership(False)

@@ -30,7 +30,7 @@ from kvstore.errors import (
 )
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.limits import (
-    LEASE_FORWARD_PAUSE_S,
+    LEASE_FORWARD_RETRY_S,
     MAX_LEASE_BATCH,
     MAX_WAITING_READS,
     PEER_CALL_TIMEOUT_S,
@@ -45,15 +45,15 @@ __all__ = (
     "RENEW",
     "RENEW_PERMITTED",
     "TIMES",
-    "UNREADABLE_ANSWER",
-    "UNREADABLE_QUESTION",
+    "MALFORMED_RESPONSE",
+    "MALFORMED_REQUEST",
     "Handler",
-    "LeaderCalls",
-    "answer_call",
+    "PeerRpcClient",
+    "serve_call",
     "integer_and_flag_of",
     "integer_of",
     "integers_of",
-    "read_answer",
+    "decode_response",
 )
 
 _LOG = logging.getLogger(__name__)
@@ -67,8 +67,8 @@ HASH_SPAN = "hash_span"
 DISK_SHORT = "disk_short"
 DISK_HANGS = "disk_hangs"
 
-UNREADABLE_QUESTION = EtcdError(Code.INVALID_ARGUMENT, "malformed peer request")
-UNREADABLE_ANSWER = EtcdError(
+MALFORMED_REQUEST = EtcdError(Code.INVALID_ARGUMENT, "malformed peer request")
+MALFORMED_RESPONSE = EtcdError(
     Code.INTERNAL, "etcdserver: malformed peer response", outcome_known=False
 )
 _FAILURES = frozenset(int(code) for code in Code) - {int(Code.OK)}
@@ -76,14 +76,14 @@ _FAILURES = frozenset(int(code) for code in Code) - {int(Code.OK)}
 Handler = Callable[[Any], Awaitable[Any]]
 
 
-async def answer_call(handler: Handler, payload: bytes) -> bytes:
+async def serve_call(handler: Handler, payload: bytes) -> bytes:
     """Runs the handler of a peer RPC, and encodes its result or error."""
     try:
-        question = msgpack.unpackb(payload)
+        request = msgpack.unpackb(payload)
     except (ValueError, TypeError) as error:
         return _pack([False, int(Code.INVALID_ARGUMENT), f"malformed peer request: {error}"])
     try:
-        return _pack([True, await handler(question)])
+        return _pack([True, await handler(request)])
     except EtcdError as error:
         detach(error)
         return _pack([False, int(error.code), error.message])
@@ -94,43 +94,43 @@ def _pack(value: Any) -> bytes:
     return packed
 
 
-def read_answer(answer: bytes) -> Any:
-    """Decodes a response. Raises the EtcdError that it carries, or `UNREADABLE_ANSWER`."""
+def decode_response(response: bytes) -> Any:
+    """Decodes a response. Raises the EtcdError that it carries, or `MALFORMED_RESPONSE`."""
     try:
-        fields = msgpack.unpackb(answer)
+        fields = msgpack.unpackb(response)
     except (ValueError, TypeError):
-        raise UNREADABLE_ANSWER from None
+        raise MALFORMED_RESPONSE from None
     match fields:
         case [True, value]:
             return value
         case [False, int(code), str(message)] if code in _FAILURES:
-            known = CATALOGUE.get(message)
-            raise known if known is not None else EtcdError(Code(code), message)
-    raise UNREADABLE_ANSWER
+            catalog_error = CATALOGUE.get(message)
+            raise catalog_error if catalog_error is not None else EtcdError(Code(code), message)
+    raise MALFORMED_RESPONSE
 
 
-def integer_of(question: Any) -> int:
+def integer_of(request: Any) -> int:
     """Validates a payload that must be an integer. Raises EtcdError."""
-    if type(question) is not int:
-        raise UNREADABLE_QUESTION
-    return question
+    if type(request) is not int:
+        raise MALFORMED_REQUEST
+    return request
 
 
-def integers_of(question: Any) -> list[int]:
+def integers_of(request: Any) -> list[int]:
     """Validates a payload that must be a list of integers. Raises EtcdError."""
-    if type(question) is not list:
-        raise UNREADABLE_QUESTION
-    return [integer_of(each) for each in question]
+    if type(request) is not list:
+        raise MALFORMED_REQUEST
+    return [integer_of(each) for each in request]
 
 
-def integer_and_flag_of(question: Any) -> tuple[int, bool]:
+def integer_and_flag_of(request: Any) -> tuple[int, bool]:
     """Validates a payload that must be an integer and a boolean. Raises EtcdError."""
-    if type(question) is not list or len(question) != 2 or type(question[1]) is not bool:
-        raise UNREADABLE_QUESTION
-    return integer_of(question[0]), question[1]
+    if type(request) is not list or len(request) != 2 or type(request[1]) is not bool:
+        raise MALFORMED_REQUEST
+    return integer_of(request[0]), request[1]
 
 
-class LeaderCalls:
+class PeerRpcClient:
     """Sends RPCs to a member or to the current leader, either of which may be this member."""
 
     def __init__(
@@ -150,24 +150,24 @@ class LeaderCalls:
         """The RPCs in flight, in start order, which is also the order in which `close` cancels
         them."""
 
-    async def ask(
+    async def call(
         self,
         peer_id: int,
         method: str,
-        question: Any,
+        request: Any,
         timeout_s: float = PEER_CALL_TIMEOUT_S,
     ) -> Any:
         """Calls one member, without retries. Raises TIMEOUT if it does not respond."""
         if peer_id == self._own.member_id:
-            return read_answer(await self._own.answers[method](_pack(question)))
+            return decode_response(await self._own.rpc_handlers[method](_pack(request)))
         try:
-            answer = await self._transport.call(peer_id, method, _pack(question), timeout_s)
+            response = await self._transport.call(peer_id, method, _pack(request), timeout_s)
         except (OSError, EOFError, TimeoutError) as error:
             _LOG.debug("no response from %x to %s: %s", peer_id, method, error)
             raise TIMEOUT from error
-        return read_answer(answer)
+        return decode_response(response)
 
-    async def ask_leader(self, method: str, question: Any) -> Any:
+    async def call_leader(self, method: str, request: Any) -> Any:
         """Calls the leader, with retries. Raises NO_LEADER or TIMEOUT at the deadline.
 
         If an attempt got no response, it may have taken effect, so a later error is raised with an
@@ -176,33 +176,35 @@ class LeaderCalls:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout_s
         failure: EtcdError = NO_LEADER
-        unanswered = False
+        timed_out = False
         while loop.time() < deadline:
             leader = self._leader()
             if leader:
                 try:
-                    return await self._ask_while_it_leads(leader, method, question)
+                    return await self._call_while_leader(leader, method, request)
                 except EtcdError as error:
                     detach(error)
                     if error in (TIMEOUT, STOPPED):
-                        unanswered = True
+                        timed_out = True
                     elif error not in (NOT_LEADER, NOT_PRIMARY_LESSOR):
-                        known = error.outcome_known and not unanswered
-                        raise EtcdError(error.code, error.message, outcome_known=known) from None
+                        outcome_known = error.outcome_known and not timed_out
+                        raise EtcdError(
+                            error.code, error.message, outcome_known=outcome_known
+                        ) from None
                     failure = TIMEOUT
-            await asyncio.sleep(LEASE_FORWARD_PAUSE_S)
+            await asyncio.sleep(LEASE_FORWARD_RETRY_S)
         raise failure
 
-    async def _ask_while_it_leads(self, leader: int, method: str, question: Any) -> Any:
-        """Like `ask`, but gives up as soon as the leader changes, so that leases do not expire."""
-        asking = asyncio.ensure_future(self.ask(leader, method, question))
+    async def _call_while_leader(self, leader: int, method: str, request: Any) -> Any:
+        """Like `call`, but gives up as soon as the leader changes, so that leases do not expire."""
+        attempt = asyncio.ensure_future(self.call(leader, method, request))
         try:
-            while not (await asyncio.wait((asking,), timeout=LEASE_FORWARD_PAUSE_S))[0]:
+            while not (await asyncio.wait((attempt,), timeout=LEASE_FORWARD_RETRY_S))[0]:
                 if self._leader() not in (leader, 0):
                     raise TIMEOUT
-            return asking.result()
+            return attempt.result()
         finally:
-            asking.cancel()
+            attempt.cancel()
 
     def renew(self, lease_id: int, done: Done[int], method: str = RENEW) -> None:
         """Forwards a lease renewal to the leader. `done` receives the TTL, or 0 if not found."""
@@ -227,17 +229,17 @@ class LeaderCalls:
 
     async def _renew(self, batch: dict[int, list[Done[int]]], method: str) -> None:
         try:
-            ttls = await self.ask_leader(method, list(batch))
+            ttls = await self.call_leader(method, list(batch))
             if type(ttls) is not list or len(ttls) != len(batch):
-                raise UNREADABLE_ANSWER
+                raise MALFORMED_RESPONSE
         except EtcdError as error:
             detach(error)
-            for dones in batch.values():
-                for done in dones:
+            for callbacks in batch.values():
+                for done in callbacks:
                     done(None, error)
             return
-        for dones, ttl in zip(batch.values(), ttls, strict=True):
-            for done in dones:
+        for callbacks, ttl in zip(batch.values(), ttls, strict=True):
+            for done in callbacks:
                 done(ttl, None)
 
     def renew_many(
@@ -245,11 +247,11 @@ class LeaderCalls:
     ) -> None:
         """Forwards several renewals in one RPC. `done` receives the list of their TTLs."""
 
-        async def ask() -> None:
+        async def forward() -> None:
             try:
-                ttls = await self.ask_leader(method, list(lease_ids))
+                ttls = await self.call_leader(method, list(lease_ids))
                 if type(ttls) is not list or len(ttls) != len(lease_ids):
-                    raise UNREADABLE_ANSWER
+                    raise MALFORMED_RESPONSE
             except EtcdError as error:
                 done(None, error)
             else:
@@ -258,7 +260,7 @@ class LeaderCalls:
         if len(self._sending) >= MAX_WAITING_READS:
             done(None, TOO_MANY_REQUESTS)
             return
-        task = asyncio.get_running_loop().create_task(ask())
+        task = asyncio.get_running_loop().create_task(forward())
         self._sending[task] = None
         task.add_done_callback(lambda done: self._sending.pop(done, None))
 

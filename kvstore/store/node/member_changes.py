@@ -14,23 +14,28 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import MEMBER, Member, Result
+from kvstore.store.machine import MEMBER, ApplyResult, Member
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.limits import CONF_CHANGE_RETRY_S
 from kvstore.store.node.member_calls import PROMOTE, integer_of
-from kvstore.store.node.member_checks import Judge, conf_change, learner_ready, member_id_of
-from kvstore.store.node.member_news import MemberNews
+from kvstore.store.node.member_checks import (
+    MembershipValidator,
+    conf_change,
+    learner_ready,
+    member_id_of,
+)
+from kvstore.store.node.member_news import MembershipPropagation
 from raft.types import ConfChange, ConfChangeKind, Role
 
 if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
+    from kvstore.store.node.lifecycle import MemberRuntime
 
 __all__ = ("MemberChanges",)
 
 _LOG = logging.getLogger(__name__)
-_OF_THE_PRESENT: Final = (
+_STALE_VIEW_ERRORS: Final = (
     errors.MEMBER_NOT_FOUND,
     errors.MEMBER_NOT_LEARNER,
     errors.NOT_ENOUGH_STARTED,
@@ -51,15 +56,15 @@ class _Member(ClusterMember, StateReader, Proposer, Protocol):
 class MemberChanges:
     """The membership operations of the Cluster service."""
 
-    def __init__(self, node: _Member, running: Running) -> None:
+    def __init__(self, node: _Member, running: MemberRuntime) -> None:
         self._node = node
         self._core = running.core
         self._loop = running.loop
         self._peers = running.peers
         self._transfer = running.transfer
-        self.news = MemberNews(node, running)
+        self.propagation = MembershipPropagation(node, running)
 
-    async def _approve(self, check: Callable[[Judge], None]) -> None:
+    async def _validate(self, check: Callable[[MembershipValidator], None]) -> None:
         """Raises EtcdError if `check` rejects a change.
 
         This member's view of the membership may be stale, so it repeats the check after a
@@ -67,7 +72,7 @@ class MemberChanges:
         """
         node = self._node
         for is_certain in (False, True):
-            judge = Judge(
+            validator = MembershipValidator(
                 node.machine.members,
                 node.member_id,
                 node.clock(),
@@ -75,10 +80,10 @@ class MemberChanges:
                 strict=node.config.strict_reconfig_check,
             )
             try:
-                check(judge)
+                check(validator)
                 return
             except EtcdError as error:
-                if is_certain or error not in _OF_THE_PRESENT:
+                if is_certain or error not in _STALE_VIEW_ERRORS:
                     raise
                 detach(error)
             await node.linearize()
@@ -88,27 +93,29 @@ class MemberChanges:
     ) -> tuple[Member, list[Member]]:
         """Adds a voter or learner."""
         node = self._node
-        most = node.config.max_learners
-        await self._approve(
-            lambda judge: judge.add(peer_urls, learner=is_learner, max_learners=most)
+        max_learners = node.config.max_learners
+        await self._validate(
+            lambda validator: validator.add(
+                peer_urls, learner=is_learner, max_learners=max_learners
+            )
         )
         # The salt is unique, so the ID of a removed member is never reused.
         member_id = member_id_of(peer_urls, "", str(self._core.proposals.new_id()))
         member = Member(member_id, "", peer_urls, (), is_learner)
         kind = ConfChangeKind.ADD_LEARNER if is_learner else ConfChangeKind.ADD_VOTER
-        await self._change(conf_change(kind, member, max_learners=most), member_id)
+        await self._change(conf_change(kind, member, max_learners=max_learners), member_id)
         _LOG.info("added member %x at %s", member_id, ", ".join(peer_urls))
         return node.machine.members.get(member_id, member), await node.members(False)
 
     async def remove(self, member_id: int) -> list[Member]:
-        await self._approve(lambda judge: judge.remove(member_id))
+        await self._validate(lambda validator: validator.remove(member_id))
         await self._change(conf_change(ConfChangeKind.REMOVE, Member(member_id)), member_id)
         _LOG.info("removed member %x", member_id)
         return await self._node.members(False)
 
     async def update(self, member_id: int, peer_urls: tuple[str, ...]) -> list[Member]:
         """Changes a member's peer URLs."""
-        await self._approve(lambda judge: judge.update(member_id, peer_urls))
+        await self._validate(lambda validator: validator.update(member_id, peer_urls))
         member = Member(member_id, peer_urls=peer_urls)
         await self._change(conf_change(ConfChangeKind.UPDATE, member), member_id)
         return await self._node.members(False)
@@ -130,11 +137,13 @@ class MemberChanges:
         """Promotes a learner to a voter. Followers forward the request to the leader."""
         node = self._node
         if node.is_leader:
-            await self.promote_here(member_id)
+            await self.promote_on_leader(member_id)
             return await node.members(False)
-        await self._approve(lambda judge: judge.promote(member_id, ready=lambda _learner: True))
+        await self._validate(
+            lambda validator: validator.promote(member_id, ready=lambda _learner: True)
+        )
         try:
-            await node.calls.ask_leader(PROMOTE, member_id)
+            await node.calls.call_leader(PROMOTE, member_id)
         except EtcdError as error:
             if error.outcome_known:
                 raise
@@ -155,11 +164,11 @@ class MemberChanges:
         members = await node.members(False)
         return [m._replace(is_learner=False) if m.id == member_id else m for m in members]
 
-    async def promote_here(self, member_id: int) -> None:
+    async def promote_on_leader(self, member_id: int) -> None:
         """Performs a promotion on the leader."""
         if not self._node.is_leader:
             raise errors.NOT_LEADER
-        await self._approve(lambda judge: judge.promote(member_id, ready=self._in_sync))
+        await self._validate(lambda validator: validator.promote(member_id, ready=self._in_sync))
         change = conf_change(ConfChangeKind.ADD_VOTER, Member(member_id), promote=True)
         await self._change(change, member_id)
         _LOG.info("promoted member %x", member_id)
@@ -174,12 +183,12 @@ class MemberChanges:
         """Proposes a change until it is applied, and waits until a majority has persisted it."""
         deadline = self._node.clock() + self._core.timing.request_s
 
-        def offer(done: Done[Result]) -> None:
-            self._offer(build, done)
+        def propose(done: Done[ApplyResult]) -> None:
+            self._propose(build, done)
 
         while True:
             try:
-                await awaited(offer)
+                await awaited(propose)
                 break
             except EtcdError as error:
                 if error != errors.PROPOSAL_DROPPED:
@@ -188,9 +197,9 @@ class MemberChanges:
             if self._node.clock() > deadline:
                 raise errors.TIMEOUT
             await asyncio.sleep(CONF_CHANGE_RETRY_S)
-        await self.news.spread(member_id, deadline)
+        await self.propagation.wait_for_majority(member_id, deadline)
 
-    def _offer(self, build: Callable[[int], ConfChange], done: Done[Result]) -> None:
+    def _propose(self, build: Callable[[int], ConfChange], done: Done[ApplyResult]) -> None:
         """Proposes a change. `done` receives PROPOSAL_DROPPED if the change is certain to be lost.
 
         The leader silently drops a forwarded change that it cannot accept, for example while
@@ -205,22 +214,22 @@ class MemberChanges:
             request_id = number
             return build(number)
 
-        def came_back(result: Result | None, _error: EtcdError | None) -> None:
-            missed = None if result is None else core.proposals.settle(request_id)
-            if missed is not None:
-                missed.done(None, errors.PROPOSAL_DROPPED)
+        def on_barrier_applied(result: ApplyResult | None, _error: EtcdError | None) -> None:
+            dropped = None if result is None else core.proposals.settle(request_id)
+            if dropped is not None:
+                dropped.done(None, errors.PROPOSAL_DROPPED)
 
         if not core.change_membership(built, done):
             done(None, errors.PROPOSAL_DROPPED)
             return
         if core.raft.role is not Role.LEADER:
-            self._node.write(CommandKind.ALARM, _LISTS_ALARMS, came_back, MEMBER)
+            self._node.write(CommandKind.ALARM, _LISTS_ALARMS, on_barrier_applied, MEMBER)
         self._loop.wake()
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
 
-        async def promote(question: Any) -> Any:
-            await self.promote_here(integer_of(question))
+        async def promote(request: Any) -> Any:
+            await self.promote_on_leader(integer_of(request))
 
-        return {PROMOTE: promote, **self.news.answer_table()}
+        return {PROMOTE: promote, **self.propagation.rpc_handlers()}

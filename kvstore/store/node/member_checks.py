@@ -18,7 +18,7 @@ from kvstore.store.node.limits import HEALTHY_CONNECTION_S, LEARNER_READY_PERCEN
 from raft.types import ConfChange, ConfChangeKind
 
 __all__ = (
-    "Judge",
+    "MembershipValidator",
     "cluster_id_of",
     "conf_change",
     "learner_ready",
@@ -83,7 +83,7 @@ def learner_ready(match_index: int, leader_match_index: int) -> bool:
     return match_index * 100 >= leader_match_index * LEARNER_READY_PERCENT
 
 
-class Judge:
+class MembershipValidator:
     """Validates changes against the state at time `now`.
 
     `connected_since` returns a time on the same clock, or None for a disconnected member.
@@ -108,7 +108,7 @@ class Judge:
     def _voters(self) -> list[Member]:
         return [member for member in self._members.values() if not member.is_learner]
 
-    def _steady(self, member_id: int) -> bool:
+    def _is_healthy(self, member_id: int) -> bool:
         """Returns whether a member has been connected long enough to be considered healthy."""
         if member_id == self._own_id:
             return True
@@ -119,8 +119,8 @@ class Judge:
         """Raises EtcdError if a member with these URLs must not be added now."""
         if not valid_peer_urls(peer_urls):
             raise errors.MEMBER_BAD_URLS
-        taken = {url for member in self._members.values() for url in member.peer_urls}
-        if not taken.isdisjoint(peer_urls):
+        used_urls = {url for member in self._members.values() for url in member.peer_urls}
+        if not used_urls.isdisjoint(peer_urls):
             raise errors.PEER_URL_EXISTS
         learners = sum(member.is_learner for member in self._members.values())
         if learner and learners >= max_learners:
@@ -133,13 +133,13 @@ class Judge:
         if not learner and len(voters) > 1 and started < _quorum(enlarged):
             raise errors.NOT_ENOUGH_STARTED
         if len(voters) > 1:
-            steady = sum(1 for member in voters if self._steady(member.id))
-            if steady < _quorum(enlarged):
+            healthy = sum(1 for member in voters if self._is_healthy(member.id))
+            if healthy < _quorum(enlarged):
                 raise errors.UNHEALTHY
 
     def remove(self, member_id: int) -> None:
         """Raises EtcdError if this member must not be removed now."""
-        member = self._known(member_id)
+        member = self._require_member(member_id)
         if not self._strict or member.is_learner:
             return
         rest = [voter for voter in self._voters if voter.id != member_id]
@@ -148,13 +148,13 @@ class Judge:
             raise errors.NOT_ENOUGH_STARTED
         if member_id != self._own_id and self._connected_since(member_id) is None:
             return
-        steady = sum(1 for voter in self._voters if self._steady(voter.id))
-        if steady - 1 < _quorum(len(rest)):
+        healthy = sum(1 for voter in self._voters if self._is_healthy(voter.id))
+        if healthy - 1 < _quorum(len(rest)):
             raise errors.UNHEALTHY
 
     def promote(self, member_id: int, *, ready: Callable[[int], bool]) -> None:
         """Raises EtcdError if this learner must not be promoted now."""
-        member = self._known(member_id)
+        member = self._require_member(member_id)
         if not member.is_learner:
             raise errors.MEMBER_NOT_LEARNER
         if not ready(member_id):
@@ -168,12 +168,12 @@ class Judge:
 
     def update(self, member_id: int, peer_urls: Sequence[str]) -> None:
         """Raises EtcdError if the member is unknown or another member has one of the URLs."""
-        self._known(member_id)
+        self._require_member(member_id)
         for other in self._members.values():
             if other.id != member_id and not set(other.peer_urls).isdisjoint(peer_urls):
                 raise errors.PEER_URL_EXISTS
 
-    def _known(self, member_id: int) -> Member:
+    def _require_member(self, member_id: int) -> Member:
         member = self._members.get(member_id)
         if member is None:
             raise errors.MEMBER_NOT_FOUND

@@ -27,7 +27,7 @@ class Overlay(Protocol):
     def members_changed(self) -> None:
         """Called after a change to the members or their attributes has been applied."""
 
-    def led(self, leads: bool) -> None:
+    def leadership_changed(self, is_leader: bool) -> None:
         """Called when this member gains (True) or loses (False) leadership."""
 
     def renewed(self, lease_ids: Sequence[int], now: float) -> None:

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from kvstore.errors import EtcdError, detach
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.interfaces import ClusterMember, StateReader
-from kvstore.store.node.limits import NEWS_PAUSE_S, REMOVAL_CHECK_ELECTIONS
-from kvstore.store.node.member_calls import UNREADABLE_ANSWER, UNREADABLE_QUESTION, integers_of
+from kvstore.store.node.limits import PROPAGATION_POLL_S, REMOVAL_CHECK_ELECTIONS
+from kvstore.store.node.member_calls import MALFORMED_REQUEST, MALFORMED_RESPONSE, integers_of
 
 if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import Running
+    from kvstore.store.node.lifecycle import MemberRuntime
 
-__all__ = ("MemberNews",)
+__all__ = ("MembershipPropagation",)
 
 _LOG = logging.getLogger(__name__)
 _COMMITTED: Final = "committed"
@@ -40,27 +40,27 @@ class _Member(ClusterMember, StateReader, Protocol):
     """The part of `Node` that membership propagation uses."""
 
 
-class MemberNews:
+class MembershipPropagation:
     """Exchanges the status of membership changes with the other members."""
 
-    def __init__(self, node: _Member, running: Running) -> None:
+    def __init__(self, node: _Member, running: MemberRuntime) -> None:
         self._node = node
         self._running = running
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
 
-        async def committed(question: Any) -> list[int]:
-            last = integers_of(question)
+        async def committed(request: Any) -> list[int]:
+            last = integers_of(request)
             if len(last) != 2:
-                raise UNREADABLE_QUESTION
+                raise MALFORMED_REQUEST
             return list(self._running.core.raft.committed_within(*last))
 
         return {_COMMITTED: committed}
 
     # ---- after a change --------------------------------------------------------------------
 
-    async def spread(self, member_id: int, deadline: float) -> None:
+    async def wait_for_majority(self, member_id: int, deadline: float) -> None:
         """Waits until a majority has persisted the latest change that affects `member_id`.
 
         Members that never started are not counted. At the deadline this returns anyway: the change
@@ -69,33 +69,33 @@ class MemberNews:
         node, running = self._node, self._running
         while node.clock() < deadline:
             voters = [m for m in _voters(node.machine.members) if m.name]
-            near = [m for m in voters if running.peers.active_since(m.id) is not None]
-            told = await self._ask(near)
-            present = _vote_of(member_id, node.machine.members)
-            knowing = sum(
-                view is not None and _vote_of(member_id, view) == present for view in told
+            connected = [m for m in voters if running.peers.active_since(m.id) is not None]
+            views = await self._fetch_views(connected)
+            expected = _vote_of(member_id, node.machine.members)
+            confirmations = sum(
+                view is not None and _vote_of(member_id, view) == expected for view in views
             )
-            if _vote_of(member_id, running.lasting_members()) == present:
+            if _vote_of(member_id, running.durable_members()) == expected:
                 # This member counts only if it is still a voter.
-                knowing += any(m.id == node.member_id for m in voters)
-                if knowing > len(voters) // 2:
+                confirmations += any(m.id == node.member_id for m in voters)
+                if confirmations > len(voters) // 2:
                     return
-            await asyncio.sleep(NEWS_PAUSE_S)
+            await asyncio.sleep(PROPAGATION_POLL_S)
         _LOG.warning("a majority has not confirmed the last membership change yet")
 
-    async def _ask(self, members: Iterable[Member]) -> list[Members | None]:
+    async def _fetch_views(self, members: Iterable[Member]) -> list[Members | None]:
         """Returns the member list of each given member, or None for one that does not respond."""
 
-        async def ask(member: Member) -> Members | None:
+        async def fetch(member: Member) -> Members | None:
             for url in member.peer_urls:
                 with contextlib.suppress(OSError, EOFError, TimeoutError):
-                    asking = self._running.network.fetch_cluster(url)
-                    cluster = await asyncio.wait_for(asking, self._running.timing.election_s)
+                    fetching = self._running.network.fetch_cluster(url)
+                    cluster = await asyncio.wait_for(fetching, self._running.timing.election_s)
                     if cluster.cluster_id == self._node.cluster_id:
                         return {each.id: each for each in cluster.members}
             return None
 
-        return await asyncio.gather(*map(ask, members))
+        return await asyncio.gather(*map(fetch, members))
 
     # ---- this member was removed -----------------------------------------------------------
 
@@ -108,17 +108,19 @@ class MemberNews:
         may have been forced into a cluster of its own.
         """
         node, running = self._node, self._running
-        patience = rounds = 0
+        leaderless_rounds = rounds = 0
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(running.told_removed.wait(), running.timing.election_s)
-            patience = 0 if node.leader_id else patience + 1
-            told, removed = running.told_removed.is_set(), self._removed
-            running.told_removed.clear()
-            if removed or (node.joined and (told or patience >= REMOVAL_CHECK_ELECTIONS)):
-                patience = 0
-                if await self._most_do_without():
-                    running.retire(at_once=not removed)
+                await asyncio.wait_for(running.removal_notified.wait(), running.timing.election_s)
+            leaderless_rounds = 0 if node.leader_id else leaderless_rounds + 1
+            notified, removed = running.removal_notified.is_set(), self._removed
+            running.removal_notified.clear()
+            if removed or (
+                node.joined and (notified or leaderless_rounds >= REMOVAL_CHECK_ELECTIONS)
+            ):
+                leaderless_rounds = 0
+                if await self._majority_excludes_self():
+                    running.retire(immediately=not removed)
                     return
             rounds += removed
             if removed and rounds % _REMINDER_ROUNDS == REMOVAL_CHECK_ELECTIONS:
@@ -131,7 +133,7 @@ class MemberNews:
     def _removed(self) -> bool:
         return self._node.member_id in self._node.machine.removed_members
 
-    async def _most_do_without(self) -> bool:
+    async def _majority_excludes_self(self) -> bool:
         """Returns whether a majority of the other members no longer lists this member.
 
         If this member knows that it was removed, a majority of a newer membership suffices, because
@@ -142,18 +144,22 @@ class MemberNews:
         views: list[Members] = [others]
         for view in views:
             voters = _voters(view)
-            without = [told for told in await self._ask(voters) if told and own_id not in told]
+            without = [
+                peer_view
+                for peer_view in await self._fetch_views(voters)
+                if peer_view and own_id not in peer_view
+            ]
             if len(without) > len(voters) // 2:
                 return True
             if self._removed:
-                for told in without:
-                    if told not in views:
-                        views.append(told)
+                for peer_view in without:
+                    if peer_view not in views:
+                        views.append(peer_view)
         return False
 
     # ---- without a leader ------------------------------------------------------------------
 
-    async def ask_without_leader(self) -> None:
+    async def resolve_without_leader(self) -> None:
         """While there is no leader, queries peers about whether a pending change is committed."""
         node, running = self._node, self._running
         while True:
@@ -164,16 +170,16 @@ class MemberNews:
                     break
                 last = raft.last_index
                 try:
-                    question = [last, raft.term_at(last) or 0]
-                    found = await node.calls.ask(
-                        member_id, _COMMITTED, question, running.timing.election_s
+                    request = [last, raft.term_at(last) or 0]
+                    response = await node.calls.call(
+                        member_id, _COMMITTED, request, running.timing.election_s
                     )
-                    if len(integers_of(found)) != 2:
-                        raise UNREADABLE_ANSWER
+                    if len(integers_of(response)) != 2:
+                        raise MALFORMED_RESPONSE
                 except EtcdError as error:
                     detach(error)
                     continue
-                raft.learn_commit(*found)
+                raft.learn_commit(*response)
                 running.loop.wake()
 
 

@@ -15,35 +15,35 @@ from functools import partial
 from typing import TypeVar
 
 from kvstore import errors
-from kvstore.base.metrics import Durations, Metrics
+from kvstore.base.metrics import FastHistogram, Metrics
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import MEMBER, Asker, Job, Machine, Result, View
-from kvstore.store.machine.batch import largest, settled_items
+from kvstore.store.machine import MEMBER, ApplyResult, Job, Principal, StateMachine, StateView
+from kvstore.store.machine.batch import largest, with_final_ttls
 from kvstore.store.machine.command import BatchItem, CommandKind, batch_payload
-from kvstore.store.machine.leases import settled_grant
+from kvstore.store.machine.leases import with_final_ttl
 from kvstore.store.machine.membership import Member
 from kvstore.store.machine.quota import batch_cost
 from kvstore.store.node.answers import (
-    Answer,
-    BatchAnswer,
-    HashAnswer,
+    BatchResult,
+    HashResult,
     LeaseTimes,
     NodeStatus,
-    batch_answer,
+    ReadResult,
+    decode_batch_result,
     encode_header,
 )
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack, Warn
-from kvstore.store.node.errors import BadConfiguration, StopKind, StopReason
+from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
 from kvstore.store.node.lease_calls import LeaseCalls
-from kvstore.store.node.lifecycle import Running, launch
-from kvstore.store.node.limits import LARGE_ANSWER_BYTES
-from kvstore.store.node.maintenance import Duties
-from kvstore.store.node.member_calls import Handler, LeaderCalls
+from kvstore.store.node.lifecycle import MemberRuntime, launch
+from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
+from kvstore.store.node.maintenance import BackgroundTasks
+from kvstore.store.node.member_calls import Handler, PeerRpcClient
 from kvstore.store.node.member_changes import MemberChanges
 from kvstore.store.node.member_hooks import Overlay
 from kvstore.store.node.pending_renewals import PendingRenewals
@@ -64,7 +64,7 @@ T = TypeVar("T")
 class Node:
     """A cluster member. It can be started only once."""
 
-    running: Running  # set by `start`
+    running: MemberRuntime  # set by `start`
 
     def __init__(
         self,
@@ -83,14 +83,14 @@ class Node:
         self.metrics = metrics or Metrics()
         self._host = host or OsHost(self.metrics.backend_commit_seconds.time)
         self.cluster_id = self.member_id = 0
-        self.began_at = 0  # the revision of the data directory at startup
+        self.start_revision = 0  # the revision of the data directory at startup
         self.waits_for = ""  # what a slow startup is waiting for, for display
         self._stop_reason: asyncio.Future[StopReason] | None = None
         self._stopped = False
         self._header: tuple[int, int, bytes] = (-1, -1, b"")
-        self._large_responses = LargeResponses(lambda: self.running.answers)
+        self._large_responses = LargeResponses(lambda: self.running.response_worker)
         self._keys = KeyCount(lambda: self.machine, self.range)
-        self.users = Users(self, lambda name: self.duties.features.demand(name))
+        self.users = Users(self, lambda name: self.background_tasks.features.demand(name))
 
     # ---- lifecycle -------------------------------------------------------------------------
 
@@ -101,50 +101,62 @@ class Node:
         """
         assert not hasattr(self, "running"), "a node can be started only once"
         self._stop_reason = asyncio.get_running_loop().create_future()
-        tell = partial(setattr, self, "waits_for")
+        report_waiting = partial(setattr, self, "waits_for")
         running = self.running = await launch(
-            self.config, self.metrics, self.header, self._host, self._network, self._fail, tell
+            self.config,
+            self.metrics,
+            self.header,
+            self._host,
+            self._network,
+            self._fail,
+            report_waiting,
         )
         self.cluster_id, self.member_id = running.cluster_id, running.member_id
         core, loop = running.core, running.loop
-        self.began_at = core.applier.machine.revision
+        self.start_revision = core.applier.machine.revision
         self._leases = LeaseCalls(self, core, loop, running.calls, running.space)
         self.renewals = PendingRenewals(running.calls, self._leases, self.users)
         self._changes = MemberChanges(self, running)
         self._hashes = HistoryHashes(running.calls, self.reading, lambda: self.connected_members)
-        self.duties = Duties(self, running, self._changes.news)
-        for part in (self._leases, self.renewals, self._changes, self._hashes, self.duties):
-            running.answer_all(part.answer_table())
+        self.background_tasks = BackgroundTasks(self, running, self._changes.propagation)
+        for part in (
+            self._leases,
+            self.renewals,
+            self._changes,
+            self._hashes,
+            self.background_tasks,
+        ):
+            running.register_rpcs(part.rpc_handlers())
         try:
-            await running.begin()
-            self.duties.start()
+            await running.start()
+            self.background_tasks.start()
         except BaseException as error:
             self._stopped = True
-            await self.duties.stop()
-            await running.end(clean=True)
+            await self.background_tasks.stop()
+            await running.stop(clean=True)
             if not isinstance(error, OSError):
                 raise
             urls = ", ".join(self.config.listen_peer_urls)
-            raise BadConfiguration(f"cannot listen for peers at {urls}: {error}") from error
+            raise ConfigurationError(f"cannot listen for peers at {urls}: {error}") from error
 
     async def stop(self) -> None:
         """Transfers leadership, fails pending requests and closes the files. Idempotent."""
         if not hasattr(self, "running") or self._stopped:
             return
         self._stopped = True
-        reason = StopReason(StopKind.ASKED, "shutdown requested")
-        ended = self._stop_reason
-        assert ended is not None
-        clean = not ended.done() or not ended.result().fatal
+        reason = StopReason(StopKind.REQUESTED, "shutdown requested")
+        stop_reason = self._stop_reason
+        assert stop_reason is not None
+        clean = not stop_reason.done() or not stop_reason.result().fatal
         self.renewals.close()
-        await self.duties.stop()
-        await self.running.end(clean=clean)
-        if not ended.done():
-            ended.set_result(reason)
+        await self.background_tasks.stop()
+        await self.running.stop(clean=clean)
+        if not stop_reason.done():
+            stop_reason.set_result(reason)
 
-    def turn_away(self) -> None:
+    def reject_leaderless_writes(self) -> None:
         """Rejects the writes that are waiting for a leader, ahead of a shutdown."""
-        self.running.core.turn_away()
+        self.running.core.reject_leaderless_writes()
 
     async def wait_stopped(self) -> StopReason:
         """Waits until the member has stopped or must stop. The caller must then call `stop`."""
@@ -159,7 +171,7 @@ class Node:
     # ---- state -----------------------------------------------------------------------------
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         """The state machine as of the last commit."""
         return self.running.core.applier.machine
 
@@ -169,7 +181,7 @@ class Node:
         return self.running.core.hub
 
     @property
-    def calls(self) -> LeaderCalls:
+    def calls(self) -> PeerRpcClient:
         """The client for RPCs to other members."""
         return self.running.calls
 
@@ -195,15 +207,15 @@ class Node:
         return member is not None and member.is_learner
 
     @property
-    def stands_aside(self) -> bool:
+    def fenced(self) -> bool:
         """Whether this member is fenced because its disk is full or stalled."""
-        return self.running.space.aside
+        return self.running.space.fenced
 
     @property
-    def aside_for(self) -> EtcdError | None:
+    def fenced_error(self) -> EtcdError | None:
         """The error for clients while this member is fenced, or None."""
         space = self.running.space
-        return space.problem if space.aside else None
+        return space.problem if space.fenced else None
 
     @property
     def joined(self) -> bool:
@@ -234,7 +246,7 @@ class Node:
         return self._keys.read()
 
     @property
-    def apply_durations(self) -> Durations:
+    def apply_durations(self) -> FastHistogram:
         """The histogram of batch apply durations."""
         return self.running.core.applier.durations
 
@@ -299,38 +311,40 @@ class Node:
     # ---- writes and reads ------------------------------------------------------------------
 
     def write(
-        self, kind: int, payload: bytes, done: Done[Result], asker: Asker | None = None
+        self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
     ) -> None:
         """Replicates a command, and passes its Result or error to `done`.
 
-        `asker` is the requesting principal. None means an anonymous client, which has almost no
+        `principal` is the requesting principal. None means an anonymous client, which has almost no
         permissions once authentication is enabled.
         """
         running = self.running
-        if running.space.refusal is not None:
-            done(None, running.space.refusal)
+        if running.space.write_error is not None:
+            done(None, running.space.write_error)
             return
         if kind == CommandKind.COMPACT:
             payload = self._hashes.compaction(payload)
         elif kind == CommandKind.LEASE_GRANT:
-            payload = settled_grant(payload, self.machine.config.min_lease_ttl_s)
-        running.core.write(kind, payload, done, asker)
+            payload = with_final_ttl(payload, self.machine.config.min_lease_ttl_s)
+        running.core.write(kind, payload, done, principal)
         running.loop.wrote()
 
-    async def submit(self, kind: int, payload: bytes, asker: Asker | None = None) -> Result:
+    async def submit(
+        self, kind: int, payload: bytes, principal: Principal | None = None
+    ) -> ApplyResult:
         """Like `write`, but returns the result or raises the error."""
-        return await awaited(lambda done: self.write(kind, payload, done, asker))
+        return await awaited(lambda done: self.write(kind, payload, done, principal))
 
     def range(
-        self, request: rpc_pb2.RangeRequest, done: Done[Answer], caller: Caller | None = None
+        self, request: rpc_pb2.RangeRequest, done: Done[ReadResult], caller: Caller | None = None
     ) -> None:
         """Reads a range. The read is linearizable unless `request.serializable` is set."""
 
-        def reading(view: View) -> Job[Answer]:
+        def reading(view: StateView) -> Job[ReadResult]:
             if caller is not None and view.auth.enabled:
-                view.permit_range(caller.asker, request)
-            answer = yield from view.range(request)
-            return Answer(view.revision, answer.body)
+                view.permit_range(caller.principal, request)
+            result = yield from view.range(request)
+            return ReadResult(view.revision, result.body)
 
         self.read(
             reading,
@@ -345,27 +359,27 @@ class Node:
     ) -> None:
         """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
 
-        def reading(view: View) -> Job[tuple[int, list[bytes]]]:
+        def reading(view: StateView) -> Job[tuple[int, list[bytes]]]:
             if caller is not None and view.auth.enabled:
-                view.permit_range(caller.asker, request)
-            answer = yield from view.range(request)
-            return view.revision, answer.chunks
+                view.permit_range(caller.principal, request)
+            result = yield from view.range(request)
+            return view.revision, result.chunks
 
-        def put_together(found: tuple[int, list[bytes]] | None, error: EtcdError | None) -> None:
-            if found is None:
+        def assemble(result: tuple[int, list[bytes]] | None, error: EtcdError | None) -> None:
+            if result is None:
                 done(None, error)
                 return
-            revision, chunks = found
+            revision, chunks = result
             parts = (self.header(revision), *chunks)
             size = sum(map(len, parts))
-            if size < LARGE_ANSWER_BYTES:
+            if size < LARGE_RESPONSE_BYTES:
                 done(b"".join(parts), None)
             else:
                 self._large_responses.join(parts, size, done)
 
         self.read(
             reading,
-            put_together,
+            assemble,
             linearizable=not request.serializable,
             caller=caller,
             short=not request.range_end,
@@ -375,16 +389,16 @@ class Node:
         self,
         request: rpc_pb2.TxnRequest,
         serializable: bool,
-        done: Done[Answer],
+        done: Done[ReadResult],
         caller: Caller | None = None,
     ) -> None:
         """Runs a read-only transaction."""
 
-        def reading(view: View) -> Job[Answer]:
+        def reading(view: StateView) -> Job[ReadResult]:
             if caller is not None and view.auth.enabled:
-                yield from view.permit_txn(caller.asker, request)
+                yield from view.permit_txn(caller.principal, request)
             body = yield from view.read_txn(request)
-            return Answer(view.revision, body)
+            return ReadResult(view.revision, body)
 
         self.read(reading, done, linearizable=not serializable, caller=caller)
 
@@ -399,8 +413,8 @@ class Node:
     ) -> None:
         """Runs an arbitrary read job on a view. See `Read` for `caller` and `short`."""
         running = self.running
-        if linearizable and running.space.aside:
-            done(None, self.aside_for)
+        if linearizable and running.space.fenced:
+            done(None, self.fenced_error)
             return
         running.core.read(Read(start, done, caller, short), linearizable=linearizable)
         running.loop.wake()
@@ -421,8 +435,8 @@ class Node:
 
     async def linearize(self) -> None:
         """Waits until the local state includes everything that was committed before this call."""
-        if (aside_for := self.aside_for) is not None:
-            raise aside_for
+        if (fenced_error := self.fenced_error) is not None:
+            raise fenced_error
 
         def confirm(done: Done[None]) -> None:
             self.running.core.confirm(lambda error: done(None, error))
@@ -436,66 +450,68 @@ class Node:
 
         Raises DISK_SPACE_LOW if disk space, not the quota, is exhausted.
         """
-        if self.running.space.lacking:
+        if self.running.space.low_on_space:
             raise errors.DISK_SPACE_LOW
         if not self.machine.over_quota(cost_bytes):
             return False
-        self.duties.alarm_soon(rpc_pb2.NOSPACE)
+        self.background_tasks.alarm_soon(rpc_pb2.NOSPACE)
         return True
 
     def batch(
         self,
         items: Sequence[BatchItem],
-        done: Done[BatchAnswer],
+        done: Done[BatchResult],
         *,
         if_term: int = 0,
-        asker: Asker | None = MEMBER,
+        principal: Principal | None = MEMBER,
     ) -> None:
         """Replicates independent single-key changes as one entry with one revision.
 
-        `asker` is the requesting principal, by default the member itself. `done` receives the
+        `principal` is the requesting principal, by default the member itself. `done` receives the
         outcome of each item. With `if_term`, the batch applies only in that term. The whole batch
         is rejected if an item exceeds the request size limit, or if it adds data while the database
         is full.
         """
         assert all(item.key for item in items), "batch item without a key"
-        if asker is not MEMBER and largest(items) > self.config.max_request_bytes:
+        if principal is not MEMBER and largest(items) > self.config.max_request_bytes:
             done(None, errors.REQUEST_TOO_LARGE)
             return
         cost = batch_cost(items)
-        if cost and self.running.space.lacking:
+        if cost and self.running.space.low_on_space:
             done(None, errors.DISK_SPACE_LOW)
             return
         if cost and self.over_quota(cost):
             done(None, errors.NO_SPACE)
             return
-        items = settled_items(items, self.machine.config.min_lease_ttl_s)
-        payload = batch_payload(self.wall_ms(), if_term, items, settled=True)
-        self.write(CommandKind.BATCH, payload, converted(batch_answer, done), asker)
+        items = with_final_ttls(items, self.machine.config.min_lease_ttl_s)
+        payload = batch_payload(self.wall_ms(), if_term, items, final_ttls=True)
+        self.write(CommandKind.BATCH, payload, converted(decode_batch_result, done), principal)
 
     async def submit_batch(
-        self, items: Sequence[BatchItem], *, if_term: int = 0, asker: Asker | None = MEMBER
-    ) -> BatchAnswer:
+        self, items: Sequence[BatchItem], *, if_term: int = 0, principal: Principal | None = MEMBER
+    ) -> BatchResult:
         """Like `batch`, but returns the result or raises the error."""
-        return await awaited(lambda done: self.batch(items, done, if_term=if_term, asker=asker))
+        return await awaited(
+            lambda done: self.batch(items, done, if_term=if_term, principal=principal)
+        )
 
-    def answer_first(self, write_answers: Callable[[], None]) -> None:
+    def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
         """Enables responding to an isolated simple put before it is applied.
 
-        `write_answers` must flush pending responses immediately. The put is applied before any
+        `flush_responses` must flush pending responses immediately. The put is applied before any
         other request is processed, so clients cannot observe the difference.
         """
-        self.running.core.applier.write_answers = write_answers
+        self.running.core.applier.flush_responses = flush_responses
 
     # ---- extensions ------------------------------------------------------------------------
 
-    def support(self, overlay: Overlay) -> None:
+    def attach_overlay(self, overlay: Overlay) -> None:
         """Subscribes `overlay` to this member's events. There can be only one overlay."""
-        self.running.support(overlay)
+        self.running.attach_overlay(overlay)
 
-    def answer(self, method: str, handler: Handler) -> None:
+    def register_rpc(self, method: str, handler: Handler) -> None:
         """Registers the handler of a peer RPC, which other members call with `calls.ask`."""
-        self.running.answer(method, handler)
+        self.running.register_rpc(method, handler)
 
     # ---- leases ----------------------------------------------------------------------------
 
@@ -511,9 +527,9 @@ class Node:
         """Renews a lease (see `lease_calls`). `done` receives the TTL, or 0 if it is not found."""
         self._leases.keep_alive(lease_id, done, permitted)
 
-    def renew_at_once(self, lease_id: int) -> int:
+    def try_renew(self, lease_id: int) -> int:
         """Renews a lease if that needs no waiting. Returns the TTL, or 0 if it was not renewed."""
-        return self._leases.renew_at_once(lease_id)
+        return self._leases.try_renew(lease_id)
 
     def renew_leases(
         self, lease_ids: Sequence[int], done: Done[list[int]], permitted: bool = False
@@ -566,13 +582,13 @@ class Node:
         """Returns the active alarms as (member ID, type)."""
         return sorted(self.machine.alarms)
 
-    async def hash_kv(self, revision: int) -> HashAnswer:
+    async def hash_kv(self, revision: int) -> HashResult:
         """Returns the hash of this member's history up to a revision (0: the current one)."""
         return await self._hashes.at(revision)
 
     async def hash(self) -> int:
         """Returns a hash of this member's entire state."""
-        return await self.reading(View.hash, linearizable=False)
+        return await self.reading(StateView.hash, linearizable=False)
 
     async def defragment(self) -> None:
         """Rewrites the store file without its free pages. Applies are paused meanwhile."""

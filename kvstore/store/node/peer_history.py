@@ -25,7 +25,7 @@ from kvstore.store.node.data.founding import has_run
 from kvstore.store.node.data.interfaces import RaftMember
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.member_checks import cluster_id_of
-from kvstore.store.node.transport import ANYBODY, Cluster, PeerNetwork, Standing
+from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, PeerNetwork
 
 __all__ = ("PeerHistoryCheck",)
 
@@ -36,7 +36,7 @@ _VERIFIED_MAX: Final = 256
 
 
 class _Runtime(RaftMember, Protocol):
-    """The part of `Running` that the peer history check uses."""
+    """The part of `MemberRuntime` that the peer history check uses."""
 
     network: PeerNetwork
 
@@ -84,22 +84,26 @@ class PeerHistoryCheck:
         running = self._running
         # While the log is being replayed, the lack of a witness proves nothing.
         replayed = running.core.machine.applied_index >= self._last_index_at_start
-        known = self._other_ids()
-        cluster = await fetch_from_peer(running.network, urls, running.cluster_id, ANYBODY)
+        known_ids = self._other_ids()
+        cluster = await fetch_from_peer(running.network, urls, running.cluster_id, MEMBERS_QUERY)
         if cluster is None or all(member.id != sender_id for member in cluster.members):
             return
-        shared = any(member.id in known for member in cluster.members)
-        if known and not shared:
+        shared = any(member.id in known_ids for member in cluster.members)
+        if known_ids and not shared:
             # The peer may have removed all of them, which can be queried for only one ID at a time.
-            reply = await fetch_from_peer(running.network, urls, running.cluster_id, min(known))
-            if reply is None or reply.place is None:
+            reply = await fetch_from_peer(running.network, urls, running.cluster_id, min(known_ids))
+            if reply is None or reply.join_status is None:
                 return
-            shared = reply.place.standing is Standing.REMOVED
+            shared = reply.join_status.state is JoinState.REMOVED
         if shared:
             if len(self._verified) >= _VERIFIED_MAX:
                 del self._verified[next(iter(self._verified))]
             self._verified[sender_id] = None
-        elif (known or replayed) and known == self._other_ids() and _has_state(cluster, sender_id):
+        elif (
+            (known_ids or replayed)
+            and known_ids == self._other_ids()
+            and _has_state(cluster, sender_id)
+        ):
             await self._stop(sender_id, urls, cluster)
 
     async def _stop(self, sender_id: int, urls: Sequence[str], other: Cluster) -> None:

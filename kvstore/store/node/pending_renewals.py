@@ -17,13 +17,13 @@ from functools import partial
 from typing import Any, Final
 
 from kvstore.errors import EtcdError, detach
-from kvstore.store.machine import Asker
+from kvstore.store.machine import Principal
 from kvstore.store.machine.auth.asker import unpack
 from kvstore.store.machine.command import CommandError
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.lease_calls import LeaseCalls
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
-from kvstore.store.node.member_calls import UNREADABLE_QUESTION, LeaderCalls, integers_of
+from kvstore.store.node.member_calls import MALFORMED_REQUEST, PeerRpcClient, integers_of
 from kvstore.store.node.users import Users
 
 __all__ = ("PendingRenewals",)
@@ -34,7 +34,7 @@ _METHOD: Final = "lease_renew_as"
 _LEASE_IDS: Final = range(-(1 << 63), 1 << 63)
 _CHECK_S: Final = 0.1
 """The delay after which a pending renewal is forwarded. Renewals rarely take this long."""
-_REPEAT_S: Final = 0.3
+_RESEND_S: Final = 0.3
 """The interval for forwarding it again: a third of the minimum instance TTL."""
 
 
@@ -50,7 +50,7 @@ class _Renewal:
 class PendingRenewals:
     """The renewals pending on this member, and the leader's handler for them."""
 
-    def __init__(self, calls: LeaderCalls, leases: LeaseCalls, users: Users) -> None:
+    def __init__(self, calls: PeerRpcClient, leases: LeaseCalls, users: Users) -> None:
         self._calls = calls
         self._leases = leases
         self._users = users
@@ -58,10 +58,13 @@ class PendingRenewals:
         self._task: asyncio.Task[None] | None = None
 
     @contextmanager
-    def keeping_alive(self, lease_ids: Sequence[int], asker: Asker | None) -> Iterator[None]:
-        """Has the leader keep these leases alive during the block, if `asker` may renew them."""
+    def keeping_alive(
+        self, lease_ids: Sequence[int], principal: Principal | None
+    ) -> Iterator[None]:
+        """Has the leader keep these leases alive during the block, if `principal` may renew
+        them."""
         loop = asyncio.get_running_loop()
-        identity = None if asker is None else asker.packed
+        identity = None if principal is None else principal.packed
         renewal = _Renewal(lease_ids, identity, loop.time() + _CHECK_S)
         self._pending[renewal] = None
         if self._task is None:
@@ -84,23 +87,25 @@ class PendingRenewals:
             by_identity: dict[bytes | None, dict[int, None]] = {}
             for renewal in self._pending:
                 if renewal.due <= now:
-                    renewal.due = now + _REPEAT_S
+                    renewal.due = now + _RESEND_S
                     lease_ids = by_identity.setdefault(renewal.identity, {})
                     lease_ids.update(dict.fromkeys(renewal.lease_ids))
-            await asyncio.gather(*(self._forward(who, [*ids]) for who, ids in by_identity.items()))
+            await asyncio.gather(
+                *(self._forward(identity, [*ids]) for identity, ids in by_identity.items())
+            )
         self._task = None
 
     async def _forward(self, identity: bytes | None, lease_ids: list[int]) -> None:
         for start in range(0, len(lease_ids), MAX_RENEWALS_PER_CALL):
             chunk = lease_ids[start : start + MAX_RENEWALS_PER_CALL]
             try:
-                await self._calls.ask_leader(_METHOD, [identity, chunk])
+                await self._calls.call_leader(_METHOD, [identity, chunk])
             except EtcdError as error:
                 detach(error)
                 _LOG.debug("the leader did not renew %d pending leases: %s", len(chunk), error)
                 return
 
-    def answer_table(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
         return {_METHOD: self._renew}
 
@@ -108,12 +113,12 @@ class PendingRenewals:
         match request:
             case [bytes() | None as identity, lease_ids]:
                 try:
-                    asker = None if identity is None else unpack(identity)
+                    principal = None if identity is None else unpack(identity)
                 except CommandError:
-                    raise UNREADABLE_QUESTION from None
+                    raise MALFORMED_REQUEST from None
             case _:
-                raise UNREADABLE_QUESTION
+                raise MALFORMED_REQUEST
         # The IDs come from clients unvalidated, and one that is out of range cannot be looked up.
         valid = [each for each in integers_of(lease_ids) if each in _LEASE_IDS]
-        permitted = await self._users.renewable(asker, valid)
+        permitted = await self._users.renewable(principal, valid)
         await awaited(partial(self._leases.renew, permitted, permitted=True))

@@ -25,10 +25,10 @@ from collections.abc import Container
 from typing import Final, NamedTuple
 
 from kvstore.errors import PROPOSAL_DROPPED
-from kvstore.store.machine import Result
+from kvstore.store.machine import ApplyResult
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.limits import (
-    CROWDED_OUT_PART,
+    BACKLOG_TIMEOUT_FRACTION,
     MAX_PENDING_WRITE_BYTES,
     MAX_PENDING_WRITES,
     MAX_QUEUED_WRITE_BYTES,
@@ -64,7 +64,7 @@ class Pending:
 
     __slots__ = ("done", "size_bytes", "started")
 
-    def __init__(self, done: Done[Result], started: float, size_bytes: int) -> None:
+    def __init__(self, done: Done[ApplyResult], started: float, size_bytes: int) -> None:
         self.done = done
         self.started = started
         """The clock time at which the write arrived."""
@@ -112,7 +112,7 @@ class Proposals:
         return len(self._queue)
 
     @property
-    def kept_bytes(self) -> int:
+    def retained_bytes(self) -> int:
         """The size of the proposed writes that are retained in case a leader change loses them."""
         return self._proposed_bytes
 
@@ -130,7 +130,9 @@ class Proposals:
         """Returns a request ID for a new entry."""
         return self._ids.next()
 
-    def wait(self, request_id: int, done: Done[Result], now: float, size_bytes: int = 0) -> None:
+    def wait(
+        self, request_id: int, done: Done[ApplyResult], now: float, size_bytes: int = 0
+    ) -> None:
         """Registers the callback for a request's result."""
         self._pending[request_id] = Pending(done, now, size_bytes)
         self._pending_bytes += size_bytes
@@ -172,7 +174,7 @@ class Proposals:
         self._proposed.append(_Proposed(term, chunk, size_bytes))
         self._proposed_bytes += size_bytes
 
-    def outlive(self, term: int) -> None:
+    def requeue_lost(self, term: int) -> None:
         """Requeues the writes of earlier terms that are still pending after `term` was applied.
 
         They go to the head of the queue. A membership change, which has no data here, fails
@@ -187,10 +189,10 @@ class Proposals:
             self.put_back([write for write in lost if write[1]])
             for request_id, data in lost:
                 if not data:
-                    self._forget(request_id).done(None, PROPOSAL_DROPPED)
-        self._forget_answered()
+                    self._remove(request_id).done(None, PROPOSAL_DROPPED)
+        self._discard_completed()
 
-    def _forget_answered(self) -> None:
+    def _discard_completed(self) -> None:
         """Discards the chunks whose writes have all completed.
 
         Writes usually complete in order, so the last write of a chunk is checked first.
@@ -202,7 +204,7 @@ class Proposals:
                 return
             self._proposed_bytes -= proposed.popleft().size_bytes
 
-    def lose_sight(self) -> None:
+    def discard_proposed(self) -> None:
         """Discards the proposed chunks after entries were skipped, because their fate is
         unknown."""
         self._proposed.clear()
@@ -215,7 +217,7 @@ class Proposals:
             self._pending_bytes -= pending.size_bytes
         return pending
 
-    def _forget(self, request_id: int) -> Pending:
+    def _remove(self, request_id: int) -> Pending:
         """Like `settle`, for a write that is known to be pending."""
         pending = self._pending.pop(request_id)
         self._pending_bytes -= pending.size_bytes
@@ -224,24 +226,24 @@ class Proposals:
     def expired(self, now: float) -> list[Pending]:
         """Removes and returns the writes that have timed out, and drops them from the queue."""
         limit = now - self._timeout_s
-        over: list[Pending] = []
-        gone: set[int] = set()
+        timed_out: list[Pending] = []
+        timed_out_ids: set[int] = set()
         for request_id, pending in self._pending.items():
             if pending.started > limit:
                 break
-            over.append(pending)
-            gone.add(request_id)
-        for request_id in gone:
-            self._forget(request_id)
-        if gone and self._queue:
-            self._queue = [item for item in self._queue if item[0] not in gone]
+            timed_out.append(pending)
+            timed_out_ids.add(request_id)
+        for request_id in timed_out_ids:
+            self._remove(request_id)
+        if timed_out_ids and self._queue:
+            self._queue = [item for item in self._queue if item[0] not in timed_out_ids]
             self._queued_bytes = sum(len(data) for _, data in self._queue)
-        return over
+        return timed_out
 
-    def crowded_out(self, now: float) -> list[Pending]:
+    def take_overdue(self, now: float) -> list[Pending]:
         """Removes and returns the queued writes that are unlikely to commit before their
         timeout."""
-        limit = now - CROWDED_OUT_PART * self._timeout_s
+        limit = now - BACKLOG_TIMEOUT_FRACTION * self._timeout_s
         late: dict[int, Pending] = {}
         for request_id, _ in self._queue:
             pending = self._pending.get(request_id)
@@ -260,14 +262,14 @@ class Proposals:
         """Removes and returns the writes that have not been proposed."""
         queue, self._queue = self._queue, []
         self._queued_bytes = 0
-        return [self._forget(id_) for id_, _ in queue if id_ in self._pending]
+        return [self._remove(id_) for id_, _ in queue if id_ in self._pending]
 
     def close(self) -> list[Pending]:
         """Removes and returns all pending writes, for shutdown."""
-        everything = list(self._pending.values())
+        writes = list(self._pending.values())
         self._pending.clear()
         self._pending_bytes = 0
         self._queue = []
         self._queued_bytes = 0
-        self.lose_sight()
-        return everything
+        self.discard_proposed()
+        return writes

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.limits import MAX_ANSWERS_IN_THREAD_BYTES
+from kvstore.store.node.limits import MAX_RESPONSES_IN_THREAD_BYTES
 from kvstore.store.node.threads import Worker
 
 __all__ = ("LargeResponses",)
@@ -23,7 +23,7 @@ class LargeResponses:
 
     def join(self, parts: tuple[bytes, ...], size: int, done: Done[bytes]) -> None:
         """Passes the joined parts to `done`, or an error if too many bytes are being joined."""
-        if self._in_flight_bytes and self._in_flight_bytes + size > MAX_ANSWERS_IN_THREAD_BYTES:
+        if self._in_flight_bytes and self._in_flight_bytes + size > MAX_RESPONSES_IN_THREAD_BYTES:
             done(None, TOO_MANY_REQUESTS)
             return
         self._in_flight_bytes += size

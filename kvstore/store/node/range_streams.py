@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import Job, View
-from kvstore.store.machine.ranges import RangeAnswer
+from kvstore.store.machine import Job, StateView
+from kvstore.store.machine.ranges import RangeResult
 from kvstore.store.machine.wire import varint
 from kvstore.store.node.interfaces import StateReader
 from kvstore.store.node.limits import (
@@ -21,15 +21,15 @@ __all__ = ("range_chunks",)
 
 class _Page(NamedTuple):
     revision: int
-    answer: RangeAnswer
+    result: RangeResult
 
 
-def _without_totals(answer: RangeAnswer) -> bytes:
+def _without_totals(result: RangeResult) -> bytes:
     """Returns the encoded response without its trailing `more` and `count` fields."""
-    tail = (b"\x18\x01" if answer.more else b"") + (
-        b"\x20" + varint(answer.count) if answer.count else b""
+    tail = (b"\x18\x01" if result.more else b"") + (
+        b"\x20" + varint(result.count) if result.count else b""
     )
-    body = answer.body
+    body = result.body
     assert body.endswith(tail), "a range's body does not end with its totals"
     return body[: len(body) - len(tail)]
 
@@ -45,34 +45,34 @@ async def range_chunks(
     """
     if request.count_only:
         page = await _page(node, request, caller, linearizable=not request.serializable)
-        yield page.revision, page.answer.body, True
+        yield page.revision, page.result.body, True
         return
     part = rpc_pb2.RangeRequest()
     part.CopyFrom(request)
-    wanted = request.limit
-    given = 0
+    limit = request.limit
+    returned = 0
     size = FIRST_STREAM_CHUNK_KEYS
     total: int | None = None
     revision = 0
     while True:
-        part.limit = min(size, wanted - given) if wanted > 0 else size
+        part.limit = min(size, limit - returned) if limit > 0 else size
         first = total is None
         page = await _page(node, part, caller, linearizable=first and not request.serializable)
-        answer = page.answer
+        result = page.result
         if first:
-            total = answer.count
+            total = result.count
             revision = page.revision
             part.revision = request.revision if request.revision > 0 else revision
-        given += answer.returned
-        if not answer.more or (wanted > 0 and given >= wanted):
+        returned += result.returned
+        if not result.more or (limit > 0 and returned >= limit):
             break
-        yield revision, _without_totals(answer), False
-        part.key = answer.last_key + b"\x00"
-        size = _next_size(size, sum(map(len, answer.chunks)), max_bytes)
+        yield revision, _without_totals(result), False
+        part.key = result.last_key + b"\x00"
+        size = _next_size(size, sum(map(len, result.chunks)), max_bytes)
     assert total is not None
-    more = b"\x18\x01" if answer.more else b""
+    more = b"\x18\x01" if result.more else b""
     count = b"\x20" + varint(total) if total else b""
-    yield revision, _without_totals(answer) + more + count, True
+    yield revision, _without_totals(result) + more + count, True
 
 
 def _next_size(size: int, body_bytes: int, max_bytes: int) -> int:
@@ -90,10 +90,10 @@ async def _page(
     frozen = rpc_pb2.RangeRequest()
     frozen.CopyFrom(request)
 
-    def reading(view: View) -> Job[_Page]:
+    def reading(view: StateView) -> Job[_Page]:
         if caller is not None and view.auth.enabled:
-            view.permit_range(caller.asker, frozen)
-        answer = yield from view.range(frozen)
-        return _Page(view.revision, answer)
+            view.permit_range(caller.principal, frozen)
+        result = yield from view.range(frozen)
+        return _Page(view.revision, result)
 
     return await node.reading(reading, linearizable=linearizable, caller=caller)

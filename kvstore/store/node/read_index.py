@@ -24,7 +24,7 @@ _MAX_LATENCY_S: Final = 1.0
 _LONG_AGO_S: Final = 1e9
 
 
-class _Waiting:
+class _WaitingRead:
     __slots__ = ("applied", "arrived", "ready")
 
     def __init__(
@@ -39,7 +39,7 @@ class _Waiting:
 class _Round:
     """One batch of reads and the attempts made to confirm it."""
 
-    def __init__(self, reads: list[_Waiting], began: float, began_wall: float) -> None:
+    def __init__(self, reads: list[_WaitingRead], began: float, began_wall: float) -> None:
         self.reads = reads
         self.began = began
         self.began_wall = began_wall
@@ -55,17 +55,17 @@ class ReadRounds:
 
     def __init__(
         self,
-        ask: Callable[[int], None],
+        read_index: Callable[[int], None],
         timeout_s: float,
         new_id: Callable[[], int],
         wall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`ask` starts a ReadIndex attempt with an ID from `new_id`.
+        """`read_index` starts a ReadIndex attempt with an ID from `new_id`.
 
         IDs must be unique across restarts, because a reply to the previous process may still be in
         flight.
         """
-        self._ask = ask
+        self._read_index = read_index
         self._timeout_s = timeout_s
         self._new_id = new_id
         self._wall_s = wall_s
@@ -73,9 +73,9 @@ class ReadRounds:
         self._last_round_s = 0.0
         self._latency_s = 0.0
         """The shorter of the last two rounds, so that a single stall does not raise it."""
-        self._arrived: list[_Waiting] = []
+        self._arrived: list[_WaitingRead] = []
         self._round: _Round | None = None
-        self._confirmed: deque[tuple[int, list[_Waiting]]] = deque()
+        self._confirmed: deque[tuple[int, list[_WaitingRead]]] = deque()
         self.confirmed_at = -_LONG_AGO_S
         """The start time of the last round that confirmed the current leader."""
         self.slow = 0
@@ -114,7 +114,7 @@ class ReadRounds:
         if len(self._arrived) >= MAX_WAITING_READS:
             ready(TOO_MANY_REQUESTS)
             return
-        self._arrived.append(_Waiting(ready, now, applied))
+        self._arrived.append(_WaitingRead(ready, now, applied))
 
     def flush(self, now: float, *, has_leader: bool) -> None:
         """Starts the next round if reads are waiting, none is in flight, and there is a leader."""
@@ -127,7 +127,7 @@ class ReadRounds:
         current.latest = self._new_id()
         current.contexts.add(current.latest)
         current.sent = now
-        self._ask(current.latest)
+        self._read_index(current.latest)
 
     def outcome(self, context: int, index: int | None) -> None:
         """Processes Raft's reply to an attempt. An index of None means that the leader changed."""
@@ -173,7 +173,7 @@ class ReadRounds:
             _, reads = self._confirmed.popleft()
             self._fail(reads, TIMEOUT)
 
-    def _fail(self, reads: list[_Waiting], error: EtcdError) -> None:
+    def _fail(self, reads: list[_WaitingRead], error: EtcdError) -> None:
         self.failed += 1
         for read in reads:
             read.ready(error)

@@ -17,11 +17,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from kvstore.errors import TIMEOUT, TOO_MANY_REQUESTS, EtcdError, detach
-from kvstore.store.machine import Asker, Job, Machine, View
+from kvstore.store.machine import Job, Principal, StateMachine, StateView
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.limits import (
     MAX_PINNED_VIEWS,
-    MAX_PINNED_VIEWS_OF_ONE,
+    MAX_PINNED_VIEWS_PER_CLIENT,
     MAX_WAITING_READS,
     READ_PIN_LIMIT_S,
     SLICE_S,
@@ -31,7 +31,7 @@ __all__ = ("Caller", "Read", "ReadJobs", "Reading")
 
 T = TypeVar("T")
 
-Reading: TypeAlias = Callable[[View], Job[T]]
+Reading: TypeAlias = Callable[[StateView], Job[T]]
 """A function that starts a read on a view."""
 
 
@@ -39,7 +39,7 @@ class Caller(Protocol):
     """The client on whose behalf a read runs."""
 
     @property
-    def asker(self) -> Asker | None:
+    def principal(self) -> Principal | None:
         """The client's principal, or None if it is anonymous."""
 
     @property
@@ -47,14 +47,14 @@ class Caller(Protocol):
         """The client's address. Reads from one address start in order."""
 
     @property
-    def waits(self) -> bool:
+    def deliverable(self) -> bool:
         """Whether the client is still waiting for the response."""
 
 
 class Read:
     """A read and its completion callback."""
 
-    __slots__ = ("caller", "done", "line", "short", "start")
+    __slots__ = ("caller", "done", "queue_key", "short", "start")
 
     def __init__(
         self,
@@ -69,13 +69,13 @@ class Read:
         """The client, or None for the member itself."""
         self.short = short
         """Whether the read takes only microseconds, which gives it priority."""
-        self.line = caller.peer if caller is not None else ""
+        self.queue_key = caller.peer if caller is not None else ""
         """The queue key. Reads with the same key start in order."""
 
     @property
-    def is_pointless(self) -> bool:
+    def is_abandoned(self) -> bool:
         """Whether the client is no longer waiting for the response."""
-        return self.caller is not None and not self.caller.waits
+        return self.caller is not None and not self.caller.deliverable
 
 
 class _SharedView:
@@ -83,7 +83,7 @@ class _SharedView:
 
     __slots__ = ("pinned_at", "users", "view")
 
-    def __init__(self, view: View, now: float) -> None:
+    def __init__(self, view: StateView, now: float) -> None:
         self.view = view
         self.users = 1
         self.pinned_at = now
@@ -100,20 +100,20 @@ class _Job(NamedTuple):
     shared: _SharedView
 
 
-class _Lines:
+class _FairQueue:
     """Round-robin queues of reads that have not started, one per client."""
 
     def __init__(self) -> None:
-        self._lines: OrderedDict[str, deque[Read]] = OrderedDict()
+        self._queues: OrderedDict[str, deque[Read]] = OrderedDict()
         self.length = 0
         """The total number of queued reads."""
 
     def join(self, read: Read) -> None:
-        name = read.line
-        line = self._lines.get(name)
-        if line is None:
-            line = self._lines[name] = deque()
-        line.append(read)
+        name = read.queue_key
+        queue = self._queues.get(name)
+        if queue is None:
+            queue = self._queues[name] = deque()
+        queue.append(read)
         self.length += 1
 
     def next(self, running: Sequence[str]) -> Read | None:
@@ -121,24 +121,24 @@ class _Lines:
 
         `running` has the queue key of each running read.
         """
-        for name, line in self._lines.items():
-            if running.count(name) < MAX_PINNED_VIEWS_OF_ONE:
-                read = line.popleft()
+        for name, queue in self._queues.items():
+            if running.count(name) < MAX_PINNED_VIEWS_PER_CLIENT:
+                read = queue.popleft()
                 self.length -= 1
-                if not line:
-                    del self._lines[name]
+                if not queue:
+                    del self._queues[name]
                 return read
         return None
 
-    def others_turn(self, name: str) -> None:
+    def rotate(self, name: str) -> None:
         """Moves a client to the back of the rotation."""
-        if name in self._lines:
-            self._lines.move_to_end(name)
+        if name in self._queues:
+            self._queues.move_to_end(name)
 
     def clear(self) -> list[Read]:
         """Removes all reads and returns them."""
-        reads = [read for line in self._lines.values() for read in line]
-        self._lines.clear()
+        reads = [read for queue in self._queues.values() for read in queue]
+        self._queues.clear()
         self.length = 0
         return reads
 
@@ -146,11 +146,11 @@ class _Lines:
 class ReadJobs:
     """Runs local reads in slices. At most MAX_PINNED_VIEWS hold a view across turns."""
 
-    def __init__(self, machine: Callable[[], Machine], clock: Callable[[], float]) -> None:
+    def __init__(self, machine: Callable[[], StateMachine], clock: Callable[[], float]) -> None:
         self._machine = machine
         self._clock = clock
         self._short: deque[Read] = deque()
-        self._long = _Lines()
+        self._long = _FairQueue()
         self._running: deque[_Job] = deque()
         self.paused = False
         """Whether new reads are on hold because the store is about to be replaced."""
@@ -198,32 +198,35 @@ class ReadJobs:
                 read = self._short.popleft()
                 self._finish(shared.view, read)
                 if self._clock() - began >= SLICE_S:
-                    self._put_behind(read.line)
+                    self._move_to_back(read.queue_key)
                     break
             while self._long.length and len(self._running) < MAX_PINNED_VIEWS:
-                ranged = self._long.next([job.read.line for job in self._running])
+                ranged = self._long.next([job.read.queue_key for job in self._running])
                 if ranged is None:
                     return
                 shared.users += 1
                 self._slice(_Job(ranged.start(shared.view), ranged, shared))
                 if self._clock() - began >= SLICE_S:
-                    self._long.others_turn(ranged.line)
+                    self._long.rotate(ranged.queue_key)
                     return
         finally:
             shared.drop()
 
-    def _put_behind(self, line: str) -> None:
+    def _move_to_back(self, queue_key: str) -> None:
         """Moves a client's short reads to the back of the queue.
 
-        Short reads avoid the overhead of `_Lines`, because they almost always complete in one step.
+        Short reads avoid the overhead of `_FairQueue`, because they almost always complete in one
+        step.
         """
-        theirs = [read for read in self._short if read.line == line]
+        theirs = [read for read in self._short if read.queue_key == queue_key]
         if len(theirs) < len(self._short):
-            self._short = deque([read for read in self._short if read.line != line] + theirs)
+            self._short = deque(
+                [read for read in self._short if read.queue_key != queue_key] + theirs
+            )
 
-    def _finish(self, view: View, read: Read) -> None:
+    def _finish(self, view: StateView, read: Read) -> None:
         """Runs a short read to completion."""
-        if read.is_pointless:
+        if read.is_abandoned:
             read.done(None, TOO_MANY_REQUESTS)
             return
         job = read.start(view)
@@ -240,14 +243,14 @@ class ReadJobs:
         """Runs one slice of the read that has waited longest."""
         current = self._running.popleft()
         if now - current.shared.pinned_at > READ_PIN_LIMIT_S:
-            self._give_up(current, TIMEOUT)
+            self._abort(current, TIMEOUT)
         else:
             self._slice(current)
 
     def _slice(self, current: _Job) -> None:
         job, read, shared = current
-        if read.is_pointless:
-            self._give_up(current, TOO_MANY_REQUESTS)
+        if read.is_abandoned:
+            self._abort(current, TOO_MANY_REQUESTS)
             return
         try:
             next(job)
@@ -261,7 +264,7 @@ class ReadJobs:
         else:
             self._running.append(current)
 
-    def _give_up(self, current: _Job, error: EtcdError) -> None:
+    def _abort(self, current: _Job, error: EtcdError) -> None:
         current.job.close()
         current.shared.drop()
         current.read.done(None, error)
@@ -270,7 +273,7 @@ class ReadJobs:
         """Fails the running reads and, with `waiting`, the queued ones. Closes all views."""
         running, self._running = self._running, deque()
         for current in running:
-            self._give_up(current, error)
+            self._abort(current, error)
         if waiting:
             short, self._short = self._short, deque()
             for read in (*short, *self._long.clear()):

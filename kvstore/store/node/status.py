@@ -9,12 +9,12 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.names import alarm_name
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
-from kvstore.store.node.answers import Answer, NodeStatus
+from kvstore.store.node.answers import NodeStatus, ReadResult
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.lifecycle import Running
+from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.maintenance import CLUSTER_VERSION
 from raft.types import Role
 
@@ -34,7 +34,7 @@ class _Member(Protocol):
 
     config: NodeConfig
     member_id: int
-    running: Running
+    running: MemberRuntime
 
     @property
     def is_learner(self) -> bool: ...
@@ -47,8 +47,8 @@ def status_of(node: _Member) -> NodeStatus:
     core = node.running.core
     sizes = node.running.opened.files.store_sizes()
     problems = [] if core.leader_id else [errors.NO_LEADER.message]
-    if (short := node.running.space.problem) is not None:
-        problems = [short.message]
+    if (disk_error := node.running.space.problem) is not None:
+        problems = [disk_error.message]
     for member_id, alarm in node.alarms():
         problems.append(f"memberID:{member_id} alarm:{alarm_name(alarm)} ")
     return NodeStatus(
@@ -95,8 +95,8 @@ class KeyCount:
 
     def __init__(
         self,
-        machine: Callable[[], Machine],
-        read_range: Callable[[rpc_pb2.RangeRequest, Done[Answer]], None],
+        machine: Callable[[], StateMachine],
+        read_range: Callable[[rpc_pb2.RangeRequest, Done[ReadResult]], None],
     ) -> None:
         self._machine = machine
         self._range = read_range
@@ -113,19 +113,19 @@ class KeyCount:
             self._count(machine)
         return None if self._base is None else self._base + machine.keys_change
 
-    def _count(self, machine: Machine) -> None:
+    def _count(self, machine: StateMachine) -> None:
         # Writes continue during the count. The result's revision shows which of them it includes.
         seen = machine.marks = [(machine.revision, machine.keys_change)]
 
-        def done(answer: Answer | None, error: EtcdError | None) -> None:
+        def done(result: ReadResult | None, error: EtcdError | None) -> None:
             machine.marks = None
             if self._counted is not machine:
                 return
-            if answer is None:
+            if result is None:
                 self._counted = None
                 return
-            count = rpc_pb2.RangeResponse.FromString(answer.body).count
-            change = [change for revision, change in seen if revision <= answer.revision][-1]
+            count = rpc_pb2.RangeResponse.FromString(result.body).count
+            change = [change for revision, change in seen if revision <= result.revision][-1]
             self._base = count - change
 
         request = rpc_pb2.RangeRequest(

@@ -59,9 +59,9 @@ class ThreadWorker:
         return await future
 
     async def close(self) -> None:
-        ended = self._loop.create_future()
-        self.submit(lambda: None, lambda _value, _error: ended.set_result(None))
-        await ended
+        finished = self._loop.create_future()
+        self.submit(lambda: None, lambda _value, _error: finished.set_result(None))
+        await finished
         self._jobs.put(None)
 
     def _work(self) -> None:

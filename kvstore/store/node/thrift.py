@@ -2,9 +2,9 @@
 
 A write or read waits only for the leader and the fastest followers. For each other follower it
 costs a message, a wakeup and possibly an fsync, and for the leader a message in each direction.
-Messages to those followers are therefore delayed by `THRIFT_PAUSE_S`: appends are merged into one,
-and only the last ReadIndex heartbeat is sent. This is transparent to Raft, which tolerates delayed
-and lost messages. Commits and confirmations still require a majority.
+Messages to those followers are therefore delayed by `DEFERRED_SEND_DELAY_S`: appends are merged
+into one, and only the last ReadIndex heartbeat is sent. This is transparent to Raft, which
+tolerates delayed and lost messages. Commits and confirmations still require a majority.
 
 Rules:
 
@@ -19,15 +19,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from kvstore.store.node.commit_notices import ASKING, Notices
-from kvstore.store.node.limits import THRIFT_BYTES, THRIFT_PAUSE_S
+from kvstore.store.node.commit_notices import FORWARDED_REQUESTS, CommitNotifier
+from kvstore.store.node.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
 from raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message
 from raft.types import Entry
 
-__all__ = ("Thrift",)
+__all__ = ("DeferredSender",)
 
 
-class _Gathered:
+class _AppendBatch:
     """Consecutive single-entry appends that have not been sent yet."""
 
     def __init__(self, first: Append) -> None:
@@ -36,17 +36,17 @@ class _Gathered:
         self._commit = first.commit
         self._size_bytes = 0
 
-    def takes(self, append: Append) -> bool:
+    def accepts(self, append: Append) -> bool:
         first = self._first
-        follows = append.prev_index == first.prev_index + len(self._entries)
-        return follows and append.term == first.term and self._size_bytes < THRIFT_BYTES
+        contiguous = append.prev_index == first.prev_index + len(self._entries)
+        return contiguous and append.term == first.term and self._size_bytes < DEFERRED_SEND_BYTES
 
     def add(self, append: Append) -> None:
         self._entries += append.entries
         self._commit = append.commit
         self._size_bytes += len(append.entries[0].data)
 
-    def as_one(self) -> Append:
+    def merged(self) -> Append:
         return self._first._replace(commit=self._commit, entries=self._entries)
 
 
@@ -59,10 +59,10 @@ class _Ranking:
         self.indexes: dict[int, int] = {}
         self.rounds: dict[int, int] = {}
         """The last log index and the last ReadIndex round that each follower has acknowledged."""
-        self.spared: Sequence[int] = ()
+        self.outside_quorum: Sequence[int] = ()
         self._by_speed: list[int] = []
 
-    def answered(self, peer_id: int, number: int, numbers: dict[int, int]) -> None:
+    def record_reply(self, peer_id: int, number: int, numbers: dict[int, int]) -> None:
         """Records a reply in `numbers`. If the quorum needed it, its sender is ranked first."""
         if number <= numbers.get(peer_id, 0):
             return
@@ -75,23 +75,23 @@ class _Ranking:
         if sum([each >= number for each in numbers.values()]) <= needed:
             by_speed.remove(peer_id)
             by_speed.insert(0, peer_id)
-        self.spared = by_speed[needed:]
+        self.outside_quorum = by_speed[needed:]
 
 
-class Thrift:
+class DeferredSender:
     """Sends a member's messages, deferring the leader's messages on which no client depends."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         send: Callable[[int, list[Message]], None],
-        notices: Notices,
+        notices: CommitNotifier,
     ) -> None:
         self._loop = loop
         self._send = send
         self._notices = notices
         self._ranking = _Ranking(0, ())
-        self._appends: dict[int, _Gathered] = {}
+        self._appends: dict[int, _AppendBatch] = {}
         self._heartbeats: dict[int, Heartbeat] = {}
         self._round_at: dict[int, float] = {}
         """The time of the last ReadIndex heartbeat for each follower."""
@@ -106,50 +106,54 @@ class Thrift:
             if message.term != term or message.sender not in voters:
                 continue
             if type(message) is AppendReply and not message.rejected:
-                ranking.answered(message.sender, message.index, ranking.indexes)
+                ranking.record_reply(message.sender, message.index, ranking.indexes)
             elif type(message) is HeartbeatReply:
-                ranking.answered(message.sender, message.read_id, ranking.rounds)
-            elif type(message) in ASKING:
+                ranking.record_reply(message.sender, message.read_id, ranking.rounds)
+            elif type(message) in FORWARDED_REQUESTS:
                 self._release(message.sender)
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends or defers one turn's messages to a peer."""
-        if peer_id in self._ranking.spared and len(messages) == 1 and self._keeps(messages[0]):
+        if (
+            peer_id in self._ranking.outside_quorum
+            and len(messages) == 1
+            and self._defer(messages[0])
+        ):
             if self._timer is None:
-                self._timer = self._loop.call_later(THRIFT_PAUSE_S, self._release_all)
+                self._timer = self._loop.call_later(DEFERRED_SEND_DELAY_S, self._release_all)
             return
         if peer_id in self._appends and Append in map(type, messages):
-            messages = [self._appends.pop(peer_id).as_one(), *messages]
+            messages = [self._appends.pop(peer_id).merged(), *messages]
         self._send(peer_id, messages)
 
-    def _keeps(self, message: Message) -> bool:
+    def _defer(self, message: Message) -> bool:
         """Defers a message if possible, and returns whether it did."""
         peer_id = message.to
         if message.term != self._ranking.term or self._notices.has_clients(peer_id):
             return False
         if type(message) is Append and len(message.entries) == 1:
-            return self._notices.writes_follow(peer_id) and self._gather(message)
+            return self._notices.has_write_burst(peer_id) and self._gather(message)
         if type(message) is Heartbeat and message.read_id:
             before, now = self._round_at.get(peer_id), self._loop.time()
             self._round_at[peer_id] = now
-            if before is not None and now - before <= THRIFT_PAUSE_S:
+            if before is not None and now - before <= DEFERRED_SEND_DELAY_S:
                 self._heartbeats[peer_id] = message
                 return True
         return False
 
     def _gather(self, append: Append) -> bool:
-        gathered = self._appends.get(append.to)
-        if gathered is None:
-            gathered = self._appends[append.to] = _Gathered(append)
-        elif not gathered.takes(append):
+        batch = self._appends.get(append.to)
+        if batch is None:
+            batch = self._appends[append.to] = _AppendBatch(append)
+        elif not batch.accepts(append):
             return False
-        gathered.add(append)
+        batch.add(append)
         return True
 
     def _release(self, peer_id: int) -> None:
         messages: list[Message] = []
         if peer_id in self._appends:
-            messages.append(self._appends.pop(peer_id).as_one())
+            messages.append(self._appends.pop(peer_id).merged())
         if peer_id in self._heartbeats:
             messages.append(self._heartbeats.pop(peer_id))
         if messages:

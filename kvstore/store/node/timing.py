@@ -12,7 +12,7 @@ from kvstore.errors import (
     TIMEOUT_LEADER_FAILURE,
     EtcdError,
 )
-from kvstore.store.node.limits import CONFIRMED_S, DISK_PATIENCE_S, REQUEST_TIMEOUT_BASE_S
+from kvstore.store.node.limits import CONFIRMED_S, DISK_TIMEOUT_S, REQUEST_TIMEOUT_BASE_S
 from raft.limits import WRITE_PATIENCE_TIMEOUTS
 from raft.types import NO_NODE
 
@@ -50,18 +50,18 @@ class Timing:
         return 1.5 * max(self.tick_s, self.election_s / 10, CONFIRMED_S)
 
     @property
-    def disk_patience_timeouts(self) -> int:
+    def disk_stall_timeouts(self) -> int:
         """The number of election timeouts after which a busy disk is considered stalled.
 
         The election timeout is tuned for the network, not the disk, so this is at least
-        `DISK_PATIENCE_S`.
+        `DISK_TIMEOUT_S`.
         """
-        return max(WRITE_PATIENCE_TIMEOUTS, ceil(DISK_PATIENCE_S / self.election_s))
+        return max(WRITE_PATIENCE_TIMEOUTS, ceil(DISK_TIMEOUT_S / self.election_s))
 
     @property
-    def disk_patience_s(self) -> float:
-        """`disk_patience_timeouts` in seconds."""
-        return self.disk_patience_timeouts * self.election_s
+    def disk_stall_s(self) -> float:
+        """`disk_stall_timeouts` in seconds."""
+        return self.disk_stall_timeouts * self.election_s
 
     @property
     def request_s(self) -> float:

@@ -20,27 +20,27 @@ from raft.messages import InstallSnapshot, Message
 from raft.types import SnapshotMeta
 
 __all__ = (
-    "ANYBODY",
+    "MEMBERS_QUERY",
     "Cluster",
     "LocalMember",
     "PeerNetwork",
     "PeerTransport",
-    "Place",
-    "Standing",
-    "TellPlace",
-    "WHO_LEADS",
+    "JoinStatus",
+    "JoinState",
+    "JoinStatusLookup",
+    "LEADER_QUERY",
     "WaitingPort",
-    "knows_nobody",
-    "ready_at_once",
+    "undecided",
+    "no_preparation",
 )
 
-ANYBODY: Final = 1
+MEMBERS_QUERY: Final = 1
 """The requester ID for fetching only the member list."""
-WHO_LEADS: Final = 2
+LEADER_QUERY: Final = 2
 """The requester ID for fetching the leader too. Any other ID is that of a member with no data."""
 
 
-class Standing(IntEnum):
+class JoinState(IntEnum):
     """A member's verdict on a requester that has no data."""
 
     UNDECIDED = 0
@@ -48,7 +48,7 @@ class Standing(IntEnum):
     them."""
     EMPTY = 1
     """The responder has no entries either."""
-    LET_IN = 2
+    ADMITTED = 2
     """The requester may start in the given term, but must not vote in it."""
     HAS_RUN = 3
     """The requester has run in this cluster before, and has lost its votes and entries."""
@@ -56,29 +56,29 @@ class Standing(IntEnum):
     """The requester was removed from the cluster."""
 
     @classmethod
-    def told(cls, number: int) -> Standing:
+    def from_wire(cls, number: int) -> JoinState:
         """Decodes a wire value. Values from later versions are treated as UNDECIDED."""
         return cls(number) if number in tuple(cls) else cls.UNDECIDED
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class JoinStatus:
     """A requester's join status, according to one member."""
 
-    standing: Standing
+    state: JoinState
     term: int = 0
     """The responder's term, or 0 if it has not started."""
     leader_id: int = 0
     """The leader that the responder knows, or 0."""
 
 
-TellPlace = Callable[[int], Awaitable[Place]]
+JoinStatusLookup = Callable[[int], Awaitable[JoinStatus]]
 """A function that returns the join status for a requester ID."""
 
 
-async def knows_nobody(_asker: int) -> Place:
+async def undecided(_requester_id: int) -> JoinStatus:
     """Returns UNDECIDED, for a member that cannot determine a status yet."""
-    return Place(Standing.UNDECIDED)
+    return JoinStatus(JoinState.UNDECIDED)
 
 
 class WaitingPort(Protocol):
@@ -100,11 +100,11 @@ class Cluster:
 
     cluster_id: int
     members: tuple[Member, ...]
-    place: Place | None = None
-    """The requester's join status. None for `ANYBODY`, and from the earliest versions."""
+    join_status: JoinStatus | None = None
+    """The requester's join status. None for `MEMBERS_QUERY`, and from the earliest versions."""
 
 
-async def ready_at_once(_meta: SnapshotMeta, _path: Path) -> None:
+async def no_preparation(_meta: SnapshotMeta, _path: Path) -> None:
     """Does nothing, for a member that needs no snapshot preparation."""
 
 
@@ -123,17 +123,17 @@ class LocalMember:
     """Called when a peer's connection is lost or messages to it are dropped."""
     on_snapshot: Callable[[InstallSnapshot, Path], None]
     """Called when a complete, verified snapshot file has been received."""
-    answers: Mapping[str, Callable[[bytes], Awaitable[bytes]]]
+    rpc_handlers: Mapping[str, Callable[[bytes], Awaitable[bytes]]]
     """The peer RPC handlers by method name. Each maps an encoded request to a response."""
     cluster: Callable[[], Cluster]
     """Returns the current member list for cluster queries."""
-    place: TellPlace = knows_nobody
-    """Returns the join status of a requester other than `ANYBODY`."""
+    join_status: JoinStatusLookup = undecided
+    """Returns the join status of a requester other than `MEMBERS_QUERY`."""
     removed: Callable[[int], bool] = lambda _member_id: False
     """Returns whether a member was removed, in which case it may never connect again."""
     on_removed: Callable[[], None] = lambda: None
     """Called when a peer reports that this member was removed."""
-    prepare_snapshot: Callable[[SnapshotMeta, Path], Awaitable[None]] = ready_at_once
+    prepare_snapshot: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Called before `on_snapshot`. Raises StorageError if the snapshot cannot be accepted now."""
     admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
     """Returns whether an unknown peer may connect, given its ID and peer URLs."""
@@ -167,16 +167,16 @@ class PeerTransport(Protocol):
 class PeerNetwork(Protocol):
     """The network through which members reach each other."""
 
-    async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
+    async def fetch_cluster(self, url: str, requester_id: int = MEMBERS_QUERY) -> Cluster:
         """Queries the member at a peer URL. Raises OSError, EOFError or TimeoutError.
 
         A member that has not bootstrapped responds only to other members that have no data.
         """
 
-    async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> WaitingPort:
+    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> WaitingPort:
         """Listens on the peer port before the member has bootstrapped. Raises OSError.
 
-        `answer` returns the response for another member with no data, given its ID.
+        `respond` returns the response for another member with no data, given its ID.
         """
 
     def connect(self, local: LocalMember) -> PeerTransport:

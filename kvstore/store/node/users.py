@@ -7,36 +7,50 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 
 from kvstore.errors import EtcdError, detach
-from kvstore.store.machine import MEMBER, Asker, AuthState, Job, Login, Proof, Rights, View
-from kvstore.store.machine.auth.changes import Change, apply_change, change_payload, settled_hash
+from kvstore.store.machine import (
+    MEMBER,
+    AuthMethod,
+    AuthState,
+    Job,
+    Login,
+    Principal,
+    StateView,
+    UserPermissions,
+)
+from kvstore.store.machine.auth.changes import (
+    AuthChange,
+    apply_change,
+    change_payload,
+    normalize_hash,
+)
 from kvstore.store.machine.auth.state import ROOT, Permission, Token, User
 from kvstore.store.machine.command import CommandKind, login_payload
 from kvstore.store.machine.features import AUTH
 from kvstore.store.machine.limits import SLICE_VALUES
 from kvstore.store.node.interfaces import Proposer, StateReader
-from kvstore.store.node.lifecycle import Running
+from kvstore.store.node.lifecycle import MemberRuntime
 
 __all__ = (
     "MEMBER",
     "ROOT",
-    "Asker",
+    "Principal",
     "AuthState",
-    "Change",
+    "AuthChange",
     "Login",
     "Permission",
-    "Proof",
-    "Rights",
+    "AuthMethod",
+    "UserPermissions",
     "Token",
     "User",
     "Users",
-    "settled_hash",
+    "normalize_hash",
 )
 
 
 class _Member(StateReader, Proposer, Protocol):
     """The part of `Node` that user management uses."""
 
-    running: Running
+    running: MemberRuntime
 
 
 class Users:
@@ -61,11 +75,11 @@ class Users:
         """The index of the last entry in the local log."""
         return self._node.running.core.raft.last_index
 
-    def follow(self, told: Callable[[AuthState, Sequence[Login]], None]) -> None:
-        """Calls `told` for each change and login, before any client gets a response."""
-        self._node.running.core.applier.on_auth = told
+    def subscribe(self, callback: Callable[[AuthState, Sequence[Login]], None]) -> None:
+        """Calls `callback` for each change and login, before any client gets a response."""
+        self._node.running.core.applier.on_auth = callback
 
-    async def change(self, change: Change, request: bytes, asker: Asker | None) -> int:
+    async def change(self, change: AuthChange, request: bytes, principal: Principal | None) -> int:
         """Applies an authentication change, and returns the store revision, which is unaffected.
 
         The first change requires all members to support authentication, and otherwise raises
@@ -80,7 +94,7 @@ class Users:
             if apply_change(self.state, payload) is self.state:
                 return node.revision
             await self._enable_feature(AUTH)
-        return (await node.submit(CommandKind.AUTH_CHANGE, payload, asker)).revision
+        return (await node.submit(CommandKind.AUTH_CHANGE, payload, principal)).revision
 
     async def log_in(self, user: str, digest: bytes, at: int) -> int:
         """Records a login whose password was verified at revision `at`. Returns the entry's index.
@@ -90,73 +104,75 @@ class Users:
         result = await self._node.submit(CommandKind.LOGIN, login_payload(user, digest, at))
         return int.from_bytes(result.body)
 
-    def permit_range(self, asker: Asker | None, key: bytes, range_end: bytes) -> None:
+    def permit_range(self, principal: Principal | None, key: bytes, range_end: bytes) -> None:
         """Raises EtcdError unless the local state allows the client to read a range."""
         auth = self.state
         if auth.enabled:
-            rights = auth.rights(asker)
-            if rights is not None:
-                rights.read(key, range_end)
+            permissions = auth.permissions(principal)
+            if permissions is not None:
+                permissions.read(key, range_end)
 
-    def permit_writing(self, asker: Asker | None, key: bytes, range_end: bytes = b"") -> None:
+    def permit_writing(
+        self, principal: Principal | None, key: bytes, range_end: bytes = b""
+    ) -> None:
         """Like `permit_range`, for writing. The write is checked again when it is applied."""
         auth = self.state
         if auth.enabled:
-            rights = auth.rights(asker)
-            if rights is not None:
-                rights.write(key, range_end)
+            permissions = auth.permissions(principal)
+            if permissions is not None:
+                permissions.write(key, range_end)
 
-    def permit_watch(self, asker: Asker | None, key: bytes, range_end: bytes) -> None:
+    def permit_watch(self, principal: Principal | None, key: bytes, range_end: bytes) -> None:
         """Raises EtcdError unless the local state allows the client to watch a range.
 
         Only the user's permissions are checked, so an expired token does not cancel a watch.
         """
         auth = self.state
         if auth.enabled:
-            rights = auth.rights_to_watch(asker)
-            if rights is not None:
-                rights.read(key, range_end)
+            permissions = auth.watch_permissions(principal)
+            if permissions is not None:
+                permissions.read(key, range_end)
 
-    def readable(self, asker: Asker | None, keys: Iterable[bytes]) -> list[bytes]:
+    def readable(self, principal: Principal | None, keys: Iterable[bytes]) -> list[bytes]:
         """Returns those of `keys` that the local state allows the client to read."""
         auth = self.state
-        rights = auth.rights(asker) if auth.enabled else None
-        return [key for key in keys if rights is None or rights.reading.covers(key, b"")]
+        permissions = auth.permissions(principal) if auth.enabled else None
+        return [key for key in keys if permissions is None or permissions.readable.covers(key, b"")]
 
-    async def permit_keys(self, asker: Asker | None, keys: Sequence[bytes]) -> None:
+    async def permit_keys(self, principal: Principal | None, keys: Sequence[bytes]) -> None:
         """Raises EtcdError unless the client may read all of these keys."""
         for start in range(0, len(keys), SLICE_VALUES):
             if start:
                 await asyncio.sleep(0)
             for key in keys[start : start + SLICE_VALUES]:
-                self.permit_range(asker, key, b"")
+                self.permit_range(principal, key, b"")
 
     async def permit_leases(
-        self, asker: Asker | None, numbers: Sequence[int], *, writing: bool
+        self, principal: Principal | None, lease_ids: Sequence[int], *, writing: bool
     ) -> None:
         """Raises EtcdError unless the client may read (or write) all keys attached to the
         leases."""
 
-        def reading(view: View) -> Job[None]:
+        def reading(view: StateView) -> Job[None]:
             if view.auth.enabled:
-                yield from view.permit_leases(asker, numbers, writing=writing)
+                yield from view.permit_leases(principal, lease_ids, writing=writing)
 
         await self._node.reading(reading, linearizable=True)
 
-    async def renewable(self, asker: Asker | None, numbers: Sequence[int]) -> list[int]:
+    async def renewable(self, principal: Principal | None, lease_ids: Sequence[int]) -> list[int]:
         """Returns the leases for which the client may write all attached keys. Linearizable."""
 
-        def reading(view: View) -> Job[list[int]]:
+        def reading(view: StateView) -> Job[list[int]]:
             if not view.auth.enabled:
-                return list(numbers)
+                return list(lease_ids)
             permitted: list[int] = []
-            for count, number in enumerate(numbers, 1):
+            for count, lease_id in enumerate(lease_ids, 1):
                 try:
-                    yield from view.permit_leases(asker, (number,), writing=True)
+                    yield from view.permit_leases(principal, (lease_id,), writing=True)
                 except EtcdError as error:
                     detach(error)
                 else:
-                    permitted.append(number)
+                    permitted.append(lease_id)
                 if count % SLICE_VALUES == 0:
                     yield
             return permitted

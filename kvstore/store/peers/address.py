@@ -8,17 +8,17 @@ import ssl
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from kvstore.security.settings import SecureCaller
+from kvstore.security.settings import SecureDialer
 
 __all__ = (
-    "NOT_BEGUN",
+    "NOT_BOOTSTRAPPED",
     "NO_SUCH_PURPOSE",
     "REMOVED",
     "Address",
     "AddressError",
-    "Calling",
-    "RefusedError",
-    "SnapshotRefusedError",
+    "DialTls",
+    "PeerRejectedError",
+    "SnapshotRejectedError",
 )
 
 REMOVED = "was removed from the cluster"
@@ -27,13 +27,13 @@ REMOVED = "was removed from the cluster"
 NO_SUCH_PURPOSE = "no connection serves the purpose"
 """The prefix of the rejection from a member that is too old for a connection's purpose."""
 
-NOT_BEGUN = "this member has not begun yet"
+NOT_BOOTSTRAPPED = "this member has not begun yet"
 """The rejection from a member that is waiting to bootstrap. Peers match on this exact text."""
 
 _DEFAULT_PORT = 2380
 _UNIX_SCHEMES = ("unix", "unixs")
 
-Calling = ssl.SSLContext | SecureCaller
+DialTls = ssl.SSLContext | SecureDialer
 """The TLS settings for dialing: a fixed context, or a dialer that reloads certificates."""
 
 
@@ -41,11 +41,11 @@ class AddressError(OSError):
     """A peer URL is invalid or unusable."""
 
 
-class RefusedError(ConnectionError):
+class PeerRejectedError(ConnectionError):
     """The peer rejected this member."""
 
 
-class SnapshotRefusedError(ConnectionError):
+class SnapshotRejectedError(ConnectionError):
     """The receiver rejected a snapshot."""
 
 
@@ -80,8 +80,8 @@ class Address:
         if parts.scheme in _UNIX_SCHEMES and parts.netloc + parts.path:
             return cls("", 0, parts.scheme == "unixs", parts.netloc + parts.path)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            wanted = "expected http(s)://host:port or unix://path"
-            raise AddressError(f"{url!r} is not a peer URL: {wanted}")
+            expected = "expected http(s)://host:port or unix://path"
+            raise AddressError(f"{url!r} is not a peer URL: {expected}")
         port = _DEFAULT_PORT if port is None else port
         return cls(parts.hostname, port, parts.scheme == "https")
 
@@ -90,7 +90,7 @@ class Address:
         if self.tls and tls is None:
             raise AddressError(f"{self} requires TLS, but no peer certificate is configured")
 
-    async def connect(self, connection: asyncio.Protocol, tls: Calling | None) -> None:
+    async def connect(self, connection: asyncio.Protocol, tls: DialTls | None) -> None:
         """Connects to this address. Raises OSError."""
         self.check(tls)
         if not self.tls:

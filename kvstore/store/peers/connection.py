@@ -13,18 +13,18 @@ from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX, SOCKET_BUFFER_BYTES
 from kvstore.store.peers.wire import FrameError, FrameReader, unpack
 from raft.errors import WireError
 
-__all__ = ("Framed",)
+__all__ = ("FramedConnection",)
 
 _TLS_START: Final = b"\x16\x03"
 
 
-class Framed(asyncio.Protocol, ABC):
+class FramedConnection(asyncio.Protocol, ABC):
     """A connection that carries frames. Subclasses handle received frames and disconnection."""
 
     def __init__(self) -> None:
         self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
-        self._ended = False
+        self._closed = False
         self._reason = ""
         self.remote = "unknown address"
         """The remote address, for logging."""
@@ -49,7 +49,7 @@ class Framed(asyncio.Protocol, ABC):
 
     # Methods that subclasses use.
 
-    def trust(self, limit_bytes: int) -> None:
+    def set_frame_limit(self, limit_bytes: int) -> None:
         """Sets the maximum size of received frames."""
         self._reader.limit_bytes = limit_bytes
 
@@ -127,9 +127,9 @@ class Framed(asyncio.Protocol, ABC):
         self.drained()
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._ended:
+        if self._closed:
             return
-        self._ended = True
+        self._closed = True
         if not self._reason:
             # The connections of a process that is killed with unread data are reset.
             is_closed = error is None or isinstance(error, ConnectionResetError)

@@ -7,21 +7,21 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore.store.peers.address import REMOVED, Address, Calling, RefusedError
-from kvstore.store.peers.connection import Framed
+from kvstore.store.peers.address import REMOVED, Address, DialTls, PeerRejectedError
+from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.limits import DIAL_TIMEOUT_S, FRAME_BYTES_MAX
 from kvstore.store.peers.wire import (
     VERSION,
     FrameError,
+    FrameKind,
     Hello,
-    Kind,
     MessageFrames,
     Purpose,
     check_types,
     hello_frame,
 )
 
-__all__ = ("Dialer", "Outgoing")
+__all__ = ("Dialer", "OutboundConnection")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,14 +31,17 @@ class Dialer:
     cluster_id: int
     member_id: int
     peer_urls: tuple[str, ...]
-    tls: Calling | None
+    tls: DialTls | None
     on_removed: Callable[[], None]
     """Called when a peer rejects this member because it was removed."""
     frames: MessageFrames
     """Encodes messages, reusing the encoding of entries that go to several peers."""
 
-    async def dial(self, url: str, target: int, purpose: Purpose, connection: Outgoing) -> None:
-        """Connects and performs the handshake. Raises OSError, RefusedError or TimeoutError."""
+    async def dial(
+        self, url: str, target: int, purpose: Purpose, connection: OutboundConnection
+    ) -> None:
+        """Connects and performs the handshake. Raises OSError, PeerRejectedError or
+        TimeoutError."""
         address = Address.of(url)
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
@@ -61,41 +64,41 @@ class Dialer:
             connection.abort("handshake aborted")
             if isinstance(error, TimeoutError):
                 raise TimeoutError(f"timed out waiting for a response from {url}") from error
-            if isinstance(error, RefusedError) and str(error).endswith(REMOVED):
+            if isinstance(error, PeerRejectedError) and str(error).endswith(REMOVED):
                 self.on_removed()
             raise
         if welcome != (self.cluster_id, target):
             connection.abort("connected to the wrong member")
-            raise RefusedError(
+            raise PeerRejectedError(
                 f"expected member {target:x} of cluster {self.cluster_id:x} at {url}, but found "
                 f"member {welcome[1]:x} of cluster {welcome[0]:x}"
             )
 
 
-class Outgoing(Framed):
+class OutboundConnection(FramedConnection):
     """An outgoing connection. The first frame that it receives is the reply to HELLO."""
 
     def __init__(self) -> None:
         super().__init__()
         loop = asyncio.get_running_loop()
         self.welcome: asyncio.Future[tuple[int, int]] = loop.create_future()
-        self.over: asyncio.Future[str] = loop.create_future()
+        self.closed_reason: asyncio.Future[str] = loop.create_future()
         """Resolves to the reason when the connection closes."""
 
-    def answered(self, kind: int, fields: Sequence[Any]) -> None:
+    def on_reply(self, kind: int, fields: Sequence[Any]) -> None:
         """Handles a frame received after the handshake."""
         raise FrameError(f"unexpected frame kind {kind}")
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         if self.welcome.done():
-            self.answered(kind, fields)
-        elif kind == Kind.WELCOME:
+            self.on_reply(kind, fields)
+        elif kind == FrameKind.WELCOME:
             check_types(fields, int, int)
-            self.trust(FRAME_BYTES_MAX)
+            self.set_frame_limit(FRAME_BYTES_MAX)
             self.welcome.set_result((fields[0], fields[1]))
-        elif kind == Kind.REFUSED:
+        elif kind == FrameKind.REFUSED:
             check_types(fields, str)
-            self.welcome.set_exception(RefusedError(fields[0]))
+            self.welcome.set_exception(PeerRejectedError(fields[0]))
             self.close("refused")
         else:
             raise FrameError(f"expected WELCOME, got frame kind {kind}")
@@ -103,5 +106,5 @@ class Outgoing(Framed):
     def ended(self, reason: str) -> None:
         if not self.welcome.done():
             self.welcome.set_exception(ConnectionError(reason))
-        if not self.over.done():
-            self.over.set_result(reason)
+        if not self.closed_reason.done():
+            self.closed_reason.set_result(reason)

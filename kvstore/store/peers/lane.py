@@ -7,9 +7,9 @@ import time
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from kvstore.base.metrics import Tally
+from kvstore.base.metrics import FastCounter
 from kvstore.errors import Code, EtcdError
-from kvstore.store.peers.dialling import Outgoing
+from kvstore.store.peers.dialling import OutboundConnection
 from kvstore.store.peers.limits import (
     FRAME_BYTES_TARGET,
     PING_S,
@@ -18,30 +18,30 @@ from kvstore.store.peers.limits import (
     SOCKET_BUFFER_BYTES,
 )
 from kvstore.store.peers.window import Window
-from kvstore.store.peers.wire import Kind, check_types, frame
+from kvstore.store.peers.wire import FrameKind, check_types, frame
 
-__all__ = ("Lane", "Owner")
+__all__ = ("Channel", "ChannelOwner")
 
 
-class Owner(Protocol):
+class ChannelOwner(Protocol):
     """The callbacks of a connection's owner."""
 
-    sent_bytes: Tally
+    sent_bytes: FastCounter
 
     def flush(self) -> None:
-        """Called when the connection can accept frames again (`takes_more`)."""
+        """Called when the connection can accept frames again (`can_send`)."""
 
-    def heard(self, number: int, payload: bytes, error: EtcdError | None) -> None:
+    def on_response(self, number: int, payload: bytes, error: EtcdError | None) -> None:
         """Called with the response to an RPC."""
 
     def measured(self, round_trip_s: float) -> None:
         """Called with the round-trip time of a ping that was not queued behind large frames."""
 
 
-class Lane(Outgoing):
+class Channel(OutboundConnection):
     """A connection for Raft messages and RPCs."""
 
-    def __init__(self, owner: Owner, window: Window | None = None) -> None:
+    def __init__(self, owner: ChannelOwner, window: Window | None = None) -> None:
         """A `window` limits the bytes that the peer has not acknowledged."""
         super().__init__()
         self._owner = owner
@@ -52,21 +52,21 @@ class Lane(Outgoing):
         self._ping: float | None = None
         """The send time of the outstanding ping, or None."""
         self._pings = 0
-        self._heard_at = 0.0
+        self._received_at = 0.0
         """The time at which data was last received."""
         self._timer: asyncio.TimerHandle | None = None
 
     # ---- sending ---------------------------------------------------------------------------
 
     @property
-    def takes_more(self) -> bool:
+    def can_send(self) -> bool:
         """Whether another frame can be sent. If not, the owner's `flush` is called later."""
         if not self.writable or self._rest is not None:
             return False
         window = self._window
-        if window is None or window.room() > 0:
+        if window is None or window.available() > 0:
             return True
-        window.is_short()
+        window.mark_limited()
         return False
 
     @property
@@ -78,8 +78,8 @@ class Lane(Outgoing):
         return min(FRAME_BYTES_TARGET, self._window.size_bytes)
 
     def send(self, data: bytes) -> None:
-        """Sends a frame, in chunks if the window requires it. `takes_more` must be True."""
-        if self._window is None or len(data) <= self._window.room():
+        """Sends a frame, in chunks if the window requires it. `can_send` must be True."""
+        if self._window is None or len(data) <= self._window.available():
             self.write(data)
         else:
             self._rest = memoryview(data)
@@ -88,13 +88,13 @@ class Lane(Outgoing):
     def _send_rest(self) -> None:
         window = self._window
         while window is not None and self._rest is not None and self.writable:
-            room_bytes = min(window.room(), SOCKET_BUFFER_BYTES)
-            if room_bytes <= 0:
-                window.is_short()
+            available = min(window.available(), SOCKET_BUFFER_BYTES)
+            if available <= 0:
+                window.mark_limited()
                 return
-            piece, rest = self._rest[:room_bytes], self._rest[room_bytes:]
+            chunk, rest = self._rest[:available], self._rest[available:]
             self._rest = rest if len(rest) else None
-            self.write(piece)
+            self.write(chunk)
 
     def write(self, data: bytes | memoryview) -> None:
         super().write(data)
@@ -104,35 +104,35 @@ class Lane(Outgoing):
 
     def drained(self) -> None:
         self._send_rest()
-        if self.takes_more:
+        if self.can_send:
             self._owner.flush()
 
     # ---- receiving -------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        self._heard_at = time.perf_counter()
+        self._received_at = time.perf_counter()
         super().data_received(data)
 
-    def answered(self, kind: int, fields: Sequence[Any]) -> None:
-        if kind == Kind.PONG:
+    def on_reply(self, kind: int, fields: Sequence[Any]) -> None:
+        if kind == FrameKind.PONG:
             check_types(fields, int)
             if self._ping is not None and fields[0] == self._pings:
                 if self._window is None:
                     self._owner.measured(time.perf_counter() - self._ping)
                 self._ping = None
-        elif kind == Kind.TAKEN and self._window is not None:
+        elif kind == FrameKind.TAKEN and self._window is not None:
             check_types(fields, int)
-            self._window.taken(fields[0], time.perf_counter())
+            self._window.acknowledge(fields[0], time.perf_counter())
             self.drained()
-        elif kind == Kind.ANSWER:
+        elif kind == FrameKind.ANSWER:
             check_types(fields, int, bytes)
-            self._owner.heard(fields[0], fields[1], None)
-        elif kind == Kind.FAILURE:
+            self._owner.on_response(fields[0], fields[1], None)
+        elif kind == FrameKind.FAILURE:
             check_types(fields, int, int, str)
             code = Code(fields[1]) if fields[1] in tuple(Code) else Code.UNKNOWN
-            self._owner.heard(fields[0], b"", EtcdError(code, fields[2]))
+            self._owner.on_response(fields[0], b"", EtcdError(code, fields[2]))
         else:
-            super().answered(kind, fields)
+            super().on_reply(kind, fields)
 
     def ended(self, reason: str) -> None:
         if self._timer is not None:
@@ -149,8 +149,8 @@ class Lane(Outgoing):
             # Avoid the loop's clock: uvloop's has a resolution of 1 ms, which exceeds a LAN round
             # trip.
             self._ping = now
-            self.write(frame(Kind.PING, self._pings))
-        elif now - max(self._heard_at, self._ping or 0.0) >= PING_TIMEOUT_S:
+            self.write(frame(FrameKind.PING, self._pings))
+        elif now - max(self._received_at, self._ping or 0.0) >= PING_TIMEOUT_S:
             self.abort(f"no response for {PING_TIMEOUT_S:g} s")
             return
         elif self._ping is not None and now - self._ping >= PING_TIMEOUT_MAX_S:

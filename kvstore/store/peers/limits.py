@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "ANSWERS_UNREAD_BYTES_MAX",
+    "RESPONSES_UNREAD_BYTES_MAX",
     "CALLS_PENDING_MAX",
     "CALLS_SERVED_MAX",
     "CHUNK_BYTES",
@@ -28,17 +28,17 @@ __all__ = (
     "QUIET_START_S",
     "RECONNECT_MAX_S",
     "RECONNECT_MIN_S",
-    "REFUSALS_REMEMBERED_MAX",
+    "REJECTIONS_REMEMBERED_MAX",
     "SNAPSHOT_BYTES_PER_S",
     "SNAPSHOT_IDLE_S",
-    "SNAPSHOT_STILL_BUSY_S",
+    "SNAPSHOT_KEEPALIVE_S",
     "SOCKET_BUFFER_BYTES",
-    "STRANGERS_MAX",
-    "TAKEN_REPORTS_PAUSE_S",
-    "TAKEN_REPORT_BYTES",
-    "TAKEN_REPORT_S",
-    "UNDER_WAY_BYTES",
-    "UNDER_WAY_S",
+    "UNKNOWN_PEERS_MAX",
+    "ACK_MIN_INTERVAL_S",
+    "ACK_BYTES",
+    "ACK_TIMEOUT_S",
+    "WINDOW_BYTES",
+    "TARGET_DELAY_S",
 )
 
 HANDSHAKE_BYTES_MAX: Final = 4096
@@ -62,17 +62,17 @@ client has given up, and delay later writes."""
 SOCKET_BUFFER_BYTES: Final = 1024**2
 """The size of the socket's write buffer above which messages stay in the queue."""
 
-TAKEN_REPORT_BYTES: Final = 16 * 1024
-TAKEN_REPORT_S: Final = 1.0
+ACK_BYTES: Final = 16 * 1024
+ACK_TIMEOUT_S: Final = 1.0
 """The receiver of bulk data acknowledges it after this many bytes, or after this time."""
-TAKEN_REPORTS_PAUSE_S: Final = 0.005
+ACK_MIN_INTERVAL_S: Final = 0.005
 """The minimum interval between acknowledgments, so that fast links need fewer of them."""
 
-UNDER_WAY_BYTES: Final = (2 * TAKEN_REPORT_BYTES, 4 * TAKEN_REPORT_BYTES, 64 * 1024**2)
+WINDOW_BYTES: Final = (2 * ACK_BYTES, 4 * ACK_BYTES, 64 * 1024**2)
 """The minimum, initial and maximum window of unacknowledged bulk data. The minimum must cover two
 acknowledgments, or the sender could stall while waiting for one that is not due."""
 
-UNDER_WAY_S: Final = 0.5
+TARGET_DELAY_S: Final = 0.5
 """The target queuing delay of bulk data. Heartbeats on the same link queue behind it, and must
 arrive well within an election timeout."""
 
@@ -82,16 +82,16 @@ CALLS_PENDING_MAX: Final = 4096
 CALLS_SERVED_MAX: Final = 1024
 """The maximum number of concurrently served RPCs from one peer."""
 
-ANSWERS_UNREAD_BYTES_MAX: Final = 64 * 1024**2
+RESPONSES_UNREAD_BYTES_MAX: Final = 64 * 1024**2
 """The size of unread responses above which a peer is disconnected."""
 
 INBOUND_CONNECTIONS_MAX: Final = 256
 """The maximum number of inbound connections in addition to those of known members."""
 
-STRANGERS_MAX: Final = 16
+UNKNOWN_PEERS_MAX: Final = 16
 """The maximum number of connected peers that are not in the local member list yet."""
 
-REFUSALS_REMEMBERED_MAX: Final = 256
+REJECTIONS_REMEMBERED_MAX: Final = 256
 """The number of rejections remembered to suppress duplicate log messages."""
 
 DIAL_TIMEOUT_S: Final = 5.0
@@ -141,5 +141,5 @@ SNAPSHOT_BYTES_PER_S: Final = 128 * 1024**2
 SNAPSHOT_IDLE_S: Final = 15.0
 """The idle timeout of a snapshot transfer."""
 
-SNAPSHOT_STILL_BUSY_S: Final = 3.0
+SNAPSHOT_KEEPALIVE_S: Final = 3.0
 """The keepalive interval of a receiver that is verifying a snapshot."""

@@ -18,23 +18,23 @@ from kvstore.base import faults
 from kvstore.base.metrics import Metrics
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.node.member_checks import cluster_id_of
-from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BEGUN, RefusedError
-from kvstore.store.peers.dialling import Dialer, Outgoing
-from kvstore.store.peers.lane import Lane
+from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, PeerRejectedError
+from kvstore.store.peers.dialling import Dialer, OutboundConnection
+from kvstore.store.peers.lane import Channel
 from kvstore.store.peers.limits import (
     CALLS_PENDING_MAX,
     FIRST_MEMBER_RECONNECT_S,
     QUIET_START_S,
     RECONNECT_MAX_S,
     RECONNECT_MIN_S,
-    REFUSALS_REMEMBERED_MAX,
+    REJECTIONS_REMEMBERED_MAX,
 )
 from kvstore.store.peers.outbox import LARGE, Outbox
 from kvstore.store.peers.window import Window
-from kvstore.store.peers.wire import FrameError, Kind, Purpose, frame
+from kvstore.store.peers.wire import FrameError, FrameKind, Purpose, frame
 from raft.messages import Message
 
-__all__ = ("Dialer", "Link", "Outgoing")
+__all__ = ("Dialer", "Link", "OutboundConnection")
 
 _LOG = logging.getLogger(__name__)
 
@@ -65,15 +65,15 @@ class Link:
         self._on_unreachable = on_unreachable
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
-        self._main: Lane | None = None
-        self._bulk: Lane | None = None
+        self._main: Channel | None = None
+        self._bulk: Channel | None = None
         self._window = Window()
         """The flow control window of the bulk connection."""
-        self._nearest_s = 0.0
+        self._min_rtt_s = 0.0
         """The minimum round-trip time so far, or 0 before the first measurement."""
         self._shared = False
         """Whether bulk traffic uses the main connection because there is no bulk connection."""
-        self._tried = asyncio.Event()
+        self._bulk_attempted = asyncio.Event()
         """Set once the bulk connection has been attempted, or the main one has closed."""
         self._urgent = Outbox()
         self._large = Outbox()
@@ -81,14 +81,14 @@ class Link:
         self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._numbers = count(1)
         self._nudge = asyncio.Event()
-        self._troubles: set[str] = set()
+        self._logged_errors: set[str] = set()
         """The connection errors already logged. Cleared by a successful connection."""
         name = f"{peer_id:x}"
         self.sent_bytes = metrics.peer_sent_bytes.labels(name)
         self._failures = metrics.peer_sent_failures.labels(name)
         self._round_trip = metrics.peer_round_trip_seconds.labels(name)
         self._task = self._loop.create_task(self._keep_connected())
-        self._beside: asyncio.Task[None] | None = None
+        self._bulk_task: asyncio.Task[None] | None = None
         """The task that maintains the bulk connection while the main one is open."""
 
     @property
@@ -99,8 +99,8 @@ class Link:
     async def window(self) -> Window | None:
         """Returns a window for another connection, or None if the peer lacks flow control."""
         if self._main is not None:
-            await self._tried.wait()
-        return None if self._bulk is None else Window(self._nearest_s)
+            await self._bulk_attempted.wait()
+        return None if self._bulk is None else Window(self._min_rtt_s)
 
     # ---- sending ---------------------------------------------------------------------------
 
@@ -128,45 +128,45 @@ class Link:
         if large:
             self._put(large, self._large, bulk)
 
-    def _put(self, messages: Sequence[Message], outbox: Outbox, lane: Lane | None) -> None:
-        if len(messages) == 1 and outbox.is_empty and lane is not None and lane.takes_more:
+    def _put(self, messages: Sequence[Message], outbox: Outbox, channel: Channel | None) -> None:
+        if len(messages) == 1 and outbox.is_empty and channel is not None and channel.can_send:
             # Fast path for writes that arrive one at a time.
-            self._write(messages, lane)
+            self._write(messages, channel)
             return
         lost = outbox.add(messages, self._loop.time())
         if lost:
             self._overflow(lost)
-        if lane is not None:
-            self._pour(outbox, lane)
+        if channel is not None:
+            self._drain(outbox, channel)
 
     def flush(self) -> None:
         """Writes as many queued messages as the connections accept."""
         main = self._main
         if main is None:
             return
-        self._pour(self._urgent, main)
+        self._drain(self._urgent, main)
         bulk = main if self._shared else self._bulk
         if bulk is not None:
-            self._pour(self._large, bulk)
+            self._drain(self._large, bulk)
 
-    def _pour(self, outbox: Outbox, lane: Lane) -> None:
-        while not outbox.is_empty and lane.takes_more and not lane.closing:
-            messages = outbox.take(self._loop.time(), lane.frame_bytes)
+    def _drain(self, outbox: Outbox, channel: Channel) -> None:
+        while not outbox.is_empty and channel.can_send and not channel.closing:
+            messages = outbox.take(self._loop.time(), channel.frame_bytes)
             if messages:
-                self._write(messages, lane)
+                self._write(messages, channel)
         if self._overflowing and self._large.is_empty:
             self._overflowing = False
 
-    def _write(self, messages: Sequence[Message], lane: Lane) -> None:
+    def _write(self, messages: Sequence[Message], channel: Channel) -> None:
         try:
             faults.point("peer.before_send")
-            lane.send(self._dialer.frames.frame(messages))
+            channel.send(self._dialer.frames.frame(messages))
             faults.point("peer.after_send")
         except FrameError as error:
             _LOG.error("dropped messages to %x: %s", self.peer_id, error)
             self._drop(len(messages))
         except OSError as error:
-            lane.abort(str(error))
+            channel.abort(str(error))
 
     def _overflow(self, messages: int) -> None:
         if not self._overflowing:
@@ -195,19 +195,19 @@ class Link:
             raise TOO_MANY_REQUESTS
         number = next(self._numbers)
         try:
-            question = frame(Kind.CALL, number, method, payload)
+            request = frame(FrameKind.CALL, number, method, payload)
         except FrameError as error:
             raise EtcdError(Code.INVALID_ARGUMENT, f"{method}: {error}") from error
-        answer: asyncio.Future[bytes] = self._loop.create_future()
-        self._calls[number] = answer
+        response: asyncio.Future[bytes] = self._loop.create_future()
+        self._calls[number] = response
         try:
             async with asyncio.timeout(timeout_s):
-                self._main.write(question)
-                return await answer
+                self._main.write(request)
+                return await response
         finally:
             del self._calls[number]
 
-    def heard(self, number: int, payload: bytes, error: EtcdError | None) -> None:
+    def on_response(self, number: int, payload: bytes, error: EtcdError | None) -> None:
         """Completes an RPC with its response, unless the caller has given up."""
         waiting = self._calls.get(number)
         if waiting is None or waiting.done():
@@ -222,8 +222,8 @@ class Link:
     def measured(self, round_trip_s: float) -> None:
         """Records the round-trip time of a ping."""
         self._round_trip.observe(round_trip_s)
-        self._nearest_s = min(self._nearest_s or round_trip_s, round_trip_s)
-        self._window.nearest_s = self._nearest_s
+        self._min_rtt_s = min(self._min_rtt_s or round_trip_s, round_trip_s)
+        self._window.min_rtt_s = self._min_rtt_s
 
     # ---- connecting ------------------------------------------------------------------------
 
@@ -233,51 +233,51 @@ class Link:
 
     async def close(self) -> None:
         """Closes the link permanently."""
-        tasks = [self._task] if self._beside is None else [self._task, self._beside]
+        tasks = [self._task] if self._bulk_task is None else [self._task, self._bulk_task]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _keep_connected(self) -> None:
-        pause_s = RECONNECT_MIN_S
+        backoff_s = RECONNECT_MIN_S
         attempt = 0
         is_first_member = cluster_id_of([self.peer_id]) == self._dialer.cluster_id
         while True:
             url = self._url = self.urls[attempt % len(self.urls)]
             attempt += 1
-            main = Lane(self)
+            main = Channel(self)
             try:
                 await self._dialer.dial(url, self.peer_id, Purpose.PEER, main)
             except (OSError, TimeoutError) as error:
                 self._report(url, error)
-                if is_first_member and not isinstance(error, RefusedError):
-                    pause_s = min(pause_s, FIRST_MEMBER_RECONNECT_S)
+                if is_first_member and not isinstance(error, PeerRejectedError):
+                    backoff_s = min(backoff_s, FIRST_MEMBER_RECONNECT_S)
             else:
-                stayed_s = await self._use(main, url)
-                if stayed_s >= RECONNECT_MAX_S:
-                    pause_s = RECONNECT_MIN_S
+                lifetime_s = await self._use(main, url)
+                if lifetime_s >= RECONNECT_MAX_S:
+                    backoff_s = RECONNECT_MIN_S
             self._nudge.clear()
             try:
-                async with asyncio.timeout(pause_s * (1 - self._random() / 2)):
+                async with asyncio.timeout(backoff_s * (1 - self._random() / 2)):
                     await self._nudge.wait()
                 await asyncio.sleep(RECONNECT_MIN_S * (1 - self._random() / 2))
             except TimeoutError:
                 pass
-            pause_s = min(2 * pause_s, RECONNECT_MAX_S)
+            backoff_s = min(2 * backoff_s, RECONNECT_MAX_S)
 
-    async def _use(self, main: Lane, url: str) -> float:
+    async def _use(self, main: Channel, url: str) -> float:
         """Uses a connection until it closes, and returns its lifetime in seconds."""
-        self._troubles.clear()
+        self._logged_errors.clear()
         self._main = main
         self._shared = False
-        self._tried.clear()
+        self._bulk_attempted.clear()
         self.connected_at = started = self._loop.time()
         _LOG.info("connected to member %x at %s", self.peer_id, url)
         main.watch()
-        self._beside = self._loop.create_task(self._keep_bulk(url))
+        self._bulk_task = self._loop.create_task(self._keep_bulk(url))
         reason = "this member is stopping"
         try:
-            reason = await main.over
+            reason = await main.closed_reason
         finally:
             self._disconnected(reason)
         _LOG.warning("lost the connection to member %x: %s", self.peer_id, reason)
@@ -286,67 +286,72 @@ class Link:
 
     def _disconnected(self, reason: str) -> None:
         assert self._main is not None
-        assert self._beside is not None
-        self._beside.cancel()
+        assert self._bulk_task is not None
+        self._bulk_task.cancel()
         self._main.abort(reason)
         self._main = None
         if self._bulk is not None:
             self._bulk.abort(reason)
             self._bulk = None
-        self._tried.set()
+        self._bulk_attempted.set()
         self.connected_at = None
-        self._lose(self._urgent)
-        self._lose(self._large)
+        self._drop_queue(self._urgent)
+        self._drop_queue(self._large)
         for waiting in self._calls.values():
             if not waiting.done():
                 waiting.set_exception(ConnectionError(f"lost the connection: {reason}"))
 
-    def _lose(self, outbox: Outbox) -> None:
+    def _drop_queue(self, outbox: Outbox) -> None:
         lost = outbox.clear()
         self.dropped += lost
         self._failures.inc(lost)
 
     async def _keep_bulk(self, url: str) -> None:
         """Maintains the bulk connection, falling back to the main one when dialing fails."""
-        pause_s = RECONNECT_MIN_S
+        backoff_s = RECONNECT_MIN_S
         while True:
-            self._window = Window(self._nearest_s)
-            bulk = Lane(self, self._window)
-            trouble: Exception | None = None
+            self._window = Window(self._min_rtt_s)
+            bulk = Channel(self, self._window)
+            failure: Exception | None = None
             try:
                 await self._dialer.dial(url, self.peer_id, Purpose.BULK, bulk)
             except (OSError, TimeoutError) as error:
-                trouble = error
-            self._shared = trouble is not None
-            self._bulk = bulk if trouble is None else None
-            self._tried.set()
+                failure = error
+            self._shared = failure is not None
+            self._bulk = bulk if failure is None else None
+            self._bulk_attempted.set()
             reason = ""
-            if trouble is None:
+            if failure is None:
                 bulk.watch()
                 self.flush()
-                reason = await bulk.over
+                reason = await bulk.closed_reason
                 self._bulk = None
-                self._lose(self._large)
+                self._drop_queue(self._large)
                 self._on_unreachable(self.peer_id)
-                pause_s = RECONNECT_MIN_S
+                backoff_s = RECONNECT_MIN_S
             else:
                 self.flush()
-                if isinstance(trouble, RefusedError) and str(trouble).startswith(NO_SUCH_PURPOSE):
+                if isinstance(failure, PeerRejectedError) and str(failure).startswith(
+                    NO_SUCH_PURPOSE
+                ):
                     return
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(backoff_s)
             # Log only after the delay: if the whole peer is down, this task is canceled by then.
-            if trouble is None:
+            if failure is None:
                 _LOG.warning("lost the bulk connection to member %x: %s", self.peer_id, reason)
             else:
-                self._report(url, trouble)
-            pause_s = min(2 * pause_s, RECONNECT_MAX_S)
+                self._report(url, failure)
+            backoff_s = min(2 * backoff_s, RECONNECT_MAX_S)
 
     def _report(self, url: str, error: Exception) -> None:
-        trouble = f"{url}: {error}"
-        absent = not isinstance(error, RefusedError) or str(error) == NOT_BEGUN
+        failure = f"{url}: {error}"
+        absent = not isinstance(error, PeerRejectedError) or str(error) == NOT_BOOTSTRAPPED
         if absent and self._loop.time() - self._began < QUIET_START_S:
-            _LOG.debug("member %x is not reachable yet at %s", self.peer_id, trouble)
+            _LOG.debug("member %x is not reachable yet at %s", self.peer_id, failure)
             return
-        if trouble not in self._troubles and len(self._troubles) < REFUSALS_REMEMBERED_MAX:
-            self._troubles.add(trouble)
-            _LOG.warning("cannot connect to member %x at %s", self.peer_id, trouble)
+        if (
+            failure not in self._logged_errors
+            and len(self._logged_errors) < REJECTIONS_REMEMBERED_MAX
+        ):
+            self._logged_errors.add(failure)
+            _LOG.warning("cannot connect to member %x at %s", self.peer_id, failure)

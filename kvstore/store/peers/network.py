@@ -22,52 +22,52 @@ from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvstore.security.settings import Doorkeeper
+from kvstore.security.settings import TlsWrapper
 from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.threads import ThreadWorker
-from kvstore.store.node.transport import ANYBODY, Cluster, LocalMember
+from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember
 from kvstore.store.peers.address import (
     REMOVED,
     Address,
-    Calling,
-    RefusedError,
-    SnapshotRefusedError,
+    DialTls,
+    PeerRejectedError,
+    SnapshotRejectedError,
 )
-from kvstore.store.peers.connection import Framed
+from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialling import Dialer
 from kvstore.store.peers.limits import (
     FRAME_BYTES_MAX,
     QUERY_TIMEOUT_S,
     SNAPSHOT_BYTES_PER_S,
-    STRANGERS_MAX,
+    UNKNOWN_PEERS_MAX,
 )
 from kvstore.store.peers.link import Link
-from kvstore.store.peers.other_cluster import refusal_of_another_cluster
-from kvstore.store.peers.server import Inbound, PeerServer
+from kvstore.store.peers.other_cluster import other_cluster_rejection
+from kvstore.store.peers.server import InboundConnection, PeerServer
 from kvstore.store.peers.snapshot_transfer import (
-    Depot,
-    Reception,
+    SnapshotReception,
+    SnapshotSink,
     send_snapshot,
 )
 from kvstore.store.peers.wire import (
     FrameError,
+    FrameKind,
     Hello,
-    Kind,
     MessageFrames,
     Purpose,
-    ask_frame,
     check_types,
+    cluster_query_frame,
     frame,
     read_cluster,
 )
 from kvstore.store.storage.disk import OsDisk
 from raft.messages import InstallSnapshot, Message
 
-__all__ = ("PLAIN_ANSWER", "Peers", "TcpNetwork")
+__all__ = ("TLS_REQUIRED_FRAME", "Peers", "TcpNetwork")
 
-PLAIN_ANSWER = frame(
-    Kind.REFUSED, "this port requires TLS: the member's peer URL must begin with https://"
+TLS_REQUIRED_FRAME = frame(
+    FrameKind.REFUSED, "this port requires TLS: the member's peer URL must begin with https://"
 )
 """The frame sent to a peer that connects to a TLS port in plaintext."""
 
@@ -80,8 +80,8 @@ class TcpNetwork:
     def __init__(
         self,
         *,
-        server_tls: ssl.SSLContext | Doorkeeper | None = None,
-        client_tls: Calling | None = None,
+        server_tls: ssl.SSLContext | TlsWrapper | None = None,
+        client_tls: DialTls | None = None,
         random: Callable[[], float] = random_module.random,
         snapshot_bytes_per_s: float = SNAPSHOT_BYTES_PER_S,
     ) -> None:
@@ -95,9 +95,9 @@ class TcpNetwork:
         """Creates the transport of one member."""
         return Peers(local, self)
 
-    async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> PeerServer:
+    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> PeerServer:
         """Listens before the member has bootstrapped. See `transport.PeerNetwork`."""
-        server = PeerServer(None, answer)
+        server = PeerServer(None, respond)
         failure: OSError | None = None
         try:
             await server.listen_at(config.listen_peer_urls, self.server_tls)
@@ -108,43 +108,43 @@ class TcpNetwork:
             raise failure
         return server
 
-    async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
+    async def fetch_cluster(self, url: str, requester_id: int = MEMBERS_QUERY) -> Cluster:
         """Queries the member at a peer URL. Raises OSError or TimeoutError."""
         query = _Query()
         address = Address.of(url)
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):
                 await address.connect(query, self.client_tls)
-                query.write(ask_frame(asker))
-                return await query.answer
+                query.write(cluster_query_frame(requester_id))
+                return await query.response
         finally:
-            query.answer.cancel()
+            query.response.cancel()
             query.abort("query finished")
 
 
-class _Query(Framed):
+class _Query(FramedConnection):
     """A connection for a single cluster query."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.trust(FRAME_BYTES_MAX)
-        self.answer: asyncio.Future[Cluster] = asyncio.get_running_loop().create_future()
+        self.set_frame_limit(FRAME_BYTES_MAX)
+        self.response: asyncio.Future[Cluster] = asyncio.get_running_loop().create_future()
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
-        if kind == Kind.REFUSED:
+        if kind == FrameKind.REFUSED:
             check_types(fields, str)
-            self.answer.set_exception(RefusedError(fields[0]))
+            self.response.set_exception(PeerRejectedError(fields[0]))
             self.close("refused")
             return
-        if kind != Kind.CLUSTER:
+        if kind != FrameKind.CLUSTER:
             raise FrameError(f"expected CLUSTER, got frame kind {kind}")
         cluster = read_cluster(fields)
-        if not self.answer.done():
-            self.answer.set_result(cluster)
+        if not self.response.done():
+            self.response.set_result(cluster)
 
     def ended(self, reason: str) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(ConnectionError(reason))
+        if not self.response.done():
+            self.response.set_exception(ConnectionError(reason))
 
 
 class Peers:
@@ -167,13 +167,13 @@ class Peers:
         )
         self._loop = asyncio.get_running_loop()
         self._links: dict[int, Link] = {}
-        self._strangers: dict[int, Link] = {}
-        self._left: set[int] = set()
+        self._unknown_peers: dict[int, Link] = {}
+        self._removed: set[int] = set()
         """The members that have been removed since this process started."""
-        self._inbound: dict[tuple[int, int], Inbound] = {}
+        self._inbound: dict[tuple[int, int], InboundConnection] = {}
         """The inbound connections by sender and purpose."""
-        self._reception: Reception | None = None
-        self._depot: Depot | None = None
+        self._reception: SnapshotReception | None = None
+        self._sink: SnapshotSink | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         """The tasks that are closing links."""
         self._sends: set[asyncio.Task[None]] = set()
@@ -184,7 +184,7 @@ class Peers:
     async def start(self) -> None:
         """Listens on all --listen-peer-urls. Raises OSError if one cannot be bound."""
         config = self.local.config
-        self._depot = Depot(
+        self._sink = SnapshotSink(
             self.cluster_id,
             self.member_id,
             self.local.snapshot_dir,
@@ -204,9 +204,9 @@ class Peers:
 
     async def stop(self) -> None:
         """Closes all listeners and connections."""
-        links = [*self._links.values(), *self._strangers.values()]
+        links = [*self._links.values(), *self._unknown_peers.values()]
         self._links.clear()
-        self._strangers.clear()
+        self._unknown_peers.clear()
         await asyncio.gather(*(link.close() for link in links))
         for send in self._sends:
             send.cancel()
@@ -216,9 +216,9 @@ class Peers:
             self._reception.lost()
             await asyncio.wait((self._reception.task,))
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._depot is not None:
-            depot, self._depot = self._depot, None
-            await depot.worker.close()
+        if self._sink is not None:
+            sink, self._sink = self._sink, None
+            await sink.worker.close()
 
     @property
     def ports(self) -> list[int]:
@@ -227,18 +227,18 @@ class Peers:
 
     def update(self, members: Sequence[Member]) -> None:
         """Sets the list of peers, and closes the links and connections of any others."""
-        present = {member.id: member for member in members if member.peer_urls}
-        present.pop(self.member_id, None)
-        for member_id in self._links.keys() - present.keys():
-            self._left.add(member_id)
+        current = {member.id: member for member in members if member.peer_urls}
+        current.pop(self.member_id, None)
+        for member_id in self._links.keys() - current.keys():
+            self._removed.add(member_id)
             self._spawn(self._links.pop(member_id).close())
             for purpose in (Purpose.PEER, Purpose.BULK):
                 inbound = self._inbound.pop((member_id, purpose), None)
                 if inbound is not None:
                     inbound.abort("the peer is no longer a member")
-        for member_id, member in present.items():
-            self._left.discard(member_id)
-            link = self._links.get(member_id) or self._strangers.pop(member_id, None)
+        for member_id, member in current.items():
+            self._removed.discard(member_id)
+            link = self._links.get(member_id) or self._unknown_peers.pop(member_id, None)
             if link is None:
                 link = self._link(member_id, member.peer_urls)
             link.urls = member.peer_urls
@@ -263,7 +263,7 @@ class Peers:
 
     def send(self, peer_id: int, messages: Sequence[Message]) -> None:
         """Sends messages immediately. They may be dropped."""
-        link = self._reach(peer_id)
+        link = self._find_link(peer_id)
         if link is not None:
             link.send(messages)
         else:
@@ -271,7 +271,7 @@ class Peers:
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Calls a peer. Raises its EtcdError, or OSError or TimeoutError without a response."""
-        link = self._reach(peer_id)
+        link = self._find_link(peer_id)
         if link is None:
             raise ConnectionError(f"member {peer_id:x} is not known")
         return await link.call(method, payload, timeout_s)
@@ -281,11 +281,11 @@ class Peers:
 
         Raises OSError, TimeoutError or StorageError if the transfer fails.
         """
-        link = self._reach(peer_id)
-        if link is None or self._depot is None:
+        link = self._find_link(peer_id)
+        if link is None or self._sink is None:
             raise ConnectionError(f"member {peer_id:x} is not known")
         window = await link.window()
-        if self._depot is None:
+        if self._sink is None:
             raise ConnectionError("this member is stopping")
         began = time.perf_counter()
         send = self._loop.create_task(
@@ -294,7 +294,7 @@ class Peers:
                 link.current_url,
                 message,
                 path,
-                depot=self._depot,
+                sink=self._sink,
                 rate=self._network.snapshot_bytes_per_s,
                 window=window,
             )
@@ -303,7 +303,7 @@ class Peers:
         send.add_done_callback(self._sends.discard)
         try:
             await send
-        except SnapshotRefusedError as error:
+        except SnapshotRejectedError as error:
             _LOG.warning("member %x rejected the snapshot: %s", peer_id, error)
             return False
         except asyncio.CancelledError:
@@ -324,8 +324,8 @@ class Peers:
         link = self._links.get(peer_id)
         return None if link is None else link.connected_at
 
-    def _reach(self, peer_id: int) -> Link | None:
-        return self._links.get(peer_id) or self._strangers.get(peer_id)
+    def _find_link(self, peer_id: int) -> Link | None:
+        return self._links.get(peer_id) or self._unknown_peers.get(peer_id)
 
     # ---- from peers (called by the server's connections) -----------------------------------
 
@@ -333,22 +333,22 @@ class Peers:
         """Returns the cluster information that needs no handshake."""
         return self.local.cluster()
 
-    def refusal(self, hello: Hello) -> str:
+    def rejection_reason(self, hello: Hello) -> str:
         """Returns the reason to reject a peer's handshake, or "" to accept it."""
         sender = hello.sender
         if hello.cluster_id != self.cluster_id:
             majority = self._has_majority()
-            return refusal_of_another_cluster(hello, self.cluster(), has_majority=majority)
+            return other_cluster_rejection(hello, self.cluster(), has_majority=majority)
         if hello.target != self.member_id:
             return f"this is member {self.member_id:x}, not member {hello.target:x}"
         if sender == self.member_id or sender == 0:
             return f"{sender:x} is not the ID of another member"
-        if sender in self._left or self.local.removed(sender):
+        if sender in self._removed or self.local.removed(sender):
             return f"member {sender:x} {REMOVED}"
-        strange = sender not in self._links and sender not in self._strangers
-        if strange and (not hello.peer_urls or len(self._strangers) >= STRANGERS_MAX):
+        unknown = sender not in self._links and sender not in self._unknown_peers
+        if unknown and (not hello.peer_urls or len(self._unknown_peers) >= UNKNOWN_PEERS_MAX):
             return f"member {sender:x} is unknown"
-        if strange and not self.local.admits(sender, hello.peer_urls):
+        if unknown and not self.local.admits(sender, hello.peer_urls):
             return f"member {sender:x} is unknown, and its history is not verified"
         busy = self._reception
         if hello.purpose == Purpose.SNAPSHOT and busy is not None and busy.sender != sender:
@@ -358,17 +358,17 @@ class Peers:
     def _has_majority(self) -> bool:
         """Returns whether this member and its connected peers include a majority of the voters."""
         voters = [member.id for member in self.cluster().members if not member.is_learner]
-        near = [
+        connected = [
             id_ for id_ in voters if id_ == self.member_id or self.active_since(id_) is not None
         ]
-        return 2 * len(near) > len(voters)
+        return 2 * len(connected) > len(voters)
 
     @property
     def others(self) -> int:
         """The number of other members."""
         return len(self._links)
 
-    def connected(self, inbound: Inbound, hello: Hello) -> None:
+    def connected(self, inbound: InboundConnection, hello: Hello) -> None:
         """Registers a peer after its handshake, replacing any older connection, and dials back."""
         sender = hello.sender
         older = self._inbound.get((sender, hello.purpose))
@@ -377,17 +377,17 @@ class Peers:
             older.abort("replaced by a newer connection")
         if hello.purpose != Purpose.PEER:
             return
-        link = self._reach(sender)
+        link = self._find_link(sender)
         if link is None:
             _LOG.info(
                 "accepted a connection from member %x, which is not in the local member list yet",
                 sender,
             )
-            self._strangers[sender] = self._link(sender, hello.peer_urls)
+            self._unknown_peers[sender] = self._link(sender, hello.peer_urls)
         else:
             link.nudge()
 
-    def disconnected(self, inbound: Inbound, hello: Hello) -> None:
+    def disconnected(self, inbound: InboundConnection, hello: Hello) -> None:
         """Unregisters a closed inbound connection."""
         sender = hello.sender
         if self._inbound.get((sender, hello.purpose)) is not inbound:
@@ -395,21 +395,21 @@ class Peers:
         del self._inbound[sender, hello.purpose]
         if hello.purpose != Purpose.PEER:
             return
-        stranger = self._strangers.pop(sender, None)
-        if stranger is not None:
-            self._spawn(stranger.close())
+        link = self._unknown_peers.pop(sender, None)
+        if link is not None:
+            self._spawn(link.close())
 
-    def receive_snapshot(self, inbound: Inbound, hello: Hello) -> Reception:
+    def receive_snapshot(self, inbound: InboundConnection, hello: Hello) -> SnapshotReception:
         """Starts receiving a snapshot, and aborts any unfinished transfer from the same sender."""
-        assert self._depot is not None, "the transport has not been started"
+        assert self._sink is not None, "the transport has not been started"
         before = self._reception
         if before is not None:
-            before.give_up("replaced by a newer transfer from the same sender")
-        reception = Reception(inbound, hello, self._depot, before)
+            before.abort("replaced by a newer transfer from the same sender")
+        reception = SnapshotReception(inbound, hello, self._sink, before)
         self._reception = reception
         reception.task.add_done_callback(lambda _task: self._received(reception))
         return reception
 
-    def _received(self, reception: Reception) -> None:
+    def _received(self, reception: SnapshotReception) -> None:
         if self._reception is reception:
             self._reception = None

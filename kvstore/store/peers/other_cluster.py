@@ -14,24 +14,24 @@ from kvstore.store.node.transport import Cluster
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
 from kvstore.store.peers.wire import Hello
 
-__all__ = ("refusal_of_another_cluster",)
+__all__ = ("other_cluster_rejection",)
 
 _TEXT_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX // 2
 
 
-def refusal_of_another_cluster(hello: Hello, own: Cluster, *, has_majority: bool) -> str:
+def other_cluster_rejection(hello: Hello, own: Cluster, *, has_majority: bool) -> str:
     """Returns the rejection message, with recovery instructions if they are known."""
     text = f"cluster {hello.cluster_id:x} is not this member's cluster {own.cluster_id:x}"
     urls = set(hello.peer_urls)
-    there = next((each for each in own.members if not urls.isdisjoint(each.peer_urls)), None)
-    if there is None or not has_majority:
+    member = next((each for each in own.members if not urls.isdisjoint(each.peer_urls)), None)
+    if member is None or not has_majority:
         return text
     text += (
         f", which has a majority. The data at {', '.join(hello.peer_urls)} predates a restore or "
         "belongs to another cluster. "
     )
     for members in (own.members, ()):
-        advice = how_to_replace(there.id, there.name, there.peer_urls, members)
+        advice = how_to_replace(member.id, member.name, member.peer_urls, members)
         if len((text + advice).encode()) <= _TEXT_BYTES_MAX:
             break
     return text + advice

@@ -44,9 +44,9 @@ class Outbox:
         """Queues as many messages as fit, and returns the number that were dropped."""
         queue = self._queue
         for position, message in enumerate(messages):
-            size_bytes = _weight(message)
+            size_bytes = _wire_size(message)
             if queue:
-                if _says_more(message, queue[-1][0]):
+                if _supersedes(message, queue[-1][0]):
                     self.size_bytes -= queue.pop()[1]
                 elif (
                     len(queue) >= MESSAGES_QUEUED_MAX
@@ -79,7 +79,7 @@ class Outbox:
         return dropped
 
 
-def _says_more(message: Message, last: Message) -> bool:
+def _supersedes(message: Message, last: Message) -> bool:
     """Returns whether `message` supersedes `last`.
 
     Each heartbeat reply makes the leader probe the follower again, so on a slow link probes pile up
@@ -94,7 +94,7 @@ def _says_more(message: Message, last: Message) -> bool:
     )
 
 
-def _weight(message: Message) -> int:
+def _wire_size(message: Message) -> int:
     """Returns the approximate wire size of a message."""
     if type(message) is Append:
         entries = message.entries

@@ -13,17 +13,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvstore.base import faults
-from kvstore.base.entrances import Entrance
-from kvstore.base.metrics import Tally
+from kvstore.base.entrances import ConnectionListener
+from kvstore.base.metrics import FastCounter
 from kvstore.base.sockets import bind_name, bind_unix
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
-from kvstore.security.settings import Doorkeeper
+from kvstore.security.settings import TlsWrapper
 from kvstore.store.machine import Member
-from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster, LocalMember
-from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BEGUN, Address
-from kvstore.store.peers.connection import Framed
+from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
+from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, Address
+from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.limits import (
-    ANSWERS_UNREAD_BYTES_MAX,
     CALLS_SERVED_MAX,
     CHUNK_BYTES,
     DIAL_TIMEOUT_S,
@@ -32,34 +31,35 @@ from kvstore.store.peers.limits import (
     FRAME_BYTES_MAX,
     HANDSHAKE_BYTES_MAX,
     INBOUND_CONNECTIONS_MAX,
-    REFUSALS_REMEMBERED_MAX,
+    REJECTIONS_REMEMBERED_MAX,
+    RESPONSES_UNREAD_BYTES_MAX,
 )
-from kvstore.store.peers.window import Reports
+from kvstore.store.peers.window import Acknowledger
 from kvstore.store.peers.wire import (
     VERSION,
     FrameError,
+    FrameKind,
     Hello,
-    Kind,
     Purpose,
     check_types,
     cluster_frame,
     frame,
-    read_asker,
     read_hello,
+    read_requester_id,
 )
 from raft.messages import Message, from_wire
 
 if TYPE_CHECKING:
-    from kvstore.store.peers.snapshot_transfer import Reception
+    from kvstore.store.peers.snapshot_transfer import SnapshotReception
 
-__all__ = ("Early", "Inbound", "PeerServer")
+__all__ = ("BootstrapConnection", "InboundConnection", "PeerServer")
 
 _LOG = logging.getLogger(__name__)
 
-_ANSWERED: Final = "answered"
+_QUERY_SERVED: Final = "answered"
 
 Handler = Callable[[bytes], Awaitable[bytes]]
-Answer = Callable[[int], Cluster]
+ClusterQueryHandler = Callable[[int], Cluster]
 
 
 class _Transport(Protocol):
@@ -72,55 +72,57 @@ class _Transport(Protocol):
 
     def cluster(self) -> Cluster: ...
 
-    def refusal(self, hello: Hello) -> str: ...
+    def rejection_reason(self, hello: Hello) -> str: ...
 
-    def connected(self, inbound: Inbound, hello: Hello) -> None: ...
+    def connected(self, inbound: InboundConnection, hello: Hello) -> None: ...
 
-    def disconnected(self, inbound: Inbound, hello: Hello) -> None: ...
+    def disconnected(self, inbound: InboundConnection, hello: Hello) -> None: ...
 
-    def receive_snapshot(self, inbound: Inbound, hello: Hello) -> Reception: ...
+    def receive_snapshot(self, inbound: InboundConnection, hello: Hello) -> SnapshotReception: ...
 
 
 class PeerServer:
     """Listens for connections from other members."""
 
-    def __init__(self, peers: _Transport | None, answer: Answer | None = None) -> None:
-        """Before bootstrap, `peers` is None and `answer` serves cluster queries."""
-        self._answer = answer
+    def __init__(
+        self, peers: _Transport | None, respond: ClusterQueryHandler | None = None
+    ) -> None:
+        """Before bootstrap, `peers` is None and `respond` serves cluster queries."""
+        self._respond = respond
         self._peers = peers
-        self._servers: list[Entrance] = []
+        self._servers: list[ConnectionListener] = []
         self._paths: list[Path] = []
-        self._open: dict[Framed, None] = {}
+        self._open: dict[FramedConnection, None] = {}
         self._logged: set[tuple[object, ...]] = set()
         self._is_local = False
         self.on_early_hello: Callable[[Hello], None] = lambda _hello: None
         """Called when a peer dials a member that has not bootstrapped yet."""
 
-    async def listen_at(self, urls: Sequence[str], tls: ssl.SSLContext | Doorkeeper | None) -> None:
+    async def listen_at(self, urls: Sequence[str], tls: ssl.SSLContext | TlsWrapper | None) -> None:
         """Listens on all --listen-peer-urls. Raises OSError if one cannot be bound."""
         addresses = [Address.of(url) for url in urls]
         self._is_local = all(address.is_local for address in addresses)
         secure = {str(address) for address in addresses if address.tls}
-        plain = {str(address) for address in addresses if not address.tls}
+        plaintext = {str(address) for address in addresses if not address.tls}
         for address in addresses:
             before = tls if address.tls else None
             address.check(before)
             if address.tls or str(address) not in secure:
-                await self.start(address, before, also_plain=str(address) in plain)
+                await self.start(address, before, allows_plaintext=str(address) in plaintext)
 
     async def start(
         self,
         address: Address,
-        tls: ssl.SSLContext | Doorkeeper | None = None,
-        also_plain: bool = False,
+        tls: ssl.SSLContext | TlsWrapper | None = None,
+        allows_plaintext: bool = False,
     ) -> None:
         """Listens exclusively on one address. Raises OSError.
 
-        With `also_plain`, a TLS listener also accepts plaintext connections.
+        With `allows_plaintext`, a TLS listener also accepts plaintext connections.
         """
-        make: Callable[[], asyncio.Protocol] = self._meet
+        make: Callable[[], asyncio.Protocol] = self._create_connection
         if tls is not None and not isinstance(tls, ssl.SSLContext):
-            make = tls.before(make, also_plain)
+            make = tls.wrap(make, allows_plaintext)
             tls = None
         try:
             server = await self._listen(address, make, tls)
@@ -133,24 +135,26 @@ class PeerServer:
             raise OSError(error.errno, f"cannot listen for peers on {address}: {reason}") from error
         self._servers.append(server)
 
-    def _meet(self) -> Framed:
-        if self._answer is not None:
-            return Early(self, self._answer)
+    def _create_connection(self) -> FramedConnection:
+        if self._respond is not None:
+            return BootstrapConnection(self, self._respond)
         assert self._peers is not None, "the server has no transport"
-        return Inbound(self, self._peers)
+        return InboundConnection(self, self._peers)
 
     async def _listen(
         self,
         address: Address,
         make: Callable[[], asyncio.Protocol],
         tls: ssl.SSLContext | None,
-    ) -> Entrance:
+    ) -> ConnectionListener:
         if address.path:
             listeners = [bind_unix(address.path)]
             self._paths.append(Path(address.path))
         else:
             listeners = await bind_name(address.host, address.port)
-        return Entrance("peers", make, listeners, assured=INBOUND_CONNECTIONS_MAX, tls=tls)
+        return ConnectionListener(
+            "peers", make, listeners, guaranteed=INBOUND_CONNECTIONS_MAX, tls=tls
+        )
 
     @property
     def ports(self) -> list[int]:
@@ -185,7 +189,7 @@ class PeerServer:
         # Give the transports one loop iteration to report their closure.
         await asyncio.sleep(0)
 
-    def took(self, inbound: Framed) -> bool:
+    def register(self, inbound: FramedConnection) -> bool:
         """Registers a new connection. Returns False if the connection limit has been reached."""
         others = 0 if self._peers is None else self._peers.others
         if len(self._open) >= INBOUND_CONNECTIONS_MAX + len(Purpose) * others:
@@ -193,7 +197,7 @@ class PeerServer:
         self._open[inbound] = None
         return True
 
-    def lost(self, inbound: Framed) -> None:
+    def lost(self, inbound: FramedConnection) -> None:
         """Unregisters a closed connection."""
         self._open.pop(inbound, None)
 
@@ -201,13 +205,13 @@ class PeerServer:
         """Logs a warning once per `key`, so that a retrying peer does not flood the log."""
         if key in self._logged:
             return
-        if len(self._logged) >= REFUSALS_REMEMBERED_MAX:
+        if len(self._logged) >= REJECTIONS_REMEMBERED_MAX:
             self._logged.clear()
         self._logged.add(key)
         _LOG.warning(text, *values)
 
 
-class Inbound(Framed):
+class InboundConnection(FramedConnection):
     """A connection accepted from another member."""
 
     def __init__(self, server: PeerServer, peers: _Transport) -> None:
@@ -218,16 +222,16 @@ class Inbound(Framed):
         self._member_id = peers.local.member_id
         self.hello: Hello | None = None
         """The peer's handshake, or None before it has been received."""
-        self._reception: Reception | None = None
+        self._reception: SnapshotReception | None = None
         self._calls: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._received_bytes: Tally | None = None
-        self._reports: Reports | None = None
+        self._received_bytes: FastCounter | None = None
+        self._reports: Acknowledger | None = None
 
     # ---- the connection --------------------------------------------------------------------
 
     def opened(self) -> None:
-        if not self._server.took(self):
+        if not self._server.register(self):
             self.abort("too many connections")
             return
         self._timer = asyncio.get_running_loop().call_later(
@@ -239,23 +243,23 @@ class Inbound(Framed):
         if self._received_bytes is not None:
             self._received_bytes.value += len(data)
         if self._reports is not None:
-            self._reports.took(len(data))
+            self._reports.on_received(len(data))
         if self._reception is not None:
-            self._reception.heard()
+            self._reception.on_data()
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         if self.hello is None:
-            self._shake_hands(kind, fields)
+            self._handshake(kind, fields)
         elif self._reception is not None:
             self._reception.received(kind, fields)
-        elif kind == Kind.MESSAGES:
+        elif kind == FrameKind.MESSAGES:
             self._messages(self.hello, fields)
-        elif kind == Kind.CALL:
+        elif kind == FrameKind.CALL:
             check_types(fields, int, str, bytes)
             self._call(*fields)
-        elif kind == Kind.PING:
+        elif kind == FrameKind.PING:
             check_types(fields, int)
-            self._answer(frame(Kind.PONG, fields[0]))
+            self._send_response(frame(FrameKind.PONG, fields[0]))
         else:
             raise FrameError(f"unexpected frame kind {kind}")
 
@@ -267,7 +271,7 @@ class Inbound(Framed):
         if self._reception is not None:
             self._reception.lost()
         host = self.remote.rpartition(":")[0]
-        if self.hello is None and reason == _ANSWERED:
+        if self.hello is None and reason == _QUERY_SERVED:
             return
         if self.hello is None:
             self._server.log_once(
@@ -293,63 +297,63 @@ class Inbound(Framed):
 
     # ---- the handshake ---------------------------------------------------------------------
 
-    def _shake_hands(self, kind: int, fields: Sequence[Any]) -> None:
-        if kind == Kind.ASK_CLUSTER:
-            asker = read_asker(fields)
-            if asker == ANYBODY:
-                self._tell(self._peers.cluster())
+    def _handshake(self, kind: int, fields: Sequence[Any]) -> None:
+        if kind == FrameKind.ASK_CLUSTER:
+            requester_id = read_requester_id(fields)
+            if requester_id == MEMBERS_QUERY:
+                self._send_cluster(self._peers.cluster())
             else:
-                task = asyncio.get_running_loop().create_task(self._tell_place(asker))
+                task = asyncio.get_running_loop().create_task(self._send_join_status(requester_id))
                 self._calls.add(task)
                 task.add_done_callback(self._calls.discard)
             return
-        if kind != Kind.HELLO:
+        if kind != FrameKind.HELLO:
             raise FrameError(f"expected HELLO, got frame kind {kind}")
         hello = read_hello(fields)
-        refusal = self._refusal(hello)
-        if refusal:
+        rejection = self._rejection_reason(hello)
+        if rejection:
             self._server.log_once(
                 # Omit the purpose from the key, because a rejected member tries every kind of
                 # connection.
-                (hello._replace(purpose=0), refusal),
+                (hello._replace(purpose=0), rejection),
                 "rejected member %x of cluster %x at %s: %s",
                 hello.sender,
                 hello.cluster_id,
                 self.remote,
-                refusal,
+                rejection,
             )
-            self.write(frame(Kind.REFUSED, refusal))
+            self.write(frame(FrameKind.REFUSED, rejection))
             self.close("refused")
             return
         self._stop_timer()
         self.hello = hello
         self._received_bytes = self._local.metrics.peer_received_bytes.labels(f"{hello.sender:x}")
         if hello.purpose != Purpose.PEER:
-            self._reports = Reports(self.write)
+            self._reports = Acknowledger(self.write)
         if hello.purpose == Purpose.SNAPSHOT:
-            self.trust(CHUNK_BYTES + HANDSHAKE_BYTES_MAX)
+            self.set_frame_limit(CHUNK_BYTES + HANDSHAKE_BYTES_MAX)
             self._reception = self._peers.receive_snapshot(self, hello)
         else:
-            self.trust(FRAME_BYTES_MAX)
+            self.set_frame_limit(FRAME_BYTES_MAX)
             self._peers.connected(self, hello)
-        self.write(frame(Kind.WELCOME, self._local.cluster_id, self._member_id))
+        self.write(frame(FrameKind.WELCOME, self._local.cluster_id, self._member_id))
 
-    async def _tell_place(self, asker: int) -> None:
-        place = await self._local.place(asker)
-        self._tell(replace(self._peers.cluster(), place=place))
+    async def _send_join_status(self, requester_id: int) -> None:
+        status = await self._local.join_status(requester_id)
+        self._send_cluster(replace(self._peers.cluster(), join_status=status))
 
-    def _tell(self, cluster: Cluster) -> None:
+    def _send_cluster(self, cluster: Cluster) -> None:
         self.write(cluster_frame(cluster))
         self._stop_timer()
-        self.close(_ANSWERED)
+        self.close(_QUERY_SERVED)
 
-    def _refusal(self, hello: Hello) -> str:
+    def _rejection_reason(self, hello: Hello) -> str:
         """Returns the reason to reject a handshake, or "" to accept it."""
         if hello.version != VERSION:
             return f"unsupported peer protocol version {hello.version}; expected {VERSION}"
         if hello.purpose not in tuple(Purpose):
             return f"{NO_SUCH_PURPOSE} {hello.purpose}"
-        return self._peers.refusal(hello)
+        return self._peers.rejection_reason(hello)
 
     # ---- messages and RPCs -----------------------------------------------------------------
 
@@ -369,7 +373,7 @@ class Inbound(Framed):
             self._local.on_messages(messages)
 
     def _call(self, number: int, method: str, payload: bytes) -> None:
-        handler = self._local.answers.get(method)
+        handler = self._local.rpc_handlers.get(method)
         if handler is None:
             self._fail(number, EtcdError(Code.UNIMPLEMENTED, f"unknown peer method {method!r}"))
         elif len(self._calls) >= CALLS_SERVED_MAX:
@@ -381,7 +385,7 @@ class Inbound(Framed):
 
     async def _serve(self, number: int, handler: Handler, payload: bytes) -> None:
         try:
-            self._answer(frame(Kind.ANSWER, number, await handler(payload)))
+            self._send_response(frame(FrameKind.ANSWER, number, await handler(payload)))
         except EtcdError as error:
             detach(error)
             self._fail(number, error)
@@ -390,29 +394,29 @@ class Inbound(Framed):
             self._fail(number, EtcdError(Code.INTERNAL, "etcdserver: internal error"))
 
     def _fail(self, number: int, error: EtcdError) -> None:
-        self._answer(frame(Kind.FAILURE, number, int(error.code), error.message))
+        self._send_response(frame(FrameKind.FAILURE, number, int(error.code), error.message))
 
-    def _answer(self, data: bytes) -> None:
-        if self.unsent_bytes() > ANSWERS_UNREAD_BYTES_MAX:
+    def _send_response(self, data: bytes) -> None:
+        if self.unsent_bytes() > RESPONSES_UNREAD_BYTES_MAX:
             self.abort("the peer is not reading its responses")
         else:
             self.write(data)
 
 
-class Early(Framed):
+class BootstrapConnection(FramedConnection):
     """A connection accepted before this member has bootstrapped.
 
     Only queries from other members with no data get a response. All others must retry.
     """
 
-    def __init__(self, server: PeerServer, answer: Answer) -> None:
+    def __init__(self, server: PeerServer, respond: ClusterQueryHandler) -> None:
         super().__init__()
         self._server = server
-        self._answer = answer
+        self._respond = respond
         self._timer: asyncio.TimerHandle | None = None
 
     def opened(self) -> None:
-        if not self._server.took(self):
+        if not self._server.register(self):
             self.abort("too many connections")
             return
         self._timer = asyncio.get_running_loop().call_later(
@@ -420,13 +424,13 @@ class Early(Framed):
         )
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
-        if kind == Kind.ASK_CLUSTER:
-            asker = read_asker(fields)
-            if asker not in (ANYBODY, WHO_LEADS):
-                self.write(cluster_frame(self._answer(asker)))
-        elif kind == Kind.HELLO:
+        if kind == FrameKind.ASK_CLUSTER:
+            requester_id = read_requester_id(fields)
+            if requester_id not in (MEMBERS_QUERY, LEADER_QUERY):
+                self.write(cluster_frame(self._respond(requester_id)))
+        elif kind == FrameKind.HELLO:
             self._server.on_early_hello(read_hello(fields))
-            self.write(frame(Kind.REFUSED, NOT_BEGUN))
+            self.write(frame(FrameKind.REFUSED, NOT_BOOTSTRAPPED))
         self.close("response sent")
 
     def ended(self, reason: str) -> None:

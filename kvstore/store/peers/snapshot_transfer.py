@@ -21,31 +21,31 @@ import google_crc32c
 
 from kvstore.base import faults
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.transport import ready_at_once
-from kvstore.store.peers.address import SnapshotRefusedError
-from kvstore.store.peers.connection import Framed
-from kvstore.store.peers.dialling import Dialer, Outgoing
+from kvstore.store.node.transport import no_preparation
+from kvstore.store.peers.address import SnapshotRejectedError
+from kvstore.store.peers.connection import FramedConnection
+from kvstore.store.peers.dialling import Dialer, OutboundConnection
 from kvstore.store.peers.limits import (
     CHUNK_BYTES,
     CHUNKS_UNWRITTEN_BYTES_MAX,
     SNAPSHOT_IDLE_S,
-    SNAPSHOT_STILL_BUSY_S,
+    SNAPSHOT_KEEPALIVE_S,
 )
 from kvstore.store.peers.window import Window
-from kvstore.store.peers.wire import FrameError, Hello, Kind, Purpose, check_types, frame
+from kvstore.store.peers.wire import FrameError, FrameKind, Hello, Purpose, check_types, frame
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.snapshot import SnapshotReceiver, refuse_without_room
+from kvstore.store.storage.snapshot import SnapshotReceiver, check_free_space
 from raft.messages import InstallSnapshot, from_wire, to_wire
 from raft.types import SnapshotMeta
 
-__all__ = ("Depot", "Reception", "send_snapshot")
+__all__ = ("SnapshotSink", "SnapshotReception", "send_snapshot")
 
 _LOG = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Depot:
+class SnapshotSink:
     """The destination of received snapshot files, and the callbacks that process them."""
 
     cluster_id: int
@@ -55,36 +55,36 @@ class Depot:
     worker: Worker
     """The thread that reads and writes snapshot files."""
     on_snapshot: Callable[[InstallSnapshot, Path], None]
-    prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = ready_at_once
+    prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Prepares a file before it is passed to `on_snapshot`. See `LocalMember`."""
 
 
 # ---- sending ----------------------------------------------------------------------------------
 
 
-class _Sending(Outgoing):
+class _SnapshotConnection(OutboundConnection):
     def __init__(self, window: Window | None) -> None:
         super().__init__()
         loop = asyncio.get_running_loop()
         self.outcome: asyncio.Future[str] = loop.create_future()
         """Resolves to "" on success, or to the receiver's error message."""
-        self.heard_at = loop.time()
+        self.received_at = loop.time()
         self._window = window
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         """Set when the window may have opened or the outcome is known."""
 
-    def answered(self, kind: int, fields: Sequence[Any]) -> None:
-        self.heard_at = asyncio.get_running_loop().time()
-        if kind == Kind.RECEIVED:
+    def on_reply(self, kind: int, fields: Sequence[Any]) -> None:
+        self.received_at = asyncio.get_running_loop().time()
+        if kind == FrameKind.RECEIVED:
             check_types(fields, bool, str)
             if not self.outcome.done():
                 self.outcome.set_result("" if fields[0] else fields[1] or "refused")
-        elif kind != Kind.TAKEN:
-            super().answered(kind, fields)
+        elif kind != FrameKind.TAKEN:
+            super().on_reply(kind, fields)
         elif fields and self._window is not None:
             check_types(fields, int)
-            self._window.taken(fields[0], self.heard_at)
-        self._news.set()
+            self._window.acknowledge(fields[0], self.received_at)
+        self._wakeup.set()
 
     def write(self, data: bytes | memoryview) -> None:
         super().write(data)
@@ -92,46 +92,46 @@ class _Sending(Outgoing):
             self._window.sent(len(data), asyncio.get_running_loop().time())
 
     def drained(self) -> None:
-        self._news.set()
+        self._wakeup.set()
 
     def ended(self, reason: str) -> None:
         super().ended(reason)
         if not self.outcome.done():
             self.outcome.set_result(f"the connection closed: {reason}")
-        self._news.set()
+        self._wakeup.set()
 
     @property
-    def piece_bytes(self) -> int:
+    def chunk_bytes(self) -> int:
         """The size of the next chunk. It is smaller on slow links, so as not to delay other
         frames."""
         if self._window is None:
             return CHUNK_BYTES
         return min(CHUNK_BYTES, self._window.size_bytes // 2)
 
-    def _has_room(self) -> bool:
+    def _can_send(self) -> bool:
         if not self.writable:
             return False
-        if self._window is None or self._window.room() > 0:
+        if self._window is None or self._window.available() > 0:
             return True
-        self._window.is_short()
+        self._window.mark_limited()
         return False
 
-    async def room(self) -> None:
+    async def wait_writable(self) -> None:
         """Waits until another chunk may be sent. Raises TimeoutError if the receiver stalls."""
-        while not (self._has_room() or self.outcome.done()):
-            self._news.clear()
+        while not (self._can_send() or self.outcome.done()):
+            self._wakeup.clear()
             try:
                 async with asyncio.timeout(SNAPSHOT_IDLE_S):
-                    await self._news.wait()
+                    await self._wakeup.wait()
             except TimeoutError as error:
                 raise TimeoutError("the snapshot receiver stopped reading") from error
 
     async def verdict(self) -> str:
         """Waits for the outcome for as long as the receiver sends keepalives."""
         loop = asyncio.get_running_loop()
-        self.heard_at = loop.time()
+        self.received_at = loop.time()
         while not self.outcome.done():
-            left_s = self.heard_at + SNAPSHOT_IDLE_S - loop.time()
+            left_s = self.received_at + SNAPSHOT_IDLE_S - loop.time()
             if left_s <= 0:
                 raise TimeoutError("the snapshot receiver stopped responding")
             await asyncio.wait((self.outcome,), timeout=left_s)
@@ -144,41 +144,41 @@ async def send_snapshot(
     message: InstallSnapshot,
     path: Path,
     *,
-    depot: Depot,
+    sink: SnapshotSink,
     rate: float,
     window: Window | None = None,
 ) -> None:
     """Sends a snapshot file to `message.to`, at no more than `rate` bytes per second.
 
     `window` limits the unacknowledged bytes, for receivers that support flow control. Returns once
-    the receiver has the whole file. Raises SnapshotRefusedError if it is rejected, another OSError
+    the receiver has the whole file. Raises SnapshotRejectedError if it is rejected, another OSError
     or TimeoutError on network errors, and StorageError if the file cannot be read.
     """
     loop = asyncio.get_running_loop()
-    connection = _Sending(window)
-    worker = depot.worker
-    file = await worker.run(lambda: depot.disk.open(path))
+    connection = _SnapshotConnection(window)
+    worker = sink.worker
+    file = await worker.run(lambda: sink.disk.open(path))
     failure: BaseException | None = None
     try:
         faults.point("transfer.before_send")
         await dialer.dial(url, message.to, Purpose.SNAPSHOT, connection)
         size_bytes = await worker.run(file.size)
-        connection.write(frame(Kind.SNAPSHOT, to_wire(message), size_bytes))
+        connection.write(frame(FrameKind.SNAPSHOT, to_wire(message), size_bytes))
         started, sent_bytes = loop.time(), 0
         while sent_bytes < size_bytes and not connection.outcome.done():
-            piece = await worker.run(partial(file.read_at, sent_bytes, connection.piece_bytes))
-            if not piece:
+            chunk = await worker.run(partial(file.read_at, sent_bytes, connection.chunk_bytes))
+            if not chunk:
                 raise OSError(f"{path} was truncated while it was being sent")
-            connection.write(frame(Kind.CHUNK, google_crc32c.value(piece), piece))
-            sent_bytes += len(piece)
+            connection.write(frame(FrameKind.CHUNK, google_crc32c.value(chunk), chunk))
+            sent_bytes += len(chunk)
             faults.point("transfer.chunk_sent")
-            await connection.room()
+            await connection.wait_writable()
             ahead_s = started + sent_bytes / rate - loop.time()
             if ahead_s > 0:
                 await asyncio.sleep(ahead_s)
-        complaint = await connection.verdict()
-        if complaint:
-            raise SnapshotRefusedError(complaint)
+        error_message = await connection.verdict()
+        if error_message:
+            raise SnapshotRejectedError(error_message)
         faults.point("transfer.sent")
     except BaseException as error:
         failure = error
@@ -191,19 +191,23 @@ async def send_snapshot(
 # ---- receiving --------------------------------------------------------------------------------
 
 
-class Reception:
+class SnapshotReception:
     """An incoming snapshot transfer."""
 
     def __init__(
-        self, connection: Framed, hello: Hello, depot: Depot, before: Reception | None
+        self,
+        connection: FramedConnection,
+        hello: Hello,
+        sink: SnapshotSink,
+        before: SnapshotReception | None,
     ) -> None:
         """`before` is an earlier transfer from the same sender, which must clean up first."""
         self.sender = hello.sender
         self._connection = connection
-        self._depot = depot
+        self._sink = sink
         self._message: InstallSnapshot | None = None
         self._size_bytes = self._missing_bytes = 0
-        self._pieces: deque[bytes] = deque()
+        self._chunks: deque[bytes] = deque()
         self._unwritten_bytes = 0
         self._arrived = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._receive(before))
@@ -212,7 +216,7 @@ class Reception:
         """Cancels the transfer because its connection has closed."""
         self.task.cancel()
 
-    def heard(self) -> None:
+    def on_data(self) -> None:
         """Resets the idle timeout because data was received, even if not a whole chunk."""
         self._arrived.set()
 
@@ -220,7 +224,7 @@ class Reception:
         """Handles a frame from the sender. Raises FrameError or WireError."""
         if self._message is None:
             self._begin(kind, fields)
-        elif kind == Kind.CHUNK:
+        elif kind == FrameKind.CHUNK:
             check_types(fields, int, bytes)
             self._take(*fields)
         else:
@@ -228,13 +232,13 @@ class Reception:
         self._arrived.set()
 
     def _begin(self, kind: int, fields: Sequence[Any]) -> None:
-        if kind != Kind.SNAPSHOT:
+        if kind != FrameKind.SNAPSHOT:
             raise FrameError(f"expected SNAPSHOT, got frame kind {kind}")
         check_types(fields, list, int)
         message = from_wire(fields[0])
         if not isinstance(message, InstallSnapshot):
             raise FrameError("the snapshot does not start with an InstallSnapshot message")
-        if message.sender != self.sender or message.to != self._depot.member_id:
+        if message.sender != self.sender or message.to != self._sink.member_id:
             raise FrameError(f"unexpected snapshot from {message.sender:x} to {message.to:x}")
         if fields[1] <= 0:
             raise FrameError(f"invalid snapshot size of {fields[1]} bytes")
@@ -247,26 +251,26 @@ class Reception:
             self._missing_bytes,
         )
 
-    def _take(self, checksum: int, piece: bytes) -> None:
-        if google_crc32c.value(piece) != checksum:
-            self.give_up("a chunk has a wrong checksum")
+    def _take(self, checksum: int, chunk: bytes) -> None:
+        if google_crc32c.value(chunk) != checksum:
+            self.abort("a chunk has a wrong checksum")
             return
-        if not 0 < len(piece) <= self._missing_bytes:
+        if not 0 < len(chunk) <= self._missing_bytes:
             raise FrameError("the snapshot is longer than announced")
-        self._missing_bytes -= len(piece)
-        self._pieces.append(piece)
-        self._unwritten_bytes += len(piece)
+        self._missing_bytes -= len(chunk)
+        self._chunks.append(chunk)
+        self._unwritten_bytes += len(chunk)
         if self._unwritten_bytes > CHUNKS_UNWRITTEN_BYTES_MAX:
             self._connection.pause_receiving(True)
 
-    def give_up(self, text: str) -> None:
+    def abort(self, text: str) -> None:
         """Aborts the transfer and sends the reason to the sender."""
         _LOG.warning("rejected the snapshot from %x: %s", self.sender, text)
-        self._connection.write(frame(Kind.RECEIVED, False, text))
+        self._connection.write(frame(FrameKind.RECEIVED, False, text))
         self._connection.close("snapshot transfer finished")
         self.task.cancel()
 
-    async def _receive(self, before: Reception | None) -> None:
+    async def _receive(self, before: SnapshotReception | None) -> None:
         if before is not None:
             await asyncio.wait((before.task,))
         try:
@@ -276,11 +280,11 @@ class Reception:
             await self._prepare(message.meta, path)
             faults.point("transfer.received")
         except (StorageError, OSError, TimeoutError) as error:
-            self.give_up(str(error) or "the sender stopped responding")
+            self.abort(str(error) or "the sender stopped responding")
             return
         try:
-            self._depot.on_snapshot(message, path)
-            self._connection.write(frame(Kind.RECEIVED, True, ""))
+            self._sink.on_snapshot(message, path)
+            self._connection.write(frame(FrameKind.RECEIVED, True, ""))
         finally:
             self._connection.close("snapshot transfer finished")
 
@@ -296,26 +300,24 @@ class Reception:
 
     async def _write(self, message: InstallSnapshot) -> Path:
         """Writes and verifies the file, and returns its path."""
-        depot, meta = self._depot, message.meta
-        worker = depot.worker
+        sink, meta = self._sink, message.meta
+        worker = sink.worker
         opened: list[SnapshotReceiver] = []
         failure: BaseException | None = None
         try:
             await worker.run(
                 lambda: opened.append(
-                    SnapshotReceiver(depot.disk, depot.directory, index=meta.index, term=meta.term)
+                    SnapshotReceiver(sink.disk, sink.directory, index=meta.index, term=meta.term)
                 )
             )
-            await worker.run(
-                lambda: refuse_without_room(depot.disk, depot.directory, self._size_bytes)
-            )
+            await worker.run(lambda: check_free_space(sink.disk, sink.directory, self._size_bytes))
             receiver = opened[0]
-            await self._write_pieces(receiver)
-            still_busy = asyncio.get_running_loop().create_task(self._say_busy())
+            await self._write_chunks(receiver)
+            keepalives = asyncio.get_running_loop().create_task(self._send_keepalives())
             try:
                 path, header = await worker.run(receiver.finish)
             finally:
-                still_busy.cancel()
+                keepalives.cancel()
         except BaseException as error:
             failure = error
         # Remove the unfinished file. The worker is a single thread, so this runs after any job in
@@ -323,34 +325,34 @@ class Reception:
         await worker.run(partial(_remove_unfinished, opened))
         if failure is not None:
             raise failure
-        if header.cluster_id != depot.cluster_id or header.conf != meta.conf:
-            await worker.run(lambda: depot.disk.unlink(path))
+        if header.cluster_id != sink.cluster_id or header.conf != meta.conf:
+            await worker.run(lambda: sink.disk.unlink(path))
             raise OSError("the file is not the snapshot that was announced")
         return path
 
     async def _prepare(self, meta: SnapshotMeta, path: Path) -> None:
-        still_busy = asyncio.get_running_loop().create_task(self._say_busy())
+        keepalives = asyncio.get_running_loop().create_task(self._send_keepalives())
         try:
-            await self._depot.prepare(meta, path)
+            await self._sink.prepare(meta, path)
         finally:
-            still_busy.cancel()
+            keepalives.cancel()
 
-    async def _write_pieces(self, receiver: SnapshotReceiver) -> None:
-        while self._pieces or self._missing_bytes:
-            if not self._pieces:
+    async def _write_chunks(self, receiver: SnapshotReceiver) -> None:
+        while self._chunks or self._missing_bytes:
+            if not self._chunks:
                 await self._next()
                 continue
-            data = b"".join(self._pieces)
-            self._pieces.clear()
-            await self._depot.worker.run(partial(receiver.write, data))
+            data = b"".join(self._chunks)
+            self._chunks.clear()
+            await self._sink.worker.run(partial(receiver.write, data))
             self._unwritten_bytes -= len(data)
             faults.point("transfer.chunk_received")
             self._connection.pause_receiving(self._unwritten_bytes > CHUNKS_UNWRITTEN_BYTES_MAX)
 
-    async def _say_busy(self) -> None:
+    async def _send_keepalives(self) -> None:
         while True:
-            await asyncio.sleep(SNAPSHOT_STILL_BUSY_S)
-            self._connection.write(frame(Kind.TAKEN))
+            await asyncio.sleep(SNAPSHOT_KEEPALIVE_S)
+            self._connection.write(frame(FrameKind.TAKEN))
 
 
 def _remove_unfinished(opened: Sequence[SnapshotReceiver]) -> None:

@@ -32,7 +32,7 @@ import google_crc32c
 import msgpack
 
 from kvstore.store.machine import Member
-from kvstore.store.node.transport import ANYBODY, Cluster, Place, Standing
+from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.peers.limits import FRAME_BYTES_MAX
 from raft.messages import Append, Message, to_wire
 from raft.types import Entry
@@ -43,15 +43,15 @@ __all__ = (
     "FrameError",
     "FrameReader",
     "Hello",
-    "Kind",
+    "FrameKind",
     "MessageFrames",
     "Purpose",
-    "ask_frame",
+    "cluster_query_frame",
     "check_types",
     "cluster_frame",
     "frame",
     "hello_frame",
-    "read_asker",
+    "read_requester_id",
     "read_cluster",
     "read_hello",
     "unpack",
@@ -69,7 +69,7 @@ class FrameError(ValueError):
     """A frame is malformed or violates the protocol."""
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """The frame kinds, each documented with its fields."""
 
     HELLO = 1
@@ -79,9 +79,9 @@ class Kind(IntEnum):
     REFUSED = 3
     """reason"""
     ASK_CLUSTER = 4
-    """magic, requester ID (the earliest versions treat every ID as `ANYBODY`)"""
+    """magic, requester ID (the earliest versions treat every ID as `MEMBERS_QUERY`)"""
     CLUSTER = 5
-    """cluster ID, members; except for `ANYBODY` also join state, term, leader ID"""
+    """cluster ID, members; except for `MEMBERS_QUERY` also join state, term, leader ID"""
     MESSAGES = 6
     """Raft messages, encoded by `raft.messages.to_wire`"""
     PING = 7
@@ -104,7 +104,7 @@ class Kind(IntEnum):
     """whether the snapshot was accepted, error message"""
 
 
-_MESSAGES: Final = int(Kind.MESSAGES)
+_MESSAGES: Final = int(FrameKind.MESSAGES)
 
 
 class Purpose(IntEnum):
@@ -127,12 +127,12 @@ class Hello(NamedTuple):
     """The sender's peer URLs, for a receiver that does not know the sender yet."""
 
 
-def frame(kind: Kind, *fields: Any) -> bytes:
+def frame(kind: FrameKind, *fields: Any) -> bytes:
     """Encodes a frame. Raises FrameError if it exceeds the maximum frame size."""
     return _framed(kind, msgpack.packb((int(kind), *fields)))
 
 
-def _framed(kind: Kind, packed: bytes) -> bytes:
+def _framed(kind: FrameKind, packed: bytes) -> bytes:
     if len(packed) > FRAME_BYTES_MAX:
         raise FrameError(f"{kind.name} frame of {len(packed)} bytes is too large")
     length = len(packed).to_bytes(_LENGTH_BYTES, "big")
@@ -159,15 +159,15 @@ class MessageFrames:
         """Encodes messages as one frame. Raises FrameError if it is too large."""
         message = messages[0]
         if len(messages) > 1:
-            return frame(Kind.MESSAGES, [to_wire(each) for each in messages])
+            return frame(FrameKind.MESSAGES, [to_wire(each) for each in messages])
         if not isinstance(message, Append) or not message.entries:
-            return _framed(Kind.MESSAGES, self._pack((_MESSAGES, (to_wire(message),))))
+            return _framed(FrameKind.MESSAGES, self._pack((_MESSAGES, (to_wire(message),))))
         if message.entries is not self._entries:
             self._packed = msgpack.packb(message.entries)
             self._entries = message.entries
         # The entries are last in the frame, so they can replace a trailing None, which is one byte.
         head: bytes = self._pack((_MESSAGES, ((*to_wire(message)[:-1], None),)))
-        return _framed(Kind.MESSAGES, head[:-1] + self._packed)
+        return _framed(FrameKind.MESSAGES, head[:-1] + self._packed)
 
 
 class FrameReader:
@@ -186,11 +186,11 @@ class FrameReader:
 
         Iteration raises FrameError after the last valid frame.
         """
-        if not self._buffer and (whole := self._whole(bytes(data))) is not None:
-            return (whole,)
-        return self._pieced(data)
+        if not self._buffer and (payload := self._single_frame(bytes(data))) is not None:
+            return (payload,)
+        return self._buffered_frames(data)
 
-    def _whole(self, data: bytes) -> bytes | None:
+    def _single_frame(self, data: bytes) -> bytes | None:
         """Returns the payload if `data` is exactly one valid frame, which is the common case."""
         size_bytes = len(data) - _HEAD_BYTES
         length = data[:_LENGTH_BYTES]
@@ -199,7 +199,7 @@ class FrameReader:
         packed = data[_HEAD_BYTES:]
         return packed if data[_LENGTH_BYTES:_HEAD_BYTES] == _checksum(length, packed) else None
 
-    def _pieced(self, data: bytes) -> Iterator[bytes]:
+    def _buffered_frames(self, data: bytes) -> Iterator[bytes]:
         buffer = self._buffer
         buffer += data
         start = 0
@@ -236,14 +236,14 @@ def check_types(fields: Sequence[Any], *types: type) -> None:
     """Checks the number and types of a frame's fields. Raises FrameError."""
     if len(fields) != len(types):
         raise FrameError(f"expected {len(types)} fields, got {len(fields)}")
-    for value, wanted in zip(fields, types, strict=True):
-        if type(value) is not wanted:
-            raise FrameError(f"expected {wanted.__name__}, got {type(value).__name__}")
+    for value, expected in zip(fields, types, strict=True):
+        if type(value) is not expected:
+            raise FrameError(f"expected {expected.__name__}, got {type(value).__name__}")
 
 
 def hello_frame(hello: Hello) -> bytes:
     """Encodes a HELLO frame."""
-    return frame(Kind.HELLO, MAGIC, *hello)
+    return frame(FrameKind.HELLO, MAGIC, *hello)
 
 
 def read_hello(fields: Sequence[Any]) -> Hello:
@@ -259,35 +259,35 @@ def read_hello(fields: Sequence[Any]) -> Hello:
     return Hello(version, purpose, cluster_id, sender, target, _strings(urls))
 
 
-def ask_frame(asker: int = ANYBODY) -> bytes:
+def cluster_query_frame(requester_id: int = MEMBERS_QUERY) -> bytes:
     """Encodes an ASK_CLUSTER frame."""
-    return frame(Kind.ASK_CLUSTER, MAGIC, asker)
+    return frame(FrameKind.ASK_CLUSTER, MAGIC, requester_id)
 
 
-def read_asker(fields: Sequence[Any]) -> int:
+def read_requester_id(fields: Sequence[Any]) -> int:
     """Decodes the requester ID of ASK_CLUSTER. Raises FrameError."""
     check_types(fields, str, int)
     if fields[0] != MAGIC:
         raise FrameError("ASK_CLUSTER of another protocol")
-    asker: int = fields[1]
-    return asker
+    requester_id: int = fields[1]
+    return requester_id
 
 
 def cluster_frame(cluster: Cluster) -> bytes:
     """Encodes a CLUSTER frame."""
     members = [list(member) for member in cluster.members]
-    place = cluster.place
-    told = () if place is None else (int(place.standing), place.term, place.leader_id)
-    return frame(Kind.CLUSTER, cluster.cluster_id, members, *told)
+    status = cluster.join_status
+    status_fields = () if status is None else (int(status.state), status.term, status.leader_id)
+    return frame(FrameKind.CLUSTER, cluster.cluster_id, members, *status_fields)
 
 
 def read_cluster(fields: Sequence[Any]) -> Cluster:
     """Decodes the fields of CLUSTER. Raises FrameError."""
-    place = None
+    status = None
     if len(fields) > 2:
         check_types(fields, int, list, int, int, int)
-        standing, term, leader_id = fields[2:]
-        place = Place(Standing.told(standing), term, leader_id)
+        state, term, leader_id = fields[2:]
+        status = JoinStatus(JoinState.from_wire(state), term, leader_id)
     check_types(fields[:2], int, list)
     members = []
     for member in fields[1]:
@@ -296,7 +296,7 @@ def read_cluster(fields: Sequence[Any]) -> Cluster:
         check_types(member, int, str, list, list, bool)
         id_, name, peer_urls, client_urls, is_learner = member
         members.append(Member(id_, name, _strings(peer_urls), _strings(client_urls), is_learner))
-    return Cluster(fields[0], tuple(members), place)
+    return Cluster(fields[0], tuple(members), status)
 
 
 def _strings(values: list[Any]) -> tuple[str, ...]:

@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import SnapshotCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError
 from kvstore.store.storage.snapshot import SnapshotHeader, content_bytes, snapshot_name, verify
 
-__all__ = ("checked", "is_wrapped", "unwrap")
+__all__ = ("verify_hash", "is_wrapped", "unwrap")
 
 _HASH_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 
 
 def unwrap(
@@ -27,19 +27,20 @@ def unwrap(
     """Extracts the snapshot from a backup into `directory` under its canonical name.
 
     If `check_hash` is false, the input may also be a snapshot file from a data directory, without
-    padding or SHA-256. The snapshot's own checksums are always verified. Raises SnapshotCorrupt.
+    padding or SHA-256. The snapshot's own checksums are always verified. Raises
+    SnapshotCorruptError.
     """
-    size = checked(disk, backup, check_hash=check_hash)[0]
-    unfinished = directory / (backup.name + ".part")
+    size = verify_hash(disk, backup, check_hash=check_hash)[0]
+    temp_path = directory / (backup.name + ".part")
     length = content_bytes(disk, backup)
     try:
-        _copy(disk, backup, unfinished, min(length, size))
-        header = verify(disk, unfinished)
-    except SnapshotCorrupt as error:
-        disk.unlink(unfinished)
-        raise SnapshotCorrupt(backup, error.offset, error.why) from None
+        _copy(disk, backup, temp_path, min(length, size))
+        header = verify(disk, temp_path)
+    except SnapshotCorruptError as error:
+        disk.unlink(temp_path)
+        raise SnapshotCorruptError(backup, error.offset, error.reason) from None
     path = directory / snapshot_name(header.index, header.term)
-    disk.rename(unfinished, path)
+    disk.rename(temp_path, path)
     disk.sync_dir(directory)
     return path, header
 
@@ -57,10 +58,10 @@ def _ends_with_hash(size: int) -> bool:
     return size % _SECTOR_BYTES == _HASH_BYTES and size > _HASH_BYTES
 
 
-def checked(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[int, bytes]:
+def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[int, bytes]:
     """Verifies the trailing SHA-256. Returns the length and the SHA-256 of the payload.
 
-    If `check_hash` is false, the trailing hash is optional. Raises SnapshotCorrupt.
+    If `check_hash` is false, the trailing hash is optional. Raises SnapshotCorruptError.
     """
     file = disk.open(backup)
     try:
@@ -69,15 +70,15 @@ def checked(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[int, 
         if wrapped:
             end -= _HASH_BYTES
         elif check_hash:
-            why = "the trailing SHA-256 is missing, so the backup is incomplete"
-            raise SnapshotCorrupt(backup, end, why)
+            reason = "the trailing SHA-256 is missing, so the backup is incomplete"
+            raise SnapshotCorruptError(backup, end, reason)
         digest, position = hashlib.sha256(), 0
         while position < end:
-            piece = file.read_at(position, min(_PIECE_BYTES, end - position))
-            digest.update(piece)
-            position += len(piece)
+            chunk = file.read_at(position, min(_CHUNK_BYTES, end - position))
+            digest.update(chunk)
+            position += len(chunk)
         if wrapped and file.read_at(end, _HASH_BYTES) != digest.digest():
-            raise SnapshotCorrupt(backup, end, "the SHA-256 does not match")
+            raise SnapshotCorruptError(backup, end, "the SHA-256 does not match")
         return end, digest.digest()
     finally:
         file.close()
@@ -89,9 +90,9 @@ def _copy(disk: Disk, source: Path, target: Path, length: int) -> None:
     try:
         position = 0
         while position < length:
-            piece = reader.read_at(position, min(_PIECE_BYTES, length - position))
-            writer.write_at(position, piece)
-            position += len(piece)
+            chunk = reader.read_at(position, min(_CHUNK_BYTES, length - position))
+            writer.write_at(position, chunk)
+            position += len(chunk)
         writer.datasync()
     finally:
         reader.close()

@@ -23,31 +23,31 @@ import msgpack
 
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import (
-    DiskFailed,
+    DiskError,
     EtcdDirectoryError,
-    SnapshotCorrupt,
-    StoreOfOtherEngine,
-    WalCorrupt,
-    WalMissing,
+    IncompatibleEngineError,
+    SnapshotCorruptError,
+    WalCorruptError,
+    WalMissingError,
 )
 from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark
 from kvstore.store.storage.limits import KEY_BYTES_MAX
 from kvstore.store.storage.lmdb_engine import (
+    check_engine,
     engine_name,
     open_file,
-    refuse_other_engine,
     table_name,
 )
-from kvstore.store.storage.lmdb_store import cut_short
+from kvstore.store.storage.lmdb_store import truncation_error
 from kvstore.store.storage.long_keys import ID_BYTES, NODES
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.sealed import CRC_BYTES, RESIDUE, table_seed
 from kvstore.store.storage.snapshot import snapshots, verify
 from kvstore.store.storage.wal_scan import scan_log
 
-__all__ = ("Finding", "Report", "check_data_dir")
+__all__ = ("DataDirProblem", "DataDirReport", "check_data_dir")
 
-_FINDINGS_PER_TABLE_MAX: Final = 10
+_PROBLEMS_PER_TABLE_MAX: Final = 10
 """The maximum number of corrupt records reported per table. By then the file is clearly bad."""
 
 _TABLES_MAX: Final = 256
@@ -58,62 +58,64 @@ _extend = google_crc32c.extend
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class DataDirProblem:
     """A problem found by the check: its location, and a message with the remedy."""
 
-    where: str
+    location: str
     message: str
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
-    """The result of a check. `notes` are informational and `findings` are problems."""
+class DataDirReport:
+    """The result of a check. `notes` are informational and `problems` are problems."""
 
-    findings: tuple[Finding, ...]
+    problems: tuple[DataDirProblem, ...]
     notes: tuple[str, ...]
 
     @property
     def clean(self) -> bool:
         """Whether no problems were found."""
-        return not self.findings
+        return not self.problems
 
 
 def check_data_dir(
     data_dir: Path, *, wal_dir: Path | None = None, disk: Disk | None = None
-) -> Report:
+) -> DataDirReport:
     """Verifies a member's data directory without modifying it."""
     check = _Check(disk or OsDisk(), Layout(data_dir, wal_dir))
     check.run()
-    return Report(tuple(check.findings), tuple(check.notes))
+    return DataDirReport(tuple(check.problems), tuple(check.notes))
 
 
 class _Check:
     def __init__(self, disk: Disk, layout: Layout) -> None:
         self._disk = disk
         self._layout = layout
-        self.findings: list[Finding] = []
+        self.problems: list[DataDirProblem] = []
         self.notes: list[str] = []
 
     def run(self) -> None:
         layout = self._layout
         if not self._disk.exists(layout.member):
-            self._find(str(layout.member), "no such directory; check --data-dir")
+            self._report(str(layout.member), "no such directory; check --data-dir")
             return
         try:
             layout.reject_etcd_directory(self._disk)
         except EtcdDirectoryError as error:
-            self._find(str(layout.data_dir), str(error))
+            self._report(str(layout.data_dir), str(error))
             return
         holder = DirectoryLock.holder(layout.lock_file)
         if holder is not None:
-            self._find(str(layout.data_dir), f"in use by process {holder}; stop it and check again")
+            self._report(
+                str(layout.data_dir), f"in use by process {holder}; stop it and check again"
+            )
             return
         newest = self._check_snapshots()
         self._check_log(newest)
         self._check_store()
 
-    def _find(self, where: str, message: str) -> None:
-        self.findings.append(Finding(where, message))
+    def _report(self, location: str, message: str) -> None:
+        self.problems.append(DataDirProblem(location, message))
 
     def _check_snapshots(self) -> int:
         """Verifies all snapshots. Returns the index of the newest valid one, or 0 if there is
@@ -122,8 +124,8 @@ class _Check:
         for path in snapshots(self._disk, self._layout.snap):
             try:
                 header = verify(self._disk, path)
-            except (SnapshotCorrupt, DiskFailed) as error:
-                self._find(str(path), str(error))
+            except (SnapshotCorruptError, DiskError) as error:
+                self._report(str(path), str(error))
             else:
                 engine = header.engine
                 self.notes.append(
@@ -137,13 +139,15 @@ class _Check:
         directory = self._layout.wal
         try:
             scan = scan_log(self._disk, directory, keep_after=snapshot_index)
-        except (WalCorrupt, WalMissing, DiskFailed) as error:
-            if isinstance(error, WalMissing) and self._disk.exists(self._layout.beginning):
+        except (WalCorruptError, WalMissingError, DiskError) as error:
+            if isinstance(error, WalMissingError) and self._disk.exists(
+                self._layout.bootstrap_marker
+            ):
                 self.notes.append(
                     "log: none; the first start was interrupted, start the member again"
                 )
                 return
-            self._find(str(directory), str(error))
+            self._report(str(directory), str(error))
             return
 
         # Conditions that startup repairs automatically are notes, not problems.
@@ -155,7 +159,7 @@ class _Check:
         if scan.torn is not None:
             self.notes.append(
                 f"log: torn write at byte {scan.torn.offset} of {scan.torn.path.name} "
-                f"({scan.torn.why}); it will be truncated at the next start"
+                f"({scan.torn.reason}); it will be truncated at the next start"
             )
         if scan.missing_bytes:
             self.notes.append(
@@ -166,7 +170,7 @@ class _Check:
 
         # Recovery requires that there is no gap between the snapshot and the log.
         if first > snapshot_index + 1:
-            self._find(
+            self._report(
                 str(directory),
                 f"entries are missing: the log starts at entry {first}, but the newest valid "
                 f"snapshot ends at entry {snapshot_index}; restore the snapshot file or replace "
@@ -188,22 +192,22 @@ class _Check:
             )
             return
         try:
-            refuse_other_engine(self._disk, layout.store)
-        except StoreOfOtherEngine as error:
-            self._find(str(layout.store), str(error))
+            check_engine(self._disk, layout.store)
+        except IncompatibleEngineError as error:
+            self._report(str(layout.store), str(error))
             return
         self.notes.append(
             f"store: written by {engine_name(self._disk, layout.store) or 'an unknown engine'}"
         )
         # Use a child process: LMDB trusts its pages, and one that points outside the file kills the
         # process with a signal.
-        notes, findings, problem = _apart(lambda: _check_tables(layout.store))
+        notes, problems, failure = _run_forked(lambda: _check_tables(layout.store))
         self.notes += notes
-        self.findings += (Finding(where, message) for where, message in findings)
-        if problem:
-            self._find(
+        self.problems += (DataDirProblem(location, message) for location, message in problems)
+        if failure:
+            self._report(
                 str(layout.store),
-                f"corrupt page structure: {problem}; move the file away, and the next start will "
+                f"corrupt page structure: {failure}; move the file away, and the next start will "
                 "rebuild it from the snapshot and log",
             )
 
@@ -212,33 +216,33 @@ _Outcome = tuple[list[str], list[tuple[str, str]], str]
 """Notes, problems as (location, message), and the error that aborted the check, if any."""
 
 
-def _apart(check: Callable[[], _Outcome]) -> _Outcome:
+def _run_forked(check: Callable[[], _Outcome]) -> _Outcome:
     """Runs a check in a forked child. If the child crashes, that is reported as a problem."""
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     child = os.fork()
     if child == 0:
         # The child must never return into the parent's code.
         try:
             faulthandler.disable()
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-            os.close(reading)
+            os.close(read_fd)
             try:
                 outcome = check()
             except Exception as error:
                 outcome = [], [], f"{type(error).__name__}: {error}"
-            with os.fdopen(writing, "wb") as pipe:
+            with os.fdopen(write_fd, "wb") as pipe:
                 pipe.write(msgpack.packb(outcome))
         finally:
             os._exit(0)
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
-        answer = pipe.read()
+    os.close(write_fd)
+    with os.fdopen(read_fd, "rb") as pipe:
+        output = pipe.read()
     _, status = os.waitpid(child, 0)
     if os.WIFSIGNALED(status):
         name = signal.Signals(os.WTERMSIG(status)).name
         return [], [], f"reading it crashed with signal {name}"
-    notes, findings, problem = msgpack.unpackb(answer)
-    return notes, [(where, message) for where, message in findings], problem
+    notes, problems, failure = msgpack.unpackb(output)
+    return notes, [(location, message) for location, message in problems], failure
 
 
 def _check_tables(path: Path) -> _Outcome:
@@ -247,8 +251,8 @@ def _check_tables(path: Path) -> _Outcome:
     try:
         tables.run()
     except lmdb.Error as error:
-        return tables.notes, tables.findings, str(error)
-    return tables.notes, tables.findings, ""
+        return tables.notes, tables.problems, str(error)
+    return tables.notes, tables.problems, ""
 
 
 class _Tables:
@@ -258,16 +262,16 @@ class _Tables:
         """The maximum number of records that the file can hold. Without this limit, a cycle of
         pages would be traversed endlessly."""
         self.notes: list[str] = []
-        self.findings: list[tuple[str, str]] = []
+        self.problems: list[tuple[str, str]] = []
 
-    def _find(self, where: str, message: str) -> None:
-        self.findings.append((where, message))
+    def _report(self, location: str, message: str) -> None:
+        self.problems.append((location, message))
 
     def run(self) -> None:
         path = self._path
         env = open_file(path, readonly=True, lock=False, create=False, max_dbs=_TABLES_MAX)
         try:
-            if missing := cut_short(env, path):
+            if missing := truncation_error(env, path):
                 raise lmdb.CorruptedError(missing)
             with env.begin() as txn:
                 records = islice(txn.cursor().iternext(), _TABLES_MAX)
@@ -284,7 +288,7 @@ class _Tables:
         seed = table_seed(name.decode())
         tail = name.endswith(b"/tail")
         pointer_bytes = KEY_BYTES_MAX + 1 + (ID_BYTES if tail else 0)
-        records = pointers = nodes = damaged = 0
+        records = pointers = nodes = corrupt = 0
         for record in txn.cursor(env.open_db(name, txn, create=False)).iternext():
             key, stored = bytes(record[0]), bytes(record[1])
             records += 1
@@ -293,16 +297,16 @@ class _Tables:
                 raise lmdb.CorruptedError("more records than the file can hold")
             pointers += len(key) == pointer_bytes
             if _extend(seed, key + stored) != RESIDUE:
-                damaged += 1
-                if damaged <= _FINDINGS_PER_TABLE_MAX:
-                    self._find(
+                corrupt += 1
+                if corrupt <= _PROBLEMS_PER_TABLE_MAX:
+                    self._report(
                         f"{path}, table {name.decode()}, key {key[:64].hex()} (hex)",
                         "record checksum mismatch; move the file away, and the next start will "
                         "rebuild it from the snapshot and log",
                     )
             elif tail and key == NODES:
                 nodes = int.from_bytes(stored[:-CRC_BYTES], "big")
-        self.notes.append(f"store: table {name.decode()}, {records} records, {damaged} corrupt")
+        self.notes.append(f"store: table {name.decode()}, {records} records, {corrupt} corrupt")
         return pointers, nodes
 
     def _check_nodes(self, path: Path, counts: dict[bytes, tuple[int, int]]) -> None:
@@ -313,7 +317,7 @@ class _Tables:
             table = name.removesuffix(b"/tail")
             pointers += counts.get(table, (0, 0))[0]
             if pointers != nodes:
-                self._find(
+                self._report(
                     f"{path}, table {table.decode()}",
                     f"{nodes} long-key nodes but {pointers} pointers to them; move the file away, "
                     "and the next start will rebuild it from the snapshot and log",

@@ -2,15 +2,15 @@
 
 Every implementation, including those in tests, guarantees the following:
 
-- A call that returns has completed in full. After a call raises DiskFailed, the file can no longer
+- A call that returns has completed in full. After a call raises DiskError, the file can no longer
   be trusted.
 - Data is durable after `File.datasync`.
 - A creation, removal or rename is durable after `Disk.sync_dir` on the directory.
 - A file made by `create` has its full size from the start and reads as zeros.
 
 A disk has a single queue, so the next WAL sync would wait for any bulk I/O ahead of it. Bulk I/O
-therefore goes through `Disk.gently`, which reads, writes and frees in small chunks and sleeps after
-each.
+therefore goes through `Disk.throttled`, which reads, writes and frees in small chunks and sleeps
+after each.
 """
 
 from __future__ import annotations
@@ -26,13 +26,17 @@ from pathlib import Path
 from threading import Event
 from typing import Final, Protocol
 
-from kvstore.store.storage.errors import CopyStopped, DiskFailed
-from kvstore.store.storage.limits import GENTLE_FREE_BYTES, GENTLE_READ_BYTES, GENTLE_WRITE_BYTES
-from kvstore.store.storage.pace import rest_after
+from kvstore.store.storage.errors import CopyCanceledError, DiskError
+from kvstore.store.storage.limits import (
+    THROTTLED_FREE_BYTES,
+    THROTTLED_READ_BYTES,
+    THROTTLED_WRITE_BYTES,
+)
+from kvstore.store.storage.pace import sleep_after
 
-__all__ = ("Disk", "File", "GentleDisk", "GentleFile", "OsDisk", "OsFile", "make_directory")
+__all__ = ("Disk", "File", "ThrottledDisk", "ThrottledFile", "OsDisk", "OsFile", "make_directory")
 
-_NOT_OURS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
+_NOT_WRITABLE: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
 """Errors from syncing a directory in which this process cannot have created anything."""
 
 
@@ -98,13 +102,13 @@ class Disk(Protocol):
         """Returns the space available to this process on the file system that contains `path`."""
 
     @property
-    def gently(self) -> Disk:
+    def throttled(self) -> Disk:
         """A throttled view of this disk, for bulk I/O that must not delay other I/O."""
 
-    def end_bulk(self) -> None:
+    def cancel_bulk_io(self) -> None:
         """Cancels all throttled I/O at shutdown. Thread-safe.
 
-        Current and future throttled reads and writes raise CopyStopped.
+        Current and future throttled reads and writes raise CopyCanceledError.
         """
 
 
@@ -118,8 +122,8 @@ def make_directory(disk: Disk, path: Path) -> None:
     # its parent.
     try:
         disk.sync_dir(path.parent)
-    except DiskFailed as error:
-        if error.errno not in _NOT_OURS:
+    except DiskError as error:
+        if error.errno not in _NOT_WRITABLE:
             raise
     for directory in reversed(missing):
         disk.make_dir(directory)
@@ -143,18 +147,18 @@ class OsFile:
             raise _failed("fstat", self.path, error) from error
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
-        pieces = []
+        chunks = []
         try:
             while size_bytes > 0:
-                piece = os.pread(self._fd, size_bytes, offset)
-                if not piece:
+                chunk = os.pread(self._fd, size_bytes, offset)
+                if not chunk:
                     break
-                pieces.append(piece)
-                offset += len(piece)
-                size_bytes -= len(piece)
+                chunks.append(chunk)
+                offset += len(chunk)
+                size_bytes -= len(chunk)
         except OSError as error:
             raise _failed(f"reading at byte {offset}", self.path, error) from error
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
         try:
@@ -182,7 +186,7 @@ class OsFile:
             self._fd = -1
 
 
-class GentleFile(OsFile):
+class ThrottledFile(OsFile):
     """A file that is accessed in small chunks, sleeping after each for as long as it took.
 
     Where supported, I/O bypasses the page cache (O_DIRECT). That halves the CPU time and ensures
@@ -190,68 +194,68 @@ class GentleFile(OsFile):
     go through the cache and are synced immediately.
     """
 
-    __slots__ = ("_blocks", "_direct", "_ended")
+    __slots__ = ("_blocks", "_canceled", "_direct")
 
-    def __init__(self, path: Path, fd: int, ended: Event, *, sync: bool = True) -> None:
-        """Wraps `fd`. Reads and writes raise CopyStopped once `ended` is set."""
+    def __init__(self, path: Path, fd: int, canceled: Event, *, sync: bool = True) -> None:
+        """Wraps `fd`. Reads and writes raise CopyCanceledError once `canceled` is set."""
         super().__init__(path, fd, sync=sync)
-        self._ended = ended
+        self._canceled = canceled
         self._blocks = memoryview(b"")
-        self._direct = _go_direct(fd, True)
+        self._direct = _set_direct_io(fd, True)
         if hasattr(os, "posix_fadvise"):
             # Otherwise the kernel may read ahead by megabytes.
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
         skipped = offset % mmap.PAGESIZE
-        wanted = skipped + size_bytes
-        whole = wanted + -wanted % mmap.PAGESIZE
-        if whole > len(self._blocks):
-            self._blocks = memoryview(mmap.mmap(-1, whole))
-        there, count = 0, 1
-        while count and there < wanted:
-            blocks = self._blocks[there : min(there + GENTLE_READ_BYTES, whole)]
-            with self._in_turn():
-                count = self._read_into(blocks, offset - skipped + there)
-            there += count
-        return bytes(self._blocks[skipped : min(there, wanted)])
+        needed = skipped + size_bytes
+        aligned = needed + -needed % mmap.PAGESIZE
+        if aligned > len(self._blocks):
+            self._blocks = memoryview(mmap.mmap(-1, aligned))
+        filled, count = 0, 1
+        while count and filled < needed:
+            blocks = self._blocks[filled : min(filled + THROTTLED_READ_BYTES, aligned)]
+            with self._throttle():
+                count = self._read_into(blocks, offset - skipped + filled)
+            filled += count
+        return bytes(self._blocks[skipped : min(filled, needed)])
 
-    def _in_turn(self) -> AbstractContextManager[None]:
-        if self._ended.is_set():
-            raise CopyStopped(self.path)
-        return rest_after(self._ended)
+    def _throttle(self) -> AbstractContextManager[None]:
+        if self._canceled.is_set():
+            raise CopyCanceledError(self.path)
+        return sleep_after(self._canceled)
 
     def _read_into(self, blocks: memoryview, offset: int) -> int:
         try:
             return os.preadv(self._fd, [blocks], offset)
         except OSError as error:
-            if self._refused(error.errno):
+            if self._fall_back_to_buffered(error.errno):
                 return self._read_into(blocks, offset)
             raise _failed(f"reading at byte {offset}", self.path, error) from error
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
-        for at in range(0, len(data), GENTLE_WRITE_BYTES):
-            with self._in_turn():
-                self._write_piece(offset + at, data[at : at + GENTLE_WRITE_BYTES])
+        for at in range(0, len(data), THROTTLED_WRITE_BYTES):
+            with self._throttle():
+                self._write_chunk(offset + at, data[at : at + THROTTLED_WRITE_BYTES])
 
-    def _write_piece(self, offset: int, piece: bytes | memoryview) -> None:
+    def _write_chunk(self, offset: int, chunk: bytes | memoryview) -> None:
         try:
-            super().write_at(offset, piece)
-        except DiskFailed as error:
-            if not self._refused(error.errno):
+            super().write_at(offset, chunk)
+        except DiskError as error:
+            if not self._fall_back_to_buffered(error.errno):
                 raise
-            super().write_at(offset, piece)
+            super().write_at(offset, chunk)
         if not self._direct:
             self.datasync()
 
-    def _refused(self, why: int | None) -> bool:
+    def _fall_back_to_buffered(self, error_number: int | None) -> bool:
         """Returns whether the error means that direct I/O is unsupported, and if so disables it."""
-        refused = self._direct and why == errno.EINVAL
-        if refused:
-            self._direct = _go_direct(self._fd, False)
-        return refused
+        unsupported = self._direct and error_number == errno.EINVAL
+        if unsupported:
+            self._direct = _set_direct_io(self._fd, False)
+        return unsupported
 
-    def give_back(self) -> None:
+    def free_space(self) -> None:
         """Frees an unlinked file's space by truncating it step by step, then closes it.
 
         If the process exits first, the kernel frees the rest.
@@ -262,10 +266,10 @@ class GentleFile(OsFile):
             self.close()
 
     def _shrink(self) -> None:
-        for size in range(self.size() - GENTLE_FREE_BYTES, 0, -GENTLE_FREE_BYTES):
-            if self._ended.is_set():
+        for size in range(self.size() - THROTTLED_FREE_BYTES, 0, -THROTTLED_FREE_BYTES):
+            if self._canceled.is_set():
                 return
-            with rest_after(self._ended):
+            with sleep_after(self._canceled):
                 try:
                     os.ftruncate(self._fd, size)
                 except OSError as error:
@@ -282,14 +286,14 @@ class OsDisk:
 
     def __init__(self, *, sync: bool = True) -> None:
         self._sync = sync
-        self._bulk_ended = Event()
+        self._bulk_canceled = Event()
 
     @property
-    def gently(self) -> Disk:
-        return GentleDisk(self._bulk_ended, sync=self._sync)
+    def throttled(self) -> Disk:
+        return ThrottledDisk(self._bulk_canceled, sync=self._sync)
 
-    def end_bulk(self) -> None:
-        self._bulk_ended.set()
+    def cancel_bulk_io(self) -> None:
+        self._bulk_canceled.set()
 
     def _file(self, path: Path, fd: int) -> OsFile:
         return OsFile(path, fd, sync=self._sync)
@@ -357,16 +361,16 @@ class OsDisk:
             return lambda: None
         except OSError as error:
             raise _failed("opening the file", path, error) from error
-        file = GentleFile(path, fd, self._bulk_ended, sync=self._sync)
+        file = ThrottledFile(path, fd, self._bulk_canceled, sync=self._sync)
         try:
             # Make the unlink durable before truncating, so that the file is intact if it reappears
             # after a power loss.
             self.unlink(path)
             self.sync_dir(path.parent)
-        except DiskFailed:
+        except DiskError:
             file.close()
             raise
-        return file.give_back
+        return file.free_space
 
     def sync_dir(self, path: Path) -> None:
         if not self._sync:
@@ -388,18 +392,18 @@ class OsDisk:
         return stats.f_bavail * stats.f_frsize
 
 
-class GentleDisk(OsDisk):
+class ThrottledDisk(OsDisk):
     """A disk whose files use throttled I/O."""
 
-    def __init__(self, ended: Event, *, sync: bool = True) -> None:
+    def __init__(self, canceled: Event, *, sync: bool = True) -> None:
         super().__init__(sync=sync)
-        self._bulk_ended = ended
+        self._bulk_canceled = canceled
 
     def _file(self, path: Path, fd: int) -> OsFile:
-        return GentleFile(path, fd, self._bulk_ended, sync=self._sync)
+        return ThrottledFile(path, fd, self._bulk_canceled, sync=self._sync)
 
 
-def _go_direct(fd: int, wanted: bool) -> bool:
+def _set_direct_io(fd: int, enable: bool) -> bool:
     """Enables or disables direct I/O, and returns whether it is now enabled.
 
     Most file systems support it.
@@ -407,10 +411,10 @@ def _go_direct(fd: int, wanted: bool) -> bool:
     direct = getattr(os, "O_DIRECT", 0)
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
     try:
-        fcntl.fcntl(fd, fcntl.F_SETFL, flags | direct if wanted else flags & ~direct)
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags | direct if enable else flags & ~direct)
     except OSError:
         return False
-    return wanted and direct != 0
+    return enable and direct != 0
 
 
 def _reserve(fd: int, size_bytes: int) -> None:
@@ -426,9 +430,9 @@ def _reserve(fd: int, size_bytes: int) -> None:
     except OSError as error:
         if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
             raise
-        piece = bytes(1024**2)
-        for offset in range(0, size_bytes, len(piece)):
-            _write_all(fd, piece[: size_bytes - offset], offset)
+        chunk = bytes(1024**2)
+        for offset in range(0, size_bytes, len(chunk)):
+            _write_all(fd, chunk[: size_bytes - offset], offset)
 
 
 def _write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
@@ -441,6 +445,6 @@ def _write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
         written += more
 
 
-def _failed(action: str, path: Path, error: OSError) -> DiskFailed:
-    why = error.strerror or str(error)
-    return DiskFailed(action, path, why, errno=error.errno or 0)
+def _failed(action: str, path: Path, error: OSError) -> DiskError:
+    reason = error.strerror or str(error)
+    return DiskError(action, path, reason, errno=error.errno or 0)

@@ -1,14 +1,12 @@
 """Storage errors. Each message states what failed, where, and how to recover.
 
-- `DiskFailed`, `StoreCorrupt` and `WalCorrupt` are fatal: after a failed write or sync, the page
-  cache can no longer be trusted.
-- `StoreFull` and `CopyStopped` leave everything unchanged, and the caller may retry.
-- `DirectoryLocked`, `WalMissing` and `StoreOfOtherProgram` require operator action.
+- `DiskError`, `StoreCorruptError` and `WalCorruptError` are fatal: after a failed write or sync,
+  the page cache can no longer be trusted.
+- `StoreFullError` and `CopyCanceledError` leave everything unchanged, and the caller may retry.
+- `DirectoryLockedError`, `WalMissingError` and `IncompatibleStoreError` require operator action.
 
 All of these errors are local to one member. None occurs deterministically on every replica.
 """
-
-# ruff: noqa: N818
 
 from __future__ import annotations
 
@@ -17,20 +15,20 @@ from pathlib import Path
 __all__ = (
     "REPLACE",
     "REPLACE_MEMBER",
-    "CopyStopped",
-    "DirectoryLocked",
-    "DiskFailed",
+    "CopyCanceledError",
+    "DirectoryLockedError",
+    "DiskError",
     "EtcdDirectoryError",
-    "SnapshotCorrupt",
+    "SnapshotCorruptError",
     "StorageError",
-    "StoreCorrupt",
-    "StoreFailed",
-    "StoreFull",
-    "StoreOfOtherEngine",
-    "StoreOfOtherProgram",
-    "WalCorrupt",
-    "WalExists",
-    "WalMissing",
+    "StoreCorruptError",
+    "StoreFailedError",
+    "StoreFullError",
+    "IncompatibleEngineError",
+    "IncompatibleStoreError",
+    "WalCorruptError",
+    "WalExistsError",
+    "WalMissingError",
 )
 
 REPLACE = (
@@ -48,12 +46,12 @@ class StorageError(Exception):
     """The base class of all storage errors."""
 
 
-class DiskFailed(StorageError):
+class DiskError(StorageError):
     """A file operation failed. The process must exit, because the disk state is now unknown."""
 
-    def __init__(self, action: str, path: Path | str, why: str, *, errno: int = 0) -> None:
+    def __init__(self, action: str, path: Path | str, reason: str, *, errno: int = 0) -> None:
         super().__init__(
-            f"{action} failed: {why} (file {path}). Check the disk and its free space, then "
+            f"{action} failed: {reason} (file {path}). Check the disk and its free space, then "
             "restart the process; it will recover from what is on disk."
         )
         self.action = action
@@ -61,40 +59,40 @@ class DiskFailed(StorageError):
         self.errno = errno
 
 
-class _Damaged(StorageError):
+class _CorruptionError(StorageError):
     """Data on disk differs from what was written. Carries the file, byte offset and reason."""
 
-    def __init__(self, path: Path | str, offset: int, why: str, advice: str) -> None:
-        super().__init__(f"{path} is corrupt at byte {offset}: {why}. {advice}")
+    def __init__(self, path: Path | str, offset: int, reason: str, advice: str) -> None:
+        super().__init__(f"{path} is corrupt at byte {offset}: {reason}. {advice}")
         self.path = Path(path)
         self.offset = offset
-        self.why = why
+        self.reason = reason
         self.advice = advice
 
 
-class WalCorrupt(_Damaged):
+class WalCorruptError(_CorruptionError):
     """The WAL has lost or altered data that may have been acknowledged. Never truncate it."""
 
     def __init__(
-        self, path: Path | str, offset: int, why: str, advice: str = REPLACE_MEMBER
+        self, path: Path | str, offset: int, reason: str, advice: str = REPLACE_MEMBER
     ) -> None:
-        super().__init__(path, offset, why, advice)
+        super().__init__(path, offset, reason, advice)
 
 
-class WalMissing(StorageError):
+class WalMissingError(StorageError):
     """The directory contains no WAL. `remains` is a file that proves that it once did."""
 
-    def __init__(self, directory: Path | str, remains: Path | str | None = None) -> None:
-        shown = "." if remains is None else f", but {remains} shows that a member has run here."
+    def __init__(self, directory: Path | str, evidence: Path | str | None = None) -> None:
+        detail = "." if evidence is None else f", but {evidence} shows that a member has run here."
         super().__init__(
-            f"no log segment in {directory}{shown} A member cannot start without its log, which "
+            f"no log segment in {directory}{detail} A member cannot start without its log, which "
             "records its votes. If the directory was moved, deleted or not mounted (see "
             "--wal-dir), restore it and restart. If `snapshot restore` was interrupted, run it "
             f"again with an empty data directory. Otherwise the log is lost. {REPLACE}"
         )
 
 
-class WalExists(StorageError):
+class WalExistsError(StorageError):
     """A WAL cannot be created because the directory already contains one."""
 
     def __init__(self, directory: Path | str) -> None:
@@ -104,55 +102,55 @@ class WalExists(StorageError):
         )
 
 
-class SnapshotCorrupt(_Damaged):
+class SnapshotCorruptError(_CorruptionError):
     """A snapshot file is invalid. An older snapshot or the leader's must be used instead."""
 
-    def __init__(self, path: Path | str, offset: int, why: str) -> None:
+    def __init__(self, path: Path | str, offset: int, reason: str) -> None:
         super().__init__(
             path,
             offset,
-            why,
+            reason,
             "Move the file away; an older snapshot or the leader's will be used instead.",
         )
 
 
-class StoreCorrupt(StorageError):
+class StoreCorruptError(StorageError):
     """A store record failed its checksum, or the engine found its file corrupt."""
 
-    def __init__(self, path: Path | str, where: str, why: str) -> None:
+    def __init__(self, path: Path | str, location: str, reason: str) -> None:
         super().__init__(
-            f"store {path} is corrupt in {where}: {why}. The process must exit and quarantine the "
-            "file; the next start rebuilds it from the newest snapshot and the log."
+            f"store {path} is corrupt in {location}: {reason}. The process must exit and "
+            "quarantine the file; the next start rebuilds it from the newest snapshot and the log."
         )
         self.path = Path(path)
-        self.where = where
+        self.location = location
 
 
-class StoreFull(StorageError):
+class StoreFullError(StorageError):
     """The write transaction ran out of space and was rolled back."""
 
-    def __init__(self, path: Path | str, why: str) -> None:
+    def __init__(self, path: Path | str, reason: str) -> None:
         super().__init__(
-            f"store {path} is full: {why}. The transaction was rolled back. Free disk space or "
+            f"store {path} is full: {reason}. The transaction was rolled back. Free disk space or "
             "raise the quota, compact and defragment, then disarm the alarm."
         )
 
 
-class StoreFailed(StorageError):
+class StoreFailedError(StorageError):
     """The engine failed for any other reason. The transaction was rolled back."""
 
-    def __init__(self, path: Path | str, action: str, why: str) -> None:
+    def __init__(self, path: Path | str, action: str, reason: str) -> None:
         super().__init__(
-            f"{action} failed in store {path}: {why}. The transaction was rolled back; check the "
-            "disk and restart the process."
+            f"{action} failed in store {path}: {reason}. The transaction was rolled back; check "
+            "the disk and restart the process."
         )
 
 
-class StoreOfOtherProgram(StorageError):
+class IncompatibleStoreError(StorageError):
     """The store is intact but was written by software that is not installed. It is left as is."""
 
 
-class StoreOfOtherEngine(StoreOfOtherProgram):
+class IncompatibleEngineError(IncompatibleStoreError):
     """The store file is intact but requires an engine that is not installed."""
 
     def __init__(self, path: Path | str, engine: str, installed: str) -> None:
@@ -163,7 +161,7 @@ class StoreOfOtherEngine(StoreOfOtherProgram):
         )
 
 
-class EtcdDirectoryError(StoreOfOtherProgram):
+class EtcdDirectoryError(IncompatibleStoreError):
     """The data directory belongs to etcd."""
 
     def __init__(self, directory: Path, database: Path) -> None:
@@ -174,14 +172,14 @@ class EtcdDirectoryError(StoreOfOtherProgram):
         )
 
 
-class CopyStopped(StorageError):
+class CopyCanceledError(StorageError):
     """The caller canceled a copy. Its partial output has been removed."""
 
     def __init__(self, path: Path | str) -> None:
         super().__init__(f"the copy to {path} was canceled; retry it if needed.")
 
 
-class DirectoryLocked(StorageError):
+class DirectoryLockedError(StorageError):
     """Another process is using the data directory."""
 
     def __init__(self, directory: Path | str, holder: str) -> None:

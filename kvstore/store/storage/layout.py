@@ -30,7 +30,7 @@ import google_crc32c
 import msgpack
 
 from kvstore.store.storage.disk import Disk, make_directory
-from kvstore.store.storage.errors import DirectoryLocked, DiskFailed, EtcdDirectoryError
+from kvstore.store.storage.errors import DirectoryLockedError, DiskError, EtcdDirectoryError
 from kvstore.store.storage.fault_points import disk_point
 
 __all__ = ("DirectoryLock", "Layout", "StoreMark", "StoreTrust", "boot_id")
@@ -50,8 +50,8 @@ class Layout:
         self.store = self.db / "store.mdb"
         self.store_mark = self.db / "store.mark"
         self.lock_file = self.member / "lock"
-        self.beginning = self.member / "beginning"
-        self.forced = self.member / "forced"
+        self.bootstrap_marker = self.member / "beginning"
+        self.forced_marker = self.member / "forced"
 
     def create(self, disk: Disk) -> None:
         """Durably creates any missing directories, except the WAL's, which the WAL creates."""
@@ -65,20 +65,20 @@ class Layout:
             raise EtcdDirectoryError(self.data_dir, database)
 
     def lock(self) -> DirectoryLock:
-        """Locks the data directory for this process. Raises DirectoryLocked."""
+        """Locks the data directory for this process. Raises DirectoryLockedError."""
         return DirectoryLock(self.lock_file)
 
-    def set_store_aside(self, disk: Disk, suffix: str) -> Path | None:
+    def quarantine_store(self, disk: Disk, suffix: str) -> Path | None:
         """Quarantines an untrusted store file. Returns its new path, or None if there was no
         file."""
-        aside = self.store.with_name(f"{self.store.name}.{suffix}")
+        target = self.store.with_name(f"{self.store.name}.{suffix}")
         disk.unlink(self.store.with_name(self.store.name + "-lock"))
         if not disk.exists(self.store):
             return None
-        disk.rename(self.store, aside)
-        disk_point("store.set_aside", aside)
+        disk.rename(self.store, target)
+        disk_point("store.set_aside", target)
         disk.sync_dir(self.db)
-        return aside
+        return target
 
 
 class DirectoryLock:
@@ -102,7 +102,7 @@ class DirectoryLock:
             holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
             os.close(fd)
             if error.errno in (errno.EAGAIN, errno.EACCES):
-                raise DirectoryLocked(path.parent, holder or "(unknown)") from None
+                raise DirectoryLockedError(path.parent, holder or "(unknown)") from None
             raise _failed("locking", path, error) from error
         self._fd = fd
 
@@ -133,7 +133,7 @@ class StoreTrust(Enum):
 
     CLEAN = "closed cleanly"
     CACHED = "not closed cleanly, but intact in the page cache"
-    FORGOTTEN = "not closed cleanly before a reboot, a remount or a copy of the file"
+    CACHE_LOST = "not closed cleanly before a reboot, a remount or a copy of the file"
     UNMARKED = "no readable marker file"
 
     @property
@@ -170,7 +170,7 @@ class StoreMark:
             return StoreTrust.CLEAN
         if cache and cache == self._cache:
             return StoreTrust.CACHED
-        return StoreTrust.FORGOTTEN
+        return StoreTrust.CACHE_LOST
 
     def set_in_use(self) -> None:
         """Durably marks the store as in use. Must precede the first write to the store."""
@@ -183,15 +183,15 @@ class StoreMark:
     def _write(self, state: str) -> None:
         disk_point("store.before_mark", self._path)
         body: bytes = msgpack.packb([state, self._cache])
-        unfinished = self._path.with_name(self._path.name + ".tmp")
-        self._disk.unlink(unfinished)
-        file = self._disk.create(unfinished)
+        temp_path = self._path.with_name(self._path.name + ".tmp")
+        self._disk.unlink(temp_path)
+        file = self._disk.create(temp_path)
         try:
             file.write_at(0, google_crc32c.value(body).to_bytes(4, "big") + body)
             file.datasync()
         finally:
             file.close()
-        self._disk.rename(unfinished, self._path)
+        self._disk.rename(temp_path, self._path)
         self._disk.sync_dir(self._path.parent)
         disk_point("store.after_mark", self._path)
 
@@ -204,5 +204,5 @@ def boot_id() -> str:
         return ""
 
 
-def _failed(action: str, path: Path, error: OSError) -> DiskFailed:
-    return DiskFailed(action, path, error.strerror or str(error), errno=error.errno or 0)
+def _failed(action: str, path: Path, error: OSError) -> DiskError:
+    return DiskError(action, path, error.strerror or str(error), errno=error.errno or 0)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "AHEAD_BYTES_MAX",
-    "AHEAD_BYTES_MIN",
+    "PREALLOCATE_BYTES_MAX",
+    "PREALLOCATE_BYTES_MIN",
     "COPY_CHUNK_BYTES",
     "COPY_PIPE_BYTES",
     "ENTRIES_RECORD_BYTES",
-    "GENTLE_FREE_BYTES",
-    "GENTLE_READ_BYTES",
-    "GENTLE_WRITE_BYTES",
+    "THROTTLED_FREE_BYTES",
+    "THROTTLED_READ_BYTES",
+    "THROTTLED_WRITE_BYTES",
     "KEY_BYTES_MAX",
     "MAP_BYTES_MIN",
     "MAP_QUOTA_FACTOR",
@@ -46,14 +46,14 @@ SIZE_MARK_BYTES: Final = 256 * 1024
 SNAPSHOT_CHUNK_BYTES_MAX: Final = 4 * 1024**2
 """The maximum size of a snapshot chunk. A larger one indicates corruption."""
 
-GENTLE_READ_BYTES: Final = 128 * 1024
-GENTLE_WRITE_BYTES: Final = 256 * 1024
-GENTLE_FREE_BYTES: Final = 2 * 1024**2
+THROTTLED_READ_BYTES: Final = 128 * 1024
+THROTTLED_WRITE_BYTES: Final = 256 * 1024
+THROTTLED_FREE_BYTES: Final = 2 * 1024**2
 """The chunk sizes for throttled reads, writes and truncation. A WAL sync waits for at most one
 chunk. The sizes were tuned by the p99 sync latency during bulk I/O (docs/reference/performance.md).
 """
 
-SNAPSHOT_CHUNK_BYTES: Final = 2 * GENTLE_READ_BYTES - 8 * 1024
+SNAPSHOT_CHUNK_BYTES: Final = 2 * THROTTLED_READ_BYTES - 8 * 1024
 """The maximum snapshot payload covered by one checksum. With its frame header and the partial
 blocks at both ends, a chunk takes two throttled reads."""
 
@@ -72,8 +72,8 @@ MAP_BYTES_MIN: Final = 64 * 1024**3
 MAP_QUOTA_FACTOR: Final = 4
 """The map size as a multiple of the quota, if that exceeds the minimum."""
 
-AHEAD_BYTES_MIN: Final = 1024**2
-AHEAD_BYTES_MAX: Final = 32 * 1024**2
+PREALLOCATE_BYTES_MIN: Final = 1024**2
+PREALLOCATE_BYTES_MAX: Final = 32 * 1024**2
 """The minimum and maximum space preallocated at the end of the store file."""
 
 READERS_MAX: Final = 1024

@@ -16,9 +16,9 @@ from typing import Any, Final
 import lmdb
 
 from kvstore.store.storage.disk import Disk, OsDisk
-from kvstore.store.storage.errors import StoreOfOtherEngine
+from kvstore.store.storage.errors import IncompatibleEngineError
 
-__all__ = ("engine_name", "engine_version", "open_file", "refuse_other_engine", "table_name")
+__all__ = ("engine_name", "engine_version", "open_file", "check_engine", "table_name")
 
 _ENGINES: Final = {1: "LMDB 0.9", 2: "a development version of LMDB", 3: "LMDB 1.0"}
 """The engine for each file format version."""
@@ -51,30 +51,30 @@ _INSTALLED: Final = _installed()
 def open_file(path: Path, **options: Any) -> lmdb.Environment:
     """Opens a file with the engine that wrote it, or creates it with the oldest engine.
 
-    Raises StoreOfOtherEngine, or lmdb.Error for any other failure.
+    Raises IncompatibleEngineError, or lmdb.Error for any other failure.
     """
     disk = OsDisk()
-    refuse_other_engine(disk, path)
+    check_engine(disk, path)
     number = _format(disk, path) or next(iter(_INSTALLED), 0)
     env = lmdb.open(str(path), subdir=False, **_INSTALLED.get(number, {}), **options)
     try:
         # A new file now has its meta pages. Fail now if the next start would reject it.
-        refuse_other_engine(disk, path)
-    except StoreOfOtherEngine:
+        check_engine(disk, path)
+    except IncompatibleEngineError:
         env.close()
         raise
     return env
 
 
-def refuse_other_engine(disk: Disk, path: Path) -> None:
-    """Raises StoreOfOtherEngine if the file was written by an engine that is not installed.
+def check_engine(disk: Disk, path: Path) -> None:
+    """Raises IncompatibleEngineError if the file was written by an engine that is not installed.
 
     Does not raise for a corrupt or missing file.
     """
     number = _format(disk, path)
     if number and number not in _INSTALLED:
-        here = " and ".join(_ENGINES[known] for known in _INSTALLED) or "no known engine"
-        raise StoreOfOtherEngine(path, engine_name(disk, path), here)
+        installed = " and ".join(_ENGINES[version] for version in _INSTALLED) or "no known engine"
+        raise IncompatibleEngineError(path, engine_name(disk, path), installed)
 
 
 def engine_name(disk: Disk, path: Path) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 
 import lmdb
 
-from kvstore.store.storage.errors import CopyStopped, StoreFailed
+from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
 from kvstore.store.storage.lmdb_txn import Fail
 
@@ -40,49 +40,49 @@ class LmdbImage:
 
         # LMDB can only copy to a file descriptor. A thread writes to a pipe, and `read` drains it
         # at the consumer's rate.
-        self._reading, writing = os.pipe()
+        self._read_fd, write_fd = os.pipe()
         with contextlib.suppress(OSError):  # a larger pipe is only an optimization
-            fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, COPY_PIPE_BYTES)
+            fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, COPY_PIPE_BYTES)
 
         def fill() -> None:
             try:
-                env.copyfd(writing, compact=True, txn=txn)
+                env.copyfd(write_fd, compact=True, txn=txn)
             except Exception as error:  # reported by the reading thread
                 self._failure = error
             finally:
-                os.close(writing)
+                os.close(write_fd)
 
-        self._helper = threading.Thread(target=fill, name="lmdb-copy", daemon=True)
-        self._helper.start()
+        self._thread = threading.Thread(target=fill, name="lmdb-copy", daemon=True)
+        self._thread.start()
 
     def read(self) -> bytes:
         with self._lock:
-            if self._reading < 0:
-                raise CopyStopped(self._path)
-            piece = read_all(self._reading, COPY_CHUNK_BYTES)
-        if not piece:
-            self._helper.join()
+            if self._read_fd < 0:
+                raise CopyCanceledError(self._path)
+            chunk = read_all(self._read_fd, COPY_CHUNK_BYTES)
+        if not chunk:
+            self._thread.join()
             if isinstance(self._failure, lmdb.Error):
                 self._fail("copying", self._failure)
             if self._failure is not None:
-                raise StoreFailed(self._path, "copying", str(self._failure)) from self._failure
+                raise StoreFailedError(self._path, "copying", str(self._failure)) from self._failure
             self._check()
-        return piece
+        return chunk
 
     def close(self) -> None:
         with self._lock:
-            if self._reading >= 0:
-                os.close(self._reading)  # stops the copy thread if it is still writing
-                self._reading = -1
-        self._helper.join()
+            if self._read_fd >= 0:
+                os.close(self._read_fd)  # stops the copy thread if it is still writing
+                self._read_fd = -1
+        self._thread.join()
 
 
 def read_all(fd: int, size_bytes: int) -> bytes:
     """Reads `size_bytes` from a pipe. Returns fewer only at EOF."""
-    piece = os.read(fd, size_bytes)
-    while piece and len(piece) < size_bytes:
-        more = os.read(fd, size_bytes - len(piece))
+    chunk = os.read(fd, size_bytes)
+    while chunk and len(chunk) < size_bytes:
+        more = os.read(fd, size_bytes - len(chunk))
         if not more:
             break
-        piece += more
-    return piece
+        chunk += more
+    return chunk

@@ -19,11 +19,11 @@ from typing import Final, NoReturn, cast
 import lmdb
 
 from kvstore.store.storage.errors import (
-    CopyStopped,
+    CopyCanceledError,
     StorageError,
-    StoreCorrupt,
-    StoreFailed,
-    StoreFull,
+    StoreCorruptError,
+    StoreFailedError,
+    StoreFullError,
 )
 from kvstore.store.storage.fault_points import store_point
 from kvstore.store.storage.limits import (
@@ -36,13 +36,13 @@ from kvstore.store.storage.lmdb_engine import engine_version, open_file, table_n
 from kvstore.store.storage.lmdb_image import LmdbImage
 from kvstore.store.storage.lmdb_txn import LmdbLongTxn, LmdbReadTxn, LmdbTable, LmdbWriteTxn
 from kvstore.store.storage.page_cache import WriteBack
-from kvstore.store.storage.pages_ahead import PagesAhead
+from kvstore.store.storage.pages_ahead import Preallocator
 from kvstore.store.storage.sealed import table_seed
 from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 
-__all__ = ("LmdbStore", "cut_short", "tail_name")
+__all__ = ("LmdbStore", "truncation_error", "tail_name")
 
-_DAMAGE: Final = (
+_CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
     lmdb.PageNotFoundError,
     lmdb.InvalidError,
@@ -81,7 +81,8 @@ class LmdbStore:
             [], contextlib.AbstractContextManager[object]
         ] = contextlib.nullcontext,
     ) -> None:
-        """Opens or creates the file. Raises StoreCorrupt, StoreFailed or StoreOfOtherEngine.
+        """Opens or creates the file. Raises StoreCorruptError, StoreFailedError or
+        IncompatibleEngineError.
 
         `map_bytes` overrides the map size derived from the quota, for testing a full store. With
         `read_only`, another process may write to the file concurrently. Each commit runs inside
@@ -121,27 +122,27 @@ class LmdbStore:
         self._write_back = WriteBack(path)
         try:
             self.check_written()
-            self._refuse_short()
+            self._check_not_truncated()
             self._tables = self._open_tables(tables, read_only)
-        except (lmdb.Error, StoreCorrupt) as error:
+        except (lmdb.Error, StoreCorruptError) as error:
             self._write_back.close()
             self._env.close()
             if isinstance(error, lmdb.Error):
                 self._fail("opening", error)
             raise
-        self._ahead = PagesAhead(path, self._page_bytes, self.size_bytes())
+        self._preallocator = Preallocator(path, self._page_bytes, self.size_bytes())
         store_point("store.after_open", path)
 
-    def _refuse_short(self) -> None:
-        """Raises StoreCorrupt if the file ends before its last page in use.
+    def _check_not_truncated(self) -> None:
+        """Raises StoreCorruptError if the file ends before its last page in use.
 
         The file is memory-mapped, so reading past its end would cause a SIGBUS on every start. LMDB
         itself can leave a valid file short if its last pages are free and were never written, but
-        `PagesAhead` prevents that by preallocating them.
+        `Preallocator` prevents that by preallocating them.
         """
-        missing = cut_short(self._env, self._path)
+        missing = truncation_error(self._env, self._path)
         if missing:
-            raise StoreCorrupt(self._path, "its page structure", missing)
+            raise StoreCorruptError(self._path, "its page structure", missing)
 
     def _open_tables(self, tables: Sequence[TableSpec], read_only: bool) -> dict[str, LmdbTable]:
         # Create all tables atomically in one transaction. A read-only transaction would invalidate
@@ -153,7 +154,7 @@ class LmdbStore:
         return {spec.name: self._open_table(spec) for spec in tables}
 
     def _check_tables(self, tables: Sequence[TableSpec], txn: lmdb.Transaction) -> None:
-        """Raises StoreCorrupt unless the file contains exactly these tables.
+        """Raises StoreCorruptError unless the file contains exactly these tables.
 
         LMDB lists tables in an unnamed database without checksums. If a name there were corrupt,
         LMDB would create an empty table and its data would be lost.
@@ -161,13 +162,15 @@ class LmdbStore:
         found = {table_name(bytes(name)): bytes(record) for name, record in txn.cursor()}
         names = {spec.name for spec in tables}
         names |= {tail_name(spec.name) for spec in tables if spec.long_keys}
-        wanted = {name.encode() for name in names}
-        if found and set(found) != wanted:
-            differing = ", ".join(repr(name) for name in sorted(set(found) ^ wanted))
-            raise StoreCorrupt(self._path, "its table names", f"missing or unknown: {differing}")
+        expected = {name.encode() for name in names}
+        if found and set(found) != expected:
+            differing = ", ".join(repr(name) for name in sorted(set(found) ^ expected))
+            raise StoreCorruptError(
+                self._path, "its table names", f"missing or unknown: {differing}"
+            )
         for name, record in found.items():
             if record[:_TABLE_FLAGS_END].strip(b"\0"):
-                raise StoreCorrupt(
+                raise StoreCorruptError(
                     self._path, f"the record of table {name!r}", "unexpected flags are set"
                 )
 
@@ -234,8 +237,8 @@ class LmdbStore:
             txn.abort()
 
     def check_written(self) -> None:
-        if why := self._write_back.failure():
-            raise StoreCorrupt(self._path, "its on-disk pages", f"a write failed ({why})")
+        if reason := self._write_back.failure():
+            raise StoreCorruptError(self._path, "its on-disk pages", f"a write failed ({reason})")
 
     def sync(self) -> None:
         store_point("store.before_final_sync", self._path)
@@ -252,14 +255,14 @@ class LmdbStore:
             with open(path, "xb", buffering=0, opener=_private) as file:  # noqa: SIM117
                 with contextlib.ExitStack() as undo:
                     undo.callback(path.unlink, missing_ok=True)
-                    self.copy_into(txn, lambda piece: _write_all(file.fileno(), piece), stop=stop)
+                    self.copy_into(txn, lambda chunk: _write_all(file.fileno(), chunk), stop=stop)
                     os.fdatasync(file.fileno())
                     store_point("store.after_copy", path)
                     undo.pop_all()
-        except CopyStopped:
-            raise CopyStopped(path) from None
+        except CopyCanceledError:
+            raise CopyCanceledError(path) from None
         except OSError as error:
-            raise StoreFailed(self._path, f"copying to {path}", str(error)) from error
+            raise StoreFailedError(self._path, f"copying to {path}", str(error)) from error
         finally:
             txn.close()
 
@@ -273,21 +276,21 @@ class LmdbStore:
         assert isinstance(txn, LmdbReadTxn)
         with self._copies_changed:
             if self._closed:
-                raise StoreFailed(self._path, "copying", "the store is closed")
+                raise StoreFailedError(self._path, "copying", "the store is closed")
             self._copies += 1
         try:
-            with contextlib.closing(self._draw(txn)) as image:
-                while piece := image.read():
+            with contextlib.closing(self._open_image(txn)) as image:
+                while chunk := image.read():
                     if stop():
-                        raise CopyStopped(self._path)
+                        raise CopyCanceledError(self._path)
                     store_point("store.copy_piece", self._path)
-                    write(piece)
+                    write(chunk)
         finally:
             with self._copies_changed:
                 self._copies -= 1
                 self._copies_changed.notify_all()
 
-    def forget_readers(self) -> None:
+    def clear_stale_readers(self) -> None:
         with self._copies_changed:  # A backup's thread calls this, possibly during `close`.
             if not self._closed:
                 self._env.reader_check()
@@ -302,7 +305,7 @@ class LmdbStore:
         self._env.close()
         self._write_back.close()
 
-    def _draw(self, txn: LmdbReadTxn) -> LmdbImage:
+    def _open_image(self, txn: LmdbReadTxn) -> LmdbImage:
         return LmdbImage(
             self._env,
             txn.raw,
@@ -323,33 +326,33 @@ class LmdbStore:
     def _write_ended(self) -> None:
         self._writing = False
         self._size_bytes = 0
-        self._ahead.follow(self.size_bytes())
+        self._preallocator.extend(self.size_bytes())
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
-        raise self._meaning(action, error) from error
+        raise self._translate_error(action, error) from error
 
-    def _meaning(self, action: str, error: lmdb.Error) -> StorageError:
+    def _translate_error(self, action: str, error: lmdb.Error) -> StorageError:
         """Translates an LMDB error. LMDB reports a full disk only as "Input/output error"."""
-        if isinstance(error, _DAMAGE):
-            return StoreCorrupt(self._path, "its page structure", f"{action}: {error}")
+        if isinstance(error, _CORRUPTION_ERRORS):
+            return StoreCorruptError(self._path, "its page structure", f"{action}: {error}")
         if isinstance(error, lmdb.MapFullError):
-            return StoreFull(self._path, f"{action}: the LMDB map size is exhausted")
+            return StoreFullError(self._path, f"{action}: the LMDB map size is exhausted")
         if isinstance(error, lmdb.ReadersFullError):
-            return StoreFailed(
+            return StoreFailedError(
                 self._path, action, f"{READERS_MAX} read transactions are already open"
             )
         free_bytes = _free_bytes(self._path)
         free = f"{free_bytes // 1024**2} MiB are free on its file system"
         if free_bytes < _LOW_SPACE_BYTES:
-            return StoreFull(self._path, f"{action}: {error}; {free}")
-        return StoreFailed(self._path, action, f"{error}; {free}")
+            return StoreFullError(self._path, f"{action}: {error}; {free}")
+        return StoreFailedError(self._path, action, f"{error}; {free}")
 
 
-def cut_short(env: lmdb.Environment, path: Path) -> str:
+def truncation_error(env: lmdb.Environment, path: Path) -> str:
     """Returns an error message if the file ends before its last page in use, otherwise ""."""
     size_bytes = (int(env.info()["last_pgno"]) + 1) * env.stat()["psize"]
-    there_bytes = path.stat().st_size
-    return f"the file has {there_bytes} bytes of {size_bytes}" if there_bytes < size_bytes else ""
+    actual_bytes = path.stat().st_size
+    return f"the file has {actual_bytes} bytes of {size_bytes}" if actual_bytes < size_bytes else ""
 
 
 def _pages(stat: Mapping[str, object]) -> int:

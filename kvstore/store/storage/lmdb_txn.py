@@ -16,16 +16,16 @@ from typing import Any, Final, NoReturn
 import google_crc32c
 import lmdb
 
-from kvstore.store.storage.errors import StorageError, StoreCorrupt
+from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import KEY_BYTES_MAX
 from kvstore.store.storage.long_keys import LongKeys, pointer_of
-from kvstore.store.storage.sealed import CRC_BYTES, RESIDUE, seal, way_back
+from kvstore.store.storage.sealed import CRC_BYTES, RESIDUE, append_checksum, crc_reset_bytes
 
 __all__ = ("LmdbLongTxn", "LmdbReadTxn", "LmdbTable", "LmdbWriteTxn")
 
 _extend: Final = google_crc32c.extend
-_CUT: Final = -CRC_BYTES
+_PAYLOAD_END: Final = -CRC_BYTES
 _LONG_KEYS_BYTES: Final = 64 * 1024
 """The approximate total size of the long keys returned in one batch."""
 
@@ -36,7 +36,7 @@ Fail = Callable[[str, lmdb.Error], NoReturn]
 class LmdbTable:
     """A table's databases and checksum seeds. `tail` is set only for tables with long keys."""
 
-    __slots__ = ("grows", "name", "path", "root", "seed", "tail", "tail_seed", "way_back")
+    __slots__ = ("crc_reset", "grows", "name", "path", "root", "seed", "tail", "tail_seed")
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class LmdbTable:
         self.path = path
         self.root = root
         self.seed = seed
-        self.way_back = way_back(seed)
+        self.crc_reset = crc_reset_bytes(seed)
         self.tail = tail
         self.tail_seed = tail_seed
         self.grows = grows
@@ -84,8 +84,8 @@ class LmdbReadTxn:
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
         if _extend(spec.seed, key + stored) != RESIDUE:
-            _damaged(spec, key)
-        return stored[:_CUT]
+            _raise_corrupt(spec, key)
+        return stored[:_PAYLOAD_END]
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> list[bytes | None]:
         spec = self._tables[table]
@@ -103,8 +103,8 @@ class LmdbReadTxn:
                     append(None)
                     continue
                 if _extend(seed, key + stored) != RESIDUE:
-                    _damaged(spec, key)
-                append(stored[:_CUT])
+                    _raise_corrupt(spec, key)
+                append(stored[:_PAYLOAD_END])
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
         return values
@@ -122,7 +122,7 @@ class LmdbReadTxn:
         found, stored = item
         if len(found) > KEY_BYTES_MAX:
             return next(self.scan(table, key), None)
-        return found, stored[:_CUT]
+        return found, stored[:_PAYLOAD_END]
 
     def seek_last(self, table: str, below: bytes | None = None) -> tuple[bytes, bytes] | None:
         return next(self.scan(table, stop=below, reverse=True), None)
@@ -133,13 +133,19 @@ class LmdbReadTxn:
         spec = self._tables[table]
         if stop is not None and start >= stop:
             return iter(())
-        return self._down(spec, start, stop) if reverse else self._up(spec, start, stop)
+        return (
+            self._scan_reverse(spec, start, stop)
+            if reverse
+            else self._scan_forward(spec, start, stop)
+        )
 
-    def last_keys(self, table: str, stop: bytes | None, most: int) -> tuple[list[bytes], list[int]]:
+    def last_keys(
+        self, table: str, stop: bytes | None, max_keys: int
+    ) -> tuple[list[bytes], list[int]]:
         spec = self._tables[table]
         seed = spec.seed
         if stop is not None and len(stop) > KEY_BYTES_MAX:
-            return self._last_long_keys(spec, stop, most)
+            return self._last_long_keys(spec, stop, max_keys)
 
         # Fetch the records in one call, descending from the last key below `stop`.
         try:
@@ -150,7 +156,7 @@ class LmdbReadTxn:
                 found = cursor.last()
             else:
                 found = cursor.prev()
-            items = list(islice(cursor.iterprev(), most)) if found else []
+            items = list(islice(cursor.iterprev(), max_keys)) if found else []
             any_long = spec.tail is not None and self.raw.stat(spec.tail)["entries"] > 0
         except lmdb.Error as error:
             self._fail(f"scanning table {table}", error)
@@ -160,24 +166,24 @@ class LmdbReadTxn:
         keys: list[bytes] = list(next(columns))
         values: tuple[bytes, ...] = next(columns)
         if any_long and max(map(len, keys)) > KEY_BYTES_MAX:
-            return self._last_long_keys(spec, stop, most)
+            return self._last_long_keys(spec, stop, max_keys)
 
         # Validate the whole batch with one checksum and one ordering check.
         in_order = (stop is None or keys[0] < stop) and all(map(gt, keys, islice(keys, 1, None)))
-        records = spec.way_back.join(starmap(add, items))
+        records = spec.crc_reset.join(starmap(add, items))
         if _extend(seed, records) != RESIDUE or not in_order:
-            for _ in self._down(spec, keys[-1], stop):
+            for _ in self._scan_reverse(spec, keys[-1], stop):
                 pass  # The scan raises at the corrupt record.
-            _out_of_order(spec, keys[-1])
+            _raise_out_of_order(spec, keys[-1])
         return keys, [len(value) - CRC_BYTES for value in values]
 
     def _last_long_keys(
-        self, spec: LmdbTable, stop: bytes | None, most: int
+        self, spec: LmdbTable, stop: bytes | None, max_keys: int
     ) -> tuple[list[bytes], list[int]]:
         keys: list[bytes] = []
         sizes: list[int] = []
         left = _LONG_KEYS_BYTES
-        for key, value in islice(self._down(spec, b"", stop), most):
+        for key, value in islice(self._scan_reverse(spec, b"", stop), max_keys):
             keys.append(key)
             sizes.append(len(value))
             left -= len(key)
@@ -201,7 +207,7 @@ class LmdbReadTxn:
     def close(self) -> None:
         self.raw.abort()
 
-    def _up(
+    def _scan_forward(
         self, spec: LmdbTable, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
         seed, limit = spec.seed, stop
@@ -215,21 +221,21 @@ class LmdbReadTxn:
             cursor.set_range(begin)
             for key, stored in cursor.iternext():
                 if _extend(seed, key + stored) != RESIDUE:
-                    _damaged(spec, key)
+                    _raise_corrupt(spec, key)
                 if key < begin:
-                    _out_of_order(spec, key)
+                    _raise_out_of_order(spec, key)
                 if limit is not None and key >= limit:
                     return  # This record was verified too, so the range really ends here.
                 begin = key + b"\0"
                 if len(key) <= KEY_BYTES_MAX:
-                    yield key, stored[:_CUT]
+                    yield key, stored[:_PAYLOAD_END]
                     continue
                 head = key[:KEY_BYTES_MAX]
-                yield from self._long(spec).ascend(stored[:_CUT], head, start, stop)
+                yield from self._long(spec).ascend(stored[:_PAYLOAD_END], head, start, stop)
         except lmdb.Error as error:
             self._fail(f"scanning table {spec.name}", error)
 
-    def _down(
+    def _scan_reverse(
         self, spec: LmdbTable, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
         seed, limit, floor = spec.seed, stop, start
@@ -249,18 +255,18 @@ class LmdbReadTxn:
                 return
             for key, stored in cursor.iterprev():
                 if _extend(seed, key + stored) != RESIDUE:
-                    _damaged(spec, key)
+                    _raise_corrupt(spec, key)
                 if limit is not None and key >= limit:
-                    _out_of_order(spec, key)
+                    _raise_out_of_order(spec, key)
                 if key < floor:
                     return
                 limit = key
                 if len(key) <= KEY_BYTES_MAX:
-                    yield key, stored[:_CUT]
+                    yield key, stored[:_PAYLOAD_END]
                     continue
                 # A pointer represents all long keys that start with its segment.
                 head = key[:KEY_BYTES_MAX]
-                yield from self._long(spec).descend(stored[:_CUT], head, start, stop)
+                yield from self._long(spec).descend(stored[:_PAYLOAD_END], head, start, stop)
         except lmdb.Error as error:
             self._fail(f"scanning table {spec.name}", error)
 
@@ -285,19 +291,19 @@ class LmdbReadTxn:
 class LmdbWriteTxn(LmdbReadTxn):
     """The write transaction; implements `store.WriteTxn`."""
 
-    __slots__ = ("_ended", "_open", "_put", "_time_commit")
+    __slots__ = ("_on_end", "_open", "_put", "_time_commit")
 
     def __init__(
         self,
         raw: Any,
         tables: dict[str, LmdbTable],
         fail: Fail,
-        ended: Callable[[], None],
+        on_end: Callable[[], None],
         time_commit: Callable[[], AbstractContextManager[object]],
     ) -> None:
         super().__init__(raw, tables, fail)
         self._put = raw.put
-        self._ended = ended
+        self._on_end = on_end
         self._time_commit = time_commit
         self._open = True
 
@@ -337,11 +343,11 @@ class LmdbWriteTxn(LmdbReadTxn):
         spec = self._tables[table]
         try:
             cursor = self.raw.cursor(spec.root)
-            here, find, delete = cursor.key, cursor.set_key, cursor.delete
+            current_key, find, delete = cursor.key, cursor.set_key, cursor.delete
             for key in keys:
                 if not 0 < len(key) <= KEY_BYTES_MAX:
                     self.delete(table, key)
-                elif here() == key or find(key):
+                elif current_key() == key or find(key):
                     # A deletion advances the cursor to the next key, which is often deleted too.
                     delete()
                 else:
@@ -361,7 +367,8 @@ class LmdbWriteTxn(LmdbReadTxn):
         store_point("store.before_commit", path)
         with self._time_commit():
             self.raw.commit()
-        # Report this as a disk failure: StoreFailed would imply that the commit was rolled back.
+        # Report this as a disk failure: StoreFailedError would imply that the commit was rolled
+        # back.
         disk_point("store.after_commit", path)
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
@@ -374,7 +381,7 @@ class LmdbWriteTxn(LmdbReadTxn):
     def _end(self) -> None:
         if self._open:
             self._open = False
-            self._ended()
+            self._on_end()
 
     def _abort_and_fail(self, action: str, error: lmdb.Error) -> NoReturn:
         self.close()
@@ -396,11 +403,11 @@ class LmdbLongTxn(LmdbWriteTxn):
         raw: Any,
         tables: dict[str, LmdbTable],
         fail: Fail,
-        ended: Callable[[], None],
+        on_end: Callable[[], None],
         time_commit: Callable[[], AbstractContextManager[object]],
         thread: Executor,
     ) -> None:
-        super().__init__(raw, tables, fail, ended, time_commit)
+        super().__init__(raw, tables, fail, on_end, time_commit)
         self._committer = thread
         self._commit: Future[None] | None = None
 
@@ -413,15 +420,17 @@ class LmdbLongTxn(LmdbWriteTxn):
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
         self._commit = self._committer.submit(self._commit_raw)
-        self._commit.add_done_callback(lambda future: report(self._meaning(future.exception())))
+        self._commit.add_done_callback(
+            lambda future: report(self._translate_error(future.exception()))
+        )
 
-    def _meaning(self, error: BaseException | None) -> BaseException | None:
+    def _translate_error(self, error: BaseException | None) -> BaseException | None:
         if not isinstance(error, lmdb.Error):
             return error
         try:
             self._fail("committing", error)
-        except StorageError as meaning:
-            return meaning
+        except StorageError as translated:
+            return translated
 
     def close(self) -> None:
         # The thread runs tasks in order, so a pending commit finishes first.
@@ -446,14 +455,14 @@ class _Databases:
                 _check_miss(self._spec, seed, cursor, key)
             return None
         if _extend(seed, key + stored) != RESIDUE:
-            _damaged(self._spec, key)
-        return stored[:_CUT]
+            _raise_corrupt(self._spec, key)
+        return stored[:_PAYLOAD_END]
 
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
         item = self._around(tail, key)
-        return None if item is None else (item[0], item[1][:_CUT])
+        return None if item is None else (item[0], item[1][:_PAYLOAD_END])
 
-    def before(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
+    def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         database, seed = self._choose(tail)
         if key is not None:
             self._around(tail, key)
@@ -466,13 +475,13 @@ class _Databases:
                 return None
             found, stored = cursor.item()
         if _extend(seed, found + stored) != RESIDUE:
-            _damaged(self._spec, found)
-        return found, stored[:_CUT]
+            _raise_corrupt(self._spec, found)
+        return found, stored[:_PAYLOAD_END]
 
     def put(self, tail: bool, key: bytes, value: bytes) -> None:
         database, seed = self._choose(tail)
         self._around(tail, key)
-        self._raw.put(key, seal(seed, key, value), db=database)
+        self._raw.put(key, append_checksum(seed, key, value), db=database)
 
     def delete(self, tail: bool, key: bytes) -> bool:
         self._around(tail, key)
@@ -513,9 +522,9 @@ def _check_around(
         pair = item = cursor.item()
         found, stored = pair
         if _extend(seed, found + stored) != RESIDUE:
-            _damaged(spec, found)
+            _raise_corrupt(spec, found)
         if found < key:
-            _out_of_order(spec, found)
+            _raise_out_of_order(spec, found)
         is_first = not cursor.prev()
     else:
         is_first = not cursor.last()
@@ -523,9 +532,9 @@ def _check_around(
         pair = cursor.item()
         found, stored = pair
         if _extend(seed, found + stored) != RESIDUE:
-            _damaged(spec, found)
+            _raise_corrupt(spec, found)
         if found >= key:
-            _out_of_order(spec, found)
+            _raise_out_of_order(spec, found)
     return item
 
 
@@ -533,21 +542,22 @@ def _check_miss(spec: LmdbTable, seed: int, cursor: Any, key: bytes) -> None:
     """Confirms that a key is absent, with a second search that verifies its neighbors."""
     item = _check_around(spec, seed, cursor, key)
     if item is not None and item[0] == key:
-        _out_of_order(spec, key)
+        _raise_out_of_order(spec, key)
 
 
-def _damaged(spec: LmdbTable, key: bytes) -> NoReturn:
-    raise StoreCorrupt(spec.path, _place(spec, key), "record checksum mismatch")
+def _raise_corrupt(spec: LmdbTable, key: bytes) -> NoReturn:
+    raise StoreCorruptError(spec.path, _location(spec, key), "record checksum mismatch")
 
 
-def _out_of_order(spec: LmdbTable, key: bytes) -> NoReturn:
-    """Raises StoreCorrupt for a valid record that is out of order, due to a corrupt branch page.
+def _raise_out_of_order(spec: LmdbTable, key: bytes) -> NoReturn:
+    """Raises StoreCorruptError for a valid record that is out of order, due to a corrupt branch
+    page.
 
     Without this check, a scan could loop or skip records.
     """
-    raise StoreCorrupt(spec.path, _place(spec, key), "record is out of order")
+    raise StoreCorruptError(spec.path, _location(spec, key), "record is out of order")
 
 
-def _place(spec: LmdbTable, key: bytes) -> str:
+def _location(spec: LmdbTable, key: bytes) -> str:
     start = key[:64].hex()
     return f"table {spec.name}, key {start}{'…' if len(key) > 64 else ''} (hex)"

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.store.storage.limits import KEY_BYTES_MAX
 
-__all__ = ("ID_BYTES", "NODES", "Engine", "LongKeys", "pointer_of")
+__all__ = ("ID_BYTES", "NODES", "LongKeyEngine", "LongKeys", "pointer_of")
 
 ID_BYTES: Final = 8
 NODES: Final = b"\0"
@@ -34,7 +34,7 @@ _ROOT: Final = b""
 _MARK: Final = b"\0"
 
 
-class Engine(Protocol):
+class LongKeyEngine(Protocol):
     """Two ordered databases of raw records. `tail` selects the second.
 
     Values exclude checksums. The engine adds and verifies them, using the stored key.
@@ -46,7 +46,7 @@ class Engine(Protocol):
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
         """Returns the first record with a key >= `key`."""
 
-    def before(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
+    def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         """Returns the last record with a key < `key`, or the last of all if `key` is None."""
 
     def put(self, tail: bool, key: bytes, value: bytes) -> None:
@@ -66,14 +66,14 @@ class _Bound(NamedTuple):
     at: int
 
     @property
-    def piece(self) -> bytes:
+    def fragment(self) -> bytes:
         """The segment at this level, plus one byte if the bound continues past it."""
         return self.key[self.at : self.at + KEY_BYTES_MAX + 1]
 
-    def behind(self, segment: bytes) -> _Bound | None:
+    def below(self, segment: bytes) -> _Bound | None:
         """Returns the bound one level down, or None if it does not extend into `segment`'s node."""
-        piece = self.piece
-        if len(piece) <= KEY_BYTES_MAX or not piece.startswith(segment):
+        fragment = self.fragment
+        if len(fragment) <= KEY_BYTES_MAX or not fragment.startswith(segment):
             return None
         return _Bound(self.key, self.at + KEY_BYTES_MAX)
 
@@ -94,7 +94,7 @@ class LongKeys:
 
     __slots__ = ("_engine",)
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: LongKeyEngine) -> None:
         self._engine = engine
 
     def get(self, key: bytes) -> bytes | None:
@@ -105,7 +105,7 @@ class LongKeys:
             if found is None:
                 return None
             node = found
-        return self._engine.get(True, node + _last_piece(key))
+        return self._engine.get(True, node + _remainder(key))
 
     def put(self, key: bytes, value: bytes) -> None:
         """Writes a long key, creating nodes as needed."""
@@ -121,7 +121,7 @@ class LongKeys:
                 found = next_id.to_bytes(ID_BYTES, "big")
                 engine.put(tail, pointer, found)
             node = found
-        engine.put(True, node + _last_piece(key), value)
+        engine.put(True, node + _remainder(key), value)
         self._add_nodes(created)
 
     def delete(self, key: bytes) -> bool:
@@ -135,7 +135,7 @@ class LongKeys:
                 return False
             path.append((tail, pointer, found))
             node = found
-        if not engine.delete(True, node + _last_piece(key)):
+        if not engine.delete(True, node + _remainder(key)):
             return False
         removed = 0
         for tail, pointer, child in reversed(path):
@@ -160,10 +160,10 @@ class LongKeys:
         The traversal is iterative because a 1 MB key is 2,600 levels deep.
         """
         engine = self._engine
-        above: list[_Level] = []
+        stack: list[_Level] = []
         heads = [head]
         lower, upper = _bounds(head, start, stop)
-        at, way_in = _first_at(node, lower)
+        at, bound_pointer = _first_at(node, lower)
         while True:
             found = engine.at_or_after(True, at)
             if found is not None and found[0].startswith(node):
@@ -171,66 +171,66 @@ class LongKeys:
                 rest = key[ID_BYTES:]
                 if len(rest) > KEY_BYTES_MAX:
                     # A pointer: descend if the range extends into its node. (If the bound passes
-                    # through the segment, the segment is a proper prefix of `piece` and compares
+                    # through the segment, the segment is a proper prefix of `fragment` and compares
                     # less.)
                     segment = rest[:KEY_BYTES_MAX]
-                    if upper is None or segment < upper.piece:
-                        above.append(_Level(node, key + _MARK, upper))
+                    if upper is None or segment < upper.fragment:
+                        stack.append(_Level(node, key + _MARK, upper))
                         heads.append(segment)
-                        upper = upper and upper.behind(segment)
-                        lower = lower.behind(segment) if lower and key == way_in else None
+                        upper = upper and upper.below(segment)
+                        lower = lower.below(segment) if lower and key == bound_pointer else None
                         node = value
-                        at, way_in = _first_at(node, lower)
+                        at, bound_pointer = _first_at(node, lower)
                         continue
-                elif upper is None or rest < upper.piece:
+                elif upper is None or rest < upper.fragment:
                     yield b"".join(heads) + rest, value
                     at = key + _MARK
                     continue
             # This node is exhausted. Resume in the parent, after the pointer.
-            if not above:
+            if not stack:
                 return
-            node, at, upper = above.pop()
+            node, at, upper = stack.pop()
             heads.pop()
-            way_in = None
+            bound_pointer = None
 
     def descend(
         self, node: bytes, head: bytes, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Like `ascend`, in descending order."""
         engine = self._engine
-        above: list[_Level] = []
+        stack: list[_Level] = []
         heads = [head]
         lower, upper = _bounds(head, start, stop)
-        at, way_in = _last_below(node, upper)
+        at, bound_pointer = _last_below(node, upper)
         while True:
-            found = engine.before(True, at)
+            found = engine.wrap(True, at)
             if found is not None and found[0].startswith(node):
                 key, value = found
                 rest = key[ID_BYTES:]
                 if len(rest) > KEY_BYTES_MAX:
                     # A pointer: descend if the range extends into its node.
                     segment = rest[:KEY_BYTES_MAX]
-                    if lower is None or segment >= lower.piece[:KEY_BYTES_MAX]:
-                        above.append(_Level(node, key, lower))
+                    if lower is None or segment >= lower.fragment[:KEY_BYTES_MAX]:
+                        stack.append(_Level(node, key, lower))
                         heads.append(segment)
-                        lower = lower and lower.behind(segment)
-                        upper = upper.behind(segment) if upper and key == way_in else None
+                        lower = lower and lower.below(segment)
+                        upper = upper.below(segment) if upper and key == bound_pointer else None
                         node = value
-                        at, way_in = _last_below(node, upper)
+                        at, bound_pointer = _last_below(node, upper)
                         continue
-                elif lower is None or rest >= lower.piece:
+                elif lower is None or rest >= lower.fragment:
                     yield b"".join(heads) + rest, value
                     at = key
                     continue
             # This node is exhausted. Resume in the parent, before the pointer.
-            if not above:
+            if not stack:
                 return
-            node, at, lower = above.pop()
+            node, at, lower = stack.pop()
             heads.pop()
-            way_in = None
+            bound_pointer = None
 
     def _unused_id(self) -> int:
-        last = self._engine.before(True, None)
+        last = self._engine.wrap(True, None)
         if last is None or last[0] == NODES:
             return 1
         return int.from_bytes(last[0][:ID_BYTES], "big") + 1
@@ -251,7 +251,7 @@ def _segments(key: bytes) -> Iterator[tuple[bool, bytes]]:
         yield at > 0, key[at : at + KEY_BYTES_MAX]
 
 
-def _last_piece(key: bytes) -> bytes:
+def _remainder(key: bytes) -> bytes:
     """Returns the 1 to KEY_BYTES_MAX bytes that follow the full segments."""
     return key[(len(key) - 1) // KEY_BYTES_MAX * KEY_BYTES_MAX :]
 
@@ -259,8 +259,8 @@ def _last_piece(key: bytes) -> bytes:
 def _bounds(head: bytes, start: bytes, stop: bytes | None) -> tuple[_Bound | None, _Bound | None]:
     """Returns the bounds below the first segment; None for a bound that does not extend there."""
     return (
-        _Bound(start, 0).behind(head),
-        None if stop is None else _Bound(stop, 0).behind(head),
+        _Bound(start, 0).below(head),
+        None if stop is None else _Bound(stop, 0).below(head),
     )
 
 
@@ -268,10 +268,10 @@ def _first_at(node: bytes, lower: _Bound | None) -> tuple[bytes, bytes | None]:
     """Returns the start key of an ascending scan in a node, and any pointer toward `lower`."""
     if lower is None:
         return node, None
-    piece = lower.piece
-    if len(piece) <= KEY_BYTES_MAX:
-        return node + piece, None
-    pointer = node + pointer_of(piece)
+    fragment = lower.fragment
+    if len(fragment) <= KEY_BYTES_MAX:
+        return node + fragment, None
+    pointer = node + pointer_of(fragment)
     return pointer, pointer
 
 
@@ -279,8 +279,8 @@ def _last_below(node: bytes, upper: _Bound | None) -> tuple[bytes, bytes | None]
     """Returns the exclusive start of a descending scan in a node, and any pointer to `upper`."""
     if upper is None:
         return (int.from_bytes(node, "big") + 1).to_bytes(ID_BYTES, "big"), None
-    piece = upper.piece
-    if len(piece) <= KEY_BYTES_MAX:
-        return node + piece, None
-    pointer = node + pointer_of(piece)
+    fragment = upper.fragment
+    if len(fragment) <= KEY_BYTES_MAX:
+        return node + fragment, None
+    pointer = node + pointer_of(fragment)
     return pointer + _MARK, pointer

@@ -7,32 +7,32 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import Event
 
-__all__ = ("Pieces", "rest_after")
+__all__ = ("ChunkThrottle", "sleep_after")
 
 
 @contextmanager
-def rest_after(ended: Event) -> Iterator[None]:
-    """Sleeps after the block for as long as it took, or until `ended` is set.
+def sleep_after(canceled: Event) -> Iterator[None]:
+    """Sleeps after the block for as long as it took, or until `canceled` is set.
 
     Does not sleep if the block raises.
     """
     began = time.monotonic()
     yield
-    ended.wait(time.monotonic() - began)
+    canceled.wait(time.monotonic() - began)
 
 
-class Pieces:
+class ChunkThrottle:
     """A throttle for chunked I/O. Time spent between chunks counts toward the delay."""
 
-    def __init__(self, ended: Event) -> None:
-        self._ended = ended
-        self._rested_at = 0.0
+    def __init__(self, canceled: Event) -> None:
+        self._canceled = canceled
+        self._resume_at = 0.0
 
     @contextmanager
-    def piece(self) -> Iterator[None]:
+    def chunk(self) -> Iterator[None]:
         """Waits out the previous chunk's remaining delay before running the block."""
-        self._ended.wait(max(self._rested_at - time.monotonic(), 0.0))
+        self._canceled.wait(max(self._resume_at - time.monotonic(), 0.0))
         began = time.monotonic()
         yield
         ended = time.monotonic()
-        self._rested_at = ended + (ended - began)
+        self._resume_at = ended + (ended - began)

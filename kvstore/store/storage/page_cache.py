@@ -36,9 +36,9 @@ _UNIQUE_MOUNT: Final = 0x4000
 """Requests a mount ID that is never reused. Available since Linux 6.8."""
 
 _WAIT_BEFORE: Final = 1
-_BEHIND_ANY_FILE: Final = 1 << 40
+_BEYOND_ANY_FILE: Final = 1 << 40
 """An offset beyond any real file, so that the call has no pages to wait for."""
-_NO_ANSWER: Final = (errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.ESPIPE, errno.EOPNOTSUPP)
+_UNSUPPORTED: Final = (errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.ESPIPE, errno.EOPNOTSUPP)
 """Errors that mean that the call is unsupported, not that write-back failed."""
 
 
@@ -51,13 +51,13 @@ def cache_id(path: Path) -> str:
     if not boot or found is None:
         return ""
     mask, inode, birth_s, birth_ns, major, minor, mount = found
-    mounted = _mounted(major, minor) or (f"mount {mount}" if mask & _UNIQUE_MOUNT else "")
+    mounted = _mount_id(major, minor) or (f"mount {mount}" if mask & _UNIQUE_MOUNT else "")
     if not mounted or not mask & _INODE or not mask & _BIRTH:
         return ""
     return f"{boot} {mounted} {inode} {birth_s}.{birth_ns:09}"
 
 
-def _mounted(major: int, minor: int) -> str:
+def _mount_id(major: int, minor: int) -> str:
     """Returns an ID for the current mount of a block device, regardless of its mount point.
 
     ext4, XFS and others have a directory in /sys while mounted, and inode numbers there are never
@@ -96,7 +96,7 @@ class WriteBack:
 
     def __init__(self, path: Path) -> None:
         """Opens the file. Raises OSError if it does not exist."""
-        self._look = _function("sync_file_range")
+        self._sync_file_range = _function("sync_file_range")
         self._lock = Lock()
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         self._failure = ""
@@ -108,11 +108,11 @@ class WriteBack:
         kernel reports each failure once.
         """
         with self._lock:
-            if not self._failure and self._fd >= 0 and self._look is not None:
-                start = ctypes.c_int64(_BEHIND_ANY_FILE)
-                if self._look(self._fd, start, ctypes.c_int64(1), _WAIT_BEFORE) != 0:
+            if not self._failure and self._fd >= 0 and self._sync_file_range is not None:
+                start = ctypes.c_int64(_BEYOND_ANY_FILE)
+                if self._sync_file_range(self._fd, start, ctypes.c_int64(1), _WAIT_BEFORE) != 0:
                     code = ctypes.get_errno()
-                    self._failure = "" if code in _NO_ANSWER else os.strerror(code)
+                    self._failure = "" if code in _UNSUPPORTED else os.strerror(code)
             return self._failure
 
     def close(self) -> None:

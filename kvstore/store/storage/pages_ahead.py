@@ -14,12 +14,12 @@ import os
 from pathlib import Path
 from typing import Final
 
-from kvstore.store.storage.limits import AHEAD_BYTES_MAX, AHEAD_BYTES_MIN
+from kvstore.store.storage.limits import PREALLOCATE_BYTES_MAX, PREALLOCATE_BYTES_MIN
 
-__all__ = ("PagesAhead",)
+__all__ = ("Preallocator",)
 
 
-class PagesAhead:
+class Preallocator:
     """Maintains zeroed pages after the store's last page: twice the last transaction's growth."""
 
     def __init__(self, path: Path, page_bytes: int, used_bytes: int) -> None:
@@ -28,10 +28,10 @@ class PagesAhead:
         self._used_bytes = used_bytes
         self._end = 0
 
-    def follow(self, used_bytes: int) -> None:
+    def extend(self, used_bytes: int) -> None:
         """Preallocates beyond `used_bytes`. The store must not be written until this returns."""
         grown, self._used_bytes = used_bytes - self._used_bytes, used_bytes
-        ahead = min(max(2 * grown, AHEAD_BYTES_MIN), AHEAD_BYTES_MAX)
+        ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX)
         if self._end < used_bytes + ahead // 2:
             # This is only an optimization. If the disk is full, the next commit reports it.
             with contextlib.suppress(OSError):

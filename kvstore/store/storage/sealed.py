@@ -12,7 +12,7 @@ from typing import Final
 
 import google_crc32c
 
-__all__ = ("CRC_BYTES", "RESIDUE", "seal", "table_seed", "way_back")
+__all__ = ("CRC_BYTES", "RESIDUE", "append_checksum", "table_seed", "crc_reset_bytes")
 
 CRC_BYTES: Final = 4
 RESIDUE: Final = 0x48674BC7
@@ -29,13 +29,13 @@ def table_seed(table: str) -> int:
     return seed
 
 
-def seal(seed: int, key: bytes, payload: bytes) -> bytes:
+def append_checksum(seed: int, key: bytes, payload: bytes) -> bytes:
     """Returns the payload with its checksum appended, as stored under `key`."""
     crc: int = _extend(seed, key + payload)
     return payload + crc.to_bytes(CRC_BYTES, "little")
 
 
-def way_back(seed: int) -> bytes:
+def crc_reset_bytes(seed: int) -> bytes:
     """Returns four bytes that reset a CRC from RESIDUE to `seed`.
 
     With these bytes as a separator, one call verifies any number of records: the result is RESIDUE

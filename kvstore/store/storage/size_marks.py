@@ -10,7 +10,7 @@ from kvstore.store.storage.limits import SIZE_MARK_BYTES
 
 __all__ = ("SizeMarks",)
 
-_FINENESS: Final = 2048
+_RESOLUTION: Final = 2048
 """Marks are at least 1/this of the log's size apart, which bounds their number."""
 
 
@@ -30,7 +30,7 @@ class SizeMarks:
                 self._indexes.pop()
                 offsets.pop()
             if not offsets or self._total_bytes - offsets[-1] >= max(
-                SIZE_MARK_BYTES, (self._total_bytes - offsets[0]) // _FINENESS
+                SIZE_MARK_BYTES, (self._total_bytes - offsets[0]) // _RESOLUTION
             ):
                 self._indexes.append(first_index)
                 offsets.append(self._total_bytes)

@@ -25,32 +25,32 @@ import google_crc32c
 import msgpack
 
 from kvstore.store.storage.disk import Disk, File, make_directory
-from kvstore.store.storage.errors import SnapshotCorrupt, StorageError
+from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import (
-    GENTLE_WRITE_BYTES,
     SNAPSHOT_CHUNK_BYTES,
     SNAPSHOT_CHUNK_BYTES_MAX,
     SNAPSHOT_SYNC_BYTES,
+    THROTTLED_WRITE_BYTES,
 )
 from kvstore.store.storage.store import EngineInfo, ReadTxn, Store
 from raft.types import ConfState
 
 __all__ = (
     "FORMAT",
-    "Newest",
+    "NewestSnapshot",
     "SnapshotHeader",
     "SnapshotReceiver",
     "SnapshotWriter",
     "content_bytes",
-    "glance",
+    "quick_check",
     "extract_to",
     "image",
     "newest_valid",
     "prune",
-    "raw_pieces",
+    "raw_chunks",
     "read_header",
-    "refuse_without_room",
+    "check_free_space",
     "remove_unfinished",
     "snapshot_name",
     "snapshots",
@@ -61,11 +61,11 @@ __all__ = (
 FORMAT: Final = 1
 _MAGIC: Final = b"KVSNAP\r\n"
 _FRAME: Final = struct.Struct(">BII")
-_HEADER, _PIECE, _TRAILER = 1, 2, 3
+_HEADER, _CHUNK, _TRAILER = 1, 2, 3
 _TRAILER_BYTES_MAX: Final = _FRAME.size + 1 + 9 + 9
 """The maximum size of a trailer frame, which holds a list of two integers."""
 _NAME: Final = re.compile(r"snap-([0-9a-f]{16})-([0-9a-f]{16})\.kvs")
-_UNFINISHED: Final = ".tmp"
+_TEMP_SUFFIX: Final = ".tmp"
 
 _extend = google_crc32c.extend
 
@@ -83,12 +83,12 @@ class SnapshotHeader:
 
 
 @dataclass(frozen=True, slots=True)
-class Newest:
+class NewestSnapshot:
     """The newest valid snapshot, and the errors of any newer, corrupt ones."""
 
     path: Path
     header: SnapshotHeader
-    damaged: tuple[SnapshotCorrupt, ...]
+    corrupt: tuple[SnapshotCorruptError, ...]
 
 
 def snapshot_name(index: int, term: int) -> str:
@@ -112,7 +112,8 @@ def write_snapshot(
     """Writes a snapshot of the store's last committed state. Runs in the copy thread.
 
     `describe` reads the index, term and membership from the transaction being copied, so they
-    always match the image. Raises CopyStopped, DiskFailed or a store error, leaving no file behind.
+    always match the image. Raises CopyCanceledError, DiskError or a store error, leaving no file
+    behind.
     """
     txn = store.read()
     try:
@@ -132,7 +133,7 @@ class _Frames:
     def __init__(self) -> None:
         self._chain = 0
         self._image_bytes = 0
-        self._pieces = 0
+        self._chunks = 0
 
     def begin(self, header: SnapshotHeader) -> bytes:
         """Returns the magic number and the header frame."""
@@ -148,15 +149,15 @@ class _Frames:
         payload = msgpack.packb(fields)
         return b"".join((_MAGIC, self._head(_HEADER, payload), payload))
 
-    def before(self, piece: bytes) -> bytes:
+    def chunk_header(self, chunk: bytes) -> bytes:
         """Returns the frame header for a chunk of up to SNAPSHOT_CHUNK_BYTES."""
-        self._image_bytes += len(piece)
-        self._pieces += 1
-        return self._head(_PIECE, piece)
+        self._image_bytes += len(chunk)
+        self._chunks += 1
+        return self._head(_CHUNK, chunk)
 
     def end(self) -> bytes:
         """Returns the trailer frame."""
-        payload: bytes = msgpack.packb([self._image_bytes, self._pieces])
+        payload: bytes = msgpack.packb([self._image_bytes, self._chunks])
         return self._head(_TRAILER, payload) + payload
 
     def _head(self, kind: int, payload: bytes) -> bytes:
@@ -165,51 +166,51 @@ class _Frames:
         return start + self._chain.to_bytes(4, "big")
 
 
-class _Pending:
+class _TempSnapshot:
     """A temporary snapshot file. It is removed if the `with` block exits before it is published."""
 
     def __init__(self, disk: Disk, directory: Path, name: str) -> None:
         make_directory(disk, directory)
         self._disk = disk
         self._path = directory / name
-        self._unfinished = directory / (name + _UNFINISHED)
-        disk.unlink(self._unfinished)
-        self._file: File | None = disk.create(self._unfinished)
+        self._temp_path = directory / (name + _TEMP_SUFFIX)
+        disk.unlink(self._temp_path)
+        self._file: File | None = disk.create(self._temp_path)
         # The buffer is page-aligned, as direct I/O requires.
-        self._room = memoryview(mmap.mmap(-1, GENTLE_WRITE_BYTES))
+        self._buffer = memoryview(mmap.mmap(-1, THROTTLED_WRITE_BYTES))
         self._filled = 0
         self._position = 0
         self._synced = 0
-        self._has_name = False
-        disk_point("snapshot.begun", self._unfinished)
+        self._published = False
+        disk_point("snapshot.begun", self._temp_path)
 
-    def __enter__(self) -> _Pending:
+    def __enter__(self) -> _TempSnapshot:
         return self
 
     def __exit__(self, *failure: object) -> None:
         if self._file is not None:
             self._file.close()
             self._file = None
-        if not self._has_name:
-            self._disk.unlink(self._unfinished)
+        if not self._published:
+            self._disk.unlink(self._temp_path)
 
     def _append(self, data: bytes) -> None:
         left = memoryview(data)
         while left:
-            free = self._room[self._filled :]
+            free = self._buffer[self._filled :]
             part = left[: len(free)]
             free[: len(part)] = part
             left = left[len(part) :]
             self._filled += len(part)
-            if self._filled == len(self._room):
+            if self._filled == len(self._buffer):
                 self._flush()
 
     def _flush(self) -> None:
         assert self._file is not None, "the snapshot is finished"
-        self._file.write_at(self._position, self._room[: self._filled])
+        self._file.write_at(self._position, self._buffer[: self._filled])
         self._position += self._filled
         self._filled = 0
-        disk_point("snapshot.piece", self._unfinished)
+        disk_point("snapshot.piece", self._temp_path)
         if self._position - self._synced >= SNAPSHOT_SYNC_BYTES:
             # Sync incrementally, so that a WAL sync never waits for a gigabyte of snapshot data.
             self._file.datasync()
@@ -219,23 +220,23 @@ class _Pending:
         """Syncs the file, verifies it by reading it back, and then durably renames it."""
         assert self._file is not None, "the snapshot is finished"
         self._flush()
-        disk_point("snapshot.before_sync", self._unfinished)
+        disk_point("snapshot.before_sync", self._temp_path)
         self._file.datasync()
-        disk_point("snapshot.after_sync", self._unfinished)
+        disk_point("snapshot.after_sync", self._temp_path)
         self._file.close()
         self._file = None
-        header = verify(self._disk, self._unfinished)
-        _check_name(self._unfinished, self._path.name, header)
-        disk_point("snapshot.read_back", self._unfinished)
-        self._disk.rename(self._unfinished, self._path)
-        self._has_name = True
+        header = verify(self._disk, self._temp_path)
+        _check_name(self._temp_path, self._path.name, header)
+        disk_point("snapshot.read_back", self._temp_path)
+        self._disk.rename(self._temp_path, self._path)
+        self._published = True
         disk_point("snapshot.after_rename", self._path)
         self._disk.sync_dir(self._path.parent)
         disk_point("snapshot.after_dir_sync", self._path)
         return header
 
 
-class SnapshotWriter(_Pending):
+class SnapshotWriter(_TempSnapshot):
     """Writes a snapshot from a header and image chunks. Use it as a context manager."""
 
     def __init__(self, disk: Disk, directory: Path, header: SnapshotHeader) -> None:
@@ -246,24 +247,24 @@ class SnapshotWriter(_Pending):
     def __enter__(self) -> SnapshotWriter:
         return self
 
-    def write(self, piece: bytes) -> None:
+    def write(self, chunk: bytes) -> None:
         """Appends to the image as one frame, or several if the data exceeds the chunk size."""
-        for start in range(0, len(piece), SNAPSHOT_CHUNK_BYTES):
-            part = piece[start : start + SNAPSHOT_CHUNK_BYTES]
-            self._append(self._frames.before(part))
+        for start in range(0, len(chunk), SNAPSHOT_CHUNK_BYTES):
+            part = chunk[start : start + SNAPSHOT_CHUNK_BYTES]
+            self._append(self._frames.chunk_header(part))
             self._append(part)
 
     def finish(self) -> Path:
         """Syncs, verifies and publishes the file, and returns its path.
 
-        Raises SnapshotCorrupt if the data read back differs, or DiskFailed.
+        Raises SnapshotCorruptError if the data read back differs, or DiskError.
         """
         self._append(self._frames.end())
         self._publish()
         return self._path
 
 
-def refuse_without_room(disk: Disk, directory: Path, size_bytes: int) -> None:
+def check_free_space(disk: Disk, directory: Path, size_bytes: int) -> None:
     """Raises StorageError if there is not enough free space to receive and install a snapshot.
 
     That takes twice its size: once for the file and once for the store extracted from it.
@@ -277,7 +278,7 @@ def refuse_without_room(disk: Disk, directory: Path, size_bytes: int) -> None:
         )
 
 
-class SnapshotReceiver(_Pending):
+class SnapshotReceiver(_TempSnapshot):
     """Writes a snapshot file received from another member. Use it as a context manager."""
 
     def __init__(self, disk: Disk, directory: Path, *, index: int, term: int) -> None:
@@ -296,20 +297,21 @@ class SnapshotReceiver(_Pending):
         return self._path, header
 
 
-def raw_pieces(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:
+def raw_chunks(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:
     """Yields the raw bytes of a snapshot file in chunks, for sending."""
     file = disk.open(path)
     try:
         offset = 0
-        while piece := file.read_at(offset, size_bytes):
-            yield piece
-            offset += len(piece)
+        while chunk := file.read_at(offset, size_bytes):
+            yield chunk
+            offset += len(chunk)
     finally:
         file.close()
 
 
 def verify(disk: Disk, path: Path) -> SnapshotHeader:
-    """Reads a whole snapshot from the device and returns its header. Raises SnapshotCorrupt."""
+    """Reads a whole snapshot from the device and returns its header. Raises
+    SnapshotCorruptError."""
     frames = _frames(disk, path)
     header = _header(path, next(frames))
     for _ in frames:
@@ -326,8 +328,9 @@ def read_header(disk: Disk, path: Path) -> SnapshotHeader:
         file.close()
 
 
-def glance(disk: Disk, path: Path) -> None:
-    """Raises SnapshotCorrupt if the file is truncated or not a snapshot. Reads only its ends."""
+def quick_check(disk: Disk, path: Path) -> None:
+    """Raises SnapshotCorruptError if the file is truncated or not a snapshot. Reads only its
+    ends."""
     file = disk.open(path)
     try:
         frames = _read_frames(file, path)
@@ -341,29 +344,30 @@ def glance(disk: Disk, path: Path) -> None:
         kind, length, _ = _FRAME.unpack_from(end, start)
         if kind == _TRAILER and start + _FRAME.size + length == len(end):
             try:
-                image_bytes, pieces = map(int, msgpack.unpackb(end[start + _FRAME.size :]))
+                image_bytes, chunks = map(int, msgpack.unpackb(end[start + _FRAME.size :]))
             except (ValueError, TypeError):
                 continue
-            frames_bytes = (pieces + 2) * _FRAME.size
+            frames_bytes = (chunks + 2) * _FRAME.size
             if len(_MAGIC) + frames_bytes + header_bytes + image_bytes + length == size:
                 return
-    raise SnapshotCorrupt(path, size, "the file does not end with a valid snapshot trailer")
+    raise SnapshotCorruptError(path, size, "the file does not end with a valid snapshot trailer")
 
 
 def content_bytes(disk: Disk, path: Path) -> int:
     """Returns the length of the snapshot in a file, ignoring any trailing data.
 
-    Reads only the frame headers. Raises SnapshotCorrupt if they point past the end of the file.
+    Reads only the frame headers. Raises SnapshotCorruptError if they point past the end of the
+    file.
     """
     file = disk.open(path)
     try:
         if file.read_at(0, len(_MAGIC)) != _MAGIC:
-            raise SnapshotCorrupt(path, 0, "not a snapshot file")
+            raise SnapshotCorruptError(path, 0, "not a snapshot file")
         position, kind = len(_MAGIC), _HEADER
         while kind != _TRAILER:
             start = file.read_at(position, _FRAME.size)
             if len(start) < _FRAME.size:
-                raise SnapshotCorrupt(path, position, "the file ends before its trailer")
+                raise SnapshotCorruptError(path, position, "the file ends before its trailer")
             kind, length, _ = _FRAME.unpack(start)
             position += _FRAME.size + length
         return position
@@ -372,7 +376,8 @@ def content_bytes(disk: Disk, path: Path) -> int:
 
 
 def image(disk: Disk, path: Path) -> Iterator[bytes]:
-    """Yields a snapshot's image in verified chunks. May raise SnapshotCorrupt partway through."""
+    """Yields a snapshot's image in verified chunks. May raise SnapshotCorruptError partway
+    through."""
     frames = _frames(disk, path)
     next(frames)
     yield from frames
@@ -381,7 +386,7 @@ def image(disk: Disk, path: Path) -> Iterator[bytes]:
 def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
     """Writes the image to `target`, replacing it. Syncs the file but not its directory.
 
-    Raises SnapshotCorrupt if the snapshot is invalid. The target is removed on any failure.
+    Raises SnapshotCorruptError if the snapshot is invalid. The target is removed on any failure.
     """
     disk_point("rebuild.before", target)
     disk.unlink(target)
@@ -390,9 +395,9 @@ def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
         frames = _frames(disk, path)
         header = _header(path, next(frames))
         position = synced = 0
-        for piece in frames:
-            file.write_at(position, piece)
-            position += len(piece)
+        for chunk in frames:
+            file.write_at(position, chunk)
+            position += len(chunk)
             disk_point("rebuild.piece", target)
             if position - synced >= SNAPSHOT_SYNC_BYTES:
                 file.datasync()
@@ -407,40 +412,40 @@ def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
     return header
 
 
-def newest_valid(disk: Disk, directory: Path) -> Newest | None:
+def newest_valid(disk: Disk, directory: Path) -> NewestSnapshot | None:
     """Returns the newest snapshot that passes full verification, or None if there are none.
 
-    Raises SnapshotCorrupt if snapshots exist but all are corrupt.
+    Raises SnapshotCorruptError if snapshots exist but all are corrupt.
     """
-    damaged: list[SnapshotCorrupt] = []
+    corrupt: list[SnapshotCorruptError] = []
     for path in snapshots(disk, directory):
         try:
             header = verify(disk, path)
             _check_name(path, path.name, header)
-        except SnapshotCorrupt as error:
-            damaged.append(error)
+        except SnapshotCorruptError as error:
+            corrupt.append(error)
         else:
-            return Newest(path, header, tuple(damaged))
-    if damaged:
-        raise damaged[0]
+            return NewestSnapshot(path, header, tuple(corrupt))
+    if corrupt:
+        raise corrupt[0]
     return None
 
 
 def prune(disk: Disk, directory: Path, keep: int) -> list[Path]:
     """Removes all but the newest `keep` snapshots and returns the removed paths."""
     assert keep >= 1, keep
-    superfluous = snapshots(disk, directory)[keep:]
-    for path in superfluous:
-        give_back = disk.detach(path)
+    obsolete = snapshots(disk, directory)[keep:]
+    for path in obsolete:
+        free_space = disk.detach(path)
         disk_point("snapshot.pruned", path)
-        give_back()
-    return superfluous
+        free_space()
+    return obsolete
 
 
 def remove_unfinished(disk: Disk, directory: Path) -> None:
     """Removes temporary snapshot files. Call it at startup, before any snapshot is written."""
     for name in disk.list(directory):
-        if name.endswith(".kvs" + _UNFINISHED):
+        if name.endswith(".kvs" + _TEMP_SUFFIX):
             disk.unlink(directory / name)
 
 
@@ -456,44 +461,46 @@ def _frames(disk: Disk, path: Path) -> Iterator[bytes]:
 
 def _read_frames(file: File, path: Path) -> Iterator[bytes]:
     if file.read_at(0, len(_MAGIC)) != _MAGIC:
-        raise SnapshotCorrupt(path, 0, "not a snapshot file")
+        raise SnapshotCorruptError(path, 0, "not a snapshot file")
     position, chain = len(_MAGIC), 0
-    image_bytes = pieces = 0
+    image_bytes = chunks = 0
     expected: tuple[int, ...] = (_HEADER,)
     start = file.read_at(position, _FRAME.size)
     while True:
         # Frames have a fixed order, and each checksum is chained to the previous one.
         if len(start) < _FRAME.size:
-            raise SnapshotCorrupt(path, position, "the file ends before its trailer")
+            raise SnapshotCorruptError(path, position, "the file ends before its trailer")
         kind, length, crc = _FRAME.unpack(start)
         if kind not in expected or length > SNAPSHOT_CHUNK_BYTES_MAX:
-            raise SnapshotCorrupt(
+            raise SnapshotCorruptError(
                 path, position, f"unexpected frame of kind {kind}, {length} bytes"
             )
         # Fetch the next frame's header in the same read.
-        there = file.read_at(position + _FRAME.size, length + _FRAME.size)
-        payload = there[:length]
+        data = file.read_at(position + _FRAME.size, length + _FRAME.size)
+        payload = data[:length]
         chain = _extend(_extend(chain, start[:5]), payload)
-        start = there[length:]
+        start = data[length:]
         if len(payload) < length or chain != crc:
-            raise SnapshotCorrupt(path, position, "frame checksum mismatch")
+            raise SnapshotCorruptError(path, position, "frame checksum mismatch")
         position += _FRAME.size + length
         if kind == _TRAILER:
             break
-        expected = (_PIECE, _TRAILER)
-        if kind == _PIECE:
+        expected = (_CHUNK, _TRAILER)
+        if kind == _CHUNK:
             image_bytes += length
-            pieces += 1
+            chunks += 1
         yield payload
 
     # The trailer must match the chunks and be the last data in the file.
-    if payload != msgpack.packb([image_bytes, pieces]) or file.size() != position:
-        raise SnapshotCorrupt(path, position, "the trailer does not match the contents of the file")
+    if payload != msgpack.packb([image_bytes, chunks]) or file.size() != position:
+        raise SnapshotCorruptError(
+            path, position, "the trailer does not match the contents of the file"
+        )
 
 
 def _check_name(path: Path, name: str, header: SnapshotHeader) -> None:
     if name != snapshot_name(header.index, header.term):
-        raise SnapshotCorrupt(
+        raise SnapshotCorruptError(
             path,
             0,
             f"its header has entry {header.index} and term {header.term}, which does not match "
@@ -515,4 +522,6 @@ def _header(path: Path, payload: bytes) -> SnapshotHeader:
         engine = EngineInfo(name, engine_version, page_bytes)
         return SnapshotHeader(index, term, ConfState(voters, learners), cluster_id, engine)
     except (ValueError, TypeError) as error:
-        raise SnapshotCorrupt(path, len(_MAGIC), f"cannot decode the header: {error}") from None
+        raise SnapshotCorruptError(
+            path, len(_MAGIC), f"cannot decode the header: {error}"
+        ) from None

@@ -13,9 +13,9 @@ from threading import Event
 from typing import Protocol
 
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import CopyStopped, StoreFailed
-from kvstore.store.storage.limits import GENTLE_READ_BYTES
-from kvstore.store.storage.pace import Pieces
+from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
+from kvstore.store.storage.limits import THROTTLED_READ_BYTES
+from kvstore.store.storage.pace import ChunkThrottle
 
 __all__ = ("Image", "SnapshotStream")
 
@@ -43,54 +43,56 @@ class SnapshotStream:
     def __init__(self, image: Image) -> None:
         """Takes ownership of the image, closing it when it is exhausted or the stream is closed."""
         self._stopped = Event()
-        self._pace = Pieces(self._stopped)
-        self.give_back: Callable[[], None] = lambda: None
-        """Gradually frees the space of the file written by `put_aside`. Call it after `close`."""
+        self._throttle = ChunkThrottle(self._stopped)
+        self.free_space: Callable[[], None] = lambda: None
+        """Gradually frees the space of the file written by `spill`. Call it after `close`."""
         self._image = image
         self.size_bytes = self._left_bytes = image.size_bytes
-        self._pieces = self._drawn()
-        self._is_aside = False
+        self._chunks = self._read_image()
+        self._is_spilled = False
 
     def read(self) -> bytes:
         """Returns the next chunk, or b"" at the end. Throttled between chunks (see `pace`)."""
-        with self._pace.piece():
-            piece = next(self._pieces, b"")
-        self._left_bytes -= len(piece)
-        if self._left_bytes if not piece else self._left_bytes < 0:
-            raise StoreFailed("of this member", "copying", f"{self._left_bytes} bytes are missing")
-        return piece
+        with self._throttle.chunk():
+            chunk = next(self._chunks, b"")
+        self._left_bytes -= len(chunk)
+        if self._left_bytes if not chunk else self._left_bytes < 0:
+            raise StoreFailedError(
+                "of this member", "copying", f"{self._left_bytes} bytes are missing"
+            )
+        return chunk
 
-    def put_aside(self, disk: Disk, path: Path) -> None:
+    def spill(self, disk: Disk, path: Path) -> None:
         """Releases the store by spilling the remainder to a file and reading from there.
 
         The file is unlinked immediately. Further calls do nothing. If spilling fails, the next
         `read` fails too.
         """
-        if self._is_aside:
+        if self._is_spilled:
             return
-        self._is_aside = True
-        left = self._pieces
-        self._pieces = self._read_back(disk, path, left)
-        next(self._pieces)
+        self._is_spilled = True
+        remainder = self._chunks
+        self._chunks = self._read_back(disk, path, remainder)
+        next(self._chunks)
 
     def _read_back(
-        self, disk: Disk, path: Path, left: Generator[bytes, None, None]
+        self, disk: Disk, path: Path, remainder: Generator[bytes, None, None]
     ) -> Generator[bytes, None, None]:
         """Writes the remainder to the file, yields an empty chunk, and then reads the file back."""
         file = disk.create(path)
         try:
-            self.give_back = disk.detach(path)
+            self.free_space = disk.detach(path)
             position = 0
-            for piece in left:
+            for chunk in remainder:
                 if self._stopped.is_set():
-                    raise CopyStopped(path)
-                file.write_at(position, piece)
-                position += len(piece)
+                    raise CopyCanceledError(path)
+                file.write_at(position, chunk)
+                position += len(chunk)
             yield b""
             position = 0
-            while piece := file.read_at(position, GENTLE_READ_BYTES):
-                yield piece
-                position += len(piece)
+            while chunk := file.read_at(position, THROTTLED_READ_BYTES):
+                yield chunk
+                position += len(chunk)
         finally:
             file.close()
 
@@ -100,11 +102,11 @@ class SnapshotStream:
         self._image.stop()
 
     def close(self) -> None:
-        """Releases everything except the spill file's space; see `give_back`."""
-        self._pieces.close()
+        """Releases everything except the spill file's space; see `free_space`."""
+        self._chunks.close()
         self._image.close()
 
-    def _drawn(self) -> Generator[bytes, None, None]:
-        while piece := self._image.read():
-            yield piece
+    def _read_image(self) -> Generator[bytes, None, None]:
+        while chunk := self._image.read():
+            yield chunk
         self._image.close()

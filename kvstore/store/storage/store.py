@@ -41,7 +41,7 @@ class EngineInfo:
 
 
 class ReadTxn(Protocol):
-    """A consistent view. Reads verify checksums and raise StoreCorrupt on a mismatch."""
+    """A consistent view. Reads verify checksums and raise StoreCorruptError on a mismatch."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Returns the value of `key`, or None."""
@@ -64,11 +64,13 @@ class ReadTxn(Protocol):
         The table must not be modified during the scan.
         """
 
-    def last_keys(self, table: str, stop: bytes | None, most: int) -> tuple[list[bytes], list[int]]:
+    def last_keys(
+        self, table: str, stop: bytes | None, max_keys: int
+    ) -> tuple[list[bytes], list[int]]:
         """Returns the last keys below `stop` (unbounded if None), descending, with value sizes.
 
-        This costs half as much as `scan`, for callers that need no values. It returns up to `most`
-        keys, fewer if keys are long, and none only when the table is exhausted.
+        This costs half as much as `scan`, for callers that need no values. It returns up to
+        `max_keys` keys, fewer if keys are long, and none only when the table is exhausted.
         """
 
     def count(self, table: str) -> int:
@@ -84,8 +86,8 @@ class WriteTxn(ReadTxn, Protocol):
     def put(self, table: str, key: bytes, value: bytes) -> None:
         """Writes a record, replacing any existing one.
 
-        Raises ValueError if the key is invalid for the table. StoreFull and StoreFailed roll back
-        and end the transaction.
+        Raises ValueError if the key is invalid for the table. StoreFullError and StoreFailedError
+        roll back and end the transaction.
         """
 
     def put_many(self, table: str, records: Iterable[tuple[bytes, bytes]]) -> None:
@@ -100,7 +102,7 @@ class WriteTxn(ReadTxn, Protocol):
     def commit(self) -> None:
         """Atomically publishes all writes and ends the transaction.
 
-        Raises StoreFull or StoreFailed after rolling back.
+        Raises StoreFullError or StoreFailedError after rolling back.
         """
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
@@ -135,7 +137,7 @@ class Store(Protocol):
         """Returns the space used by live records (etcd's dbSizeInUse)."""
 
     def check_written(self) -> None:
-        """Raises StoreCorrupt if write-back of an unsynced page has failed.
+        """Raises StoreCorruptError if write-back of an unsynced page has failed.
 
         Reads could then return a stale page. The check takes microseconds.
         """
@@ -157,14 +159,15 @@ class Store(Protocol):
         `copy_to`.
         """
 
-    def forget_readers(self) -> None:
+    def clear_stale_readers(self) -> None:
         """Clears the read transactions of dead processes, so that their pages can be reused."""
 
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
         """Writes a compacted copy of the last committed state. Called from another thread.
 
         The copy is a complete store. Its contents are synced, but its directory is not. `stop` is
-        polled between chunks; if it returns True, `path` is removed and CopyStopped is raised.
+        polled between chunks; if it returns True, `path` is removed and CopyCanceledError is
+        raised.
         """
 
     def close(self) -> None:

@@ -23,7 +23,7 @@ from typing import NamedTuple
 import msgpack
 
 from kvstore.store.storage.disk import Disk, make_directory
-from kvstore.store.storage.errors import DiskFailed, WalExists
+from kvstore.store.storage.errors import DiskError, WalExistsError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import ENTRIES_RECORD_BYTES, SEGMENT_BYTES
 from kvstore.store.storage.size_marks import SizeMarks
@@ -43,7 +43,7 @@ from kvstore.store.storage.wal_writer import SegmentWriter
 from raft.terms import Terms
 from raft.types import EMPTY_HARD_STATE, Entry, Filed, HardState
 
-__all__ = ("Recovered", "Wal", "WalBatch", "WalIdentity", "log_exists")
+__all__ = ("RecoveredLog", "Wal", "WalBatch", "WalIdentity", "log_exists")
 
 
 class WalBatch(NamedTuple):
@@ -55,12 +55,12 @@ class WalBatch(NamedTuple):
     last_before: tuple[int, int]
     """The index and term of the last entry before the batch."""
     hard_state_before: HardState
-    places: Sequence[tuple[int, int, int, int]] = ()
+    positions: Sequence[tuple[int, int, int, int]] = ()
     """For each entries record: first index, last index, offset in `records` and preceding CRC."""
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveredLog:
     """The state recovered from a log when it was opened."""
 
     identity: WalIdentity
@@ -87,8 +87,8 @@ class Recovered:
 
     def term_at(self, index: int) -> int | None:
         """Returns the term of an entry in the log or directly before it; None for any other."""
-        known = Terms(self.filed.floor, self.filed.terms)
-        return known.at(index) if index <= self.last[0] else None
+        terms = Terms(self.filed.floor, self.filed.terms)
+        return terms.at(index) if index <= self.last[0] else None
 
 
 def log_exists(disk: Disk, directory: Path) -> bool:
@@ -123,7 +123,7 @@ class Wal:
         # Writer thread state: everything written so far.
         self._writer = writer
         self._written_crc = chain
-        self._refuses: str | None = None
+        self._unusable_reason: str | None = None
         self._index = index
         self.reader = reader
         """Reads entries from disk. Usable from any thread except the event loop's."""
@@ -139,14 +139,14 @@ class Wal:
         hard_state: HardState = EMPTY_HARD_STATE,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Wal:
-        """Durably creates a log. Raises WalExists or DiskFailed.
+        """Durably creates a log. Raises WalExistsError or DiskError.
 
         `base` is the index and term that precede its first entry, such as those of a restored
         snapshot.
         """
         assert hard_state.commit >= base[0], (hard_state, base)
         if log_exists(disk, directory):
-            raise WalExists(directory)
+            raise WalExistsError(directory)
         make_directory(disk, directory)
         writer = SegmentWriter(disk, directory)
         index = LogIndex()
@@ -175,13 +175,13 @@ class Wal:
         applied: int = 0,
         settled: int = 0,
         segment_bytes: int = SEGMENT_BYTES,
-    ) -> tuple[Wal, Recovered]:
+    ) -> tuple[Wal, RecoveredLog]:
         """Reads and verifies the log, truncates a torn tail, and opens it for appending.
 
         All records are verified, except in segments of a long log that have no entries after
         `settled`. No entries are held in memory; the result can read those with index >
         `keep_after`. A log that ends before entry `applied` has lost entries and is corrupt. Raises
-        WalMissing, WalCorrupt (without modifying anything) or DiskFailed.
+        WalMissingError, WalCorruptError (without modifying anything) or DiskError.
         """
         scan = scan_log(disk, directory, keep_after=keep_after, applied=applied, settled=settled)
         writer = SegmentWriter(disk, directory)
@@ -210,7 +210,7 @@ class Wal:
             index=scan.index,
             reader=scan.reader,
         )
-        recovered = Recovered(
+        recovered = RecoveredLog(
             scan.identity,
             scan.hard_state,
             scan.base,
@@ -239,7 +239,7 @@ class Wal:
         chain = previous = self._chain
         last_before, hard_state_before = self._last, self._hard_state
         records = b""
-        places: list[tuple[int, int, int, int]] = []
+        positions: list[tuple[int, int, int, int]] = []
         if hard_state is not None:
             payload = self._pack(hard_state)
             commit = hard_state.commit
@@ -250,17 +250,17 @@ class Wal:
             first, last = entries[0].index, entries[-1].index
             assert last - first + 1 == len(entries), (first, last, len(entries))
             assert 0 < first <= last_before[0] + 1, (first, last_before)
-            for piece, payload in self._pieces(entries):
-                first, last = piece[0].index, piece[-1].index
-                places.append((first, last, len(records), chain))
+            for group, payload in self._split(entries):
+                first, last = group[0].index, group[-1].index
+                positions.append((first, last, len(records), chain))
                 record, chain = build_record(chain, RecordKind.ENTRIES, first, last, payload)
                 records = records + record if records else record
                 self._marks.add(first, len(record))
             self._last = (last, entries[-1].term)
         self._chain = chain
-        return WalBatch(records, previous, chain, last_before, hard_state_before, places)
+        return WalBatch(records, previous, chain, last_before, hard_state_before, positions)
 
-    def _pieces(self, entries: Sequence[Entry]) -> list[tuple[Sequence[Entry], bytes]]:
+    def _split(self, entries: Sequence[Entry]) -> list[tuple[Sequence[Entry], bytes]]:
         """Splits entries into groups of one record each, and serializes them.
 
         Records are read back whole, so they should be small.
@@ -269,21 +269,21 @@ class Wal:
         if len(payload) <= ENTRIES_RECORD_BYTES or len(entries) == 1:
             return [(entries, payload)]
         half = len(entries) // 2
-        return [*self._pieces(entries[:half]), *self._pieces(entries[half:])]
+        return [*self._split(entries[:half]), *self._split(entries[half:])]
 
     def write(self, batch: WalBatch, sync: bool) -> None:
         """Appends a batch. With `sync`, it and all earlier batches are durable on return.
 
-        Raises DiskFailed, after which the process must exit.
+        Raises DiskError, after which the process must exit.
         """
         self._check_usable()
         assert batch.previous_crc == self._written_crc, "batches must be written in encoding order"
-        with self._all_or_refuse():
+        with self._fail_permanently():
             if batch.records:
-                if not self._writer.has_room(len(batch.records)):
+                if not self._writer.has_space(len(batch.records)):
                     self._begin_segment(batch)
                 self._writer.append(batch.records, batch.crc)
-                for first, last, at, chain in batch.places:
+                for first, last, at, chain in batch.positions:
                     self._index.add(self._writer.mark(first, at, len(batch.records), chain), last)
             if sync:
                 self._writer.sync()
@@ -295,10 +295,10 @@ class Wal:
         Returns functions that gradually free their space, which may run in any thread.
         """
         self._check_usable()
-        with self._all_or_refuse():
-            give_back = self._writer.remove_older(index)
-        self._index.forget_before(self._writer.oldest)
-        return give_back
+        with self._fail_permanently():
+            free_space = self._writer.remove_older(index)
+        self._index.discard_before(self._writer.oldest)
+        return free_space
 
     def reset(self, index: int, term: int, hard_state: HardState) -> None:
         """Restarts the log after an installed snapshot. All batches must have been written.
@@ -309,7 +309,7 @@ class Wal:
         assert self._written_crc == self._chain, "an encoded batch has not been written"
         assert hard_state.commit >= index, (hard_state, index)
         directory = self._writer.directory
-        with self._all_or_refuse():
+        with self._fail_permanently():
             disk_point("wal.before_reset", directory)
             self._writer.begin(self._header(0, (index, term), hard_state, restart=True))
             disk_point("wal.reset_begun", directory)
@@ -327,35 +327,35 @@ class Wal:
 
     def close(self) -> None:
         """Syncs the log, records the synced offset in the file, and closes it. Idempotent."""
-        if self._refuses is None:
-            self._refuses = "the log is closed"
+        if self._unusable_reason is None:
+            self._unusable_reason = "the log is closed"
             self._writer.close(self._written_crc)
         else:
             self._writer.abandon()
 
     def _check_usable(self) -> None:
-        if self._refuses is not None:
-            raise DiskFailed("using the log", self._writer.directory, self._refuses)
+        if self._unusable_reason is not None:
+            raise DiskError("using the log", self._writer.directory, self._unusable_reason)
 
     @contextmanager
-    def _all_or_refuse(self) -> Iterator[None]:
+    def _fail_permanently(self) -> Iterator[None]:
         """Makes all later operations fail if the block raises."""
-        self._refuses = "an earlier operation was interrupted"
+        self._unusable_reason = "an earlier operation was interrupted"
         try:
             yield
-        except DiskFailed as error:
-            self._refuses = f"an earlier operation failed: {error}"
+        except DiskError as error:
+            self._unusable_reason = f"an earlier operation failed: {error}"
             raise
-        self._refuses = None
+        self._unusable_reason = None
 
     def _begin_segment(self, batch: WalBatch) -> None:
-        room = HEADER_BYTES + padded(HEAD.size + len(batch.records))
+        needed_bytes = HEADER_BYTES + padded(HEAD.size + len(batch.records))
         self._writer.begin(
             self._header(
                 batch.previous_crc,
                 batch.last_before,
                 batch.hard_state_before,
-                size_bytes=room,
+                size_bytes=needed_bytes,
             )
         )
 

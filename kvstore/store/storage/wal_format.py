@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 import google_crc32c
 import msgpack
 
-from kvstore.store.storage.errors import WalCorrupt
+from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.limits import RECORD_BYTES_MAX, SECTOR_BYTES, SEGMENT_BYTES
 from raft.types import HardState
 
@@ -138,28 +138,28 @@ def encode_header(header: SegmentHeader) -> bytes:
 def decode_header(path: Path, sector: bytes) -> tuple[SegmentHeader, int]:
     """Decodes a segment's first sector. Returns the header and its CRC, which seeds batch heads.
 
-    Raises WalCorrupt for anything that `encode_header` could not have produced.
+    Raises WalCorruptError for anything that `encode_header` could not have produced.
     """
     if len(sector) < HEADER_BYTES:
-        raise WalCorrupt(path, len(sector), "the file ends inside the segment header")
+        raise WalCorruptError(path, len(sector), "the file ends inside the segment header")
     magic, length, crc = _HEADER.unpack_from(sector)
     end = _HEADER.size + length
     if magic != HEADER_MAGIC or end > HEADER_BYTES:
-        raise WalCorrupt(path, 0, "not a WAL segment header")
+        raise WalCorruptError(path, 0, "not a WAL segment header")
     body = sector[_HEADER.size : end]
     if google_crc32c.value(sector[:12] + body) != crc or sector[end:].strip(b"\0"):
-        raise WalCorrupt(path, 0, "segment header checksum mismatch")
+        raise WalCorruptError(path, 0, "segment header checksum mismatch")
     try:
         version, *fields = msgpack.unpackb(body)
         if version == FORMAT:
             return _header_of(fields), crc
     except (ValueError, TypeError) as error:
-        raise WalCorrupt(path, 0, f"cannot decode the segment header: {error}") from None
-    shown = version if type(version) is int else "?"
-    raise WalCorrupt(
+        raise WalCorruptError(path, 0, f"cannot decode the segment header: {error}") from None
+    found_version = version if type(version) is int else "?"
+    raise WalCorruptError(
         path,
         0,
-        f"the segment has format {shown}, but this version reads format {FORMAT}",
+        f"the segment has format {found_version}, but this version reads format {FORMAT}",
         "Run the kvstore version that wrote it.",
     )
 
@@ -218,7 +218,7 @@ def read_head(data: bytes, position: int, seed: int, at: int = -1) -> BatchHead 
     head = data[begin : begin + HEAD.size]
     if len(head) < HEAD.size:
         return None
-    magic, length, zero_sectors, own, synced, crc, head_crc = HEAD.unpack(head)
-    if magic != BATCH_MAGIC or own != position or head_crc != _extend(seed, head[:-4]):
+    magic, length, zero_sectors, own_offset, synced, crc, head_crc = HEAD.unpack(head)
+    if magic != BATCH_MAGIC or own_offset != position or head_crc != _extend(seed, head[:-4]):
         return None
     return BatchHead(length, zero_sectors, synced, crc)

@@ -15,12 +15,12 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, NamedTuple
 
-__all__ = ("MARK_BYTES", "LogIndex", "Mark")
+__all__ = ("MARK_BYTES", "LogIndex", "RecordMark")
 
 MARK_BYTES: Final = 64 * 1024
 
 
-class Mark(NamedTuple):
+class RecordMark(NamedTuple):
     """The position of an entries record, with the state needed to verify it in isolation."""
 
     first: int
@@ -41,10 +41,10 @@ class LogIndex:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._marks: list[Mark] = []
+        self._marks: list[RecordMark] = []
         self._last = 0
 
-    def add(self, mark: Mark, last: int) -> None:
+    def add(self, mark: RecordMark, last: int) -> None:
         """Registers a newly appended record whose last entry is `last`."""
         marks = self._marks
         with self._lock:
@@ -61,7 +61,7 @@ class LogIndex:
                 marks.append(mark)
             self._last = last
 
-    def find(self, index: int) -> tuple[Mark, int] | None:
+    def find(self, index: int) -> tuple[RecordMark, int] | None:
         """Returns the mark to read `index` from, and the last index that is valid from there.
 
         Returns None if the entry has been released or not written yet.
@@ -73,12 +73,12 @@ class LogIndex:
                 return None
             return marks[at], marks[at + 1].first - 1 if at + 1 < len(marks) else self._last
 
-    def has(self, mark: Mark) -> bool:
+    def has(self, mark: RecordMark) -> bool:
         """Returns whether a mark is still valid, that is, neither released nor overwritten."""
         with self._lock:
             return mark in self._marks
 
-    def refine(self, mark: Mark, found: list[Mark]) -> None:
+    def refine(self, mark: RecordMark, found: list[RecordMark]) -> None:
         """Inserts marks that a reader found between `mark` and the next one."""
         with self._lock:
             marks = self._marks
@@ -87,7 +87,7 @@ class LogIndex:
                 until = marks[at].first if at < len(marks) else self._last + 1
                 marks[at:at] = [each for each in found if mark.first < each.first < until]
 
-    def forget_before(self, path: Path) -> None:
+    def discard_before(self, path: Path) -> None:
         """Drops the marks of all segments before `path`. Segment names sort in log order."""
         with self._lock:
             self._marks = [mark for mark in self._marks if mark.path >= path]
@@ -99,5 +99,5 @@ class LogIndex:
             self._last = 0
 
 
-def _first_of(mark: Mark) -> int:
+def _first_of(mark: RecordMark) -> int:
     return mark.first

@@ -12,7 +12,7 @@ import msgpack
 
 from kvstore.store.storage.limits import SIZE_MARK_BYTES
 from kvstore.store.storage.wal_format import RECORD_OVERHEAD_BYTES, SegmentHeader
-from kvstore.store.storage.wal_index import LogIndex, Mark
+from kvstore.store.storage.wal_index import LogIndex, RecordMark
 from kvstore.store.storage.wal_reader import decode_entries
 from raft.terms import Terms
 from raft.types import Entry, EntryKind, HardState
@@ -41,8 +41,9 @@ class Replay:
         """The index and term of the last entry."""
         return self.last_index, self.terms.last
 
-    def entries(self, mark: Mark, last: int, payload: bytes) -> str | None:
-        """Replays an entries record. Returns an error message or None; may raise WalCorrupt."""
+    def entries(self, mark: RecordMark, last: int, payload: bytes) -> str | None:
+        """Replays an entries record. Returns an error message or None; may raise
+        WalCorruptError."""
         first = mark.first
         if not 0 < first <= last:
             return f"a record has the invalid entry range {first} to {last}"
@@ -63,20 +64,20 @@ class Replay:
         self.record_bytes += len(payload) + RECORD_OVERHEAD_BYTES
         return None
 
-    def skip(self, first: Mark, size_bytes: int, following: SegmentHeader) -> None:
+    def skip(self, first: RecordMark, size_bytes: int, next_header: SegmentHeader) -> None:
         """Accounts for a whole segment without reading it. All its entries must have one term.
 
-        `first` is its first record and `following` is the next segment's header.
+        `first` is its first record and `next_header` is the next segment's header.
         """
-        last = following.first_index - 1
-        self.hard_state = following.hard_state
+        last = next_header.first_index - 1
+        self.hard_state = next_header.hard_state
         self.last_index = last
         self.index.add(first, last)
-        pieces = max(1, size_bytes // SIZE_MARK_BYTES)
-        for piece in range(pieces):
+        mark_count = max(1, size_bytes // SIZE_MARK_BYTES)
+        for number in range(mark_count):
             # Estimate the marks by assuming that all entries have the same size.
-            entry = first.first + (last + 1 - first.first) * piece // pieces
-            self.marks.append((entry, self.record_bytes + size_bytes * piece // pieces))
+            entry = first.first + (last + 1 - first.first) * number // mark_count
+            self.marks.append((entry, self.record_bytes + size_bytes * number // mark_count))
         self.record_bytes += size_bytes
 
     def _replace_from(self, first: int, entries: list[Entry]) -> None:

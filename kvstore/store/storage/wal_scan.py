@@ -34,7 +34,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import WalCorrupt
+from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.limits import SECTOR_BYTES
 from kvstore.store.storage.wal_format import (
     BATCH_MAGIC,
@@ -49,13 +49,13 @@ from kvstore.store.storage.wal_format import (
     padded,
     read_head,
 )
-from kvstore.store.storage.wal_index import LogIndex, Mark
+from kvstore.store.storage.wal_index import LogIndex, RecordMark
 from kvstore.store.storage.wal_reader import LogReader
 from kvstore.store.storage.wal_replay import Replay
 from kvstore.store.storage.wal_segments import (
     SegmentInfo,
     first_record,
-    is_told_by_headers,
+    headers_suffice,
     segments_of,
 )
 from raft.types import Entry, Filed, HardState
@@ -63,7 +63,7 @@ from raft.types import Entry, Filed, HardState
 __all__ = ("Scan", "TornTail", "WalIdentity", "scan_log")
 
 _extend = google_crc32c.extend
-_ZERO_PIECE: Final = bytes(1024**2)
+_ZERO_CHUNK: Final = bytes(1024**2)
 
 
 class WalIdentity(NamedTuple):
@@ -80,7 +80,7 @@ class TornTail:
     path: Path
     offset: int
     size_bytes: int
-    why: str
+    reason: str
 
 
 @dataclass(slots=True)
@@ -128,7 +128,7 @@ def scan_log(
     settled: int = 0,
     settle: bool = True,
 ) -> Scan:
-    """Reads and verifies a log, segment by segment. Raises WalMissing or WalCorrupt.
+    """Reads and verifies a log, segment by segment. Raises WalMissingError or WalCorruptError.
 
     `applied` is the last entry that the log is known to have contained. Up to `settled`, the caller
     needs neither entries nor the indexes of membership changes.
@@ -148,40 +148,40 @@ def scan_log(
         is_last = number == len(segments) - 1
 
         # The headers suffice for a segment whose entries the caller does not need.
-        if number < skippable and is_told_by_headers(segment, segments[number + 1]):
+        if number < skippable and headers_suffice(segment, segments[number + 1]):
             mark = first_record(disk, segment)
             if mark is not None:
-                _check_header_fits(segment, replay, chain)
-                following = segments[number + 1].header
-                replay.skip(mark, segment.header.size_bytes, following)
-                chain = following.previous_crc
+                _check_continuity(segment, replay, chain)
+                next_header = segments[number + 1].header
+                replay.skip(mark, segment.header.size_bytes, next_header)
+                chain = next_header.previous_crc
                 continue
 
         # Verify any other segment batch by batch. Only the last one may be torn.
         data, size = _read(disk, segment, is_last=is_last, settle=settle and is_last)
         bytes_read += size
-        _check_header_fits(segment, replay, chain)
+        _check_continuity(segment, replay, chain)
         reader = _SegmentReader(segment, data, size, replay, chain)
         reader.run()
         if not is_last and (reader.stop or reader.used_end() > reader.position):
-            raise WalCorrupt(segment.path, reader.position, reader.stop or _LOST_HEAD)
+            raise WalCorruptError(segment.path, reader.position, reader.stop or _LOST_HEAD)
         chain = reader.chain
         if not is_last:
             data = reader.data = b""  # Avoid holding two segments in memory.
 
     torn = reader.torn_tail()
     last, terms = replay.last, replay.terms
-    behind = min(max(keep_after, terms.floor[0]), last[0])
+    base_index = min(max(keep_after, terms.floor[0]), last[0])
 
     # A valid log may still be missing entries at its end.
     if replay.hard_state.commit > max(last[0], keep_after):
-        raise WalCorrupt(
+        raise WalCorruptError(
             segment.path,
             reader.position,
             f"the log ends at entry {last[0]}, but entry {replay.hard_state.commit} was committed",
         )
     if applied > last[0]:
-        raise WalCorrupt(
+        raise WalCorruptError(
             segment.path,
             reader.position,
             f"the log ends at entry {last[0]}, but this member has applied entry {applied}: "
@@ -192,7 +192,7 @@ def scan_log(
         identity=WalIdentity(header.cluster_id, header.member_id),
         segments=segments,
         hard_state=replay.hard_state,
-        base=(behind, terms.at(behind) or 0),
+        base=(base_index, terms.at(base_index) or 0),
         last=last,
         filed=Filed(terms.floor, terms.later, replay.changes),
         index=replay.index,
@@ -227,23 +227,23 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
         if settle:
             file.datasync()
             file.drop_cache()
-        size, size_made = file.size(), segment.header.size_bytes
-        if size > size_made or (size < size_made and not is_last):
-            raise WalCorrupt(
+        size, allocated = file.size(), segment.header.size_bytes
+        if size > allocated or (size < allocated and not is_last):
+            raise WalCorruptError(
                 segment.path,
-                min(size, size_made),
-                f"the file has {size} bytes, but was created with {size_made}",
+                min(size, allocated),
+                f"the file has {size} bytes, but was created with {allocated}",
             )
-        return file.read_at(0, size).ljust(size_made, b"\0"), size
+        return file.read_at(0, size).ljust(allocated, b"\0"), size
     finally:
         file.close()
 
 
-def _check_header_fits(segment: SegmentInfo, replay: Replay, chain: int) -> None:
-    """Raises WalCorrupt unless the segment continues exactly where the previous one ends."""
+def _check_continuity(segment: SegmentInfo, replay: Replay, chain: int) -> None:
+    """Raises WalCorruptError unless the segment continues exactly where the previous one ends."""
     header = segment.header
     if header.previous_crc != chain or header.first_index != replay.last_index + 1:
-        raise WalCorrupt(
+        raise WalCorruptError(
             segment.path,
             0,
             f"records are missing: the segment starts after entry {header.first_index - 1}, but "
@@ -298,7 +298,7 @@ class _SegmentReader:
 
     def _records(
         self, at: int, end: int, head: BatchHead
-    ) -> list[tuple[int, int, Mark, int]] | None:
+    ) -> list[tuple[int, int, RecordMark, int]] | None:
         """Returns (kind, last index, mark, end of payload) for each record in a batch.
 
         Returns None unless the records exactly fill the batch and the CRC chain is intact.
@@ -310,65 +310,67 @@ class _SegmentReader:
                 return None
             length, kind, first, last = RECORD.unpack_from(data, at)
             crc_at = at + RECORD.size + length
-            records.append((kind, last, Mark(first, self.path, self.seed, at, end, chain), crc_at))
+            records.append(
+                (kind, last, RecordMark(first, self.path, self.seed, at, end, chain), crc_at)
+            )
             chain = _extend(chain, data[at:crc_at])
             at = crc_at + 4
             if at > end or data[crc_at:at] != chain.to_bytes(4, "big"):
                 return None
         return records if chain == head.crc else None
 
-    def _replay_record(self, kind: int, last: int, place: Mark, end: int) -> None:
+    def _replay_record(self, kind: int, last: int, mark: RecordMark, end: int) -> None:
         problem: str | None
-        start = place.at + RECORD.size
+        start = mark.at + RECORD.size
         if kind == RecordKind.ENTRIES:
-            problem = self.replay.entries(place, last, self.data[start:end])
+            problem = self.replay.entries(mark, last, self.data[start:end])
         elif kind == RecordKind.HARD_STATE:
             problem = self.replay.state(self.data[start:end])
         else:
             problem = f"unknown record kind {kind}"
         if problem is not None:
-            raise WalCorrupt(self.path, start, problem)
+            raise WalCorruptError(self.path, start, problem)
 
     def used_end(self) -> int:
         """Returns the offset of the file's trailing zeros, but at least `position`."""
         data = self.data
         used = self.position
-        for at in range(self.position, len(data), len(_ZERO_PIECE)):
-            piece = data[at : at + len(_ZERO_PIECE)]
-            if piece != _ZERO_PIECE[: len(piece)]:
-                used = at + len(piece.rstrip(b"\0"))
+        for at in range(self.position, len(data), len(_ZERO_CHUNK)):
+            chunk = data[at : at + len(_ZERO_CHUNK)]
+            if chunk != _ZERO_CHUNK[: len(chunk)]:
+                used = at + len(chunk.rstrip(b"\0"))
         return used
 
     def torn_tail(self) -> TornTail | None:
         """Classifies the last segment. Returns the torn tail, or None if the segment is clean.
 
-        Raises WalCorrupt otherwise.
+        Raises WalCorruptError otherwise.
         """
         used_end = self.used_end()
         if used_end == self.position:
             return None
-        why, search_from = self._unfinished()
+        reason, search_from = self._diagnose_torn_write()
         for at in range(search_from, used_end, SECTOR_BYTES):
             later = read_head(self.data, at, self.seed)
             if later is not None and later.synced > self.position:
-                raise WalCorrupt(
+                raise WalCorruptError(
                     self.path,
                     self.position,
-                    f"{why}, but the batch at byte {at} shows that the log had been synced up to "
-                    f"byte {later.synced}",
+                    f"{reason}, but the batch at byte {at} shows that the log had been synced up "
+                    f"to byte {later.synced}",
                 )
-        return TornTail(self.path, self.position, used_end - self.position, why)
+        return TornTail(self.path, self.position, used_end - self.position, reason)
 
-    def _unfinished(self) -> tuple[str, int]:
+    def _diagnose_torn_write(self) -> tuple[str, int]:
         """Returns which part of the batch is unwritten, and where the next batch could start.
 
-        Raises WalCorrupt if there is no evidence of a torn write.
+        Raises WalCorruptError if there is no evidence of a torn write.
         """
         head, position = self.head, self.position
         if head is not None:
             after = position + padded(HEAD.size + head.length)
             if after > len(self.data):
-                raise WalCorrupt(self.path, position, str(self.stop))
+                raise WalCorruptError(self.path, position, str(self.stop))
             # If only padding is missing, the records are complete and truncation is not the cause.
             if position + HEAD.size + head.length > self.file_bytes:
                 return "the file ends inside the batch", after
@@ -379,12 +381,13 @@ class _SegmentReader:
         magic = self.data[position : min(self.file_bytes, position + len(BATCH_MAGIC))]
         if position + HEAD.size > self.file_bytes and BATCH_MAGIC.startswith(magic):
             return "the file ends inside a batch header", position + SECTOR_BYTES
-        raise WalCorrupt(self.path, position, self.stop)
+        raise WalCorruptError(self.path, position, self.stop)
 
     def _check_missing_sector(self, head: BatchHead, after: int) -> None:
-        """Raises WalCorrupt unless the batch, which ends at `after`, has an unwritten sector."""
+        """Raises WalCorruptError unless the batch, which ends at `after`, has an unwritten
+        sector."""
         if count_zero_sectors(self.data[self.position : after]) <= head.zero_sectors:
-            raise WalCorrupt(self.path, self.position, str(self.stop))
+            raise WalCorruptError(self.path, self.position, str(self.stop))
         following = self.data[after : after + SECTOR_BYTES]
         if following.strip(b"\0") and read_head(self.data, after, self.seed) is None:
-            raise WalCorrupt(self.path, after, "invalid batch header")
+            raise WalCorruptError(self.path, after, "invalid batch header")

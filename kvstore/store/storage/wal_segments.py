@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import WalCorrupt, WalMissing
+from kvstore.store.storage.errors import WalCorruptError, WalMissingError
 from kvstore.store.storage.wal_format import (
     HEAD,
     HEADER_BYTES,
@@ -15,9 +15,9 @@ from kvstore.store.storage.wal_format import (
     parse_name,
     read_head,
 )
-from kvstore.store.storage.wal_index import Mark
+from kvstore.store.storage.wal_index import RecordMark
 
-__all__ = ("SegmentInfo", "first_record", "is_told_by_headers", "segments_of")
+__all__ = ("SegmentInfo", "first_record", "headers_suffice", "segments_of")
 
 
 class SegmentInfo(NamedTuple):
@@ -34,7 +34,7 @@ def segments_of(disk: Disk, directory: Path) -> tuple[list[SegmentInfo], list[Pa
     found = sorted((*parsed, name) for name in names if (parsed := parse_name(name)) is not None)
     leftovers = [directory / name for name in names if name.endswith(".wal.tmp")]
     if not found:
-        raise WalMissing(directory)
+        raise WalMissingError(directory)
     segments: list[SegmentInfo] = []
     for sequence, first_index, name in reversed(found):
         path = directory / name
@@ -42,30 +42,30 @@ def segments_of(disk: Disk, directory: Path) -> tuple[list[SegmentInfo], list[Pa
             leftovers.append(path)
             continue
         if segments and segments[0].header.sequence != sequence + 1:
-            raise WalCorrupt(path, 0, f"the next log segment, {sequence + 1}, is missing")
+            raise WalCorruptError(path, 0, f"the next log segment, {sequence + 1}, is missing")
         file = disk.open(path)
         try:
             header, crc = decode_header(path, file.read_at(0, HEADER_BYTES))
         finally:
             file.close()
         if (header.sequence, header.first_index) != (sequence, first_index):
-            raise WalCorrupt(path, 0, "the segment header does not match the file name")
+            raise WalCorruptError(path, 0, "the segment header does not match the file name")
         segments.insert(0, SegmentInfo(path, header, crc))
     first = segments[0].header
     for path, header, _ in segments:
         if (header.cluster_id, header.member_id) != (first.cluster_id, first.member_id):
-            raise WalCorrupt(path, 0, "the segment belongs to another member or cluster")
+            raise WalCorruptError(path, 0, "the segment belongs to another member or cluster")
     return segments, leftovers
 
 
-def is_told_by_headers(segment: SegmentInfo, following: SegmentInfo) -> bool:
+def headers_suffice(segment: SegmentInfo, next_segment: SegmentInfo) -> bool:
     """Returns whether the headers alone give a segment's entry range and a single term for it.
 
     They do if neither the member's term nor the term of its last entry changed during the segment.
     One leader then appended all of it without overwriting anything. Records without entries are
     irrelevant.
     """
-    before, after = segment.header, following.header
+    before, after = segment.header, next_segment.header
     return (
         before.first_index < after.first_index
         and before.previous_term == after.previous_term
@@ -73,7 +73,7 @@ def is_told_by_headers(segment: SegmentInfo, following: SegmentInfo) -> bool:
     )
 
 
-def first_record(disk: Disk, segment: SegmentInfo) -> Mark | None:
+def first_record(disk: Disk, segment: SegmentInfo) -> RecordMark | None:
     """Returns the mark of a segment's first record, for later reads.
 
     Returns None if the file does not have its allocated size or does not start with a valid batch.
@@ -89,4 +89,6 @@ def first_record(disk: Disk, segment: SegmentInfo) -> Mark | None:
     if head is None:
         return None
     start = HEADER_BYTES + HEAD.size
-    return Mark(header.first_index, path, seed, start, start + head.length, header.previous_crc)
+    return RecordMark(
+        header.first_index, path, seed, start, start + head.length, header.previous_crc
+    )

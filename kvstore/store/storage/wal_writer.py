@@ -25,12 +25,12 @@ from kvstore.store.storage.wal_format import (
     padded,
     segment_name,
 )
-from kvstore.store.storage.wal_index import Mark
+from kvstore.store.storage.wal_index import RecordMark
 from kvstore.store.storage.wal_segments import SegmentInfo
 
 __all__ = ("SegmentWriter",)
 
-_ZERO_PIECE: Final = bytes(1024**2)
+_ZERO_CHUNK: Final = bytes(1024**2)
 
 
 class _Segment(NamedTuple):
@@ -70,15 +70,15 @@ class SegmentWriter:
         """Syncs and closes the current segment, and durably creates a new one."""
         self.sync()
         path = self.directory / segment_name(header.sequence, header.first_index)
-        unfinished = path.with_name(path.name + ".tmp")
+        temp_path = path.with_name(path.name + ".tmp")
         disk_point("wal.before_segment", path)
-        self._disk.unlink(unfinished)
+        self._disk.unlink(temp_path)
         sector = encode_header(header)
-        file = self._disk.create(unfinished, header.size_bytes)
+        file = self._disk.create(temp_path, header.size_bytes)
         file.write_at(0, sector)
         file.datasync()
-        disk_point("wal.segment_written", unfinished)
-        self._disk.rename(unfinished, path)
+        disk_point("wal.segment_written", temp_path)
+        self._disk.rename(temp_path, path)
         disk_point("wal.segment_named", path)
         self._disk.sync_dir(self.directory)
         disk_point("wal.after_segment", path)
@@ -92,7 +92,7 @@ class SegmentWriter:
         self._segments.append(_Segment(path, header.first_index))
         self.sequence = header.sequence
 
-    def has_room(self, record_bytes: int) -> bool:
+    def has_space(self, record_bytes: int) -> bool:
         """Returns whether the segment has space for a batch with `record_bytes` of records."""
         return self._position + padded(HEAD.size + record_bytes) <= self._size
 
@@ -108,11 +108,11 @@ class SegmentWriter:
         self._position += len(data)
         disk_point("wal.after_write", self._file.path)
 
-    def mark(self, first: int, at: int, records_bytes: int, chain: int) -> Mark:
+    def mark(self, first: int, at: int, records_bytes: int, chain: int) -> RecordMark:
         """Returns the mark for the record at offset `at` within the last batch's records."""
         assert self._file is not None
         end = self._position - padded(HEAD.size + records_bytes) + HEAD.size + records_bytes
-        return Mark(first, self._file.path, self._seed, end - records_bytes + at, end, chain)
+        return RecordMark(first, self._file.path, self._seed, end - records_bytes + at, end, chain)
 
     @property
     def oldest(self) -> Path:
@@ -146,8 +146,8 @@ class SegmentWriter:
         A crash may leave any intermediate size, all of which are equivalent.
         """
         assert self._file is not None
-        for at in range(self._file.size(), self._size, len(_ZERO_PIECE)):
-            self._file.write_at(at, _ZERO_PIECE[: self._size - at])
+        for at in range(self._file.size(), self._size, len(_ZERO_CHUNK)):
+            self._file.write_at(at, _ZERO_CHUNK[: self._size - at])
         self._file.datasync()
         disk_point("wal.refilled", self._file.path)
 
@@ -156,15 +156,15 @@ class SegmentWriter:
 
         Returns functions that free their space (see `Disk.detach`).
         """
-        give_back = []
+        free_space = []
         disk_point("wal.before_release", self.directory)
         while len(self._segments) > 1 and self._segments[1].first_index - 1 <= index:
             # Remove one at a time, so that a crash cannot leave a gap between segments.
-            give_back.append(self._disk.detach(self._segments[0].path))
+            free_space.append(self._disk.detach(self._segments[0].path))
             disk_point("wal.segment_removed", self._segments[0].path)
             del self._segments[0]
         disk_point("wal.after_release", self.directory)
-        return give_back
+        return free_space
 
     def remove_all_older(self) -> None:
         """Removes all segments except the newest, which must have the restart flag."""
@@ -178,7 +178,7 @@ class SegmentWriter:
         if self._file is None:
             return
         self.sync()
-        if self._marked < self._position and self.has_room(0):
+        if self._marked < self._position and self.has_space(0):
             self.append(b"", crc)
             self.sync()
         self.abandon()

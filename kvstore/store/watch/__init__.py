@@ -1,7 +1,7 @@
 """The watch subsystem, which delivers applied changes to subscribed clients."""
 
-from kvstore.store.watch.history import Change, History, View
+from kvstore.store.watch.history import History, HistoryView, KeyChange
 from kvstore.store.watch.hub import WatchHub
 from kvstore.store.watch.stream import WatchStream
 
-__all__ = ("Change", "History", "View", "WatchHub", "WatchStream")
+__all__ = ("KeyChange", "History", "HistoryView", "WatchHub", "WatchStream")

@@ -20,18 +20,18 @@ from itertools import islice
 from typing import NamedTuple, TypeAlias
 
 from kvstore.store.watch import encoding, limits
-from kvstore.store.watch.encoding import Response
-from kvstore.store.watch.events import Past, SharedEvent
-from kvstore.store.watch.history import Change, History, View
-from kvstore.store.watch.index import Interest, WatcherIndex
-from kvstore.store.watch.watcher import Standing, Watcher
+from kvstore.store.watch.encoding import EncodedResponse
+from kvstore.store.watch.events import PreviousValues, SharedEvent
+from kvstore.store.watch.history import History, HistoryView, KeyChange
+from kvstore.store.watch.index import WatchedRange, WatcherIndex
+from kvstore.store.watch.watcher import Watcher, WatcherState
 
-__all__ = ("CatchUp", "Encoder")
+__all__ = ("CatchUp", "ResponseEncoder")
 
 _Steps: TypeAlias = Generator[None, None, None]
 
 
-class Encoder:
+class ResponseEncoder:
     """Builds a watcher's response from shared encoded events."""
 
     __slots__ = ("_header", "_split_bytes")
@@ -42,7 +42,7 @@ class Encoder:
 
     def response(
         self, revision: int, watcher: Watcher, events: Sequence[bytes], count: int | None = None
-    ) -> Response:
+    ) -> EncodedResponse:
         """Returns the response with these events, fragmented if the watcher allows it.
 
         `count` is the number of events if an element of `events` can contain several.
@@ -53,7 +53,7 @@ class Encoder:
         )
 
 
-class _Packed(NamedTuple):
+class _EventChunk(NamedTuple):
     """Consecutive encoded events of one type. An encoding that no watcher needs is empty."""
 
     kind: int
@@ -62,35 +62,37 @@ class _Packed(NamedTuple):
     full: bytes
 
 
-class _Found:
+class _RangeEvents:
     """A round's results for one range: events, followed by chunks of its last revision."""
 
-    __slots__ = ("_full", "_kind", "_plain", "_size", "events", "packed", "packed_revision")
+    __slots__ = ("_full", "_kind", "_plain", "_size", "chunk_revision", "chunks", "events")
 
     def __init__(self) -> None:
         self.events: list[SharedEvent] = []
-        self.packed: list[_Packed] = []
-        self.packed_revision = 0
+        self.chunks: list[_EventChunk] = []
+        self.chunk_revision = 0
         self._plain: list[bytes] = []
         self._full: list[bytes] = []
         self._kind = 0
         self._size = 0
 
-    def pack(self, change: Change, past: Past, watchers: Iterable[Watcher]) -> None:
+    def pack(
+        self, change: KeyChange, previous: PreviousValues, watchers: Iterable[Watcher]
+    ) -> None:
         """Adds an event in the encodings that `watchers` need."""
         if change.kind != self._kind:
             self.flush()
             self._kind = change.kind
         event = SharedEvent(change)
-        wanted = {watcher.prev_kv for watcher in watchers}
-        if False in wanted:
+        prev_kv_options = {watcher.prev_kv for watcher in watchers}
+        if False in prev_kv_options:
             self._plain.append(event.plain())
-        if True in wanted:
-            self._full.append(event.full(past))
+        if True in prev_kv_options:
+            self._full.append(event.full(previous))
         self._size += len(change.kv)
-        self.packed_revision = change.revision
+        self.chunk_revision = change.revision
         count = max(len(self._plain), len(self._full))
-        if count >= limits.PACKED_EVENTS or self._size >= limits.PACKED_BYTES:
+        if count >= limits.CHUNK_EVENTS or self._size >= limits.CHUNK_BYTES:
             self.flush()
 
     def flush(self) -> None:
@@ -98,18 +100,18 @@ class _Found:
         count = max(len(self._plain), len(self._full))
         if count:
             plain, full = b"".join(self._plain), b"".join(self._full)
-            self.packed.append(_Packed(self._kind, count, plain, full))
+            self.chunks.append(_EventChunk(self._kind, count, plain, full))
         self._plain.clear()
         self._full.clear()
         self._size = 0
 
-    def packed_for(self, watcher: Watcher) -> tuple[list[bytes], int]:
+    def chunks_for(self, watcher: Watcher) -> tuple[list[bytes], int]:
         """Returns the chunks for a watcher and the number of events in them."""
-        if watcher.next_revision > self.packed_revision:
+        if watcher.next_revision > self.chunk_revision:
             return [], 0
-        kept = [piece for piece in self.packed if not watcher.drops >> piece.kind & 1]
-        fields = [piece.full if watcher.prev_kv else piece.plain for piece in kept]
-        return fields, sum(piece.count for piece in kept)
+        selected = [chunk for chunk in self.chunks if not watcher.filter_mask >> chunk.kind & 1]
+        fields = [chunk.full if watcher.prev_kv else chunk.plain for chunk in selected]
+        return fields, sum(chunk.count for chunk in selected)
 
 
 class CatchUp:
@@ -118,7 +120,7 @@ class CatchUp:
     def __init__(
         self,
         history: History,
-        encoder: Encoder,
+        encoder: ResponseEncoder,
         *,
         max_response_bytes: int,
         random: Callable[[int], int],
@@ -145,7 +147,7 @@ class CatchUp:
 
     def admit(self, watcher: Watcher) -> None:
         """Enqueues a watcher. Its `next_revision` must be exact."""
-        watcher.standing = Standing.BEHIND
+        watcher.state = WatcherState.BEHIND
         self._waiting[watcher] = None
 
     def discard(self, watcher: Watcher) -> None:
@@ -176,9 +178,9 @@ class CatchUp:
 
     def _replay(self) -> _Steps:
         """Runs one round."""
-        past = Past(self._history)
+        previous = PreviousValues(self._history)
         try:
-            view = past.view()
+            view = previous.view()
             batch = self._next_batch(view)
             if not batch:
                 return
@@ -187,15 +189,15 @@ class CatchUp:
             for watcher in batch:
                 if watcher.next_revision >= lead.next_revision:
                     index.add(watcher)
-            found: dict[Interest, _Found] = {}
-            reached = yield from self._collect(past, lead.next_revision, index, found)
+            found: dict[WatchedRange, _RangeEvents] = {}
+            reached = yield from self._collect(previous, lead.next_revision, index, found)
             for interest in list(index.interests()):
-                mine = found.pop(interest, None) or _Found()
-                yield from self._deliver(interest, mine, reached, past)
+                range_events = found.pop(interest, None) or _RangeEvents()
+                yield from self._deliver(interest, range_events, reached, previous)
         finally:
-            past.close()
+            previous.close()
 
-    def _next_batch(self, view: View) -> list[Watcher]:
+    def _next_batch(self, view: HistoryView) -> list[Watcher]:
         """Returns the longest-waiting watchers, excluding those that are caught up or compacted."""
         batch = []
         for watcher in list(islice(self._waiting, limits.ROUND_WATCHERS_MAX)):
@@ -220,13 +222,13 @@ class CatchUp:
 
     def _collect(
         self,
-        past: Past,
+        previous: PreviousValues,
         start: int,
         index: WatcherIndex,
-        found: dict[Interest, _Found],
+        found: dict[WatchedRange, _RangeEvents],
     ) -> Generator[None, None, int]:
         """Collects changes from `start` onward into `found`. Returns the last complete revision."""
-        view = past.view()
+        view = previous.view()
         revision = start - 1
         revisions = matched = size_bytes = steps = 0
         new_match = True
@@ -248,10 +250,12 @@ class CatchUp:
                 if matched < limits.ROUND_EVENTS_MAX:
                     event = SharedEvent(change)
                     for interest in interests:
-                        found.setdefault(interest, _Found()).events.append(event)
+                        found.setdefault(interest, _RangeEvents()).events.append(event)
                 else:
                     for interest in interests:
-                        found.setdefault(interest, _Found()).pack(change, past, interest.watchers)
+                        found.setdefault(interest, _RangeEvents()).pack(
+                            change, previous, interest.watchers
+                        )
                 matched += 1
                 size_bytes += len(change.kv)
                 revisions += new_match
@@ -262,37 +266,39 @@ class CatchUp:
                 yield
         return view.revision
 
-    def _deliver(self, interest: Interest, found: _Found, reached: int, past: Past) -> _Steps:
+    def _deliver(
+        self, interest: WatchedRange, found: _RangeEvents, reached: int, previous: PreviousValues
+    ) -> _Steps:
         """Queues one range's events up to revision `reached` for its watchers.
 
         A watcher that the round does not reach keeps its position in the queue.
         """
-        made: dict[object, Response | None] = {}
-        revision = past.view().revision
+        responses: dict[object, EncodedResponse | None] = {}
+        revision = previous.view().revision
         events = found.events
         found.flush()
         for steps, watcher in enumerate(list(interest.watchers), start=1):
-            if watcher.standing is Standing.BEHIND and watcher.next_revision <= reached:
+            if watcher.state is WatcherState.BEHIND and watcher.next_revision <= reached:
                 first = bisect_left(events, watcher.next_revision, key=_revision)
-                in_packed = watcher.next_revision <= found.packed_revision
+                in_chunks = watcher.next_revision <= found.chunk_revision
                 # Watchers with the same options and position share one response.
-                form = (first, in_packed, watcher.variant)
-                if form not in made:
-                    kept = SharedEvent.kept(events[first:], watcher.drops)
-                    fields = yield from _encode(kept, past if watcher.prev_kv else None)
-                    packed, count = found.packed_for(watcher)
+                form = (first, in_chunks, watcher.variant)
+                if form not in responses:
+                    selected = SharedEvent.filtered(events[first:], watcher.filter_mask)
+                    fields = yield from _encode(selected, previous if watcher.prev_kv else None)
+                    chunks, count = found.chunks_for(watcher)
                     count += len(fields)
-                    fields += packed
-                    made[form] = (
+                    fields += chunks
+                    responses[form] = (
                         self._encoder.response(revision, watcher, fields, count) if fields else None
                     )
-                self._queue(watcher, made[form], reached)
+                self._queue(watcher, responses[form], reached)
             if steps % limits.SLICE_STEPS == 0:
                 yield
 
-    def _queue(self, watcher: Watcher, response: Response | None, reached: int) -> None:
+    def _queue(self, watcher: Watcher, response: EncodedResponse | None, reached: int) -> None:
         """Queues a watcher's missed events up to `reached`, or blocks it if its stream is full."""
-        if watcher.standing is not Standing.BEHIND:
+        if watcher.state is not WatcherState.BEHIND:
             return  # It was canceled while its events were being encoded.
         if response is not None:
             if watcher.stream.full:
@@ -300,7 +306,7 @@ class CatchUp:
                 watcher.stream.block(watcher)
                 return
             watcher.stream.push(response)
-            watcher.quiet = False
+            watcher.idle = False
         watcher.next_revision = reached + 1
         self._settle(watcher)
 
@@ -315,11 +321,13 @@ def _revision(event: SharedEvent) -> int:
     return event.change.revision
 
 
-def _encode(events: Iterable[SharedEvent], past: Past | None) -> Generator[None, None, list[bytes]]:
-    """Encodes `events`, including previous values if `past` is given."""
+def _encode(
+    events: Iterable[SharedEvent], previous: PreviousValues | None
+) -> Generator[None, None, list[bytes]]:
+    """Encodes `events`, including previous values if `previous` is given."""
     fields = []
     for steps, event in enumerate(events, start=1):
-        fields.append(event.plain() if past is None else event.full(past))
+        fields.append(event.plain() if previous is None else event.full(previous))
         if steps % limits.SLICE_STEPS == 0:
             yield
     return fields

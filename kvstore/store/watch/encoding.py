@@ -12,18 +12,18 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.store.watch.history import DELETE
-from kvstore.store.watch.limits import LATE_BYTES
+from kvstore.store.watch.limits import LAZY_BYTES
 
 __all__ = (
-    "Late",
-    "Response",
+    "LazyMessage",
+    "EncodedResponse",
     "canceled",
     "compacted",
     "created",
     "event_field",
     "event_responses",
     "progress",
-    "refused",
+    "rejected",
     "watch_id_field",
 )
 
@@ -47,7 +47,7 @@ _NO_WATCH: Final = -1
 """The watch_id of responses that apply to no watcher or to the whole stream."""
 
 
-class Late:
+class LazyMessage:
     """A large message that is assembled only when the first client takes it.
 
     Watchers with different IDs need different messages for the same events. Assembling them eagerly
@@ -64,28 +64,28 @@ class Late:
     def __len__(self) -> int:
         return self._size
 
-    def whole(self) -> bytes:
+    def assemble(self) -> bytes:
         """Returns the message, assembling it once for all queues that contain it."""
         if len(self._parts) > 1:
             self._parts = (b"".join(self._parts),)
         return self._parts[0]
 
 
-def _message(parts: Sequence[bytes], size_bytes: int) -> bytes | Late:
-    return b"".join(parts) if size_bytes < LATE_BYTES else Late(parts, size_bytes)
+def _message(parts: Sequence[bytes], size_bytes: int) -> bytes | LazyMessage:
+    return b"".join(parts) if size_bytes < LAZY_BYTES else LazyMessage(parts, size_bytes)
 
 
-class Response(NamedTuple):
+class EncodedResponse(NamedTuple):
     """A message or all of its fragments, which are queued on a stream together."""
 
-    pieces: list[bytes | Late]
+    messages: list[bytes | LazyMessage]
     events: int
     size_bytes: int
 
     @classmethod
-    def of(cls, pieces: list[bytes | Late], events: int) -> Response:
+    def of(cls, messages: list[bytes | LazyMessage], events: int) -> EncodedResponse:
         """Creates a response from its messages and computes its size."""
-        return cls(pieces, events, sum(map(len, pieces)))
+        return cls(messages, events, sum(map(len, messages)))
 
 
 def _varint(value: int) -> bytes:
@@ -121,7 +121,7 @@ def created(header: bytes, watch_id: int) -> bytes:
     return header + watch_id_field(watch_id) + _CREATED
 
 
-def refused(header: bytes, reason: str) -> bytes:
+def rejected(header: bytes, reason: str) -> bytes:
     """Encodes the response to a rejected create request: created and canceled, with ID -1."""
     text = reason.encode()
     return b"".join(
@@ -140,8 +140,8 @@ def refused(header: bytes, reason: str) -> bytes:
 def canceled(header: bytes, watch_id: int, reason: str = "") -> bytes:
     """Encodes the response to a cancel request, or a cancellation by the server."""
     text = reason.encode()
-    why = b"".join((_CANCEL_REASON, _varint(len(text)), text)) if text else b""
-    return header + watch_id_field(watch_id) + _CANCELED + why
+    reason_field = b"".join((_CANCEL_REASON, _varint(len(text)), text)) if text else b""
+    return header + watch_id_field(watch_id) + _CANCELED + reason_field
 
 
 def compacted(header: bytes, watch_id: int, compact_revision: int) -> bytes:
@@ -169,7 +169,7 @@ def event_responses(
     events: Sequence[bytes],
     split_bytes: int | None,
     count: int | None = None,
-) -> Response:
+) -> EncodedResponse:
     """Encodes a response with `events`.
 
     If an element of `events` contains several event fields, `count` gives the total.
@@ -181,16 +181,16 @@ def event_responses(
     size = len(header) + len(id_field) + sum(map(len, events))
     count = len(events) if count is None else count
     if split_bytes is None or size < split_bytes or len(events) < 2:
-        return Response([_message((header, id_field, *events), size)], count, size)
+        return EncodedResponse([_message((header, id_field, *events), size)], count, size)
 
     # Fill the messages in order. The last one does not have `fragment` set.
     head_size = len(header) + len(id_field) + len(_FRAGMENT)
-    pieces: list[bytes | Late] = []
+    messages: list[bytes | LazyMessage] = []
     start, size = 0, head_size
     for position, event in enumerate(events):
         if position > start and size + len(event) >= split_bytes:
-            pieces.append(_message((header, id_field, _FRAGMENT, *events[start:position]), size))
+            messages.append(_message((header, id_field, _FRAGMENT, *events[start:position]), size))
             start, size = position, head_size
         size += len(event)
-    pieces.append(_message((header, id_field, *events[start:]), size - len(_FRAGMENT)))
-    return Response.of(pieces, count)
+    messages.append(_message((header, id_field, *events[start:]), size - len(_FRAGMENT)))
+    return EncodedResponse.of(messages, count)

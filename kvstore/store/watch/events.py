@@ -5,27 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.store.watch.encoding import event_field
-from kvstore.store.watch.history import DELETE, Change, History, View
+from kvstore.store.watch.history import DELETE, History, HistoryView, KeyChange
 
-__all__ = ("Past", "SharedEvent")
+__all__ = ("PreviousValues", "SharedEvent")
 
 
-class Past:
+class PreviousValues:
     """Looks up previous values, opening a view of the store on first use."""
 
     __slots__ = ("_history", "_view")
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._view: View | None = None
+        self._view: HistoryView | None = None
 
-    def view(self) -> View:
+    def view(self) -> HistoryView:
         """Returns the pinned view that serves all lookups."""
         if self._view is None:
             self._view = self._history.view()
         return self._view
 
-    def previous(self, change: Change) -> bytes | None:
+    def previous(self, change: KeyChange) -> bytes | None:
         """Returns the key's value before `change`, or None if it did not exist or was compacted."""
         if change.created and change.kind != DELETE:
             return None
@@ -47,7 +47,7 @@ class SharedEvent:
 
     __slots__ = ("_full", "_plain", "change")
 
-    def __init__(self, change: Change) -> None:
+    def __init__(self, change: KeyChange) -> None:
         self.change = change
         self._plain: bytes | None = None
         self._full: bytes | None = None
@@ -58,10 +58,10 @@ class SharedEvent:
             self._plain = event_field(self.change.kind, self.change.kv, None)
         return self._plain
 
-    def full(self, past: Past) -> bytes:
+    def full(self, lookup: PreviousValues) -> bytes:
         """Returns the encoding with prev_kv, if a previous value exists."""
         if self._full is None:
-            previous = past.previous(self.change)
+            previous = lookup.previous(self.change)
             if previous is None:
                 self._full = self.plain()
             else:
@@ -69,6 +69,6 @@ class SharedEvent:
         return self._full
 
     @staticmethod
-    def kept(events: Iterable[SharedEvent], drops: int) -> list[SharedEvent]:
+    def filtered(events: Iterable[SharedEvent], drops: int) -> list[SharedEvent]:
         """Returns the events that pass a watcher's filters."""
         return [event for event in events if not drops >> event.change.kind & 1]

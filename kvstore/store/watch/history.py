@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-__all__ = ("DELETE", "PUT", "Change", "History", "View")
+__all__ = ("DELETE", "PUT", "KeyChange", "History", "HistoryView")
 
 PUT: Final = 0
 DELETE: Final = 1
 
 
-class Change(Protocol):
+class KeyChange(Protocol):
     """A change to one key at one revision."""
 
     @property
@@ -36,7 +36,7 @@ class Change(Protocol):
         """Whether this put created the key (version 1), which then has no previous value."""
 
 
-class View(Protocol):
+class HistoryView(Protocol):
     """A consistent view of the store, pinned until it is closed."""
 
     @property
@@ -46,7 +46,7 @@ class View(Protocol):
     def compact_revision(self) -> int:
         """The revision below which history was compacted; -1 if there was no compaction."""
 
-    def changes(self, start_revision: int, stop_revision: int) -> Iterator[Change]:
+    def changes(self, start_revision: int, stop_revision: int) -> Iterator[KeyChange]:
         """Yields all changes with start <= revision < stop, in ascending order.
 
         `start_revision` must not be below `compact_revision`. Changes at exactly that revision are
@@ -65,4 +65,4 @@ class History(Protocol):
     @property
     def revision(self) -> int: ...
 
-    def view(self) -> View: ...
+    def view(self) -> HistoryView: ...

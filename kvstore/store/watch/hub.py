@@ -24,13 +24,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from kvstore.store.watch import encoding, limits
-from kvstore.store.watch.catchup import CatchUp, Encoder
-from kvstore.store.watch.encoding import Response
-from kvstore.store.watch.events import Past, SharedEvent
-from kvstore.store.watch.history import Change, History
-from kvstore.store.watch.index import Interest, WatcherIndex
+from kvstore.store.watch.catchup import CatchUp, ResponseEncoder
+from kvstore.store.watch.encoding import EncodedResponse
+from kvstore.store.watch.events import PreviousValues, SharedEvent
+from kvstore.store.watch.history import History, KeyChange
+from kvstore.store.watch.index import WatchedRange, WatcherIndex
 from kvstore.store.watch.stream import WatchStream
-from kvstore.store.watch.watcher import Standing, Watcher
+from kvstore.store.watch.watcher import Watcher, WatcherState
 
 __all__ = ("WatchHub",)
 
@@ -63,7 +63,7 @@ class WatchHub:
         """The number of events queued since startup (etcd_debugging_mvcc_events_total)."""
         self._history = history
         self._revision = history.revision
-        self._encoder = Encoder(header, max_response_bytes)
+        self._encoder = ResponseEncoder(header, max_response_bytes)
         self._on_behind = on_behind
         self._live = WatcherIndex(random)
         self._catchup = CatchUp(
@@ -96,12 +96,12 @@ class WatchHub:
         self._streams[stream] = None
         return stream
 
-    def publish(self, changes: Sequence[Change]) -> None:
+    def publish(self, changes: Sequence[KeyChange]) -> None:
         """Delivers newly committed changes, which must be whole revisions in ascending order."""
         if changes and not self._live.interests():
             self._revision = max(self._revision, changes[-1].revision)
             return
-        past = Past(self._history)
+        previous = PreviousValues(self._history)
         try:
             start = 0
             while start < len(changes):
@@ -112,10 +112,10 @@ class WatchHub:
                 if stop > limits.LIVE_CHANGES_MAX:
                     self._fall_behind(revision, changes[-1].revision)
                     break
-                self._publish_revision(revision, changes[start:stop], past)
+                self._publish_revision(revision, changes[start:stop], previous)
                 start = stop
         finally:
-            past.close()
+            previous.close()
         self.ring()
 
     def publish_from_history(self) -> None:
@@ -144,9 +144,9 @@ class WatchHub:
         """
         header = self.header(self._revision)
         for watcher in self._notified:
-            if watcher.quiet and watcher.settled_at(self._revision) and not watcher.stream.full:
-                watcher.stream.push_answer(encoding.progress(header, watcher.watch_id))
-            watcher.quiet = True
+            if watcher.idle and watcher.settled_at(self._revision) and not watcher.stream.full:
+                watcher.stream.push_control(encoding.progress(header, watcher.watch_id))
+            watcher.idle = True
         self.ring()
 
     def restored(self) -> None:
@@ -195,16 +195,16 @@ class WatchHub:
         watcher.floor = start_revision or current
         watcher.next_revision = start_revision or current + 1
         if watcher.next_revision > current:
-            watcher.standing = Standing.LIVE
+            watcher.state = WatcherState.LIVE
             self._live.add(watcher)
         else:
             self._put_behind((watcher,))
 
     def detach(self, watcher: Watcher) -> None:
         """Removes a closing watcher from the live index or the catch-up queue."""
-        if watcher.standing is Standing.LIVE:
+        if watcher.state is WatcherState.LIVE:
             self._live.remove(watcher)
-        elif watcher.standing is Standing.BEHIND:
+        elif watcher.state is WatcherState.BEHIND:
             self._catchup.discard(watcher)
 
     def ended(self, watcher: Watcher) -> None:
@@ -227,11 +227,13 @@ class WatchHub:
             for stream in streams:
                 stream.wake()
 
-    def _publish_revision(self, revision: int, changes: Sequence[Change], past: Past) -> None:
+    def _publish_revision(
+        self, revision: int, changes: Sequence[KeyChange], previous: PreviousValues
+    ) -> None:
         if revision <= self._revision:
             return  # Already covered by a restored snapshot.
         self._revision = revision
-        hits: dict[Interest, list[SharedEvent]] = {}
+        hits: dict[WatchedRange, list[SharedEvent]] = {}
         for change in changes:
             interests = self._live.interests_in(change.key)
             if interests:
@@ -239,20 +241,24 @@ class WatchHub:
                 for interest in interests:
                     hits.setdefault(interest, []).append(event)
         for interest, events in hits.items():
-            self._deliver(interest, revision, events, past)
+            self._deliver(interest, revision, events, previous)
 
     def _deliver(
-        self, interest: Interest, revision: int, events: list[SharedEvent], past: Past
+        self,
+        interest: WatchedRange,
+        revision: int,
+        events: list[SharedEvent],
+        previous: PreviousValues,
     ) -> None:
         """Queues one revision's events for all watchers of a range."""
-        made: dict[object, Response | None] = {}
+        responses: dict[object, EncodedResponse | None] = {}
         for watcher in list(interest.watchers):
             if revision < watcher.next_revision:
                 continue
             variant = watcher.variant
-            if variant not in made:
-                made[variant] = self._response(watcher, revision, events, past)
-            response = made[variant]
+            if variant not in responses:
+                responses[variant] = self._response(watcher, revision, events, previous)
+            response = responses[variant]
             if response is None:
                 continue
             stream = watcher.stream
@@ -262,18 +268,18 @@ class WatchHub:
                 stream.block(watcher)
             else:
                 stream.push(response)
-                watcher.quiet = False
+                watcher.idle = False
 
     def _response(
-        self, watcher: Watcher, revision: int, events: list[SharedEvent], past: Past
-    ) -> Response | None:
+        self, watcher: Watcher, revision: int, events: list[SharedEvent], previous: PreviousValues
+    ) -> EncodedResponse | None:
         """Builds the response for watchers with these options; None if all events are filtered."""
-        if watcher.drops:
-            events = SharedEvent.kept(events, watcher.drops)
+        if watcher.filter_mask:
+            events = SharedEvent.filtered(events, watcher.filter_mask)
             if not events:
                 return None
         if watcher.prev_kv:
-            fields = [event.full(past) for event in events]
+            fields = [event.full(previous) for event in events]
         else:
             fields = [event.plain() for event in events]
         return self._encoder.response(revision, watcher, fields)
@@ -300,12 +306,12 @@ class WatchHub:
         # make the header revision go backward.
         if watcher.next_revision <= self.current:
             return False
-        watcher.standing = Standing.LIVE
+        watcher.state = WatcherState.LIVE
         self._live.add(watcher)
         return True
 
     def _end_compacted(self, watcher: Watcher, compact_revision: int) -> None:
-        watcher.stream.push_answer(
+        watcher.stream.push_control(
             encoding.compacted(self.header(0), watcher.watch_id, compact_revision)
         )
-        watcher.stream.forget(watcher)
+        watcher.stream.remove(watcher)

@@ -1,6 +1,6 @@
 """An index that finds the watchers of a key without scanning all watchers.
 
-Watchers of the same range share one `Interest`, so the cost depends on the number of distinct
+Watchers of the same range share one `WatchedRange`, so the cost depends on the number of distinct
 ranges. Single keys are in a dict, bounded ranges in an interval tree, and open-ended ranges in a
 sorted list.
 """
@@ -13,10 +13,10 @@ from collections.abc import Callable, Collection
 from kvstore.store.watch.ranges import RangeTree
 from kvstore.store.watch.watcher import Watcher
 
-__all__ = ("Interest", "WatcherIndex")
+__all__ = ("WatchedRange", "WatcherIndex")
 
 
-class Interest:
+class WatchedRange:
     """A key range and its watchers."""
 
     __slots__ = ("end", "key", "watchers")
@@ -33,17 +33,17 @@ class WatcherIndex:
     __slots__ = ("_bounded", "_interests", "_open", "_open_starts", "_single")
 
     def __init__(self, random: Callable[[int], int]) -> None:
-        self._interests: dict[tuple[bytes, bytes | None], Interest] = {}
-        self._single: dict[bytes, Interest] = {}
-        self._bounded: RangeTree[Interest] = RangeTree(random)
+        self._interests: dict[tuple[bytes, bytes | None], WatchedRange] = {}
+        self._single: dict[bytes, WatchedRange] = {}
+        self._bounded: RangeTree[WatchedRange] = RangeTree(random)
         self._open_starts: list[bytes] = []
-        self._open: list[Interest] = []
+        self._open: list[WatchedRange] = []
 
-    def interests(self) -> Collection[Interest]:
+    def interests(self) -> Collection[WatchedRange]:
         """Returns all distinct watched ranges."""
         return self._interests.values()
 
-    def interests_in(self, key: bytes) -> list[Interest]:
+    def interests_in(self, key: bytes) -> list[WatchedRange]:
         """Returns the distinct watched ranges that contain `key`."""
         found = self._bounded.covering(key) if len(self._bounded) else []
         single = self._single.get(key)
@@ -58,7 +58,7 @@ class WatcherIndex:
         key, end = watcher.key, watcher.end
         interest = self._interests.get((key, end))
         if interest is None:
-            interest = self._interests[key, end] = Interest(key, end)
+            interest = self._interests[key, end] = WatchedRange(key, end)
             if end is None:
                 self._single[key] = interest
             elif end:

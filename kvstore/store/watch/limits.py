@@ -8,14 +8,14 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = (
-    "ANSWERS_QUEUED_MAX",
+    "MESSAGES_QUEUED_MAX",
     "BUFFERED_BYTES_MAX",
     "BUFFERED_RESPONSES_MAX",
     "BUFFERED_TOTAL_BYTES_MAX",
-    "LATE_BYTES",
+    "LAZY_BYTES",
     "LIVE_CHANGES_MAX",
-    "PACKED_BYTES",
-    "PACKED_EVENTS",
+    "CHUNK_BYTES",
+    "CHUNK_EVENTS",
     "READING_PAUSED_AT",
     "RESUME_AT_BYTES",
     "RESUME_AT_RESPONSES",
@@ -43,13 +43,13 @@ RESUME_AT_RESPONSES: Final = BUFFERED_RESPONSES_MAX // 2
 
 RESUME_AT_BYTES: Final = BUFFERED_BYTES_MAX // 2
 
-LATE_BYTES: Final = 64 * 1024
+LAZY_BYTES: Final = 64 * 1024
 """Responses of at least this size are assembled only when the client takes them."""
 
 READING_PAUSED_AT: Final = BUFFERED_RESPONSES_MAX
 """The queue length at which a transport should stop reading the client's requests."""
 
-ANSWERS_QUEUED_MAX: Final = 16_384
+MESSAGES_QUEUED_MAX: Final = 16_384
 """The queue length at which requests are rejected, because the client is not reading responses."""
 
 WATCHERS_PER_STREAM_MAX: Final = 100_000
@@ -69,8 +69,8 @@ ROUND_CHANGES_MAX: Final = 20_000
 SLICE_STEPS: Final = 500
 """Units of work (a change read, a range matched, an event encoded) per slice; about 5 ms."""
 
-PACKED_EVENTS: Final = 500
-PACKED_BYTES: Final = 64 * 1024
+CHUNK_EVENTS: Final = 500
+CHUNK_BYTES: Final = 64 * 1024
 """The chunk size, in events and in bytes, for buffering a huge revision."""
 
 LIVE_CHANGES_MAX: Final = 8192

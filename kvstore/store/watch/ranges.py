@@ -29,7 +29,7 @@ class _Node(Generic[T]):
         self.right: _Node[T] | None = None
         self.top = end
 
-    def before(self, start: bytes, end: bytes) -> bool:
+    def wrap(self, start: bytes, end: bytes) -> bool:
         return (self.start, self.end) < (start, end)
 
     def refresh(self) -> _Node[T]:
@@ -91,7 +91,7 @@ def _insert(node: _Node[T] | None, new: _Node[T]) -> _Node[T]:
     if new.priority > node.priority:
         new.left, new.right = _split(node, new.start, new.end)
         return new.refresh()
-    if node.before(new.start, new.end):
+    if node.wrap(new.start, new.end):
         node.right = _insert(node.right, new)
     else:
         node.left = _insert(node.left, new)
@@ -104,7 +104,7 @@ def _split(
     """Splits a tree into the nodes before (start, end) and the rest."""
     if node is None:
         return None, None
-    if node.before(start, end):
+    if node.wrap(start, end):
         node.right, rest = _split(node.right, start, end)
         return node.refresh(), rest
     rest, node.left = _split(node.left, start, end)
@@ -124,7 +124,7 @@ def _merge(low: _Node[T] | None, high: _Node[T] | None) -> _Node[T] | None:
 
 def _remove(node: _Node[T] | None, start: bytes, end: bytes) -> _Node[T] | None:
     assert node is not None, f"no such range: {start!r} to {end!r}"
-    if node.before(start, end):
+    if node.wrap(start, end):
         node.right = _remove(node.right, start, end)
     elif (node.start, node.end) == (start, end):
         return _merge(node.left, node.right)

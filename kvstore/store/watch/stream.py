@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore import errors
 from kvstore.store.watch import encoding, limits
-from kvstore.store.watch.encoding import Late, Response
-from kvstore.store.watch.watcher import Standing, Watcher
+from kvstore.store.watch.encoding import EncodedResponse, LazyMessage
+from kvstore.store.watch.watcher import Watcher, WatcherState
 
 if TYPE_CHECKING:
     from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
@@ -64,17 +64,26 @@ class _Hub(Protocol):
 class WatchStream:
     """A watch stream, created by `WatchHub.open`. It must be used only on the hub's thread."""
 
-    __slots__ = ("_blocked", "_bytes", "_closed", "_hub", "_next_id", "_queue", "_rung", "_wake",
-                 "_watchers")  # fmt: skip
+    __slots__ = (
+        "_blocked",
+        "_bytes",
+        "_closed",
+        "_hub",
+        "_next_id",
+        "_notified",
+        "_queue",
+        "_wake",
+        "_watchers",
+    )  # fmt: skip
 
     def __init__(self, hub: _Hub, wake: Callable[[], None]) -> None:
         self._hub = hub
         self._wake = wake
         self._watchers: dict[int, Watcher] = {}
         self._next_id = 0
-        self._queue: deque[bytes | Late] = deque()
+        self._queue: deque[bytes | LazyMessage] = deque()
         self._bytes = 0
-        self._rung = False
+        self._notified = False
         """Whether `wake` has been called or scheduled for output that is not yet fully taken."""
         self._blocked: dict[Watcher, None] = {}
         self._closed = False
@@ -90,7 +99,7 @@ class WatchStream:
         """
         if self._closed:
             return
-        if len(self._queue) >= limits.ANSWERS_QUEUED_MAX:
+        if len(self._queue) >= limits.MESSAGES_QUEUED_MAX:
             raise errors.TOO_MANY_REQUESTS
         kind = message.WhichOneof("request_union")
         if kind == "create_request":
@@ -101,20 +110,20 @@ class WatchStream:
             self._progress()
         self._hub.ring()
 
-    def refuse_create(self, reason: str) -> None:
+    def reject_create(self, reason: str) -> None:
         """Rejects a create request that failed authorization before reaching the hub."""
         if not self._closed:
-            self.push_answer(encoding.refused(self._hub.header(self._hub.current), reason))
+            self.push_control(encoding.rejected(self._hub.header(self._hub.current), reason))
             self._hub.ring()
 
-    def end_unless(self, allowed: Callable[[bytes, bytes], bool], reason: str) -> None:
+    def cancel_unless(self, allowed: Callable[[bytes, bytes], bool], reason: str) -> None:
         """Cancels the watchers for which `allowed(key, range_end)` is no longer true."""
         for watcher in list(self._watchers.values()):
             end = watcher.end
             if not allowed(watcher.key, b"" if end is None else end or b"\x00"):
-                self.forget(watcher)
+                self.remove(watcher)
                 header = self._hub.header(self._hub.current)
-                self.push_answer(encoding.canceled(header, watcher.watch_id, reason))
+                self.push_control(encoding.canceled(header, watcher.watch_id, reason))
         self._hub.ring()
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
@@ -126,7 +135,7 @@ class WatchStream:
         queue = self._queue
         before = self._bytes
         if len(queue) <= max_messages and self._bytes <= max_bytes:
-            taken = [piece if type(piece) is bytes else _whole(piece) for piece in queue]
+            taken = [message if type(message) is bytes else _assemble(message) for message in queue]
             queue.clear()
             self._bytes = 0
         else:
@@ -136,12 +145,12 @@ class WatchStream:
                 size += len(queue[0])
                 if taken and size > max_bytes:
                     break
-                taken.append(_whole(queue.popleft()))
+                taken.append(_assemble(queue.popleft()))
             self._bytes -= sum(map(len, taken))
         self._hub.queued_bytes += self._bytes - before
         if not queue:
-            self._rung = False
-        if self._blocked and self._has_room_again():
+            self._notified = False
+        if self._blocked and self._can_resume():
             self._unblock()
         return taken
 
@@ -151,7 +160,7 @@ class WatchStream:
             return
         self._closed = True
         for watcher in list(self._watchers.values()):
-            self.forget(watcher)
+            self.remove(watcher)
         self._queue.clear()
         self._hub.queued_bytes -= self._bytes
         self._bytes = 0
@@ -183,19 +192,19 @@ class WatchStream:
             or (self._bytes > 0 and self._hub.queued_bytes >= limits.BUFFERED_TOTAL_BYTES_MAX)
         )
 
-    def push(self, response: Response) -> None:
+    def push(self, response: EncodedResponse) -> None:
         """Queues a response, keeping its fragments contiguous."""
-        self._queue.extend(response.pieces)
+        self._queue.extend(response.messages)
         self._bytes += response.size_bytes
         self._hub.queued_bytes += response.size_bytes
         self._hub.events_total += response.events
-        if not self._rung:
-            self._rung = True
+        if not self._notified:
+            self._notified = True
             self._hub.to_wake.append(self)
 
-    def push_answer(self, answer: bytes) -> None:
+    def push_control(self, message: bytes) -> None:
         """Queues a message without events, even if the queue is full."""
-        self.push(Response([answer], 0, len(answer)))
+        self.push(EncodedResponse([message], 0, len(message)))
 
     def wake(self) -> None:
         """Notifies the transport if the queue is still non-empty."""
@@ -204,20 +213,20 @@ class WatchStream:
 
     def block(self, watcher: Watcher) -> None:
         """Blocks a watcher until the queue has capacity."""
-        watcher.standing = Standing.BLOCKED
+        watcher.state = WatcherState.BLOCKED
         self._blocked[watcher] = None
 
-    def forget(self, watcher: Watcher) -> None:
+    def remove(self, watcher: Watcher) -> None:
         """Removes a watcher and frees its ID."""
         del self._watchers[watcher.watch_id]
-        if watcher.standing is Standing.BLOCKED:
+        if watcher.state is WatcherState.BLOCKED:
             del self._blocked[watcher]
         else:
             self._hub.detach(watcher)
-        watcher.standing = Standing.CLOSED
+        watcher.state = WatcherState.CLOSED
         self._hub.ended(watcher)
 
-    def _has_room_again(self) -> bool:
+    def _can_resume(self) -> bool:
         return (
             len(self._queue) <= limits.RESUME_AT_RESPONSES
             and self._bytes <= limits.RESUME_AT_BYTES
@@ -242,11 +251,11 @@ class WatchStream:
             reason = _TOO_MANY
         header = self._hub.header(self._hub.current)
         if reason:
-            self.push_answer(encoding.refused(header, reason))
+            self.push_control(encoding.rejected(header, reason))
             return
         watcher = Watcher(self, create.watch_id or self._free_id(), create, key=key, end=end)
         self._watchers[watcher.watch_id] = watcher
-        self.push_answer(encoding.created(header, watcher.watch_id))
+        self.push_control(encoding.created(header, watcher.watch_id))
         self._hub.admit(watcher, create.start_revision)
 
     def _free_id(self) -> int:
@@ -260,19 +269,19 @@ class WatchStream:
         watcher = self._watchers.get(watch_id)
         if watcher is None:
             return
-        self.forget(watcher)
-        self.push_answer(encoding.canceled(self._hub.header(self._hub.current), watch_id))
+        self.remove(watcher)
+        self.push_control(encoding.canceled(self._hub.header(self._hub.current), watch_id))
 
     def _progress(self) -> None:
         """Sends a stream-wide progress notification, but only if every watcher is up to date."""
         revision = self._hub.revision
         watchers = self._watchers.values()
         if watchers and all(watcher.settled_at(revision) for watcher in watchers):
-            self.push_answer(encoding.progress(self._hub.header(revision)))
+            self.push_control(encoding.progress(self._hub.header(revision)))
 
 
-def _whole(piece: bytes | Late) -> bytes:
-    return piece.whole() if isinstance(piece, Late) else piece
+def _assemble(message: bytes | LazyMessage) -> bytes:
+    return message.assemble() if isinstance(message, LazyMessage) else message
 
 
 def _range_end(range_end: bytes) -> bytes | None:

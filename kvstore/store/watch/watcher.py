@@ -18,15 +18,15 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TYPE_CHECKING, Protocol
 
-from kvstore.store.watch.encoding import Response, watch_id_field
+from kvstore.store.watch.encoding import EncodedResponse, watch_id_field
 
 if TYPE_CHECKING:
     from kvstore.pb.rpc_pb2 import WatchCreateRequest
 
-__all__ = ("ResponseQueue", "Standing", "Watcher")
+__all__ = ("ResponseQueue", "WatcherState", "Watcher")
 
 
-class Standing(IntEnum):
+class WatcherState(IntEnum):
     """The state of a watcher, which determines the source of its next event."""
 
     LIVE = 0
@@ -50,30 +50,30 @@ class ResponseQueue(Protocol):
     @property
     def full(self) -> bool: ...
 
-    def push(self, response: Response, /) -> None: ...
+    def push(self, response: EncodedResponse, /) -> None: ...
 
-    def push_answer(self, message: bytes, /) -> None: ...
+    def push_control(self, message: bytes, /) -> None: ...
 
     def block(self, watcher: Watcher, /) -> None: ...
 
-    def forget(self, watcher: Watcher, /) -> None: ...
+    def remove(self, watcher: Watcher, /) -> None: ...
 
 
 class Watcher:
     """A watcher's state, which the stream, the hub and the catch-up modify."""
 
     __slots__ = (
-        "drops",
         "end",
+        "filter_mask",
         "floor",
         "fragment",
         "id_field",
+        "idle",
         "key",
         "next_revision",
         "prev_kv",
         "progress_notify",
-        "quiet",
-        "standing",
+        "state",
         "stream",
         "variant",
         "watch_id",
@@ -93,29 +93,29 @@ class Watcher:
         self.watch_id = watch_id
         self.key = key
         self.end = end
-        self.drops = 0
+        self.filter_mask = 0
         """A bit mask in which bit `kind` is set if events of that kind are filtered out."""
         for number in create.filters:
             if 0 <= number < _KNOWN_FILTERS:
-                self.drops |= 1 << number
+                self.filter_mask |= 1 << number
         self.prev_kv = bool(create.prev_kv)
         self.fragment = bool(create.fragment)
         self.progress_notify = bool(create.progress_notify)
-        self.standing = Standing.BEHIND
+        self.state = WatcherState.BEHIND
         self.next_revision = 0
         self.floor = 0
         """The lowest revision for progress notifications: the requested start revision or, by
         default, the current revision at creation."""
-        self.quiet = True
+        self.idle = True
         """Whether no event was queued since the last progress tick."""
         self.id_field = watch_id_field(watch_id)
-        self.variant = (self.id_field, self.drops, self.prev_kv, self.fragment)
+        self.variant = (self.id_field, self.filter_mask, self.prev_kv, self.fragment)
         """Watchers of the same range with equal variants share encoded responses."""
 
     def settled_at(self, revision: int) -> bool:
         """Returns whether a progress notification for the last published `revision` is valid."""
         return (
-            self.standing is Standing.LIVE
+            self.state is WatcherState.LIVE
             and self.floor <= revision
             and self.next_revision <= revision + 1
         )

@@ -10,7 +10,7 @@ import sys
 import aetcd
 
 
-async def again(call, *arguments, **options):
+async def retry(call, *arguments, **options):
     """Retries a call until it succeeds, because the library does not retry."""
     while True:
         try:
@@ -90,9 +90,9 @@ async def main() -> None:
         print("kill the leader", flush=True)
         sys.stdin.readline()
         async with asyncio.timeout(60):
-            assert (await again(client.get, b"kept")).value == b"1"
+            assert (await retry(client.get, b"kept")).value == b"1"
             watch = await client.watch(b"kept")
-            await again(client.put, b"kept", b"2", lease=lease)
+            await retry(client.put, b"kept", b"2", lease=lease)
             async for event in watch:
                 assert event.kv.value == b"2"
                 break

@@ -34,13 +34,13 @@ assert client.replace("once", "1", "3") is True
 assert client.replace("once", "1", "4") is False
 
 # txn
-done, answers = client.transaction(
+done, responses = client.transaction(
     compare=[client.transactions.value("once") == "3", client.transactions.version("once") > 0],
     success=[client.transactions.put("won", "yes"), client.transactions.get("once")],
     failure=[client.transactions.put("won", "no")],
 )
-assert done, answers
-assert answers[1][0][0] == b"3", answers
+assert done, responses
+assert responses[1][0][0] == b"3", responses
 assert client.get("won")[0] == b"yes"
 
 # watch
@@ -48,13 +48,13 @@ seen = []
 arrived = threading.Event()
 
 
-def note(response):
+def on_response(response):
     seen.extend(response.events)
     if len(seen) >= 3:
         arrived.set()
 
 
-watch = client.add_watch_callback("watched", note)
+watch = client.add_watch_callback("watched", on_response)
 client.put("watched", "1")
 client.put("watched", "2")
 client.delete("watched")
@@ -103,12 +103,12 @@ with open(sys.argv[1], "wb") as file:
 revision = client.get("won")[1].mod_revision
 client.compact(revision)
 client.defragment()
-refusal = ""
+error_text = ""
 try:
     client.put("", "empty")
 except Exception as error:
-    refusal = repr(error)
-assert "key is not provided" in refusal, refusal
+    error_text = repr(error)
+assert "key is not provided" in error_text, error_text
 
 # leader failover
 lease = client.lease(60)
@@ -117,7 +117,7 @@ print("kill the leader", flush=True)
 sys.stdin.readline()
 
 
-def again(call):
+def retry(call):
     """Retries a call for up to 60 seconds, because the library does not retry."""
     deadline = time.monotonic() + 60
     while True:
@@ -128,9 +128,9 @@ def again(call):
             time.sleep(0.05)
 
 
-assert again(lambda: client.get("kept"))[0] == b"1"
+assert retry(lambda: client.get("kept"))[0] == b"1"
 events, cancel = client.watch("kept")
-again(lambda: client.put("kept", "2", lease=lease))
+retry(lambda: client.put("kept", "2", lease=lease))
 assert next(events).value == b"2"
 cancel()
 assert next(iter(lease.refresh())).TTL == 60

@@ -14,7 +14,7 @@ host, port = sys.argv[2].rsplit(":", 1)
 client = Etcd3Client(host=host, port=int(port), api_path=None, timeout=20)
 
 
-def again(call):
+def retry(call):
     """Retries a call for up to 60 seconds, because the library does not retry."""
     deadline = time.monotonic() + 60
     while True:
@@ -43,8 +43,8 @@ assert lock.acquire()
 assert not client.lock("gw", ttl=60).acquire()
 print("kill the leader", flush=True)
 sys.stdin.readline()
-assert again(lock.is_acquired)
-assert again(lock.refresh) == 60
-assert again(lock.release)
-assert again(lambda: client.delete("gw/a"))
+assert retry(lock.is_acquired)
+assert retry(lock.refresh) == 60
+assert retry(lock.release)
+assert retry(lambda: client.delete("gw/a"))
 print("etcd3gw: all passed")

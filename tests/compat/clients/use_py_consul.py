@@ -13,12 +13,12 @@ host, port = sys.argv[1].rsplit(":", 1)
 client = consul.Consul(host=host, port=int(port))
 
 
-def ready(**options):
+def passing_instances(**options):
     """Returns the index and the instances whose checks all pass."""
     return client.health.service("Shop_Web", passing=True, **options)
 
 
-def change_of(read, index):
+def wait_for_change(read, index):
     """Runs a blocking query until the index changes. A single query may return early."""
     while True:
         newer, found = read(index=index, wait="30s")
@@ -36,12 +36,12 @@ assert client.agent.service.register(
     meta={"owner": "Zoë"},
     check=consul.Check.ttl("60s"),
 )
-index, found = ready()
+index, found = passing_instances()
 assert found == [], found
-with ThreadPoolExecutor(1) as waiting:
-    news = waiting.submit(change_of, ready, index)
+with ThreadPoolExecutor(1) as executor:
+    update = executor.submit(wait_for_change, passing_instances, index)
     assert client.agent.check.ttl_pass("service:web 1", "it is ready")
-    index, found = news.result()
+    index, found = update.result()
 service = found[0]["Service"]
 assert (service["ID"], service["Service"]) == ("web 1", "Shop_Web"), service
 assert (service["Address"], service["Port"]) == ("10.0.0.1", 8080), service
@@ -82,8 +82,8 @@ assert client.kv.delete("py/", recurse=True)
 assert client.kv.get("py/", recurse=True)[1] is None
 
 # The service stays registered until it is deregistered.
-assert ready()[1][0]["Service"]["ID"] == "web 1"
+assert passing_instances()[1][0]["Service"]["ID"] == "web 1"
 assert client.agent.service.deregister("web 1")
 assert not client.agent.service.deregister("web 1")
-assert ready()[1] == []
+assert passing_instances()[1] == []
 print("py-consul: all passed")

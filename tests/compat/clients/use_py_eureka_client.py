@@ -22,9 +22,9 @@ class Greeter(BaseHTTPRequestHandler):
         """Suppresses request logging."""
 
 
-def wait_for(what, holds):
+def wait_for(what, condition):
     deadline = time.monotonic() + 60
-    while not holds():
+    while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.05)
 
@@ -35,10 +35,10 @@ threading.Thread(target=greeter.serve_forever, daemon=True).start()
 
 def start(name, **options):
     """Starts a client that renews its lease and fetches the registry every second."""
-    return eureka_client.get_event_loop().run_until_complete(begin(name, **options))
+    return eureka_client.get_event_loop().run_until_complete(start_client(name, **options))
 
 
-async def begin(name, **options):
+async def start_client(name, **options):
     client = eureka_client.EurekaClient(
         eureka_server=sys.argv[1],
         app_name=name,
@@ -58,13 +58,13 @@ def call(client, name):
     return eureka_client.get_event_loop().run_until_complete(work)
 
 
-def finds(client, name):
+def has_discovered(client, name):
     app = client.applications.get_application(name.upper())
     return app is not None and bool(app.up_instances)
 
 
 first = start("py_first", metadata={"owner": "Zoë"})
-assert finds(first, "py_first")
+assert has_discovered(first, "py_first")
 found = first.applications.get_application("PY_FIRST").instances[0]
 assert found.metadata["owner"] == "Zoë", found.metadata
 assert found.port.port == greeter.server_port, found.port.port
@@ -73,7 +73,7 @@ assert call(first, "py_first") == "hello"
 print("kill the leader", flush=True)
 sys.stdin.readline()
 second = start("py_second")
-wait_for("the first client discovers the second", lambda: finds(first, "py_second"))
+wait_for("the first client discovers the second", lambda: has_discovered(first, "py_second"))
 assert call(first, "py_second") == "hello"
 assert call(second, "py_first") == "hello"
 

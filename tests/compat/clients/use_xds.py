@@ -26,11 +26,11 @@ def main() -> None:
 
 def buy(call: Any) -> str:
     try:
-        answer: bytes = call(b"", timeout=10)
+        response: bytes = call(b"", timeout=10)
     except grpc.RpcError as error:
         print(error.details(), file=sys.stderr)
         return str(error.code().name)
-    return answer.decode()
+    return response.decode()
 
 
 if __name__ == "__main__":

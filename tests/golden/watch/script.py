@@ -53,19 +53,19 @@ _CREATE_FLAGS = {
 
 def run_script(text: str) -> str:
     """Returns the script with the actual output under each command."""
-    world = _World()
+    interpreter = _Interpreter()
     lines = []
     for line in text.splitlines():
         if line.startswith("  "):
             continue
         lines.append(line)
         if line and not line.startswith("#"):
-            lines += [f"  {each}" for each in world.run(line.split())]
-    assert world.history.open_views == 0, "a view was left open"
+            lines += [f"  {each}" for each in interpreter.run(line.split())]
+    assert interpreter.history.open_views == 0, "a view was left open"
     return "\n".join(lines) + "\n"
 
 
-class _World:
+class _Interpreter:
     def __init__(self) -> None:
         self.history = ModelHistory()
         self.hub = hub_on(self.history)
@@ -167,8 +167,8 @@ class _World:
 
     def do_take(self, name: str, messages: str = "1000000") -> list[str]:
         taken = self.streams[name].take(int(messages), 1 << 40)
-        shown = [_shown(decode(message)) for message in taken] or ["nothing"]
-        return _abbreviated(shown, "responses")
+        lines = [_format_response(decode(message)) for message in taken] or ["nothing"]
+        return _abbreviated(lines, "responses")
 
     def do_state(self) -> list[str]:
         hub = self.hub
@@ -181,14 +181,14 @@ def _bytes(word: str) -> bytes:
     return {"-": b"", "\\0": b"\0"}.get(word, word.encode())
 
 
-def _shown(response: rpc_pb2.WatchResponse) -> str:
+def _format_response(response: rpc_pb2.WatchResponse) -> str:
     words = [f"id={response.watch_id}", f"@{response.header.revision}"]
     words += [flag for flag in ("created", "canceled", "fragment") if getattr(response, flag)]
     if response.compact_revision:
         words.append(f"compact_revision={response.compact_revision}")
     if response.cancel_reason:
         words.append(f'reason="{response.cancel_reason}"')
-    events = [_shown_event(event) for event in response.events]
+    events = [_format_event(event) for event in response.events]
     words += _abbreviated(events, "events") or ["-"] * (len(words) == 2)
     return "  ".join(words)
 
@@ -199,7 +199,7 @@ def _abbreviated(lines: list[str], what: str) -> list[str]:
     return lines
 
 
-def _shown_event(event: kv_pb2.Event) -> str:
+def _format_event(event: kv_pb2.Event) -> str:
     kv = event.kv
     if event.type == kv_pb2.Event.DELETE:
         assert kv == kv_pb2.KeyValue(key=kv.key, mod_revision=kv.mod_revision)

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 __all__ = ("OneLeaderPerTerm",)
 
-_LEADERS_SAY = frozenset((Append, CommitNotice, Heartbeat, InstallSnapshot, ReadReply, TimeoutNow))
+_LEADER_MESSAGES = frozenset(
+    (Append, CommitNotice, Heartbeat, InstallSnapshot, ReadReply, TimeoutNow)
+)
 
 
 class OneLeaderPerTerm(Invariant):
@@ -39,13 +41,13 @@ class OneLeaderPerTerm(Invariant):
     def changed(self, p: Process) -> None:
         raft = p.raft
         if raft.role is Role.LEADER:
-            self._book(raft.term, p.member_id)
+            self._record(raft.term, p.member_id)
 
     def sent(self, p: Process, message: Message) -> None:
-        if type(message) in _LEADERS_SAY:
-            self._book(message.term, message.sender)
+        if type(message) in _LEADER_MESSAGES:
+            self._record(message.term, message.sender)
 
-    def _book(self, term: int, member_id: int) -> None:
+    def _record(self, term: int, member_id: int) -> None:
         first = self._leaders.setdefault(term, member_id)
         if first != member_id:
             raise self.violated(

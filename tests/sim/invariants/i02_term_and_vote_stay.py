@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("TermAndVoteStay",)
+__all__ = ("MonotonicTermAndVote",)
 
 _AS_LEADER_OR_CANDIDATE = frozenset((Append, CommitNotice, Heartbeat, InstallSnapshot, RequestVote))
 
 
-class TermAndVoteStay(Invariant):
+class MonotonicTermAndVote(Invariant):
     """Tracks each process's last (term, vote) and the highest that each member has sent."""
 
     number = "I2"
@@ -76,6 +76,6 @@ class TermAndVoteStay(Invariant):
             promise = (message.term, NO_NODE)
         else:
             return
-        known = self._promised.get(p.member_id, (0, NO_NODE))
-        if promise[0] > known[0] or (promise[0] == known[0] and known[1] == NO_NODE):
+        previous = self._promised.get(p.member_id, (0, NO_NODE))
+        if promise[0] > previous[0] or (promise[0] == previous[0] and previous[1] == NO_NODE):
             self._promised[p.member_id] = promise

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 __all__ = ("LeadersOnlyAppend",)
 
 
-class _Led(NamedTuple):
+class _LeaderLog(NamedTuple):
     term: int
     last: int
     newest: Entry | None
@@ -35,22 +35,22 @@ class LeadersOnlyAppend(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._led: dict[str, _Led] = {}
+        self._leaders: dict[str, _LeaderLog] = {}
 
     def started(self, p: Process) -> None:
-        self._led.pop(p.name, None)
+        self._leaders.pop(p.name, None)
 
     def changed(self, p: Process) -> None:
         raft = p.raft
         if raft.role is not Role.LEADER:
-            if p.name in self._led:
-                del self._led[p.name]
+            if p.name in self._leaders:
+                del self._leaders[p.name]
             return
         log = log_of(p)
         last, newest, term = log.last_index, newest_entry(log), raft.term
-        before = self._led.get(p.name)
+        before = self._leaders.get(p.name)
         if before is None or before.term != term:
-            self._led[p.name] = _Led(term, last, newest, newest)
+            self._leaders[p.name] = _LeaderLog(term, last, newest, newest)
             return
         if last == before.last and newest is before.newest:
             return
@@ -60,10 +60,10 @@ class LeadersOnlyAppend(Invariant):
             )
         for entry in (before.newest, before.marked):
             if entry is not None:
-                found = entry_at(log, entry.index)
-                if found is not entry and found is not None and found != entry:
+                actual = entry_at(log, entry.index)
+                if actual is not entry and actual is not None and actual != entry:
                     raise self.violated(
                         f"{p.name}, leader of term {term}, replaced its entry {entry.index} of "
-                        f"term {entry.term} with one of term {found.term}"
+                        f"term {entry.term} with one of term {actual.term}"
                     )
-        self._led[p.name] = _Led(term, last, newest, before.newest)
+        self._leaders[p.name] = _LeaderLog(term, last, newest, before.newest)

@@ -23,26 +23,26 @@ class CommitInOwnTerm(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._led: dict[str, tuple[int, int]] = {}
+        self._leaders: dict[str, tuple[int, int]] = {}
 
     def started(self, p: Process) -> None:
-        self._led.pop(p.name, None)
+        self._leaders.pop(p.name, None)
 
     def changed(self, p: Process) -> None:
         raft = p.raft
         if raft.role is not Role.LEADER:
-            self._led.pop(p.name, None)
+            self._leaders.pop(p.name, None)
             return
         now = (raft.term, raft.commit_index)
-        before = self._led.get(p.name)
+        before = self._leaders.get(p.name)
         if now == before:
             return
-        self._led[p.name] = now
+        self._leaders[p.name] = now
         if before is None or before[0] != now[0]:
             return
-        found = raft.term_at(now[1])
-        if found is not None and found != now[0]:
+        entry_term = raft.term_at(now[1])
+        if entry_term is not None and entry_term != now[0]:
             raise self.violated(
                 f"{p.name}, leader of term {now[0]}, moved its commit index from {before[1]} to "
-                f"{now[1]}, an entry of term {found}"
+                f"{now[1]}, an entry of term {entry_term}"
             )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from raft.types import Entry
 from tests.sim.observer import Invariant
 from tests.sim.tracking.inside import log_of
-from tests.sim.tracking.tails import Tails
+from tests.sim.tracking.tails import LogTails
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -29,27 +29,27 @@ class LogsMatch(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._known: dict[tuple[int, int], tuple[Entry, int]] = {}
-        self._tails = Tails()
+        self._first_seen: dict[tuple[int, int], tuple[Entry, int]] = {}
+        self._tails = LogTails()
 
     def started(self, p: Process) -> None:
-        self._tails.forget(p)
+        self._tails.reset(p)
         self.changed(p)
 
     def changed(self, p: Process) -> None:
-        news = self._tails.news(p)
-        if news is None:
+        update = self._tails.new_entries(p)
+        if update is None:
             return
-        entries = news[1]
+        entries = update[1]
         if not entries:
             return
         before = log_of(p).term_at(entries[0].index - 1)
         if before is None:
             before = -1  # compacted: nothing to compare with
-        known = self._known
+        first_seen = self._first_seen
         for entry in entries:
-            place = (entry.index, entry.term)
-            first, first_before = known.setdefault(place, (entry, before))
+            key = (entry.index, entry.term)
+            first, first_before = first_seen.setdefault(key, (entry, before))
             if first is not entry and first != entry:
                 raise self.violated(
                     f"{p.name} has a conflicting entry {entry.index} of term {entry.term}: "

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raft.types import Role
 from tests.sim.observer import Invariant
 from tests.sim.tracking.inside import log_of
-from tests.sim.tracking.witness import witness_of
+from tests.sim.tracking.witness import committed_log_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -29,7 +29,7 @@ class LeadersAreComplete(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._witness = witness_of(world)
+        self._committed = committed_log_of(world)
         self._seen: set[int] = set()
 
     def changed(self, p: Process) -> None:
@@ -37,13 +37,14 @@ class LeadersAreComplete(Invariant):
         if raft.role is not Role.LEADER or raft.term in self._seen:
             return
         self._seen.add(raft.term)
-        index = self._witness.committed_before(raft.term)
+        index = self._committed.committed_before(raft.term)
         log = log_of(p)
         if index <= log.floor_index:
             return  # Covered by a snapshot, whose contents I15 and I26 check.
-        known, found = self._witness.term_at(index), log.term_at(index)
-        if known is not None and found != known:
+        expected, actual = self._committed.term_at(index), log.term_at(index)
+        if expected is not None and actual != expected:
             raise self.violated(
                 f"{p.name} is leader of term {raft.term} without committed entry {index} of term "
-                f"{known}: its log {'is too short' if found is None else 'has a different entry'}"
+                f"{expected}: its log "
+                f"{'is too short' if actual is None else 'has a different entry'}"
             )

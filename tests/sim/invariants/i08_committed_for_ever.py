@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.witness import witness_of
+from tests.sim.tracking.witness import committed_log_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("CommittedForEver",)
+__all__ = ("CommittedEntriesImmutable",)
 
 
-class CommittedForEver(Invariant):
+class CommittedEntriesImmutable(Invariant):
     """Checks new commits immediately, the whole log at startup, and one older entry per step."""
 
     number = "I8"
@@ -26,28 +26,28 @@ class CommittedForEver(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._witness = witness_of(world)
+        self._committed = committed_log_of(world)
 
     def started(self, p: Process) -> None:
-        self._witness.forget(p)
+        self._committed.reset(p)
         self.changed(p)
 
     def changed(self, p: Process) -> None:
-        witness = self._witness
-        witness.follow(p)
-        witness.probe(p)
-        self._object()
+        committed = self._committed
+        committed.record_commits(p)
+        committed.probe(p)
+        self._raise_on_conflict()
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
-        self._witness.take(p, entries)
-        self._object()
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
+        self._committed.record_applied(p, entries)
+        self._raise_on_conflict()
 
-    def _object(self) -> None:
-        conflict = self._witness.conflict
+    def _raise_on_conflict(self) -> None:
+        conflict = self._committed.conflict
         if conflict is not None:
-            found, known = conflict.found, conflict.known
+            actual, expected = conflict.actual, conflict.expected
             raise self.violated(
-                f"{conflict.process} has committed entry {found.index} of term {found.term} "
-                f"({found.data[:40]!r}), but it was committed with term {known.term} "
-                f"({known.data[:40]!r})"
+                f"{conflict.process} has committed entry {actual.index} of term {actual.term} "
+                f"({actual.data[:40]!r}), but it was committed with term {expected.term} "
+                f"({expected.data[:40]!r})"
             )

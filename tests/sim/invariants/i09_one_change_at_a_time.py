@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raft.types import Entry, EntryKind, Role
 from tests.sim.observer import Invariant
 from tests.sim.tracking.inside import log_of
-from tests.sim.tracking.tails import Tails
+from tests.sim.tracking.tails import LogTails
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -35,22 +35,22 @@ class OneChangeAtATime(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._tails = Tails()
+        self._tails = LogTails()
         self._changes: dict[str, list[tuple[int, int]]] = {}
-        self._began: dict[str, tuple[int, int]] = {}
+        self._term_starts: dict[str, tuple[int, int]] = {}
         """For each leader, its term and the index of the term's first entry."""
 
     def started(self, p: Process) -> None:
-        self._tails.forget(p)
-        self._began.pop(p.name, None)
+        self._tails.reset(p)
+        self._term_starts.pop(p.name, None)
         self._changes[p.name] = []
         self.changed(p)
 
     def changed(self, p: Process) -> None:
-        news = self._tails.news(p)
+        update = self._tails.new_entries(p)
         changes = self._changes.setdefault(p.name, [])
-        if news is not None:
-            self._take(p, changes, *news)
+        if update is not None:
+            self._record_entries(p, changes, *update)
         if not changes:
             return
         raft = p.raft
@@ -68,22 +68,22 @@ class OneChangeAtATime(Invariant):
                 f"change {changes[0][0]} is unapplied (applied: {applied})"
             )
 
-    def _take(
+    def _record_entries(
         self, p: Process, changes: list[tuple[int, int]], start: int, entries: Sequence[Entry]
     ) -> None:
         raft = p.raft
         while changes and changes[-1][0] >= start:
             changes.pop()
         leads = raft.role is Role.LEADER
-        began = self._began.get(p.name, (0, 0))
+        term_start = self._term_starts.get(p.name, (0, 0))
         for entry in entries:
-            if leads and entry.term == raft.term != began[0]:
-                began = self._began[p.name] = (entry.term, entry.index)
+            if leads and entry.term == raft.term != term_start[0]:
+                term_start = self._term_starts[p.name] = (entry.term, entry.index)
             if entry.kind != EntryKind.CONF_CHANGE:
                 continue
             changes.append((entry.index, entry.term))
-            if leads and began[0] == entry.term and log_of(p).commit < began[1]:
+            if leads and term_start[0] == entry.term and log_of(p).commit < term_start[1]:
                 raise self.violated(
                     f"{p.name} accepted configuration change {entry.index} in term {entry.term} "
-                    f"before committing the term's first entry {began[1]}"
+                    f"before committing the term's first entry {term_start[1]}"
                 )

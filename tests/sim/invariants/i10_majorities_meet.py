@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 from raft.messages import Message, RequestVote, VoteReply
 from raft.types import NO_NODE, ConfState, Role
 from tests.sim.observer import Invariant
-from tests.sim.tracking.inside import is_idle, turns
+from tests.sim.tracking.inside import is_idle, loop_is_running
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("MajoritiesMeet", "majority", "majorities_meet")
+__all__ = ("QuorumsIntersect", "majority", "quorums_intersect")
 
-_SILENCE_NS = 10_000_000
+_REPLY_TIMEOUT_NS = 10_000_000
 """The time that an idle member may take to reply."""
 _IN_FLIGHT_NS = 60 * 1_000_000_000
 """The maximum time that a message can be in flight, including clogged links and pauses."""
@@ -30,7 +30,7 @@ def majority(conf: ConfState) -> int:
     return len(conf.voters) // 2 + 1
 
 
-def majorities_meet(one: ConfState, other: ConfState) -> bool:
+def quorums_intersect(one: ConfState, other: ConfState) -> bool:
     """Returns whether every majority of `one` intersects every majority of `other`.
 
     Each majority uses as few shared voters as possible. They must intersect if together they need
@@ -43,7 +43,7 @@ def majorities_meet(one: ConfState, other: ConfState) -> bool:
     return need > common
 
 
-class MajoritiesMeet(Invariant):
+class QuorumsIntersect(Invariant):
     """Checks each won election and each rejected vote request."""
 
     number = "I10"
@@ -57,7 +57,7 @@ class MajoritiesMeet(Invariant):
         super().__init__(world)
         self._votes: dict[tuple[int, int], list[int]] = {}
         """The members that granted a vote, by (term, candidate)."""
-        self._asked: dict[tuple[int, int], tuple[int, int]] = {}
+        self._candidate_logs: dict[tuple[int, int], tuple[int, int]] = {}
         """The candidate's (last term, last index), by (term, candidate)."""
         self._newest: tuple[int, ConfState] | None = None
         """The term and current configuration of the most recent leader."""
@@ -69,10 +69,10 @@ class MajoritiesMeet(Invariant):
 
     def sent(self, p: Process, message: Message) -> None:
         if isinstance(message, RequestVote):
-            place = (message.term, message.sender)
-            self._asked[place] = (message.last_term, message.last_index)
+            key = (message.term, message.sender)
+            self._candidate_logs[key] = (message.last_term, message.last_index)
             self._note_request(message)
-            votes = self._votes.setdefault(place, [])
+            votes = self._votes.setdefault(key, [])
             if message.sender not in votes:
                 votes.append(message.sender)
         elif isinstance(message, VoteReply):
@@ -82,18 +82,18 @@ class MajoritiesMeet(Invariant):
                 if message.sender not in votes:
                     votes.append(message.sender)
             else:
-                self._check_refusal(p, message)
+                self._check_rejection(p, message)
 
     def _note_request(self, request: RequestVote) -> None:
-        way = (request.sender, request.to)
+        pair = (request.sender, request.to)
         now = self.world.now_ns
-        recent = [item for item in self._recent.get(way, ()) if item[1] > now - _IN_FLIGHT_NS]
-        self._recent[way] = [*recent, (request.term, now)]
+        recent = [item for item in self._recent.get(pair, ()) if item[1] > now - _IN_FLIGHT_NS]
+        self._recent[pair] = [*recent, (request.term, now)]
 
-    def _check_refusal(self, p: Process, reply: VoteReply) -> None:
+    def _check_rejection(self, p: Process, reply: VoteReply) -> None:
         raft = p.raft
-        asked = self._asked.get((reply.term, reply.to))
-        if asked is None or raft.term != reply.term:
+        candidate_log = self._candidate_logs.get((reply.term, reply.to))
+        if candidate_log is None or raft.term != reply.term:
             return
         # A stale request is rejected with the current term, so this reply may belong to one.
         recent = self._recent.get((reply.to, reply.sender), ())
@@ -101,12 +101,12 @@ class MajoritiesMeet(Invariant):
             return
         free = raft.vote in (NO_NODE, reply.to) and raft.leader_id == NO_NODE
         own = (raft.term_at(raft.last_index) or 0, raft.last_index)
-        if free and asked >= own:
-            what = "learner" if p.member_id in raft.conf.learners else "member"
+        if free and candidate_log >= own:
+            role = "learner" if p.member_id in raft.conf.learners else "member"
             raise self.violated(
-                f"{p.name}, a {what}, rejected the vote request of member {reply.to:x} in term "
+                f"{p.name}, a {role}, rejected the vote request of member {reply.to:x} in term "
                 f"{reply.term} without cause: it has not voted, and its log ends at {own}, the "
-                f"candidate's at {asked}"
+                f"candidate's at {candidate_log}"
             )
 
     def received(self, p: Process, message: Message) -> None:
@@ -115,34 +115,36 @@ class MajoritiesMeet(Invariant):
         elif self._open:
             # The member may learn the term from this message after legitimately ignoring the
             # request.
-            for place, (request, _) in list(self._open.items()):
-                if place[0] == p.name and message.term >= request.term:
-                    del self._open[place]
+            for key, (request, _) in list(self._open.items()):
+                if key[0] == p.name and message.term >= request.term:
+                    del self._open[key]
 
     def stopped(self, p: Process, why: str) -> None:
-        self._open = {place: item for place, item in self._open.items() if place[0] != p.name}
+        self._open = {key: item for key, item in self._open.items() if key[0] != p.name}
 
     def stepped(self, p: Process) -> None:
         if not self._open:
             return
-        for place, (request, since) in list(self._open.items()):
-            if place[0] == p.name:
-                self._look(p, place, request, since)
+        for key, (request, since) in list(self._open.items()):
+            if key[0] == p.name:
+                self._check_reply(p, key, request, since)
 
-    def _look(self, p: Process, place: tuple[str, int], request: RequestVote, since: int) -> None:
+    def _check_reply(
+        self, p: Process, key: tuple[str, int], request: RequestVote, since: int
+    ) -> None:
         """Checks that a member of any role replies to a request that advanced its term."""
         raft = p.raft
-        if not turns(p) or not is_idle(p):
-            self._open[place] = (request, 0)
+        if not loop_is_running(p) or not is_idle(p):
+            self._open[key] = (request, 0)
         elif raft.term != request.term or raft.leader_id != NO_NODE or raft.vote == p.member_id:
             # No reply is required: it has a leader, is in another term, or is a candidate itself.
-            del self._open[place]
+            del self._open[key]
         elif not since:
-            self._open[place] = (request, self.world.now_ns)
-        elif self.world.now_ns - since > _SILENCE_NS:
-            what = "learner" if p.member_id in raft.conf.learners else "member"
+            self._open[key] = (request, self.world.now_ns)
+        elif self.world.now_ns - since > _REPLY_TIMEOUT_NS:
+            role = "learner" if p.member_id in raft.conf.learners else "member"
             raise self.violated(
-                f"{p.name}, a {what}, advanced to term {request.term} on a vote request from "
+                f"{p.name}, a {role}, advanced to term {request.term} on a vote request from "
                 f"member {request.sender:x} but did not reply"
             )
 
@@ -156,7 +158,7 @@ class MajoritiesMeet(Invariant):
         conf = raft.conf
         if newest is None or raft.term > newest[0]:
             self._check_election(p, conf)
-            if newest is not None and not majorities_meet(newest[1], conf):
+            if newest is not None and not quorums_intersect(newest[1], conf):
                 raise self.violated(
                     f"{p.name} is leader of term {raft.term} with voters {_hex(conf)}, whose "
                     f"quorum may be disjoint from that of term {newest[0]} with voters "

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 __all__ = ("CommitNeedsAQuorum",)
 
 
-_TAKEN_IN_STEPS = 2
+_HANDLING_STEPS = 2
 """A process handles a message in the step after it receives it."""
 
 
@@ -42,53 +42,53 @@ class CommitNeedsAQuorum(Invariant):
         """The highest acknowledged index, by (term, leader, follower)."""
         self._late: dict[str, int] = {}
         """For each process, the remaining steps in which it may handle a stale acknowledgment."""
-        self._led: dict[str, tuple[int, int, ConfState]] = {}
+        self._leaders: dict[str, tuple[int, int, ConfState]] = {}
 
     def sent(self, p: Process, message: Message) -> None:
         if isinstance(message, AppendReply) and not message.rejected:
-            place = (message.term, message.to, message.sender)
-            if message.index > self._acknowledged.get(place, 0):
-                self._acknowledged[place] = message.index
+            key = (message.term, message.to, message.sender)
+            if message.index > self._acknowledged.get(key, 0):
+                self._acknowledged[key] = message.index
 
     def received(self, p: Process, message: Message) -> None:
         if isinstance(message, AppendReply) and message.term < p.raft.term:
-            self._late[p.name] = _TAKEN_IN_STEPS
+            self._late[p.name] = _HANDLING_STEPS
 
     def stepped(self, p: Process) -> None:
         left = self._late.get(p.name)
         if left is not None:
-            self._check_beliefs(p)
+            self._check_match_indexes(p)
             if left > 1:
                 self._late[p.name] = left - 1
             else:
                 del self._late[p.name]
 
-    def _check_beliefs(self, p: Process) -> None:
+    def _check_match_indexes(self, p: Process) -> None:
         raft = p.raft
         if raft.role is not Role.LEADER:
             return
         for peer, progress in progress_of(p).items():
-            told = self._acknowledged.get((raft.term, p.member_id, peer), 0)
-            if peer != p.member_id and progress.match > told:
+            acknowledged = self._acknowledged.get((raft.term, p.member_id, peer), 0)
+            if peer != p.member_id and progress.match > acknowledged:
                 raise self.violated(
                     f"{p.name}, leader of term {raft.term}, has match index {progress.match} for "
-                    f"member {peer:x}, which acknowledged only {told} in this term"
+                    f"member {peer:x}, which acknowledged only {acknowledged} in this term"
                 )
 
     def started(self, p: Process) -> None:
-        self._led.pop(p.name, None)
+        self._leaders.pop(p.name, None)
 
     def changed(self, p: Process) -> None:
         raft = p.raft
         if raft.role is not Role.LEADER:
-            self._led.pop(p.name, None)
+            self._leaders.pop(p.name, None)
             return
         commit = raft.commit_index
-        before = self._led.get(p.name)
+        before = self._leaders.get(p.name)
         if before is not None and before[1] == commit and before[2] is raft.conf:
             return
-        self._led[p.name] = (raft.term, commit, raft.conf)
-        self._check_beliefs(p)
+        self._leaders[p.name] = (raft.term, commit, raft.conf)
+        self._check_match_indexes(p)
         if before is None or before[0] != raft.term or commit == before[1]:
             return
         # The configuration may have changed in the same step, before or after the commit.
@@ -104,9 +104,11 @@ class CommitNeedsAQuorum(Invariant):
 
     def _on_quorum(self, p: Process, index: int, conf: ConfState) -> bool:
         raft, own = p.raft, p.member_id
-        told = self._acknowledged
+        acknowledged = self._acknowledged
         count = 0
         for voter in conf.voters:
-            has = raft.stable_index if voter == own else told.get((raft.term, own, voter), 0)
+            has = (
+                raft.stable_index if voter == own else acknowledged.get((raft.term, own, voter), 0)
+            )
             count += has >= index
         return count >= majority(conf)

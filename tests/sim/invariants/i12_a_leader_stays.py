@@ -17,18 +17,18 @@ from tests.sim.observer import Invariant
 from tests.sim.tracking.inside import is_up
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("ALeaderStays",)
+__all__ = ("StableLeader",)
 
 _SETTLED_ELECTIONS = 3
 """The number of undisturbed election timeouts after which a leader is considered stable."""
 _MS = 1_000_000
 
 
-class ALeaderStays(Invariant):
+class StableLeader(Invariant):
     """Records the leader after a quiet period and checks that it is not replaced."""
 
     number = "I12"
@@ -69,7 +69,7 @@ class ALeaderStays(Invariant):
         if self._calm and isinstance(message, TimeoutNow):
             self._disturbed()
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         if self._calm and any(result.conf_change is not None for result in results):
             self._disturbed()
 
@@ -86,9 +86,9 @@ class ALeaderStays(Invariant):
             )
         quiet_ns = self.world.now_ns - self._since
         # Without PreVote, a partitioned member may rejoin with a higher term.
-        polite = all(each.config.pre_vote for each in self.world.processes.values())
+        pre_vote = all(each.config.pre_vote for each in self.world.processes.values())
         long_enough = quiet_ns > _SETTLED_ELECTIONS * self._election_ns()
-        if polite and long_enough and self._settled() == p.name:
+        if pre_vote and long_enough and self._settled() == p.name:
             self._leader = (p.name, term)
 
     def _settled(self) -> str | None:

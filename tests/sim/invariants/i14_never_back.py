@@ -9,16 +9,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.sim.observer import Invariant
-from tests.sim.tracking.witness import witness_of
+from tests.sim.tracking.witness import committed_log_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("NeverBack",)
+__all__ = ("MonotonicIndexes",)
 
 
-class NeverBack(Invariant):
+class MonotonicIndexes(Invariant):
     """Tracks both indexes per process, and checks them against the committed log at startup."""
 
     number = "I14"
@@ -30,28 +30,28 @@ class NeverBack(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._witness = witness_of(world)
+        self._committed = committed_log_of(world)
         self._now: dict[str, tuple[int, int]] = {}
 
     def started(self, p: Process) -> None:
         machine = p.machine
-        applied, witness = machine.applied_index, self._witness
+        applied, committed = machine.applied_index, self._committed
         self._now[p.name] = (p.raft.commit_index, applied)
         if applied > p.raft.commit_index:
             raise self.violated(
                 f"{p.name} restarted with applied index {applied} and commit index "
                 f"{p.raft.commit_index}"
             )
-        if witness.last and applied > witness.last:
+        if committed.last and applied > committed.last:
             raise self.violated(
                 f"{p.name} restarted with applied index {applied}, but the highest committed "
-                f"index is {witness.last}"
+                f"index is {committed.last}"
             )
-        known = witness.term_at(applied)
-        if known is not None and known != machine.applied_term:
+        committed_term = committed.term_at(applied)
+        if committed_term is not None and committed_term != machine.applied_term:
             raise self.violated(
                 f"{p.name} restarted with entry {applied} of term {machine.applied_term} applied, "
-                f"but the committed entry has term {known}"
+                f"but the committed entry has term {committed_term}"
             )
 
     def changed(self, p: Process) -> None:

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING
 from raft.messages import InstallSnapshot, Message
 from raft.types import ConfState, Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.witness import witness_of
+from tests.sim.tracking.witness import committed_log_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("SnapshotsFit",)
+__all__ = ("SnapshotsMatchLog",)
 
 
-class SnapshotsFit(Invariant):
+class SnapshotsMatchLog(Invariant):
     """Records each configuration from the first process that applies the change."""
 
     number = "I15"
@@ -34,11 +34,11 @@ class SnapshotsFit(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._witness = witness_of(world)
+        self._committed = committed_log_of(world)
         self._commit: dict[str, int] = {}
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
-        self._witness.take(p, entries)
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
+        self._committed.record_applied(p, entries)
         changes = [
             entry.index
             for entry, result in zip(entries, results, strict=True)
@@ -49,10 +49,10 @@ class SnapshotsFit(Invariant):
             self._learn(p, changes[-1], p.machine.conf_state())
 
     def _learn(self, p: Process, index: int, conf: ConfState) -> None:
-        known = self._witness.confs.setdefault(index, conf)
-        if known != conf:
+        recorded = self._committed.confs.setdefault(index, conf)
+        if recorded != conf:
             raise self.violated(
-                f"{p.name} has configuration {conf} after entry {index}, others have {known}"
+                f"{p.name} has configuration {conf} after entry {index}, others have {recorded}"
             )
 
     def changed(self, p: Process) -> None:
@@ -75,20 +75,21 @@ class SnapshotsFit(Invariant):
         self._commit.pop(p.name, None)
         machine = p.machine
         if machine.applied_index:
-            self._witness.adopt(machine.applied_index, machine.conf_state())
+            self._committed.adopt(machine.applied_index, machine.conf_state())
             self._check(
                 p, "starts from", machine.applied_index, machine.applied_term, machine.conf_state()
             )
 
-    def _check(self, p: Process, what: str, index: int, term: int, conf: ConfState) -> None:
-        known = self._witness.term_at(index)
-        if known is not None and known != term:
+    def _check(self, p: Process, action: str, index: int, term: int, conf: ConfState) -> None:
+        recorded = self._committed.term_at(index)
+        if recorded is not None and recorded != term:
             raise self.violated(
-                f"{p.name} {what} ({index}, term {term}), but the committed entry has term {known}"
+                f"{p.name} {action} ({index}, term {term}), but the committed entry has term "
+                f"{recorded}"
             )
-        expected = self._witness.conf_at(index)
+        expected = self._committed.conf_at(index)
         if expected is not None and expected != conf:
             raise self.violated(
-                f"{p.name} {what} ({index}, term {term}) with configuration {conf}, expected "
+                f"{p.name} {action} ({index}, term {term}) with configuration {conf}, expected "
                 f"{expected}"
             )

@@ -78,6 +78,6 @@ class QueuesAreBounded(Invariant):
         request = int(p.config.max_request_bytes)
         return max(limits.PROPOSE_CHUNK_BYTES, request) + 64 * ENTRY_OVERHEAD_BYTES
 
-    def _check(self, p: Process, what: str, found: int, limit: int) -> None:
-        if found > limit:
-            raise self.violated(f"{p.name} has {found} {what}, over the limit of {limit}")
+    def _check(self, p: Process, name: str, size: int, limit: int) -> None:
+        if size > limit:
+            raise self.violated(f"{p.name} has {size} {name}, over the limit of {limit}")

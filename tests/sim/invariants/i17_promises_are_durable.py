@@ -25,7 +25,7 @@ from tests.sim.observer import Invariant
 from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -57,13 +57,13 @@ class PromisesAreDurable(Invariant):
         self._durable.end(p)
 
     def sent(self, p: Process, message: Message) -> None:
-        wanted = _promised(message)
-        if wanted is None:
+        promise = _promised(message)
+        if promise is None:
             return
         log = self._durable.of(p)
         if log is None:
             return
-        term, vote, last = wanted
+        term, vote, last = promise
         if isinstance(message, RequestVote) and p.raft.role is not Role.CANDIDATE:
             # Another member was elected while this request waited for the disk, and may have
             # overwritten the entries that it refers to. The request is obsolete.
@@ -85,12 +85,12 @@ class PromisesAreDurable(Invariant):
         last: int,
     ) -> None:
         name = type(message).__name__
-        has = log.hard_state
-        if has.term < term or (vote and has.term == term and has.vote != vote):
+        hard_state = log.hard_state
+        if hard_state.term < term or (vote and hard_state.term == term and hard_state.vote != vote):
             raise self.violated(
                 f"{p.name} sent a {name} of term {term}"
                 + (f" with its vote for {vote:x}" if vote else "")
-                + f", but {where} has term {has.term}, vote {has.vote:x}"
+                + f", but {where} has term {hard_state.term}, vote {hard_state.vote:x}"
             )
         if last > log.last:
             raise self.violated(
@@ -104,7 +104,7 @@ class PromisesAreDurable(Invariant):
                 f"{held}, but {where} has term {durable} at that index"
             )
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         log = self._durable.of(p)
         if log is None:
             return

@@ -14,13 +14,13 @@ from raft.messages import ForwardRead, Heartbeat, HeartbeatReply, Message, ReadR
 from tests.sim.invariants.i10_majorities_meet import majority
 from tests.sim.observer import Invariant
 from tests.sim.tracking.inside import state_of
-from tests.sim.tracking.witness import witness_of
+from tests.sim.tracking.witness import committed_log_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("ConfirmationsFitAttempts",)
+__all__ = ("ReadRepliesMatchRequests",)
 
 
 class _Attempt(NamedTuple):
@@ -38,7 +38,7 @@ class _Rounds(NamedTuple):
     """The members that acknowledged each round, including the leader."""
 
 
-class ConfirmationsFitAttempts(Invariant):
+class ReadRepliesMatchRequests(Invariant):
     """Records every forwarded read request."""
 
     number = "I19"
@@ -47,37 +47,37 @@ class ConfirmationsFitAttempts(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._witness = witness_of(world)
+        self._committed = committed_log_of(world)
         self._rounds: dict[tuple[int, int], _Rounds] = {}
         """The heartbeat rounds by (leader, term)."""
-        self._asked: dict[int, dict[int, _Attempt]] = {}
+        self._attempts: dict[int, dict[int, _Attempt]] = {}
 
     def sent(self, p: Process, message: Message) -> None:
         if isinstance(message, ForwardRead):
-            asked = self._asked.setdefault(message.sender, {})
+            attempts = self._attempts.setdefault(message.sender, {})
             for context in message.contexts:
-                if context in asked:
+                if context in attempts:
                     raise self.violated(
                         f"member {message.sender:x} reused read request ID {context} in term "
-                        f"{message.term}, first used in term {asked[context].term}"
+                        f"{message.term}, first used in term {attempts[context].term}"
                     )
-                asked[context] = _Attempt(message.term, message.to, self._witness.last)
+                attempts[context] = _Attempt(message.term, message.to, self._committed.last)
         elif isinstance(message, Heartbeat):
             if message.read_id:
-                self._begun(p, message)
+                self._record_round(p, message)
         elif isinstance(message, HeartbeatReply):
             rounds = self._rounds.get((message.to, message.term))
             if rounds is not None and message.read_id:
                 rounds.confirmed.setdefault(message.read_id, set()).add(message.sender)
         elif isinstance(message, ReadReply):
             self._check_round(p, message)
-            asked = self._asked.get(message.to, {})
+            attempts = self._attempts.get(message.to, {})
             for context in message.contexts:
-                attempt = asked.get(context)
+                attempt = attempts.get(context)
                 if attempt is not None:
                     self._check(message, context, attempt)
 
-    def _begun(self, p: Process, message: Heartbeat) -> None:
+    def _record_round(self, p: Process, message: Heartbeat) -> None:
         """Records which reads a round confirms when its first heartbeat is sent."""
         rounds = self._rounds.setdefault((message.sender, message.term), _Rounds({}, {}))
         if message.read_id not in rounds.confirmed:

@@ -15,10 +15,10 @@ from tests.sim.observer import Invariant
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("NoClockAnswersReads",)
+__all__ = ("MonotonicReads",)
 
 
-class NoClockAnswersReads(Invariant):
+class MonotonicReads(Invariant):
     """Compares reads with earlier reads. I18 compares them with writes."""
 
     number = "I20"

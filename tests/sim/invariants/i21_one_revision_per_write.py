@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from kvstore.store.machine.command import CommandKind
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import Applied, canon_of
+from tests.sim.tracking.canon import AppliedEntry, canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -35,7 +35,7 @@ class OneRevisionPerWrite(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
     def started(self, p: Process) -> None:
         self._canon.resume(p)
@@ -43,7 +43,7 @@ class OneRevisionPerWrite(Invariant):
     def installed(self, p: Process, index: int, term: int) -> None:
         self._canon.resume(p)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         before: int | None = None
         for item in self._canon.read(p, entries, results):
             if before is None:
@@ -51,7 +51,7 @@ class OneRevisionPerWrite(Invariant):
             self._check(p, item, before)
             before = item.result.revision
 
-    def _check(self, p: Process, item: Applied, before: int) -> None:
+    def _check(self, p: Process, item: AppliedEntry, before: int) -> None:
         index, revision, changes = item.entry.index, item.result.revision, item.changes
         if not changes:
             if revision != before:
@@ -60,17 +60,17 @@ class OneRevisionPerWrite(Invariant):
                     f"to {revision}"
                 )
             return
-        places = [(change.revision, change.sub) for change in changes]
+        positions = [(change.revision, change.sub) for change in changes]
         expected, sub, main = [], 0, before + 1
-        for found, _ in places:
-            if found != main:
+        for change_revision, _ in positions:
+            if change_revision != main:
                 main, sub = main + 1, 0
             expected.append((main, sub))
             sub += 1
-        if places != expected or places[-1][0] != revision:
+        if positions != expected or positions[-1][0] != revision:
             raise self.violated(
                 f"{p.name}: entry {index} moved the revision from {before} to {revision} with "
-                f"changes at {places}"
+                f"changes at {positions}"
             )
         if revision != before + 1 and item.canon.kind != CommandKind.LEASE_EXPIRE:
             raise self.violated(

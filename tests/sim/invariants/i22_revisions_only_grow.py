@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("RevisionsOnlyGrow",)
+__all__ = ("MonotonicRevisions",)
 
 
-class RevisionsOnlyGrow(Invariant):
+class MonotonicRevisions(Invariant):
     """Tracks both revisions per process, and their first observed values per index."""
 
     number = "I22"
@@ -33,7 +33,7 @@ class RevisionsOnlyGrow(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._now: dict[str, tuple[int, int]] = {}
         self._at: dict[int, tuple[int, int]] = {}
         """The (revision, compact revision) at each applied index."""
@@ -45,22 +45,22 @@ class RevisionsOnlyGrow(Invariant):
     def installed(self, p: Process, index: int, term: int) -> None:
         self._compare(p, "installed a snapshot")
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         self._compare(p, "applied entries")
 
-    def _compare(self, p: Process, what: str) -> None:
+    def _compare(self, p: Process, action: str) -> None:
         machine = p.machine
         index, now = machine.applied_index, (machine.revision, machine.compact_revision)
-        known = self._at.setdefault(index, now)
-        if known != now:
+        expected = self._at.setdefault(index, now)
+        if expected != now:
             raise self.violated(
-                f"{p.name} {what}: at entry {index} it has revision {now[0]} and compact revision "
-                f"{now[1]}, others had {known[0]} and {known[1]}"
+                f"{p.name} {action}: at entry {index} it has revision {now[0]} and compact "
+                f"revision {now[1]}, others had {expected[0]} and {expected[1]}"
             )
         revision = self._canon.revision_at(index)
         if revision is not None and revision != now[0]:
             raise self.violated(
-                f"{p.name} {what}: at entry {index} it has revision {now[0]}, others {revision}"
+                f"{p.name} {action}: at entry {index} it has revision {now[0]}, others {revision}"
             )
 
     def changed(self, p: Process) -> None:

@@ -9,10 +9,10 @@ from kvstore.store.machine.results import DELETE, Change
 from raft.types import Entry
 from tests.linear.history import KV
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of, kv_of
+from tests.sim.tracking.canon import canonical_history_of, kv_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -31,9 +31,9 @@ class VersionsCountPuts(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for item in self._canon.read(p, entries, results):
             if item.first:
                 for change in item.changes:

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING
 from kvstore.errors import COMPACTED, FUTURE_REVISION
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
-from tests.sim.tracking.canon import canon_of
-from tests.sim.tracking.reading import pairs_at, refusal_at, running
+from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.reading import pairs_at, read_error_at, running
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("PastStays",)
+__all__ = ("StableHistoricalReads",)
 
 _SAMPLES = 8
 """The number of past revisions sampled per process and phase, in addition to both ends."""
 
 
-class PastStays(Invariant):
+class StableHistoricalReads(Invariant):
     """Checks sampled revisions on every running process at the end of each phase."""
 
     number = "I24"
@@ -35,7 +35,7 @@ class PastStays(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
     def phase_ended(self, name: str) -> None:
         canon = self._canon
@@ -53,23 +53,23 @@ class PastStays(Invariant):
     def _check(self, p: Process, revisions: list[int]) -> None:
         canon = self._canon
         for revision in revisions:
-            found, expected = pairs_at(p, revision), canon.state_at(revision)
-            if found != expected:
+            actual, expected = pairs_at(p, revision), canon.state_at(revision)
+            if actual != expected:
                 keys = sorted(
-                    key for key in {*found, *expected} if found.get(key) != expected.get(key)
+                    key for key in {*actual, *expected} if actual.get(key) != expected.get(key)
                 )
                 raise self.violated(
                     f"{p.name} at revision {revision} (compacted to {p.machine.compact_revision}, "
-                    f"now {p.machine.revision}): {keys[0]!r} is {found.get(keys[0])}, expected "
+                    f"now {p.machine.revision}): {keys[0]!r} is {actual.get(keys[0])}, expected "
                     f"{expected.get(keys[0])}; {len(keys)} keys differ"
                 )
         compact, current = p.machine.compact_revision, p.machine.revision
-        if compact > 1 and refusal_at(p, compact - 1) != COMPACTED:
+        if compact > 1 and read_error_at(p, compact - 1) != COMPACTED:
             raise self.violated(
                 f"{p.name} served a read at revision {compact - 1}, below its compact revision "
                 f"{compact}"
             )
-        if refusal_at(p, current + 1) != FUTURE_REVISION:
+        if read_error_at(p, current + 1) != FUTURE_REVISION:
             raise self.violated(
                 f"{p.name} served a read at revision {current + 1}, above its current revision "
                 f"{current}"

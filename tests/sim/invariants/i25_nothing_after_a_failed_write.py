@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raft.messages import Message
 from tests.sim.observer import Invariant
 from tests.sim.tracking.durable import durable_logs
-from tests.sim.tracking.inside import turns
+from tests.sim.tracking.inside import loop_is_running
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -72,7 +72,7 @@ class NothingAfterAFailedWrite(Invariant):
         if log is None or not log.failed:
             return
         overdue = self._since.get(p.name, (0, 0))[1] > _REPORTED_WITHIN_NS
-        if overdue or not turns(p):
+        if overdue or not loop_is_running(p):
             raise self.violated(
                 f"{p.name} sent a {type(message).__name__} of term {message.term} after its disk "
                 f"had failed: {log.failed}"

@@ -9,17 +9,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.reading import pairs_at
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("StateIsItsEntries",)
+__all__ = ("StateMatchesAppliedIndex",)
 
 
-class StateIsItsEntries(Invariant):
+class StateMatchesAppliedIndex(Invariant):
     """Compares a store with the canonical state at its applied index."""
 
     number = "I26"
@@ -31,7 +31,7 @@ class StateIsItsEntries(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
     def started(self, p: Process) -> None:
         self._check(p, "restarted")
@@ -44,7 +44,7 @@ class StateIsItsEntries(Invariant):
             )
         self._check(p, "installed a snapshot")
 
-    def _check(self, p: Process, what: str) -> None:
+    def _check(self, p: Process, action: str) -> None:
         canon, machine = self._canon, p.machine
         index = machine.applied_index
         revision = canon.revision_at(index)
@@ -52,21 +52,21 @@ class StateIsItsEntries(Invariant):
             return
         if machine.revision != revision:
             raise self.violated(
-                f"{p.name} {what} with entry {index} applied at revision {machine.revision}, but "
+                f"{p.name} {action} with entry {index} applied at revision {machine.revision}, but "
                 f"other members have revision {revision}"
             )
-        found, expected = pairs_at(p, revision), canon.state_at(revision)
-        if found != expected:
+        actual, expected = pairs_at(p, revision), canon.state_at(revision)
+        if actual != expected:
             wrong = [
-                key for key in sorted({*found, *expected}) if found.get(key) != expected.get(key)
+                key for key in sorted({*actual, *expected}) if actual.get(key) != expected.get(key)
             ]
             raise self.violated(
-                f"{p.name} {what} with entry {index} applied, but {wrong[0]!r} is "
-                f"{found.get(wrong[0])} instead of {expected.get(wrong[0])}"
+                f"{p.name} {action} with entry {index} applied, but {wrong[0]!r} is "
+                f"{actual.get(wrong[0])} instead of {expected.get(wrong[0])}"
             )
         leases = canon.leases_at(index)
         if leases is not None and frozenset(machine.leases) != leases:
             raise self.violated(
-                f"{p.name} {what} with entry {index} applied and leases {sorted(machine.leases)}; "
-                f"expected {sorted(leases)}"
+                f"{p.name} {action} with entry {index} applied and leases "
+                f"{sorted(machine.leases)}; expected {sorted(leases)}"
             )

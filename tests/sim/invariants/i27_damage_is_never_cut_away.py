@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING
 
 from tests.sim.observer import Invariant
 from tests.sim.tracking.durable import DurableLog, durable_logs
-from tests.sim.tracking.witness import witness_of
+from tests.sim.tracking.witness import committed_log_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("DamageIsNeverCutAway",)
+__all__ = ("NoSilentTruncation",)
 
 
-class DamageIsNeverCutAway(Invariant):
+class NoSilentTruncation(Invariant):
     """Compares the recovered log with the log that was durable before the restart."""
 
     number = "I27"
@@ -32,22 +32,22 @@ class DamageIsNeverCutAway(Invariant):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._durable = durable_logs(world)
-        self._witness = witness_of(world)
+        self._committed = committed_log_of(world)
 
     def started(self, p: Process) -> None:
         start = p.start
         for entry in start.entries:
-            known = self._witness.entries.get(entry.index)
-            if known is not None and known.term == entry.term and known != entry:
+            committed = self._committed.entries.get(entry.index)
+            if committed is not None and committed.term == entry.term and committed != entry:
                 raise self.violated(
                     f"{p.name} restarted with a modified entry {entry.index} of term "
-                    f"{entry.term}: {known.data[:40]!r} became {entry.data[:40]!r}"
+                    f"{entry.term}: {committed.data[:40]!r} became {entry.data[:40]!r}"
                 )
         before = self._durable.before(p.member_id)
-        if before is not None and not self._is_made_up_for(p):
+        if before is not None and not self._loss_is_covered(p):
             self._compare(p, before)
 
-    def _is_made_up_for(self, p: Process) -> bool:
+    def _loss_is_covered(self, p: Process) -> bool:
         """Returns whether the other members hold every entry that the lost disk helped to commit.
 
         This is true if a leader admitted the member and a majority of the others has a durable
@@ -57,9 +57,9 @@ class DamageIsNeverCutAway(Invariant):
         term = p.start.votes_from_term
         members, _ = self.world.decided
         voters = [member.id for member in members.values() if not member.is_learner]
-        having = [v for v in voters if v != p.member_id and self._durable.last_term(v) >= term]
+        holders = [v for v in voters if v != p.member_id and self._durable.last_term(v) >= term]
         is_new = p.start.filed is None
-        return is_new and term > 0 and len(having) > len(voters) // 2
+        return is_new and term > 0 and len(holders) > len(voters) // 2
 
     def _compare(self, p: Process, before: DurableLog) -> None:
         start = p.start

@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING
 from kvstore.pb.rpc_pb2 import CORRUPT
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.reading import running, state_hash
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("SameOnAll",)
+__all__ = ("ReplicasAgree",)
 
 
-class SameOnAll(Invariant):
+class ReplicasAgree(Invariant):
     """Skips members with an active CORRUPT alarm, which are known to differ (I29)."""
 
     number = "I28"
@@ -35,25 +35,25 @@ class SameOnAll(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._hashes: dict[int, tuple[int, str]] = {}
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for item in self._canon.read(p, entries, results):
             if item.first:
                 continue
             canon, result = item.canon, item.result
-            found = (result.revision, result.error, result.conf_valid)
-            known = (canon.revision, canon.error, canon.conf_valid)
+            actual = (result.revision, result.error, result.conf_valid)
+            expected = (canon.revision, canon.error, canon.conf_valid)
             if item.entry != canon.entry:
                 raise self.violated(
                     f"{p.name} and {canon.process} applied different entries at index "
                     f"{item.entry.index}"
                 )
-            if found != known and canon.shown:
+            if actual != expected and canon.observed:
                 raise self.violated(
-                    f"entry {item.entry.index} has (revision, error, valid) {found} on {p.name}, "
-                    f"but {known} on {canon.process}"
+                    f"entry {item.entry.index} has (revision, error, valid) {actual} on {p.name}, "
+                    f"but {expected} on {canon.process}"
                 )
             if item.changes != canon.changes:
                 raise self.violated(
@@ -74,10 +74,10 @@ class SameOnAll(Invariant):
     def _compare(self, p: Process) -> None:
         if (p.member_id, CORRUPT) in p.machine.alarms:
             return
-        index, found = p.machine.applied_index, state_hash(p)
-        known, first = self._hashes.setdefault(index, (found, p.name))
-        if known != found:
+        index, actual = p.machine.applied_index, state_hash(p)
+        expected, first = self._hashes.setdefault(index, (actual, p.name))
+        if expected != actual:
             raise self.violated(
                 f"{p.name} and {first} have both applied entry {index}, but their states hash to "
-                f"{found:08x} and {known:08x}"
+                f"{actual:08x} and {expected:08x}"
             )

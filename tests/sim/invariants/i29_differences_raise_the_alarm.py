@@ -36,7 +36,7 @@ class DifferencesRaiseTheAlarm(Invariant):
         super().__init__(world)
         self._next = 0
         self._differ_since: int | None = None
-        self._who = ""
+        self._divergent_pair = ""
         self._missed: dict[tuple[str, int], int] = {}
 
     def stepped(self, p: Process) -> None:
@@ -48,23 +48,23 @@ class DifferencesRaiseTheAlarm(Invariant):
             self._next = now + 10 * _NS
             return
         self._next = now + period // 2
-        self._look(now, period)
+        self._check(now, period)
 
     def phase_ended(self, name: str) -> None:
         period = self._period_ns()
         if period:
-            self._look(self.world.now_ns, period)
+            self._check(self.world.now_ns, period)
 
     def _period_ns(self) -> int:
-        found = [
+        intervals = [
             interval
             for p in self.world.processes.values()
             for interval in (p.config.compact_hash_check_s, p.config.corrupt_check_s)
             if interval > 0
         ]
-        return int(min(found) * _NS) if found else 0
+        return int(min(intervals) * _NS) if intervals else 0
 
-    def _look(self, now: int, period: int) -> None:
+    def _check(self, now: int, period: int) -> None:
         members = running(self.world.processes)
         alarmed = any(kind == CORRUPT for p in members for _, kind in p.machine.alarms)
         pair = None if alarmed else self._different(members)
@@ -72,21 +72,21 @@ class DifferencesRaiseTheAlarm(Invariant):
             self._differ_since = None
             return
         if self._differ_since is None:
-            self._differ_since, self._who = now, pair
+            self._differ_since, self._divergent_pair = now, pair
         # A check takes time, and cannot run while members are down or there is no leader.
         elif now - self._differ_since > 2 * period + 10 * _NS:
             raise self.violated(
-                f"{self._who} have differed since {self._differ_since} ns, but no CORRUPT alarm "
-                f"was raised after {(now - self._differ_since) / _NS:.1f} s (check period "
-                f"{period / _NS:.1f} s)"
+                f"{self._divergent_pair} have differed since {self._differ_since} ns, but no "
+                f"CORRUPT alarm was raised after {(now - self._differ_since) / _NS:.1f} s (check "
+                f"period {period / _NS:.1f} s)"
             )
 
     @staticmethod
     def _different(members: list[Process]) -> str | None:
         seen: dict[tuple[int, int], tuple[int, str]] = {}
         for p in members:
-            found, compact, revision = kv_hash(p)
-            known, name = seen.setdefault((compact, revision), (found, p.name))
-            if known != found:
+            digest, compact, revision = kv_hash(p)
+            first_digest, name = seen.setdefault((compact, revision), (digest, p.name))
+            if first_digest != digest:
                 return f"{name} and {p.name}"
         return None

@@ -14,34 +14,34 @@ from kvstore.store.machine.command import CommandKind
 from kvstore.store.machine.results import DELETE
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import Applied, canon_of
+from tests.sim.tracking.canon import AppliedEntry, canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("AllOrNothing", "difference")
+__all__ = ("AtomicTransactions", "difference")
 
 _KINDS = frozenset((CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN))
 
 
-def difference(item: Applied) -> str | None:
+def difference(item: AppliedEntry) -> str | None:
     """Describes how an entry's effect differs from the model's prediction, or returns None."""
     expected = item.canon.expected
     if expected is None:
         return None
     if item.result.error != expected.error:
         return f"the outcome is {item.result.error!r}, expected {expected.error!r}"
-    found = tuple(
+    actual = tuple(
         (change.revision, change.sub, change.kind == DELETE, change.kv) for change in item.changes
     )
-    if found != expected.events:
-        return f"the changes are {found[:4]}, expected {expected.events[:4]}"
+    if actual != expected.events:
+        return f"the changes are {actual[:4]}, expected {expected.events[:4]}"
     return None
 
 
-class AllOrNothing(Invariant):
+class AtomicTransactions(Invariant):
     """Checks the first application of each put, delete and transaction. I28 covers the rest."""
 
     number = "I30"
@@ -53,9 +53,9 @@ class AllOrNothing(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for item in self._canon.read(p, entries, results):
             if item.canon.kind not in _KINDS:
                 continue
@@ -65,19 +65,19 @@ class AllOrNothing(Invariant):
                     f"changed {item.changes[0].key!r}"
                 )
             if item.first:
-                what = difference(item)
-                if what is not None:
-                    raise self.violated(f"{p.name}: entry {item.entry.index}: {what}")
+                mismatch = difference(item)
+                if mismatch is not None:
+                    raise self.violated(f"{p.name}: entry {item.entry.index}: {mismatch}")
             if item.canon.kind == CommandKind.TXN and item.result.body:
-                self._check_answer(p, item)
+                self._check_response(p, item)
 
-    def _check_answer(self, p: Process, item: Applied) -> None:
+    def _check_response(self, p: Process, item: AppliedEntry) -> None:
         expected = item.canon.expected
-        if expected is None or expected.answer is None:
+        if expected is None or expected.response is None:
             return
-        found = TxnResponse.FromString(item.result.body)
-        if found != expected.answer:
+        actual = TxnResponse.FromString(item.result.body)
+        if actual != expected.response:
             raise self.violated(
-                f"{p.name}: transaction {item.entry.index} returned {found!s:.300}, expected "
-                f"{expected.answer!s:.300}"
+                f"{p.name}: transaction {item.entry.index} returned {actual!s:.300}, expected "
+                f"{expected.response!s:.300}"
             )

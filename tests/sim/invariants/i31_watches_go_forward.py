@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.watching import Memories, name_of
+from tests.sim.tracking.watching import PerWatchState, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("WatchesGoForward",)
+__all__ = ("MonotonicWatches",)
 
 
 class _Last:
@@ -24,7 +24,7 @@ class _Last:
         self.header = 0
 
 
-class WatchesGoForward(Invariant):
+class MonotonicWatches(Invariant):
     """Checks event revisions, and the headers of event responses and progress notifications."""
 
     number = "I31"
@@ -36,7 +36,7 @@ class WatchesGoForward(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._last = Memories(_Last)
+        self._last = PerWatchState(_Last)
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         last = self._last.of(record)

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
-from tests.sim.tracking.watching import Memories, name_of
+from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.watching import PerWatchState, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("NoEventTwice",)
+__all__ = ("NoDuplicateEvents",)
 
 
 class _Seen:
@@ -21,7 +21,7 @@ class _Seen:
         self.times: Counter[tuple[int, bytes, str]] = Counter()
 
 
-class NoEventTwice(Invariant):
+class NoDuplicateEvents(Invariant):
     """Counts deliveries of each (revision, key, kind) and compares them with the history."""
 
     number = "I32"
@@ -30,18 +30,18 @@ class NoEventTwice(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
-        self._seen = Memories(_Seen)
+        self._canon = canonical_history_of(world)
+        self._seen = PerWatchState(_Seen)
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         times = self._seen.of(record).times
         for event in response.events:
-            place = (event.kv.mod, event.kv.key, event.kind)
-            times[place] += 1
-            if times[place] > 1 and times[place] > self._happened(*place):
+            identity = (event.kv.mod, event.kv.key, event.kind)
+            times[identity] += 1
+            if times[identity] > 1 and times[identity] > self._happened(*identity):
                 raise self.violated(
                     f"{name_of(record)} got the {event.kind} of {event.kv.key!r} at revision "
-                    f"{event.kv.mod} {times[place]} times"
+                    f"{event.kv.mod} {times[identity]} times"
                 )
 
     def _happened(self, revision: int, key: bytes, kind: str) -> int:

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
-from tests.sim.tracking.watching import Memories, delivered_before, name_of, owed
+from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.watching import PerWatchState, expected_events, initial_progress, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("ExactlyItsEvents",)
+__all__ = ("ExactWatchEvents",)
 
 
-class ExactlyItsEvents(Invariant):
+class ExactWatchEvents(Invariant):
     """Compares responses with the event log, after reassembling fragments."""
 
     number = "I33"
@@ -31,8 +31,8 @@ class ExactlyItsEvents(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
-        self._delivered = Memories(delivered_before)
+        self._canon = canonical_history_of(world)
+        self._delivered = PerWatchState(initial_progress)
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         delivered = self._delivered.of(record)
@@ -42,14 +42,15 @@ class ExactlyItsEvents(Invariant):
         if not events:
             return
         last = events[-1].kv.mod
-        expected = owed(self._canon, record, delivered.position, last)
-        found = [(event.kind, event.kv) for event in events]
-        wanted = [(event.kind, event.kv) for event in expected]
-        if found != wanted:
-            missing = [item for item in wanted if item not in found][:3]
-            extra = [item for item in found if item not in wanted][:3]
+        expected = expected_events(self._canon, record, delivered.position, last)
+        actual_pairs = [(event.kind, event.kv) for event in events]
+        expected_pairs = [(event.kind, event.kv) for event in expected]
+        if actual_pairs != expected_pairs:
+            missing = [item for item in expected_pairs if item not in actual_pairs][:3]
+            extra = [item for item in actual_pairs if item not in expected_pairs][:3]
             raise self.violated(
-                f"{name_of(record)}, served up to {delivered.position}, got {len(found)} events "
-                f"up to {last} instead of {len(wanted)}: missing {missing}, unexpected {extra}"
+                f"{name_of(record)}, served up to {delivered.position}, got {len(actual_pairs)} "
+                f"events up to {last} instead of {len(expected_pairs)}: missing {missing}, "
+                f"unexpected {extra}"
             )
         delivered.position = last

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.watching import Memories, name_of
+from tests.sim.tracking.watching import PerWatchState, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("RevisionsArriveWhole",)
+__all__ = ("AtomicWatchRevisions",)
 
 
 class _Before:
@@ -20,7 +20,7 @@ class _Before:
         self.fragment = False
 
 
-class RevisionsArriveWhole(Invariant):
+class AtomicWatchRevisions(Invariant):
     """Checks the boundaries between responses. I33 checks for missing events."""
 
     number = "I34"
@@ -32,7 +32,7 @@ class RevisionsArriveWhole(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._before = Memories(_Before)
+        self._before = PerWatchState(_Before)
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         before = self._before.of(record)

@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
-from tests.sim.tracking.watching import Memories, delivered_before, name_of, owed
+from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.watching import PerWatchState, expected_events, initial_progress, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("MarksAreTrue",)
+__all__ = ("AccurateProgressNotifications",)
 
 
-class MarksAreTrue(Invariant):
+class AccurateProgressNotifications(Invariant):
     """Checks that no event is outstanding at a notification, and that later events are newer."""
 
     number = "I35"
@@ -27,9 +27,9 @@ class MarksAreTrue(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
-        self._delivered = Memories(delivered_before)
-        self._mark = Memories(lambda _record: [0])
+        self._canon = canonical_history_of(world)
+        self._delivered = PerWatchState(initial_progress)
+        self._mark = PerWatchState(lambda _record: [0])
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         delivered, mark = self._delivered.of(record), self._mark.of(record)
@@ -43,7 +43,7 @@ class MarksAreTrue(Invariant):
             delivered.position = event.kv.mod
         if not response.progress:
             return
-        missing = owed(self._canon, record, delivered.position, response.revision)
+        missing = expected_events(self._canon, record, delivered.position, response.revision)
         if missing:
             raise self.violated(
                 f"{name_of(record)} got a progress notification for {response.revision}, but is "

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
-from tests.sim.tracking.watching import Memories, delivered_before, name_of
+from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.watching import PerWatchState, initial_progress, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-__all__ = ("CompactedOnlyBelow",)
+__all__ = ("WatchCompaction",)
 
 
-class CompactedOnlyBelow(Invariant):
+class WatchCompaction(Invariant):
     """Checks each cancellation due to compaction."""
 
     number = "I36"
@@ -32,8 +32,8 @@ class CompactedOnlyBelow(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
-        self._delivered = Memories(delivered_before)
+        self._canon = canonical_history_of(world)
+        self._delivered = PerWatchState(initial_progress)
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         delivered = self._delivered.of(record)

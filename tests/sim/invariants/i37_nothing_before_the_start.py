@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import Event, WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.watching import name_of
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class NothingBeforeTheStart(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         start = record.start_revision
@@ -44,20 +44,20 @@ class NothingBeforeTheStart(Invariant):
                 raise self.violated(
                     f"{name_of(record)} got an event of revision {event.kv.mod} ({event.kv.key!r})"
                 )
-            self._check_past(record, event)
+            self._check_previous(record, event)
 
-    def _check_past(self, record: WatchRecord, event: Event) -> None:
+    def _check_previous(self, record: WatchRecord, event: Event) -> None:
         kv = event.kv
-        past = self._canon.state_of_key(kv.key, kv.mod - 1)
-        if event.kind == "put" and (kv.create == kv.mod) != (past is None):
+        previous = self._canon.state_of_key(kv.key, kv.mod - 1)
+        if event.kind == "put" and (kv.create == kv.mod) != (previous is None):
             raise self.violated(
                 f"{name_of(record)}: the put of {kv.key!r} at revision {kv.mod} has create "
-                f"revision {kv.create}, but the previous pair was {past}"
+                f"revision {kv.create}, but the previous pair was {previous}"
             )
-        wanted = past if record.prev_kv else None
+        expected = previous if record.prev_kv else None
         compacted = event.prev is None and kv.mod - 1 < self._canon.compacted
-        if event.prev != wanted and not compacted:
+        if event.prev != expected and not compacted:
             raise self.violated(
                 f"{name_of(record)}: the {event.kind} of {kv.key!r} at revision {kv.mod} has "
-                f"prev_kv {event.prev}, expected {wanted}"
+                f"prev_kv {event.prev}, expected {expected}"
             )

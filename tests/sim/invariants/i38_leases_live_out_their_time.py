@@ -13,22 +13,22 @@ from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.machine.command import CommandKind
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.inside import command_in
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("LeasesLiveOutTheirTime",)
+__all__ = ("NoEarlyLeaseExpiry",)
 
 _NS = 1_000_000_000
 _FASTEST_PERCENT = 110
 """The maximum clock rate."""
 
 
-class LeasesLiveOutTheirTime(Invariant):
+class NoEarlyLeaseExpiry(Invariant):
     """Tracks each lease's earliest allowed expiry, extended by every acknowledged renewal."""
 
     number = "I38"
@@ -41,7 +41,7 @@ class LeasesLiveOutTheirTime(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._granted: dict[int, int] = {}
         """The true time at which each lease's grant was first applied."""
         self._renewed: dict[int, int] = {}
@@ -68,7 +68,7 @@ class LeasesLiveOutTheirTime(Invariant):
         end = since + int(ttl_s * _NS) * 100 // _FASTEST_PERCENT
         self._earliest[lease_id] = max(end, self._earliest.get(lease_id, 0))
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         now = self.world.now_ns
         for item in self._canon.read(p, entries, results):
             if not item.first:

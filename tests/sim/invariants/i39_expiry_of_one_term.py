@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING
 from kvstore.store.machine.command import CommandKind, decode, read_expiry
 from raft.types import Entry, Role
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("ExpiryOfOneTerm",)
+__all__ = ("ExpiryInOwnTerm",)
 
 _MEMBER_BITS = 0xFFFF
 _MEMBER_SHIFT = 48
 
 
-class ExpiryOfOneTerm(Invariant):
+class ExpiryInOwnTerm(Invariant):
     """Records the leader of each term and checks every LEASE_EXPIRE entry."""
 
     number = "I39"
@@ -37,7 +37,7 @@ class ExpiryOfOneTerm(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._leaders: dict[int, int] = {}
 
     def changed(self, p: Process) -> None:
@@ -45,7 +45,7 @@ class ExpiryOfOneTerm(Invariant):
         if raft.role is Role.LEADER:
             self._leaders[raft.term] = p.member_id
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for item in self._canon.read(p, entries, results):
             if item.canon.kind != CommandKind.LEASE_EXPIRE:
                 continue
@@ -58,9 +58,9 @@ class ExpiryOfOneTerm(Invariant):
                     f"expiry of {leases} proposed in term {term}"
                 )
             leader = self._leaders.get(term)
-            who = command.request_id >> _MEMBER_SHIFT & _MEMBER_BITS
-            if leader is not None and who != leader & _MEMBER_BITS:
+            proposer = command.request_id >> _MEMBER_SHIFT & _MEMBER_BITS
+            if leader is not None and proposer != leader & _MEMBER_BITS:
                 raise self.violated(
                     f"the expiry of {leases} in entry {item.entry.index} was proposed by member "
-                    f"…{who:x} in term {term}, whose leader was {leader:x}"
+                    f"…{proposer:x} in term {term}, whose leader was {leader:x}"
                 )

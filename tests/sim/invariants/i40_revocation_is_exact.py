@@ -13,10 +13,10 @@ from kvstore.store.machine.command import CommandKind
 from raft.types import Entry
 from tests.sim.invariants.i30_all_or_nothing import difference
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -38,18 +38,18 @@ class RevocationIsExact(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         touched = False
         for item in self._canon.read(p, entries, results):
             if item.canon.kind not in _KINDS:
                 continue
             touched = True
             if item.first:
-                what = difference(item)
-                if what is not None:
-                    raise self.violated(f"{p.name}: lease entry {item.entry.index}: {what}")
+                mismatch = difference(item)
+                if mismatch is not None:
+                    raise self.violated(f"{p.name}: lease entry {item.entry.index}: {mismatch}")
         if touched:
             self._check_leases(p, entries[-1].index)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import Compare, Operation, Outcome, Put, Txn
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -31,7 +31,7 @@ class FencingTokensGrow(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._acquired: dict[int, bytes] = {}
         """The lock acquired at each revision."""
         self._tokens: dict[bytes, tuple[int, int]] = {}
@@ -56,17 +56,17 @@ class FencingTokensGrow(Invariant):
         if not any(isinstance(part, Put) and part.key == lock for part in request.success):
             return
         other = self._acquired.setdefault(token, lock)
-        known = self._tokens.get(lock)
-        if known is not None and token <= known[1] and known[0] <= op.call:
+        latest = self._tokens.get(lock)
+        if latest is not None and token <= latest[1] and latest[0] <= op.call:
             raise self.violated(
                 f"client {op.client} acquired lock {lock!r} with token {token} after an "
-                f"acquisition with token {known[1]}"
+                f"acquisition with token {latest[1]}"
             )
         if other != lock:
             raise self.violated(
                 f"locks {lock!r} and {other!r} were both acquired at revision {token}"
             )
-        if op.ret is not None and (known is None or token > known[1]):
+        if op.ret is not None and (latest is None or token > latest[1]):
             self._tokens[lock] = (op.ret, token)
 
     def _fenced_write(self, op: Operation, compare: Compare) -> None:

@@ -16,16 +16,21 @@ from tests.sim.tracking.instances import instances_of
 from tests.sim.tracking.routability import routable
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
-    from tests.sim.registry_history import Call, Reading, Watch, WatchAnswer
+    from tests.sim.registry_history import (
+        Reading,
+        RegistryCall,
+        RegistryWatch,
+        RegistryWatchResponse,
+    )
     from tests.sim.world import World
 
-__all__ = ("RegistryWatchesAreTrue",)
+__all__ = ("AccurateRegistryWatches",)
 
 
-class RegistryWatchesAreTrue(Invariant):
+class AccurateRegistryWatches(Invariant):
     """Tracks every watch stream, and the revisions in each member's responses."""
 
     number = "I43"
@@ -37,44 +42,46 @@ class RegistryWatchesAreTrue(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._book = instances_of(world)
+        self._history = instances_of(world)
         self._newest: dict[tuple[str, int, str], tuple[int, int, int]] = {}
         """The latest (response time, revision, service revision), by (member, incarnation,
         service)."""
-        self._known: list[tuple[int, int]] = [(0, 0)]
+        self._seen_revisions: list[tuple[int, int]] = [(0, 0)]
         """Ascending (response time, revision) pairs, the lower bounds for linearizable reads."""
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
-        self._book.follow(p, entries, results)
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
+        self._history.record_applied(p, entries, results)
 
     # ---- watches ---------------------------------------------------------------------------
 
-    def registry_watched(self, watch: Watch, answer: WatchAnswer) -> None:
-        last = watch.answers[-2].revision if len(watch.answers) > 1 else watch.after
-        if answer.revision < last:
+    def registry_watched(self, watch: RegistryWatch, response: RegistryWatchResponse) -> None:
+        last = watch.responses[-2].revision if len(watch.responses) > 1 else watch.after
+        if response.revision < last:
             raise self.violated(
                 f"watcher {watch.client} of {watch.scope} at {watch.member} was at revision "
-                f"{last}, but received {answer.revision}"
+                f"{last}, but received {response.revision}"
             )
-        if len(watch.answers) == 1 and not watch.after and not answer.is_snapshot:
-            raise self.violated(f"watcher {watch.client} started without a snapshot: {answer}")
+        if len(watch.responses) == 1 and not watch.after and not response.is_snapshot:
+            raise self.violated(f"watcher {watch.client} started without a snapshot: {response}")
         state = watch.state
-        if answer.is_snapshot:
+        if response.is_snapshot:
             state.clear()
-            state.update(answer.snapshot)
-        elif not answer.events and not answer.is_progress:
+            state.update(response.snapshot)
+        elif not response.events and not response.is_progress:
             raise self.violated(
-                f"watcher {watch.client} received a spurious notification: {answer}"
+                f"watcher {watch.client} received a spurious notification: {response}"
             )
-        self._take_events(watch, answer, last)
-        self._compare(watch, answer)
+        self._apply_events(watch, response, last)
+        self._compare(watch, response)
 
-    def _take_events(self, watch: Watch, answer: WatchAnswer, last: int) -> None:
-        for event in answer.events:
-            if not last < event.revision <= answer.revision:
+    def _apply_events(
+        self, watch: RegistryWatch, response: RegistryWatchResponse, last: int
+    ) -> None:
+        for event in response.events:
+            if not last < event.revision <= response.revision:
                 raise self.violated(
                     f"watcher {watch.client} was at {last}, but received {event} in a response up "
-                    f"to {answer.revision}"
+                    f"to {response.revision}"
                 )
             before = watch.state.pop(event.name, None)
             if event.left and before is None:
@@ -88,52 +95,54 @@ class RegistryWatchesAreTrue(Invariant):
                     )
                 watch.state[event.name] = event.shown
 
-    def _compare(self, watch: Watch, answer: WatchAnswer) -> None:
-        if not self._book.whole:
+    def _compare(self, watch: RegistryWatch, response: RegistryWatchResponse) -> None:
+        if not self._history.complete:
             return
-        states = self._book.at(watch.scope, answer.revision)
-        there = {
+        states = self._history.at(watch.scope, response.revision)
+        expected = {
             name: Shown(state.revision, state.status)
             for name, state in (routable(states) if watch.healthy else states).items()
         }
-        if watch.state != there:
-            names = sorted({*watch.state, *there})
-            wrong = [name for name in names if watch.state.get(name) != there.get(name)][0]
+        if watch.state != expected:
+            names = sorted({*watch.state, *expected})
+            wrong = [name for name in names if watch.state.get(name) != expected.get(name)][0]
             raise self.violated(
                 f"watcher {watch.client} of {watch.scope} at {watch.member} is at revision "
-                f"{answer.revision} and has {wrong} as {watch.state.get(wrong)}, expected "
-                f"{there.get(wrong)}"
+                f"{response.revision} and has {wrong} as {watch.state.get(wrong)}, expected "
+                f"{expected.get(wrong)}"
             )
 
     # ---- responses
 
-    def registry_completed(self, call: Call) -> None:
-        if call.outcome is Outcome.OK and call.revision > self._known[-1][1]:
-            self._known.append((self.world.now_ns, call.revision))
+    def registry_completed(self, call: RegistryCall) -> None:
+        if call.outcome is Outcome.OK and call.revision > self._seen_revisions[-1][1]:
+            self._seen_revisions.append((self.world.now_ns, call.revision))
 
     def registry_read(self, p: Process, reading: Reading) -> None:
         if reading.how != "get":
             return
-        place = (p.name, p.incarnation, reading.service)
+        key = (p.name, p.incarnation, reading.service)
         now_ns = self.world.now_ns
-        told_ns, revision, service_revision = self._newest.get(place, (now_ns, 0, 0))
-        back = reading.revision < revision or reading.service_revision < service_revision
-        if back and told_ns < reading.invoked_ns:
+        response_ns, revision, service_revision = self._newest.get(key, (now_ns, 0, 0))
+        regressed = reading.revision < revision or reading.service_revision < service_revision
+        if regressed and response_ns < reading.invoked_ns:
             raise self.violated(
                 f"{p.name} served {reading.service} at revision {revision} (service revision "
                 f"{service_revision}), and later at {reading.revision} "
                 f"({reading.service_revision})"
             )
         if (reading.revision, reading.service_revision) >= (revision, service_revision):
-            self._newest[place] = (now_ns, reading.revision, reading.service_revision)
+            self._newest[key] = (now_ns, reading.revision, reading.service_revision)
         if reading.linearizable:
-            known = max(
-                known for told, known in self._known if told < reading.invoked_ns or not told
+            seen_revision = max(
+                seen_revision
+                for seen_ns, seen_revision in self._seen_revisions
+                if seen_ns < reading.invoked_ns or not seen_ns
             )
-            if reading.revision < known:
+            if reading.revision < seen_revision:
                 raise self.violated(
                     f"{p.name} served a linearizable read at revision {reading.revision}, but a "
-                    f"client had seen {known} before it was sent"
+                    f"client had seen {seen_revision} before it was sent"
                 )
-            if reading.revision > self._known[-1][1]:
-                self._known.append((now_ns, reading.revision))
+            if reading.revision > self._seen_revisions[-1][1]:
+                self._seen_revisions.append((now_ns, reading.revision))

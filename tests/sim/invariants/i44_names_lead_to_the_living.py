@@ -15,16 +15,16 @@ from tests.sim.tracking.instances import instances_of
 from tests.sim.tracking.routability import routable
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
     from tests.sim.registry_history import Reading
     from tests.sim.world import World
 
-__all__ = ("NamesLeadToTheLiving",)
+__all__ = ("RoutableLookups",)
 
 
-class NamesLeadToTheLiving(Invariant):
+class RoutableLookups(Invariant):
     """Compares each response with the committed history at its revision."""
 
     number = "I44"
@@ -36,30 +36,30 @@ class NamesLeadToTheLiving(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._book = instances_of(world)
+        self._history = instances_of(world)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
-        self._book.follow(p, entries, results)
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
+        self._history.record_applied(p, entries, results)
 
     def registry_read(self, p: Process, reading: Reading) -> None:
-        if not self._book.whole:
+        if not self._history.complete:
             return
-        there = self._book.at(reading.service, reading.revision)
+        instances = self._history.at(reading.service, reading.revision)
         if reading.how == "dns":
-            good = {state.address for state in routable(there).values()}
-            wrong = sorted(set(reading.shown) - good)
+            addresses = {state.address for state in routable(instances).values()}
+            wrong = sorted(set(reading.shown) - addresses)
             if wrong:
                 raise self.violated(
                     f"DNS on {p.name} returned {wrong} for {reading.service} at revision "
-                    f"{reading.revision}; the routable addresses are {sorted(good)}"
+                    f"{reading.revision}; the routable addresses are {sorted(addresses)}"
                 )
             return
-        wanted = {
+        expected = {
             name: Shown(state.revision, state.status)
-            for name, state in (routable(there) if reading.healthy else there).items()
+            for name, state in (routable(instances) if reading.healthy else instances).items()
         }
-        if reading.shown != wanted:
+        if reading.shown != expected:
             raise self.violated(
                 f"{p.name} returned {reading.shown} for {reading.service} (healthy: "
-                f"{reading.healthy}) at revision {reading.revision}; expected {wanted}"
+                f"{reading.healthy}) at revision {reading.revision}; expected {expected}"
             )

@@ -11,24 +11,24 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore import errors
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("RightsDecide",)
+__all__ = ("PermissionsEnforced",)
 
-_FOR_WANT_OF_RIGHTS: Final = (
+_AUTHORIZATION_ERRORS: Final = (
     errors.PERMISSION_DENIED,
     errors.INVALID_AUTH_TOKEN,
     errors.USER_EMPTY,
 )
 
 
-class RightsDecide(Invariant):
+class PermissionsEnforced(Invariant):
     """Compares each entry's result on each process with the authorization model."""
 
     number = "I46"
@@ -40,16 +40,16 @@ class RightsDecide(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         verdicts = self._canon.users.verdicts
         for item in self._canon.read(p, entries, results):
             if item.entry.index not in verdicts:
                 continue
-            wanted, found = verdicts[item.entry.index], item.result.error
-            if found != wanted and (wanted is not None or found in _FOR_WANT_OF_RIGHTS):
+            expected, actual = verdicts[item.entry.index], item.result.error
+            if actual != expected and (expected is not None or actual in _AUTHORIZATION_ERRORS):
                 raise self.violated(
-                    f"{p.name}: entry {item.entry.index} returned {found!r}, but the permissions "
-                    f"at that index require {wanted!r}"
+                    f"{p.name}: entry {item.entry.index} returned {actual!r}, but the permissions "
+                    f"at that index require {expected!r}"
                 )

@@ -6,20 +6,20 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.inside import users_of
-from tests.sim.tracking.users import State
+from tests.sim.tracking.users import AuthState
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("SameUsersOnAll",)
+__all__ = ("AuthStateAgrees",)
 
 
-class SameUsersOnAll(Invariant):
+class AuthStateAgrees(Invariant):
     """Checks after each batch, whether the process started from a log, a snapshot or a new
     store."""
 
@@ -29,22 +29,24 @@ class SameUsersOnAll(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
-        self._seen: dict[str, tuple[object, State]] = {}
+        self._canon = canonical_history_of(world)
+        self._seen: dict[str, tuple[object, AuthState]] = {}
         """The last pair compared for each process. Both values are immutable."""
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         self._canon.read(p, entries, results)
-        wanted = self._canon.users.at(entries[-1].index)
+        expected = self._canon.users.at(entries[-1].index)
         auth = p.machine.auth
         seen = self._seen.get(p.name)
-        if seen is not None and seen[0] is auth and seen[1] is wanted:
+        if seen is not None and seen[0] is auth and seen[1] is expected:
             return
-        self._seen[p.name] = auth, wanted
-        found = users_of(p)
-        for name, mine, theirs in zip(State._fields, found, wanted, strict=True):
-            if mine != theirs:
+        self._seen[p.name] = auth, expected
+        actual = users_of(p)
+        for name, actual_value, expected_value in zip(
+            AuthState._fields, actual, expected, strict=True
+        ):
+            if actual_value != expected_value:
                 raise self.violated(
-                    f"{p.name} has {name} {mine!r:.300} after entry {entries[-1].index}, expected "
-                    f"{theirs!r:.300}"
+                    f"{p.name} has {name} {actual_value!r:.300} after entry {entries[-1].index}, "
+                    f"expected {expected_value!r:.300}"
                 )

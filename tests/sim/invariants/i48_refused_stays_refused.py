@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING
 from raft.types import Entry
 from tests.linear.history import Operation, Outcome
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of, kv_of
+from tests.sim.tracking.canon import canonical_history_of, kv_of
 from tests.sim.tracking.writing import values_written
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("RefusedStaysRefused",)
+__all__ = ("RejectedRequestsHaveNoEffect",)
 
 
-class RefusedStaysRefused(Invariant):
+class RejectedRequestsHaveNoEffect(Invariant):
     """Compares the history with client responses, in whichever order they arrive."""
 
     number = "I48"
@@ -35,32 +35,32 @@ class RefusedStaysRefused(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._owner: dict[bytes, tuple[int, int]] = {}
         """The (client, time) of the request that wrote each value, or (-1, -1) if several did."""
-        self._refused: set[tuple[int, int]] = set()
+        self._rejected: set[tuple[int, int]] = set()
         self._done: dict[tuple[int, int], int] = {}
         """The revision at which each request took effect."""
 
     def invoked(self, op: Operation) -> None:
-        mine = (op.client, op.call)
+        request_id = (op.client, op.call)
         for _, value in values_written(op.request):
-            owner = self._owner.setdefault(value, mine)
-            if owner != mine:
+            owner = self._owner.setdefault(value, request_id)
+            if owner != request_id:
                 self._owner[value] = (-1, -1)
 
     def completed(self, op: Operation) -> None:
         if op.outcome is not Outcome.REFUSED:
             return
-        mine = (op.client, op.call)
-        self._refused.add(mine)
-        if mine in self._done:
+        request_id = (op.client, op.call)
+        self._rejected.add(request_id)
+        if request_id in self._done:
             raise self.violated(
                 f"the request of client {op.client} was rejected ({op.error}), but took effect at "
-                f"revision {self._done[mine]}: {op.request!r:.200}"
+                f"revision {self._done[request_id]}: {op.request!r:.200}"
             )
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for item in self._canon.read(p, entries, results):
             if item.first:
                 for change in item.changes:
@@ -71,7 +71,7 @@ class RefusedStaysRefused(Invariant):
         owner = self._owner.get(value)
         if owner is None or owner == (-1, -1):
             return
-        if owner in self._refused:
+        if owner in self._rejected:
             raise self.violated(
                 f"the request of client {owner[0]} at {owner[1]} ns was rejected, but took effect "
                 f"at revision {revision} ({value[:60]!r})"

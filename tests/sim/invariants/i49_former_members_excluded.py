@@ -18,7 +18,7 @@ from tests.sim.observer import Invariant
 from tests.sim.tracking.inside import is_up
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -55,7 +55,7 @@ class FormerMembersExcluded(Invariant):
         if member_id == p.member_id:
             self._own_removal_terms.setdefault(member_id, p.raft.term)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for entry, result in zip(entries, results, strict=True):
             change = result.conf_change
             if change is not None and result.conf_valid and change.kind == ConfChangeKind.REMOVE:

@@ -40,7 +40,7 @@ class StalledClientsAreBounded(Invariant):
             return
         one_response = int(p.config.max_request_bytes) + 1024**2
         for messages, size_bytes, watchers in streams_of(p):
-            if messages > limits.ANSWERS_QUEUED_MAX + limits.BUFFERED_RESPONSES_MAX:
+            if messages > limits.MESSAGES_QUEUED_MAX + limits.BUFFERED_RESPONSES_MAX:
                 raise self.violated(f"{p.name} buffers {messages} messages for one watch stream")
             if size_bytes > limits.BUFFERED_BYTES_MAX + one_response:
                 raise self.violated(f"{p.name} buffers {size_bytes} bytes for one watch stream")

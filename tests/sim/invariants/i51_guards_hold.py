@@ -11,21 +11,21 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from tests.sim.observer import Invariant
-from tests.sim.tracking.instances import Step, instances_of
+from tests.sim.tracking.instances import InstanceChange, instances_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("GuardsHold",)
+__all__ = ("SelfPreservationHolds",)
 
 _HOLDS = "holding"
-_OF_THE_KEEPER = ("stale", "missed_heartbeat", "confirmed", "expired")
+_EXPIRY_REASONS = ("stale", "missed_heartbeat", "confirmed", "expired")
 
 
-class GuardsHold(Invariant):
+class SelfPreservationHolds(Invariant):
     """Checks each instance change against the preceding self-preservation state."""
 
     number = "I51"
@@ -37,32 +37,36 @@ class GuardsHold(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._book = instances_of(world)
+        self._history = instances_of(world)
         self._seen = 0
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
-        steps = self._book.follow(p, entries, results)
-        news, self._seen = steps[self._seen :], len(steps)
-        for step in news:
-            self._look_at(step)
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
+        steps = self._history.record_applied(p, entries, results)
+        new_changes, self._seen = steps[self._seen :], len(steps)
+        for step in new_changes:
+            self._check(step)
 
-    def _look_at(self, step: Step) -> None:
+    def _check(self, step: InstanceChange) -> None:
         before, after = step.before, step.after
         if before is None or not step.by_registry:
             return
-        code = step.why.partition(":")[0]
-        if code not in _OF_THE_KEEPER:
+        code = step.reason.partition(":")[0]
+        if code not in _EXPIRY_REASONS:
             return
         if not before.owned:
             raise self.violated(
                 f"{step.name} uses client lease {before.lease}, but the expiry manager wrote "
-                f"{step.why} at revision {step.revision}"
+                f"{step.reason} at revision {step.revision}"
             )
         # Self-preservation does not protect instances that were already DOWN.
-        ends = not before.silent and (after is None or after.silent)
-        state = self._book.guard_at(step.service, step.revision - 1)
-        if ends and state == _HOLDS and self._book.guard_at(step.service, step.revision) == _HOLDS:
+        expires = not before.silent and (after is None or after.silent)
+        state = self._history.self_preservation_at(step.service, step.revision - 1)
+        if (
+            expires
+            and state == _HOLDS
+            and self._history.self_preservation_at(step.service, step.revision) == _HOLDS
+        ):
             raise self.violated(
                 f"self-preservation is active for {step.service}, but at revision {step.revision} "
-                f"the expiry manager changed {step.name}: {step.why}"
+                f"the expiry manager changed {step.name}: {step.reason}"
             )

@@ -14,16 +14,16 @@ from tests.sim.observer import Invariant
 
 if TYPE_CHECKING:
     from kvstore.errors import EtcdError
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from kvstore.store.node.callbacks import Done
     from raft.types import Entry
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("GoneLeasesAreNotRenewed",)
+__all__ = ("NoRenewalAfterRevocation",)
 
 
-class GoneLeasesAreNotRenewed(Invariant):
+class NoRenewalAfterRevocation(Invariant):
     """Compares the time of each lease's removal with the arrival of its renewals at the leader."""
 
     number = "I54"
@@ -35,64 +35,64 @@ class GoneLeasesAreNotRenewed(Invariant):
         self._applied = 0
         """The highest index that any process has applied."""
         self._leases: frozenset[int] = frozenset()
-        self._gone: dict[int, int] = {}
+        self._removed_ns: dict[int, int] = {}
         """The true time at which each lease's removal was first applied."""
-        self._wrong = ""
+        self._failure = ""
 
     def started(self, p: Process) -> None:
         core = p.core
         renew_lease, renew_many = core.renew_lease, core.renew_many
-        renew_at_once = core.renew_at_once
+        original_renew = core.try_renew
 
-        def at_once(lease_id: int) -> int:
-            ttl_s = renew_at_once(lease_id)
-            self._look_at(p, self.world.now_ns, (lease_id,), (ttl_s,))
+        def renew_locally(lease_id: int) -> int:
+            ttl_s = original_renew(lease_id)
+            self._check(p, self.world.now_ns, (lease_id,), (ttl_s,))
             return ttl_s
 
         def one(lease_id: int, done: Done[int]) -> bool:
-            asked = self.world.now_ns
+            received_ns = self.world.now_ns
 
-            def answered(ttl_s: int | None, error: EtcdError | None) -> None:
-                self._look_at(p, asked, (lease_id,), (ttl_s or 0,))
+            def responded(ttl_s: int | None, error: EtcdError | None) -> None:
+                self._check(p, received_ns, (lease_id,), (ttl_s or 0,))
                 done(ttl_s, error)
 
-            return renew_lease(lease_id, answered)
+            return renew_lease(lease_id, responded)
 
         def many(lease_ids: Sequence[int], done: Done[list[int]]) -> bool:
-            asked = self.world.now_ns
+            received_ns = self.world.now_ns
 
-            def answered(ttls_s: list[int] | None, error: EtcdError | None) -> None:
-                self._look_at(p, asked, lease_ids, ttls_s or ())
+            def responded(ttls_s: list[int] | None, error: EtcdError | None) -> None:
+                self._check(p, received_ns, lease_ids, ttls_s or ())
                 done(ttls_s, error)
 
-            return renew_many(lease_ids, answered)
+            return renew_many(lease_ids, responded)
 
-        core.renew_at_once = at_once  # type: ignore[method-assign]
+        core.try_renew = renew_locally  # type: ignore[method-assign]
         core.renew_lease = one  # type: ignore[method-assign]
         core.renew_many = many  # type: ignore[method-assign]
 
-    def _look_at(
-        self, p: Process, asked: int, lease_ids: Sequence[int], ttls_s: Sequence[int]
+    def _check(
+        self, p: Process, received_ns: int, lease_ids: Sequence[int], ttls_s: Sequence[int]
     ) -> None:
         for lease_id, ttl_s in zip(lease_ids, ttls_s, strict=False):
-            gone = self._gone.get(lease_id)
-            if ttl_s and gone is not None and gone < asked:
-                self._wrong = (
-                    f"{p.name} renewed lease {lease_id:x} for a request received at {asked} ns, "
-                    f"but it was removed at {gone} ns"
+            removed_ns = self._removed_ns.get(lease_id)
+            if ttl_s and removed_ns is not None and removed_ns < received_ns:
+                self._failure = (
+                    f"{p.name} renewed lease {lease_id:x} for a request received at {received_ns} "
+                    f"ns, but it was removed at {removed_ns} ns"
                 )
 
     def stepped(self, p: Process) -> None:
-        if self._wrong:
-            raise self.violated(self._wrong)
+        if self._failure:
+            raise self.violated(self._failure)
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         if entries[-1].index <= self._applied:
             return
         self._applied = entries[-1].index
         leases = frozenset(p.machine.leases)
         for lease_id in self._leases - leases:
-            self._gone[lease_id] = self.world.now_ns
+            self._removed_ns[lease_id] = self.world.now_ns
         for lease_id in leases - self._leases:
-            self._gone.pop(lease_id, None)
+            self._removed_ns.pop(lease_id, None)
         self._leases = leases

@@ -12,22 +12,22 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from kvstore.security.tokens import digest_of, index_of
-from kvstore.store.machine.auth.asker import Asker, Proof
+from kvstore.store.machine.auth.asker import AuthMethod, Principal
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
-from tests.sim.tracking.users import refusal
+from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.users import authorization_error
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.types import Entry
-    from tests.sim.badges import Badge, Use
+    from tests.sim.badges import AccessRecord, Credentials
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("TakenRightsAreGone",)
+__all__ = ("RevokedPermissionsDenied",)
 
 
-class TakenRightsAreGone(Invariant):
+class RevokedPermissionsDenied(Invariant):
     """Checks that each access was allowed by some state between its earliest valid index and
     now."""
 
@@ -40,17 +40,17 @@ class TakenRightsAreGone(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._times: list[int] = [0]
         self._indexes: list[int] = [0]
         """The highest index applied by any process as of each time in `_times`."""
         self._revisions: list[int] = []
         self._made_by: list[int] = []
         """The index of the entry that created each revision in `_revisions`."""
-        self.judged = 0
+        self.checked = 0
         """The number of accesses checked while authentication was enabled."""
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         canon = self._canon
         canon.read(p, entries, results)
         if canon.last_index == self._indexes[-1]:
@@ -63,31 +63,35 @@ class TakenRightsAreGone(Invariant):
         self._times.append(self.world.now_ns)
         self._indexes.append(canon.last_index)
 
-    def used(self, use: Use) -> None:
+    def used(self, use: AccessRecord) -> None:
         users, last = self._canon.users, self._indexes[-1]
         if use.lags:
-            place = bisect_left(self._revisions, use.revision)
-            first = self._made_by[place] if place < len(self._made_by) else last
+            position = bisect_left(self._revisions, use.revision)
+            first = self._made_by[position] if position < len(self._made_by) else last
         else:
             # An entry applied at the same instant as the request may be ordered after it.
-            first = self._indexes[bisect_right(self._times, use.began_ns - 1) - 1]
-        who = self._asker(use.badge)
-        self.judged += users.now.enabled
-        why = None
+            first = self._indexes[bisect_right(self._times, use.sent_ns - 1) - 1]
+        principal = self._principal(use.credentials)
+        self.checked += users.now.enabled
+        denial = None
         for state in users.between(first, last):
-            why = refusal(state, who, use.needs, watching=use.watching)
-            if why is None:
+            denial = authorization_error(state, principal, use.needs, watching=use.watching)
+            if denial is None:
                 return
         raise self.violated(
-            f"{use.badge} received {'events' if use.watching else 'a response'} for {use.needs}, "
-            f"which no state since entry {first} allows: {why}"
+            f"{use.credentials} received {'events' if use.watching else 'a response'} for "
+            f"{use.needs}, which no state since entry {first} allows: {denial}"
         )
 
-    def _asker(self, badge: Badge) -> Asker:
+    def _principal(self, credentials: Credentials) -> Principal:
         """Returns the principal that these credentials map to in the log."""
-        if not badge.token:
-            return Asker(Proof.CERTIFICATE, badge.user)
-        index = index_of(badge.token)
+        if not credentials.token:
+            return Principal(AuthMethod.CERTIFICATE, credentials.user)
+        index = index_of(credentials.token)
         if index is not None:
-            return Asker(Proof.LOGIN, badge.user, self._canon.users.at(index).revision)
-        return Asker(Proof.TOKEN, badge.user, int.from_bytes(digest_of(badge.token)[:8]))
+            return Principal(
+                AuthMethod.LOGIN, credentials.user, self._canon.users.at(index).revision
+            )
+        return Principal(
+            AuthMethod.TOKEN, credentials.user, int.from_bytes(digest_of(credentials.token)[:8])
+        )

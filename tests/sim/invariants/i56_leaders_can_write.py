@@ -52,19 +52,19 @@ class LeadersCanWrite(Invariant):
             self._stuck.pop(p.name, None)
             return
         now = self.world.now_ns
-        known = self._stuck.get(p.name)
-        if known is None or known[:2] != (raft.term, raft.stable_index):
+        stuck = self._stuck.get(p.name)
+        if stuck is None or stuck[:2] != (raft.term, raft.stable_index):
             self._stuck[p.name] = _Stuck(raft.term, raft.stable_index, 0, now)
-        elif now - known.at_ns > p.config.heartbeat_ms * _MS // 2:  # skip heartbeats sent for reads
-            self._beat(p, known._replace(beats=known.beats + 1, at_ns=now))
+        elif now - stuck.at_ns > p.config.heartbeat_ms * _MS // 2:  # skip heartbeats sent for reads
+            self._beat(p, stuck._replace(beats=stuck.beats + 1, at_ns=now))
 
     def _beat(self, p: Process, stuck: _Stuck) -> None:
         commit = p.raft.commit_index
-        most = _ELECTIONS_MAX * p.config.election_ms // p.config.heartbeat_ms
-        if stuck.beats == most // 2:
+        max_beats = _ELECTIONS_MAX * p.config.election_ms // p.config.heartbeat_ms
+        if stuck.beats == max_beats // 2:
             stuck = stuck._replace(halfway=commit)
         self._stuck[p.name] = stuck
-        if stuck.beats > most and commit > stuck.halfway:
+        if stuck.beats > max_beats and commit > stuck.halfway:
             raise self.violated(
                 f"{p.name} is still leader of term {stuck.term}: its disk has been at entry "
                 f"{stuck.stable} for {stuck.beats} heartbeats, while the others have committed "

@@ -13,11 +13,11 @@ from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.machine.command import CommandKind
 from raft.types import Entry, Role
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 from tests.sim.tracking.inside import command_in
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 
@@ -39,7 +39,7 @@ class TimelyRenewalsProtect(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._grants: dict[int, tuple[int, int]] = {}
         """Lease → the time of its grant and its TTL, in nanoseconds."""
         self._elected: dict[int, int] = {}
@@ -56,10 +56,10 @@ class TimelyRenewalsProtect(Invariant):
     def started(self, p: Process) -> None:
         core = p.core
         renew_lease, renew_many = core.renew_lease, core.renew_many
-        renew_at_once = core.renew_at_once
+        original_renew = core.try_renew
 
-        def at_once(lease_id: int) -> int:
-            ttl_s = renew_at_once(lease_id)
+        def renew_locally(lease_id: int) -> int:
+            ttl_s = original_renew(lease_id)
             if ttl_s:
                 self._renewed[core.term, lease_id] = self.world.now_ns
             return ttl_s
@@ -70,7 +70,7 @@ class TimelyRenewalsProtect(Invariant):
         def many(lease_ids: Sequence[int], done: Callable[..., None]) -> bool:
             return renew_many(lease_ids, self.arrived(core.term, lease_ids, done))
 
-        core.renew_at_once = at_once  # type: ignore[method-assign]
+        core.try_renew = renew_locally  # type: ignore[method-assign]
         core.renew_lease = one  # type: ignore[method-assign]
         core.renew_many = many  # type: ignore[method-assign]
 
@@ -97,7 +97,7 @@ class TimelyRenewalsProtect(Invariant):
         since_ns = max(granted_ns, self._elected.get(term, 0), self._renewed.get(key, 0))
         return self._pending[key] > 0 or self.world.now_ns < since_ns + ttl_ns
 
-    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
+    def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         for item in self._canon.read(p, entries, results):
             kind, expected, term = item.canon.kind, item.canon.expected, item.entry.term
             if not item.first or expected is None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from tests.linear.history import Operation, Outcome
 from tests.linear.revision_check import writes
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.canon import canonical_history_of
 
 if TYPE_CHECKING:
     from tests.sim.backups import Backup
@@ -30,7 +30,7 @@ class BackupsAreComplete(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._canon = canon_of(world)
+        self._canon = canonical_history_of(world)
         self._acknowledged = [(-1, 1)]
         """(time, the highest revision acknowledged by then), ascending."""
 
@@ -40,16 +40,16 @@ class BackupsAreComplete(Invariant):
             self._acknowledged.append((self.world.now_ns, revision))
 
     def backup_saved(self, p: Process, backup: Backup) -> None:
-        what = f"the backup of {p.name} at entry {backup.index}, revision {backup.revision},"
+        subject = f"the backup of {p.name} at entry {backup.index}, revision {backup.revision},"
         _, floor = self._acknowledged[bisect_left(self._acknowledged, (backup.requested_ns, 0)) - 1]
         if not backup.index:
-            raise self.violated(f"{what} is the empty store of a member that has not caught up")
+            raise self.violated(f"{subject} is the empty store of a member that has not caught up")
         if backup.revision < floor and not backup.warning:
-            raise self.violated(f"{what} has no warning and lacks acknowledged revision {floor}")
+            raise self.violated(f"{subject} has no warning and lacks acknowledged revision {floor}")
         revision = self._canon.revision_at(backup.index)
         if revision is None:
             return
         if (backup.revision, backup.pairs) != (revision, self._canon.state_at(revision)):
-            raise self.violated(f"{what} differs from the history at revision {revision}")
+            raise self.violated(f"{subject} differs from the history at revision {revision}")
         if self._canon.leases_at(backup.index) not in (None, backup.leases):
-            raise self.violated(f"{what} has different leases than the history at that entry")
+            raise self.violated(f"{subject} has different leases than the history at that entry")

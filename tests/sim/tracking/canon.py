@@ -23,25 +23,32 @@ from kvstore.pb.rpc_pb2 import (
     PutRequest,
     TxnRequest,
 )
-from kvstore.store.machine.alarms import refusal
-from kvstore.store.machine.auth.asker import Asker
+from kvstore.store.machine.alarms import alarm_error
+from kvstore.store.machine.auth.asker import Principal
 from kvstore.store.machine.command import Command, CommandKind, read_batch, read_expiry
 from kvstore.store.machine.quota import txn_cost
-from kvstore.store.machine.results import DELETE, Change, Result
+from kvstore.store.machine.results import DELETE, ApplyResult, Change
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.wal_scan import scan_log
 from raft.types import Entry
 from tests.linear.history import KV, Event, deleted
-from tests.sim.tracking.inside import command_in, entries_between, glimpse, log_of, wal_directory
+from tests.sim.tracking.inside import command_in, entries_between, log_of, peek_view, wal_directory
 from tests.sim.tracking.shelf import shared
-from tests.sim.tracking.users import Users
+from tests.sim.tracking.users import AuthHistory
 from tests.unit.store.machine.model import Model
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("Applied", "Canon", "Expected", "Outcome", "canon_of", "kv_of")
+__all__ = (
+    "AppliedEntry",
+    "CanonicalHistory",
+    "Prediction",
+    "EntryOutcome",
+    "canonical_history_of",
+    "kv_of",
+)
 
 _REQUESTS: dict[int, Any] = {
     CommandKind.PUT: PutRequest,
@@ -56,12 +63,12 @@ _GENESIS = 1
 """The index that precedes the first entry of every log."""
 
 
-class Expected(NamedTuple):
+class Prediction(NamedTuple):
     """The reference model's prediction for an entry."""
 
     events: tuple[tuple[int, int, bool, bytes], ...]
     """Tuples of (revision, sub-revision, is a deletion, encoded key-value pair)."""
-    answer: Any
+    response: Any
     """The response without its header, or None if the model does not predict it."""
     error: EtcdError | None
     leases: frozenset[int]
@@ -69,7 +76,7 @@ class Expected(NamedTuple):
     revoked: tuple[int, ...]
 
 
-class Outcome(NamedTuple):
+class EntryOutcome(NamedTuple):
     """The result of an entry on the first process that applied it."""
 
     entry: Entry
@@ -82,20 +89,20 @@ class Outcome(NamedTuple):
     error: EtcdError | None
     conf_valid: bool
     changes: tuple[Change, ...]
-    expected: Expected | None
+    expected: Prediction | None
     """None if an alarm caused the entry to be rejected, or if the model does not cover its kind."""
     process: str
-    shown: bool = True
+    observed: bool = True
     """False if the outcome was reconstructed from the model after the process crashed."""
 
 
-class Applied(NamedTuple):
+class AppliedEntry(NamedTuple):
     """One process's result for an entry, together with the canonical outcome."""
 
     entry: Entry
-    result: Result
+    result: ApplyResult
     changes: tuple[Change, ...]
-    canon: Outcome
+    canon: EntryOutcome
     first: bool
     """Whether this process was the first to apply the entry."""
 
@@ -106,25 +113,25 @@ def kv_of(encoded: bytes) -> KV:
     return KV(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
-class Canon:
+class CanonicalHistory:
     """The canonical history: outcomes by index, events by revision and versions by key."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.outcomes: dict[int, Outcome] = {}
+        self.outcomes: dict[int, EntryOutcome] = {}
         self.events: dict[int, tuple[Event, ...]] = {}
         """Events by revision, including the previous key-value pairs."""
         self.timeline: dict[bytes, list[tuple[int, KV | None]]] = {}
         """For each key, (revision, pair) in ascending order. The pair is None for a deletion."""
         self.model = Model()
-        self.users = Users()
+        self.users = AuthHistory()
         """The authorization model. Entries that it denies have no effect."""
         self.last_index = 0
         self.last_revision = _FIRST_REVISION
         self.compacted = -1
         self.alarms: set[tuple[int, int]] = set()
         self._revision: dict[str, int] = {}
-        self._latest: tuple[str, int, int, list[Applied]] | None = None
+        self._latest: tuple[str, int, int, list[AppliedEntry]] | None = None
 
     # ---- input from processes
 
@@ -138,15 +145,17 @@ class Canon:
         if max(self.last_index, _GENESIS) < p.machine.applied_index:
             self._catch_up(p)
 
-    def inherit(self, earlier: Canon, index: int) -> None:
+    def inherit(self, earlier: CanonicalHistory, index: int) -> None:
         """Copies the history of an earlier cluster up to `index`."""
         for number, old in sorted(earlier.outcomes.items()):
             if number <= index:
                 p, expected = self.world.processes[old.process], self._expect(old.entry)
-                result = Result(0, old.revision, error=old.error)
-                self._book(p, old.entry, result, old.before, old.changes, expected, shown=False)
+                result = ApplyResult(0, old.revision, error=old.error)
+                self._record_outcome(
+                    p, old.entry, result, old.before, old.changes, expected, observed=False
+                )
 
-    def shared_revision(self, other: Canon) -> int:
+    def shared_revision(self, other: CanonicalHistory) -> int:
         """Returns the revision after the last entry that both histories share."""
         revision = _FIRST_REVISION
         for index, outcome in sorted(self.outcomes.items()):
@@ -176,16 +185,16 @@ class Canon:
                 for change in by_revision.get(revision, ())
             )
             error = expected.error if expected is not None else None
-            result = Result(0, after, error=error)
-            self._book(p, entry, result, before, changes, expected, shown=False)
+            result = ApplyResult(0, after, error=error)
+            self._record_outcome(p, entry, result, before, changes, expected, observed=False)
 
     def read(
-        self, p: Process, entries: Sequence[Entry], results: Sequence[Result]
-    ) -> list[Applied]:
+        self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]
+    ) -> list[AppliedEntry]:
         """Returns the entries that a process just applied. The result is cached across callers."""
         latest = self._latest
-        place = (p.name, p.incarnation, entries[-1].index)
-        if latest is not None and latest[:3] == place:
+        cache_key = (p.name, p.incarnation, entries[-1].index)
+        if latest is not None and latest[:3] == cache_key:
             return latest[3]
         before = self._revision.get(p.name, _FIRST_REVISION)
         try:
@@ -202,58 +211,63 @@ class Canon:
             first = entry.index not in self.outcomes
             if first:
                 self._add(p, entry, result, before, changes)
-            batch.append(Applied(entry, result, changes, self.outcomes[entry.index], first))
+            batch.append(AppliedEntry(entry, result, changes, self.outcomes[entry.index], first))
             before = max(before, result.revision)
         self._revision[p.name] = before
-        self._latest = (*place, batch)
+        self._latest = (*cache_key, batch)
         return batch
 
     @staticmethod
     def _read_changes(p: Process, before: int, last: int) -> dict[int, list[Change]]:
         by_revision: dict[int, list[Change]] = {}
         if last > before:
-            with glimpse(p.machine) as view:
+            with peek_view(p.machine) as view:
                 for change in view.changes(before + 1, last + 1):
                     by_revision.setdefault(change.revision, []).append(change)
         return by_revision
 
     # ---- history
 
-    def _expect(self, entry: Entry) -> Expected | None:
+    def _expect(self, entry: Entry) -> Prediction | None:
         """Applies an entry to the reference model and returns the prediction."""
-        command, who = command_in(entry)
+        command, principal = command_in(entry)
         if command is None:
             return None
-        over = self.users.is_over(who)
-        if not over and self.alarms and self._refused(command.kind, command.payload):
+        expired = self.users.is_expired(principal)
+        if not expired and self.alarms and self._rejected_by_alarm(command.kind, command.payload):
             return None
-        refused = self.users.judge(entry.index, command, who, self.model)
-        if refused is not None:
-            return Expected((), None, refused, frozenset(self.model.leases), ())
-        return self._predict(entry, command, who)
+        denial = self.users.authorize(entry.index, command, principal, self.model)
+        if denial is not None:
+            return Prediction((), None, denial, frozenset(self.model.leases), ())
+        return self._predict(entry, command, principal)
 
-    def _refused(self, kind: int, payload: bytes) -> bool:
+    def _rejected_by_alarm(self, kind: int, payload: bytes) -> bool:
         """Returns whether an active alarm rejects the request."""
-        if refusal(frozenset(self.alarms), kind) is not None:
+        if alarm_error(frozenset(self.alarms), kind) is not None:
             return True
         full = any(alarm == NOSPACE for _, alarm in self.alarms)
         return full and kind == CommandKind.TXN and txn_cost(TxnRequest.FromString(payload)) > 0
 
     def _add(
-        self, p: Process, entry: Entry, result: Result, before: int, changes: tuple[Change, ...]
-    ) -> None:
-        self._book(p, entry, result, before, changes, self._expect(entry), shown=True)
-
-    def _book(
         self,
         p: Process,
         entry: Entry,
-        result: Result,
+        result: ApplyResult,
         before: int,
         changes: tuple[Change, ...],
-        expected: Expected | None,
+    ) -> None:
+        self._record_outcome(p, entry, result, before, changes, self._expect(entry), observed=True)
+
+    def _record_outcome(
+        self,
+        p: Process,
+        entry: Entry,
+        result: ApplyResult,
+        before: int,
+        changes: tuple[Change, ...],
+        expected: Prediction | None,
         *,
-        shown: bool,
+        observed: bool,
     ) -> None:
         kind, request_id = 0, 0
         command, _ = command_in(entry)
@@ -263,7 +277,7 @@ class Canon:
                 self._alarm(AlarmRequest.FromString(command.payload))
             elif kind == CommandKind.COMPACT and result.error is None:
                 self.compacted = CompactionRequest.FromString(command.payload).revision
-        self.outcomes[entry.index] = Outcome(
+        self.outcomes[entry.index] = EntryOutcome(
             entry,
             kind,
             request_id,
@@ -274,11 +288,11 @@ class Canon:
             changes,
             expected,
             p.name,
-            shown,
+            observed,
         )
         self.last_index = max(self.last_index, entry.index)
         for change in changes:
-            self._take(change)
+            self._record_change(change)
         self.last_revision = max(self.last_revision, result.revision)
 
     def _alarm(self, request: AlarmRequest) -> None:
@@ -288,7 +302,7 @@ class Canon:
         elif request.action == AlarmRequest.DEACTIVATE:
             self.alarms.discard(alarm)
 
-    def _take(self, change: Change) -> None:
+    def _record_change(self, change: Change) -> None:
         timeline = self.timeline.setdefault(change.key, [])
         prev = timeline[-1][1] if timeline else None
         if change.kind == DELETE:
@@ -300,11 +314,13 @@ class Canon:
         self.events[change.revision] = (*self.events.get(change.revision, ()), event)
         timeline.append((change.revision, now))
 
-    def _predict(self, entry: Entry, command: Command, who: Asker | None) -> Expected | None:
+    def _predict(
+        self, entry: Entry, command: Command, principal: Principal | None
+    ) -> Prediction | None:
         kind, _, payload = command
         model = self.model
         before, first = frozenset(model.leases), len(model.events)
-        answer: Any = None
+        response: Any = None
         if kind == CommandKind.LEASE_EXPIRE:
             term, numbers, _ = read_expiry(payload)
             if term == entry.term:
@@ -317,20 +333,20 @@ class Canon:
                 full = kind == CommandKind.BATCH and any(
                     alarm == NOSPACE for _, alarm in self.alarms
                 )
-                allowed = [item for item in items if self.users.may_change(item, who, model)]
+                allowed = [item for item in items if self.users.may_change(item, principal, model)]
                 model.apply_batch(allowed, full=full)
         elif kind in _REQUESTS:
             request = _REQUESTS[kind].FromString(payload)
             if kind == CommandKind.LEASE_GRANT and not 0 < request.TTL <= 9_000_000_000:
                 return None  # Request validation has its own tests.
-            answer = model.apply(request)
+            response = model.apply(request)
         else:
             return None
-        error = answer if isinstance(answer, EtcdError) else None
+        error = response if isinstance(response, EtcdError) else None
         leases = frozenset(model.leases)
-        return Expected(
+        return Prediction(
             tuple(model.events[first:]),
-            None if error else answer,
+            None if error else response,
             error,
             leases,
             tuple(sorted(before - leases)),
@@ -349,8 +365,8 @@ class Canon:
 
     def state_at(self, revision: int) -> dict[bytes, KV]:
         """Returns all key-value pairs at a revision, in key order."""
-        found = ((key, self.state_of_key(key, revision)) for key in sorted(self.timeline))
-        return {key: kv for key, kv in found if kv is not None}
+        pairs = ((key, self.state_of_key(key, revision)) for key in sorted(self.timeline))
+        return {key: kv for key, kv in pairs if kv is not None}
 
     def leases_at(self, index: int) -> frozenset[int] | None:
         """Returns the leases that exist after an entry, or None if the model cannot tell."""
@@ -375,6 +391,6 @@ def _revision_of(item: tuple[int, KV | None]) -> int:
     return item[0]
 
 
-def canon_of(world: World) -> Canon:
+def canonical_history_of(world: World) -> CanonicalHistory:
     """Returns the canonical history shared by the world's invariants."""
-    return shared(Canon, world)
+    return shared(CanonicalHistory, world)

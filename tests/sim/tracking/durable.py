@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.wal_format import (
     BATCH_MAGIC,
     HEAD,
@@ -63,7 +63,7 @@ class DurableLog:
         """Resets the log to start after a snapshot."""
         self.hard_state, self.base, self.terms = hard_state, base, []
 
-    def take(self, hard_state: HardState | None, entries: list[tuple[int, int]]) -> None:
+    def record_batch(self, hard_state: HardState | None, entries: list[tuple[int, int]]) -> None:
         """Records a synced batch. Its (index, term) entries replace any conflicting suffix."""
         if hard_state is not None:
             self.hard_state = hard_state
@@ -115,11 +115,11 @@ class _File:
         self._inner.path = path
 
     def write_at(self, offset: int, data: bytes) -> None:
-        self._recorder.carry_out(lambda: self._inner.write_at(offset, data))
+        self._recorder.run_operation(lambda: self._inner.write_at(offset, data))
         self._unsynced.append(bytes(data))
 
     def datasync(self) -> None:
-        self._recorder.carry_out(self._inner.datasync)
+        self._recorder.run_operation(self._inner.datasync)
         written, self._unsynced = self._unsynced, []
         for data in written:
             self._recorder.synced(self.path, data)
@@ -131,23 +131,23 @@ class _File:
 class _Recorder:
     """A wrapper around the WAL's disk that records its operations."""
 
-    def __init__(self, inner: Any, log: DurableLog, books: DurableLogs) -> None:
+    def __init__(self, inner: Any, log: DurableLog, logs: DurableLogs) -> None:
         self._inner = inner
         self._log = log
-        self._books = books
+        self._logs = logs
         self._header: bytes | None = None
         self.after_failure = ""
         """A description of the disk operations attempted after an error."""
 
-    def carry_out(self, call: Callable[[], Any]) -> Any:
+    def run_operation(self, call: Callable[[], Any]) -> Any:
         """Runs a disk operation, and marks the log as failed if it raises."""
         if self._log.failed and not self.after_failure:
             self.after_failure = "wrote or synced"
         try:
             return call()
-        except DiskFailed as error:
+        except DiskError as error:
             self._log.failed = self._log.failed or str(error)
-            self._books.failures += 1
+            self._logs.failures += 1
             raise
 
     def synced(self, path: Path, data: bytes) -> None:
@@ -155,25 +155,25 @@ class _Recorder:
         if data.startswith(HEADER_MAGIC):
             self._header = data[:HEADER_BYTES]
         elif data.startswith(BATCH_MAGIC):
-            self._log.take(*decode_batch(data))
+            self._log.record_batch(*decode_batch(data))
 
     def create(self, path: Path, size_bytes: int = 0) -> Any:
-        return _File(self.carry_out(lambda: self._inner.create(path, size_bytes)), self)
+        return _File(self.run_operation(lambda: self._inner.create(path, size_bytes)), self)
 
     def open(self, path: Path, *, writable: bool = False) -> Any:
         return _File(self._inner.open(path, writable=writable), self)
 
     @property
-    def gently(self) -> Any:
+    def throttled(self) -> Any:
         return self
 
-    def end_bulk(self) -> None:
-        self._inner.end_bulk()
+    def cancel_bulk_io(self) -> None:
+        self._inner.cancel_bulk_io()
 
     def sync_dir(self, path: Path) -> None:
         """Syncs the directory, which makes a new segment durable. A restart segment supersedes all
         earlier ones."""
-        self.carry_out(lambda: self._inner.sync_dir(path))
+        self.run_operation(lambda: self._inner.sync_dir(path))
         if self._header is not None:
             header, _ = decode_header(path, self._header)
             self._header = None
@@ -197,8 +197,8 @@ class DurableLogs:
 
     def begin(self, p: Process) -> None:
         """Reads a started process's durable image and begins recording. Idempotent."""
-        known = self._logs.get(p.name)
-        if p.config.unsafe_no_fsync or (known is not None and known[0] == p.incarnation):
+        tracked = self._logs.get(p.name)
+        if p.config.unsafe_no_fsync or (tracked is not None and tracked[0] == p.incarnation):
             return
         log = image_of(p)
         writer = wal_writer(p)
@@ -210,14 +210,14 @@ class DurableLogs:
 
     def end(self, p: Process) -> None:
         """Saves a stopped process's log for comparison at its next start. Idempotent."""
-        known = self._logs.pop(p.name, None)
-        if known is not None:
-            self._ended[p.member_id] = known[1]
+        tracked = self._logs.pop(p.name, None)
+        if tracked is not None:
+            self._ended[p.member_id] = tracked[1]
 
     def of(self, p: Process) -> DurableLog | None:
         """Returns the durable log of a running process, or None if it is not tracked."""
-        known = self._logs.get(p.name)
-        return None if known is None or known[0] != p.incarnation else known[1]
+        tracked = self._logs.get(p.name)
+        return None if tracked is None or tracked[0] != p.incarnation else tracked[1]
 
     def before(self, member_id: int) -> DurableLog | None:
         """Returns the log that was durable when the member last stopped."""
@@ -231,10 +231,10 @@ class DurableLogs:
 
     def after_failure(self, p: Process) -> str:
         """Describes the process's WAL operations after a disk failure. Empty if there were none."""
-        known = self._logs.get(p.name)
-        return "" if known is None or known[2] is None else known[2].after_failure
+        tracked = self._logs.get(p.name)
+        return "" if tracked is None or tracked[2] is None else tracked[2].after_failure
 
-    def pretend(self, p: Process, log: DurableLog) -> None:
+    def set_for_test(self, p: Process, log: DurableLog) -> None:
         """Sets a process's durable log. For tests of the invariants."""
         self._logs[p.name] = (p.incarnation, log, None)
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from kvstore.store.machine import Machine, View
-from kvstore.store.machine.auth.asker import Asker, split, unpack
+from kvstore.store.machine import StateMachine, StateView
+from kvstore.store.machine.auth.asker import Principal, split, unpack
 from kvstore.store.machine.command import Command, CommandKind, decode
 from kvstore.store.machine.meta import save_state
 from kvstore.store.machine.range_cache import RangeCache
@@ -34,7 +34,7 @@ __all__ = (
     "command_in",
     "durable_log",
     "fingerprint",
-    "glimpse",
+    "peek_view",
     "is_idle",
     "is_readable",
     "is_up",
@@ -48,7 +48,7 @@ __all__ = (
     "snapshot_indexes",
     "state_of",
     "streams_of",
-    "turns",
+    "loop_is_running",
     "unapplied_entries",
     "users_of",
     "wal_directory",
@@ -56,13 +56,13 @@ __all__ = (
 )
 
 
-def command_in(entry: Entry) -> tuple[Command | None, Asker | None]:
+def command_in(entry: Entry) -> tuple[Command | None, Principal | None]:
     """Returns an entry's command, and its principal if the entry has one."""
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None or command.kind != CommandKind.AS_USER:
         return command, None
-    kind, asker, payload = split(command.payload)
-    return Command(kind, command.request_id, payload), unpack(asker)
+    kind, principal, payload = split(command.payload)
+    return Command(kind, command.request_id, payload), unpack(principal)
 
 
 def is_up(p: Process) -> bool:
@@ -92,7 +92,7 @@ def fingerprint(core: MemberCore) -> tuple[Any, ...]:
     )
 
 
-def turns(p: Process) -> bool:
+def loop_is_running(p: Process) -> bool:
     """Returns whether the member's main loop is still running."""
     return bool(p.running is not None and p.running.loop._running)
 
@@ -128,20 +128,20 @@ def entries_between(log: RaftLog, first: int, last: int) -> Sequence[Entry]:
 def unapplied_entries(p: Process) -> Sequence[Entry]:
     """Returns the entries after the applied index, including those that are only on disk."""
     log = log_of(p)
-    filed: Sequence[Entry] = ()
+    on_disk: Sequence[Entry] = ()
     if log.applied < log.base_index:
         view = p.disk.durable_view()
-        filed = scan_log(view, wal_directory(p), keep_after=log.applied, settle=False).entries
+        on_disk = scan_log(view, wal_directory(p), keep_after=log.applied, settle=False).entries
     return [
-        *(entry for entry in filed if entry.index <= log.base_index),
+        *(entry for entry in on_disk if entry.index <= log.base_index),
         *entries_between(log, log.applied + 1, log.last_index),
     ]
 
 
-def users_of(p: Process) -> users.State:
+def users_of(p: Process) -> users.AuthState:
     """Returns the state machine's users, roles and tokens in the authorization model's form."""
     auth = p.machine.auth
-    return users.State(
+    return users.AuthState(
         auth.enabled,
         auth.revision,
         auth.since,
@@ -150,7 +150,7 @@ def users_of(p: Process) -> users.State:
             for name, user in auth.users.items()
         },
         {name: frozenset(map(tuple, role.permissions)) for name, role in auth.roles.items()},
-        {name: (token.user, token.mark) for name, token in auth.tokens.items()},
+        {name: (token.user, token.fingerprint) for name, token in auth.tokens.items()},
     )
 
 
@@ -184,10 +184,10 @@ def durable_log(p: Process) -> tuple[Scan, Sequence[Entry]]:
     """Scans the durable WAL with the product's scanner. The result is cached until the disk
     changes."""
     disk = p.disk
-    if disk.log_found is None or disk.log_found[0] != disk.durable_changes:
+    if disk.cached_scan is None or disk.cached_scan[0] != disk.durable_changes:
         scan = scan_log(disk.durable_view(), wal_directory(p), keep_after=0, settle=False)
-        disk.log_found = disk.durable_changes, scan, scan.entries
-    return disk.log_found[1:]
+        disk.cached_scan = disk.durable_changes, scan, scan.entries
+    return disk.cached_scan[1:]
 
 
 def purged_index(p: Process) -> int:
@@ -210,10 +210,10 @@ class _Copy(MemoryWriteTxn):
         self._open = False
 
 
-def glimpse(machine: Machine) -> View:
+def peek_view(machine: StateMachine) -> StateView:
     """Returns a view of the current state without committing the open transaction.
 
-    `Machine.view` commits first, and that side effect of an observer would hide bugs.
+    `StateMachine.view` commits first, and that side effect of an observer would hide bugs.
     """
     held = machine._held
     if held is None:
@@ -222,7 +222,7 @@ def glimpse(machine: Machine) -> View:
     txn = _Copy(held._store, dict(held._tables))
     save_state(txn, machine._stored, machine._state)
     revision = machine.revision
-    return View(txn, revision, machine.compact_revision, CountCache(), RangeCache(revision))
+    return StateView(txn, revision, machine.compact_revision, CountCache(), RangeCache(revision))
 
 
 def is_readable(p: Process) -> bool:
@@ -230,7 +230,7 @@ def is_readable(p: Process) -> bool:
     if not is_up(p) or p.core.jobs.paused or not p.running.opened.files.store_open:
         return False
     try:
-        glimpse(p.machine).close()
+        peek_view(p.machine).close()
     except StorageError:
         return False  # The process will detect this too and stop.
     return True

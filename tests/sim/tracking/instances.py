@@ -13,25 +13,25 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.store.machine.command import BatchItem, CommandKind, read_batch
 from kvstore.store.machine.results import DELETE, Change
-from tests.sim.tracking.canon import Canon, Outcome, canon_of, kv_of
+from tests.sim.tracking.canon import CanonicalHistory, EntryOutcome, canonical_history_of, kv_of
 from tests.sim.tracking.inside import command_in
 from tests.sim.tracking.shelf import shared
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Result
+    from kvstore.store.machine import ApplyResult
     from raft.types import Entry
     from tests.linear.history import KV
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("Instances", "State", "Step", "instances_of", "state_of_value")
+__all__ = ("InstanceHistory", "InstanceState", "InstanceChange", "instances_of", "state_of_value")
 
 _SERVICES = b"/kvstore/services/"
-_GUARDS = b"/kvstore/guards/"
-_GOOD = ("UP", "DEGRADED")
+_SELF_PRESERVATION_PREFIX = b"/kvstore/guards/"
+_ROUTABLE_STATUSES = ("UP", "DEGRADED")
 
 
-class State(NamedTuple):
+class InstanceState(NamedTuple):
     """The state of an instance at one revision."""
 
     revision: int
@@ -50,10 +50,10 @@ class State(NamedTuple):
     @property
     def routable(self) -> bool:
         """Whether the instance may receive new requests."""
-        return self.status in _GOOD
+        return self.status in _ROUTABLE_STATUSES
 
 
-class Step(NamedTuple):
+class InstanceChange(NamedTuple):
     """A change to one instance."""
 
     revision: int
@@ -61,9 +61,9 @@ class Step(NamedTuple):
     """The time at which the first process applied the change."""
     name: str
     """The instance name, as namespace/service/id."""
-    before: State | None
-    after: State | None
-    why: str
+    before: InstanceState | None
+    after: InstanceState | None
+    reason: str
     """The reason recorded in the journal, or the command kind if the registry did not make the
     change."""
     expected_mod: int
@@ -75,52 +75,54 @@ class Step(NamedTuple):
         return self.name.rpartition("/")[0]
 
 
-def state_of_value(kv: KV) -> State | None:
+def state_of_value(kv: KV) -> InstanceState | None:
     """Parses an instance from a key-value pair. Returns None if the value is not one."""
     try:
-        told: Any = json.loads(kv.value)
+        fields: Any = json.loads(kv.value)
     except ValueError:
         return None
-    if not isinstance(told, dict):
+    if not isinstance(fields, dict):
         return None
-    silent, stale = bool(told.get("silent")), bool(told.get("stale"))
-    status = told.get("override") or ("DOWN" if silent else told.get("reported", "UP"))
-    lease = int(str(told.get("lease", "0")), 16)
-    return State(
+    silent, stale = bool(fields.get("silent")), bool(fields.get("stale"))
+    status = fields.get("override") or ("DOWN" if silent else fields.get("reported", "UP"))
+    lease = int(str(fields.get("lease", "0")), 16)
+    return InstanceState(
         kv.mod,
         kv.lease,
         kv.lease != 0 and lease == kv.lease,
         str(status),
         silent,
         stale,
-        int(told.get("ttl_s", 0)),
-        int(told.get("grace_s", 0)),
-        str((told.get("reason") or {}).get("code", "")),
-        str(told.get("address", "")),
-        int(told.get("weight", 1)),
+        int(fields.get("ttl_s", 0)),
+        int(fields.get("grace_s", 0)),
+        str((fields.get("reason") or {}).get("code", "")),
+        str(fields.get("address", "")),
+        int(fields.get("weight", 1)),
     )
 
 
-class Instances:
+class InstanceHistory:
     """The state of every instance and every self-preservation record, by revision."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.steps: list[Step] = []
-        self.whole = True
+        self.steps: list[InstanceChange] = []
+        self.complete = True
         """False if an entry was never observed, which makes the history unusable."""
         self.proposed: dict[tuple[bytes, int, str], int] = {}
         """The time of the first proposal for each (key, expected revision, reason)."""
-        self.guards: dict[str, list[tuple[int, str]]] = {}
+        self.self_preservation: dict[str, list[tuple[int, str]]] = {}
         """For each service, a list of (revision, self-preservation state). The state is empty if
         there is no record."""
-        self._canon: Canon = canon_of(world)
+        self._canon: CanonicalHistory = canonical_history_of(world)
         self._next = 2
-        self._timeline: dict[str, list[tuple[int, State | None]]] = {}
+        self._timeline: dict[str, list[tuple[int, InstanceState | None]]] = {}
 
     # ---- history updates
 
-    def follow(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> list[Step]:
+    def record_applied(
+        self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]
+    ) -> list[InstanceChange]:
         """Records newly applied entries and returns all changes so far. Callers track their own
         position in the list."""
         self._canon.read(p, entries, results)
@@ -133,11 +135,11 @@ class Instances:
             outcome = self._canon.outcomes.get(self._next)
             self._next += 1
             if outcome is None:
-                self.whole = False
+                self.complete = False
             else:
-                self._take(outcome)
+                self._record_outcome(outcome)
 
-    def _take(self, outcome: Outcome) -> None:
+    def _record_outcome(self, outcome: EntryOutcome) -> None:
         items: dict[bytes, BatchItem] = {}
         if any(change.key.startswith(b"/kvstore/") for change in outcome.changes):
             command, _ = command_in(outcome.entry)
@@ -149,8 +151,8 @@ class Instances:
         for change in outcome.changes:
             if change.key.startswith(_SERVICES):
                 self._instance(change, items.get(change.key), CommandKind(outcome.kind).name)
-            elif change.key.startswith(_GUARDS):
-                self._guard(change)
+            elif change.key.startswith(_SELF_PRESERVATION_PREFIX):
+                self._record_self_preservation(change)
 
     def _instance(self, change: Change, item: BatchItem | None, kind: str) -> None:
         name = change.key[len(_SERVICES) :].decode()
@@ -159,7 +161,7 @@ class Instances:
         after = None if change.kind == DELETE else state_of_value(kv_of(change.kv))
         timeline.append((change.revision, after))
         self.steps.append(
-            Step(
+            InstanceChange(
                 change.revision,
                 self.world.now_ns,
                 name,
@@ -171,43 +173,43 @@ class Instances:
             )
         )
 
-    def _guard(self, change: Change) -> None:
-        service = change.key[len(_GUARDS) :].decode()
+    def _record_self_preservation(self, change: Change) -> None:
+        service = change.key[len(_SELF_PRESERVATION_PREFIX) :].decode()
         state = ""
         if change.kind != DELETE:
             state = str(json.loads(kv_of(change.kv).value).get("state", ""))
-        self.guards.setdefault(service, []).append((change.revision, state))
+        self.self_preservation.setdefault(service, []).append((change.revision, state))
 
     # ---- queries
 
-    def at(self, scope: str, revision: int) -> dict[str, State]:
+    def at(self, scope: str, revision: int) -> dict[str, InstanceState]:
         """Returns the instances at a revision. `scope` is a service, a namespace or "*"."""
         self._advance()
-        found: dict[str, State] = {}
+        states: dict[str, InstanceState] = {}
         for name, timeline in self._timeline.items():
             if scope == "*" or name.startswith(f"{scope}/"):
                 at = bisect_right(timeline, revision, key=lambda each: each[0])
                 state = timeline[at - 1][1] if at else None
                 if state is not None:
-                    found[name] = state
-        return found
+                    states[name] = state
+        return states
 
-    def now(self) -> dict[str, State]:
+    def now(self) -> dict[str, InstanceState]:
         """Returns all instances at the latest revision."""
         return self.at("*", self._canon.last_revision)
 
-    def guard_at(self, service: str, revision: int) -> str:
+    def self_preservation_at(self, service: str, revision: int) -> str:
         """Returns a service's self-preservation state at a revision, or an empty string."""
         self._advance()
-        notes = self.guards.get(service, [])
-        at = bisect_right(notes, revision, key=lambda each: each[0])
-        return notes[at - 1][1] if at else ""
+        records = self.self_preservation.get(service, [])
+        at = bisect_right(records, revision, key=lambda each: each[0])
+        return records[at - 1][1] if at else ""
 
-    def decided_ns(self, step: Step) -> int:
+    def decided_ns(self, step: InstanceChange) -> int:
         """Returns the time at which a change was proposed, or its commit time if that is
         unknown."""
         key = _SERVICES + step.name.encode()
-        return self.proposed.get((key, step.expected_mod, step.why), step.at_ns)
+        return self.proposed.get((key, step.expected_mod, step.reason), step.at_ns)
 
     def observe(self, p: Process) -> None:
         """Patches a new process to record the time at which it proposes each batch."""
@@ -219,13 +221,13 @@ class Instances:
 
         def submitted(items: Sequence[BatchItem], **more: Any) -> Any:
             for item in items:
-                place = (item.key, item.expected_mod, item.reason)
-                self.proposed.setdefault(place, self.world.now_ns)
+                proposal = (item.key, item.expected_mod, item.reason)
+                self.proposed.setdefault(proposal, self.world.now_ns)
             return submit(items, **more)
 
         node.submit_batch = submitted
 
 
-def instances_of(world: World) -> Instances:
+def instances_of(world: World) -> InstanceHistory:
     """Returns the instance history shared by the world's invariants."""
-    return shared(Instances, world)
+    return shared(InstanceHistory, world)

@@ -8,12 +8,12 @@ from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.machine.jobs import run
 from tests.linear.history import KV
-from tests.sim.tracking.inside import glimpse, is_readable
+from tests.sim.tracking.inside import is_readable, peek_view
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
 
-__all__ = ("kv_hash", "pairs_at", "refusal_at", "running", "state_hash")
+__all__ = ("kv_hash", "pairs_at", "read_error_at", "running", "state_hash")
 
 
 def running(processes: Any) -> list[Process]:
@@ -22,11 +22,11 @@ def running(processes: Any) -> list[Process]:
 
 
 def _all_at(p: Process, revision: int) -> RangeResponse:
-    with glimpse(p.machine) as view:
-        answer = run(
+    with peek_view(p.machine) as view:
+        result = run(
             view.range(RangeRequest(key=b"\0", range_end=b"\0", revision=max(revision, 0)))
         )
-        return RangeResponse.FromString(answer.body)
+        return RangeResponse.FromString(result.body)
 
 
 def pairs_at(p: Process, revision: int) -> dict[bytes, KV]:
@@ -37,7 +37,7 @@ def pairs_at(p: Process, revision: int) -> dict[bytes, KV]:
     }
 
 
-def refusal_at(p: Process, revision: int) -> EtcdError | None:
+def read_error_at(p: Process, revision: int) -> EtcdError | None:
     """Returns the error from reading at a revision, or None if the read succeeds."""
     try:
         _all_at(p, revision)
@@ -49,12 +49,12 @@ def refusal_at(p: Process, revision: int) -> EtcdError | None:
 
 def state_hash(p: Process) -> int:
     """Returns the product's hash of the applied state."""
-    with glimpse(p.machine) as view:
+    with peek_view(p.machine) as view:
         return run(view.hash())
 
 
 def kv_hash(p: Process, revision: int = 0) -> tuple[int, int, int]:
     """Returns (hash, compact revision, revision), as used in the corruption check."""
-    with glimpse(p.machine) as view:
-        answer = run(view.hash_kv(revision))
-        return answer.hash, answer.compact_revision, answer.hash_revision
+    with peek_view(p.machine) as view:
+        result = run(view.hash_kv(revision))
+        return result.hash, result.compact_revision, result.hash_revision

@@ -11,13 +11,13 @@ if TYPE_CHECKING:
 
 __all__ = ("shared",)
 
-Book = TypeVar("Book")
+T = TypeVar("T")
 
 
-def shared(kind: Callable[[World], Book], world: World) -> Book:
+def shared(kind: Callable[[World], T], world: World) -> T:
     """Returns the world's instance of `kind`, creating it on first use."""
-    books: dict[Any, Any] = world.books
-    if kind not in books:
-        books[kind] = kind(world)
-    book: Book = books[kind]
-    return book
+    instances: dict[Any, Any] = world.shared_state
+    if kind not in instances:
+        instances[kind] = kind(world)
+    instance: T = instances[kind]
+    return instance

@@ -11,7 +11,7 @@ from tests.sim.tracking.inside import entries_between, entry_at, log_of, newest_
 if TYPE_CHECKING:
     from tests.sim.process import Process
 
-__all__ = ("Tails",)
+__all__ = ("LogTails",)
 
 
 class _Seen(NamedTuple):
@@ -20,7 +20,7 @@ class _Seen(NamedTuple):
     commit: int
 
 
-class Tails:
+class LogTails:
     """Tracks the last entry of each log, comparing entries by identity.
 
     Only entries above the previously seen commit index can have been replaced. I8 checks that
@@ -30,11 +30,11 @@ class Tails:
     def __init__(self) -> None:
         self._seen: dict[str, _Seen] = {}
 
-    def forget(self, p: Process) -> None:
+    def reset(self, p: Process) -> None:
         """Discards the process's position, so that the next call scans its whole log."""
         self._seen.pop(p.name, None)
 
-    def news(self, p: Process) -> tuple[int, Sequence[Entry]] | None:
+    def new_entries(self, p: Process) -> tuple[int, Sequence[Entry]] | None:
         """Returns (first index that may have changed, entries from that index), or None if the log
         is unchanged."""
         log = log_of(p)

@@ -15,15 +15,15 @@ import msgpack
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import auth_pb2, rpc_pb2
-from kvstore.store.machine.auth.asker import Asker, Proof
-from kvstore.store.machine.auth.changes import Change
+from kvstore.store.machine.auth.asker import AuthMethod, Principal
+from kvstore.store.machine.auth.changes import AuthChange
 from kvstore.store.machine.command import BatchAction, BatchItem, Command, CommandKind
-from tests.sim.badges import Need
+from tests.sim.badges import RequiredAccess
 from tests.unit.store.machine.model import Model
 
-__all__ = ("State", "User", "Users", "refusal")
+__all__ = ("AuthState", "User", "AuthHistory", "authorization_error")
 
-_OF_MEMBERS: Final = frozenset(
+_INTERNAL_COMMANDS: Final = frozenset(
     (
         CommandKind.LEASE_EXPIRE,
         CommandKind.LEASE_CHECKPOINT,
@@ -33,7 +33,7 @@ _OF_MEMBERS: Final = frozenset(
         CommandKind.LOGIN,
     )
 )
-_FOR_ADMINISTRATORS: Final = (CommandKind.COMPACT, CommandKind.ALARM, CommandKind.AUTH_CHANGE)
+_ADMIN_COMMANDS: Final = (CommandKind.COMPACT, CommandKind.ALARM, CommandKind.AUTH_CHANGE)
 _LAST: Final = b"\xff" * 600
 """A key that sorts after all others."""
 
@@ -42,14 +42,14 @@ class User(NamedTuple):
     """A user account."""
 
     roles: frozenset[str]
-    made: int
+    created: int
     since: int
-    """`made` is the auth revision that created the user, and `since` the one that set the
+    """`created` is the auth revision that created the user, and `since` the one that set the
     password."""
     by_password: bool
 
 
-class State(NamedTuple):
+class AuthState(NamedTuple):
     """The authentication state after an entry."""
 
     enabled: bool = False
@@ -63,13 +63,13 @@ class State(NamedTuple):
 # ---- authorization
 
 
-def _covers(spans: Iterable[tuple[bytes, bytes]], need: Need) -> bool:
+def _covers(spans: Iterable[tuple[bytes, bytes]], need: RequiredAccess) -> bool:
     """Returns whether the union of `spans` contains the required range."""
-    place, last = need.key, _end(need.key, need.range_end)
+    position, last = need.key, _end(need.key, need.range_end)
     for start, end in sorted((key, _end(key, range_end)) for key, range_end in spans):
-        if start <= place < end:
-            place = end
-    return place >= last
+        if start <= position < end:
+            position = end
+    return position >= last
 
 
 def _end(key: bytes, range_end: bytes) -> bytes:
@@ -78,32 +78,39 @@ def _end(key: bytes, range_end: bytes) -> bytes:
     return _LAST if range_end == b"\0" else range_end
 
 
-def _is_over(state: State, who: Asker) -> bool:
+def _is_expired(state: AuthState, principal: Principal) -> bool:
     """Returns whether a login or token is no longer valid."""
-    user = state.users.get(who.user)
-    if who.proof is Proof.LOGIN:
-        return user is None or who.at < max(user.since, state.since)
-    return who.proof is Proof.TOKEN and (who.user, who.at) not in state.tokens.values()
+    user = state.users.get(principal.user)
+    if principal.method is AuthMethod.LOGIN:
+        return user is None or principal.at < max(user.since, state.since)
+    return (
+        principal.method is AuthMethod.TOKEN
+        and (principal.user, principal.at) not in state.tokens.values()
+    )
 
 
-def refusal(
-    state: State,
-    who: Asker | None,
-    needs: Iterable[Need] = (),
+def authorization_error(
+    state: AuthState,
+    principal: Principal | None,
+    needs: Iterable[RequiredAccess] = (),
     *,
     administers: bool = False,
     watching: bool = False,
 ) -> EtcdError | None:
     """Returns the error that denies the access, or None if it is allowed."""
-    if not state.enabled or (who is not None and who.proof is Proof.MEMBER):
+    if not state.enabled or (principal is not None and principal.method is AuthMethod.MEMBER):
         return None
-    if who is None:
+    if principal is None:
         return errors.USER_EMPTY
-    user = state.users.get(who.user)
+    user = state.users.get(principal.user)
     if watching:
-        if user is not None and who.proof is Proof.LOGIN and who.at < user.made:
+        if (
+            user is not None
+            and principal.method is AuthMethod.LOGIN
+            and principal.at < user.created
+        ):
             user = None  # a different user with the same name
-    elif _is_over(state, who):
+    elif _is_expired(state, principal):
         return errors.INVALID_AUTH_TOKEN
     if user is not None and "root" in user.roles:
         return None
@@ -121,49 +128,49 @@ def refusal(
 # ---- permissions that requests require
 
 
-def _of_put(put: Any, model: Model) -> Iterator[Need]:
-    yield Need(True, put.key)
+def _put_needs(put: Any, model: Model) -> Iterator[RequiredAccess]:
+    yield RequiredAccess(True, put.key)
     if put.prev_kv:
-        yield Need(False, put.key)
+        yield RequiredAccess(False, put.key)
     if put.lease:
-        yield from _of_lease(put.lease, model)
+        yield from _lease_needs(put.lease, model)
 
 
-def _of_lease(lease: int, model: Model) -> Iterator[Need]:
+def _lease_needs(lease: int, model: Model) -> Iterator[RequiredAccess]:
     for key in model.lease_keys(lease):
-        yield Need(True, key)
+        yield RequiredAccess(True, key)
 
 
-def _of_delete(delete: Any) -> Iterator[Need]:
-    yield Need(True, delete.key, delete.range_end)
+def _delete_needs(delete: Any) -> Iterator[RequiredAccess]:
+    yield RequiredAccess(True, delete.key, delete.range_end)
     if delete.prev_kv:
-        yield Need(False, delete.key, delete.range_end)
+        yield RequiredAccess(False, delete.key, delete.range_end)
 
 
-def _of_txn(txn: Any, model: Model) -> Iterator[Need]:
+def _txn_needs(txn: Any, model: Model) -> Iterator[RequiredAccess]:
     for compare in txn.compare:
-        yield Need(False, compare.key, compare.range_end)
+        yield RequiredAccess(False, compare.key, compare.range_end)
     for op in (*txn.success, *txn.failure):
         if op.HasField("request_put"):
-            yield from _of_put(op.request_put, model)
+            yield from _put_needs(op.request_put, model)
         elif op.HasField("request_range"):
-            yield Need(False, op.request_range.key, op.request_range.range_end)
+            yield RequiredAccess(False, op.request_range.key, op.request_range.range_end)
         elif op.HasField("request_delete_range"):
-            yield from _of_delete(op.request_delete_range)
+            yield from _delete_needs(op.request_delete_range)
         else:
-            yield from _of_txn(op.request_txn, model)
+            yield from _txn_needs(op.request_txn, model)
 
 
-def _needs(command: Command, model: Model) -> Iterator[Need]:
+def _needs(command: Command, model: Model) -> Iterator[RequiredAccess]:
     kind, _, payload = command
     if kind == CommandKind.PUT:
-        yield from _of_put(rpc_pb2.PutRequest.FromString(payload), model)
+        yield from _put_needs(rpc_pb2.PutRequest.FromString(payload), model)
     elif kind == CommandKind.DELETE_RANGE:
-        yield from _of_delete(rpc_pb2.DeleteRangeRequest.FromString(payload))
+        yield from _delete_needs(rpc_pb2.DeleteRangeRequest.FromString(payload))
     elif kind == CommandKind.TXN:
-        yield from _of_txn(rpc_pb2.TxnRequest.FromString(payload), model)
+        yield from _txn_needs(rpc_pb2.TxnRequest.FromString(payload), model)
     elif kind == CommandKind.LEASE_REVOKE:
-        yield from _of_lease(rpc_pb2.LeaseRevokeRequest.FromString(payload).ID, model)
+        yield from _lease_needs(rpc_pb2.LeaseRevokeRequest.FromString(payload).ID, model)
 
 
 # ---- state changes
@@ -173,19 +180,19 @@ def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
     return {key: value for key, value in mapping.items() if key != name}
 
 
-def _changed(state: State, payload: bytes) -> State | None:
+def _changed(state: AuthState, payload: bytes) -> AuthState | None:
     """Returns the state after a change, or None if the change is rejected."""
-    change, body = Change(payload[0]), payload[1:]
-    if change in (Change.ENABLE, Change.DISABLE):
-        return _switched(state, change is Change.ENABLE)
-    if change in (Change.TOKEN_CREATE, Change.TOKEN_REVOKE):
+    change, body = AuthChange(payload[0]), payload[1:]
+    if change in (AuthChange.ENABLE, AuthChange.DISABLE):
+        return _switched(state, change is AuthChange.ENABLE)
+    if change in (AuthChange.TOKEN_CREATE, AuthChange.TOKEN_REVOKE):
         return _with_token(state, msgpack.unpackb(body))
     if change.name.startswith("USER_"):
         return _with_user(state, change, body)
     return _with_role(state, change, body)
 
 
-def _switched(state: State, on: bool) -> State | None:
+def _switched(state: AuthState, on: bool) -> AuthState | None:
     if on == state.enabled:
         return state
     if on:
@@ -194,10 +201,10 @@ def _switched(state: State, on: bool) -> State | None:
     return state._replace(enabled=False, revision=state.revision + 1, since=state.revision + 1)
 
 
-def _with_token(state: State, request: Any) -> State | None:
+def _with_token(state: AuthState, request: Any) -> AuthState | None:
     if isinstance(request, str):
-        known = request in state.tokens
-        return state._replace(tokens=_without(state.tokens, request)) if known else None
+        exists = request in state.tokens
+        return state._replace(tokens=_without(state.tokens, request)) if exists else None
     name, owner, digest = request
     if owner not in state.users or name in state.tokens:
         return None
@@ -205,28 +212,28 @@ def _with_token(state: State, request: Any) -> State | None:
     return state._replace(tokens={**state.tokens, name: (owner, mark)})
 
 
-def _with_user(state: State, change: Change, body: bytes) -> State | None:
+def _with_user(state: AuthState, change: AuthChange, body: bytes) -> AuthState | None:
     revision, users = state.revision + 1, state.users
-    if change is Change.USER_ADD:
+    if change is AuthChange.USER_ADD:
         added = rpc_pb2.AuthUserAddRequest.FromString(body)
         if not added.name or added.name in users:
             return None
         user = User(frozenset(), revision, revision, not added.options.no_password)
         return state._replace(revision=revision, users={**users, added.name: user})
     request: Any
-    if change is Change.USER_DELETE:
+    if change is AuthChange.USER_DELETE:
         name = rpc_pb2.AuthUserDeleteRequest.FromString(body).name
         if name not in users or (state.enabled and name == "root"):
             return None
         tokens = {key: token for key, token in state.tokens.items() if token[0] != name}
         return state._replace(revision=revision, users=_without(users, name), tokens=tokens)
-    if change is Change.USER_CHANGE_PASSWORD:
+    if change is AuthChange.USER_CHANGE_PASSWORD:
         name = rpc_pb2.AuthUserChangePasswordRequest.FromString(body).name
         if name not in users:
             return None
         user = users[name]
         user = user._replace(since=revision) if user.by_password else user
-    elif change is Change.USER_GRANT_ROLE:
+    elif change is AuthChange.USER_GRANT_ROLE:
         request = rpc_pb2.AuthUserGrantRoleRequest.FromString(body)
         name = request.user
         if name not in users or (request.role != "root" and request.role not in state.roles):
@@ -245,21 +252,21 @@ def _with_user(state: State, change: Change, body: bytes) -> State | None:
     return state._replace(revision=revision, users={**users, name: user})
 
 
-def _with_role(state: State, change: Change, body: bytes) -> State | None:
+def _with_role(state: AuthState, change: AuthChange, body: bytes) -> AuthState | None:
     revision, roles = state.revision + 1, state.roles
     request: Any
-    if change is Change.ROLE_ADD:
+    if change is AuthChange.ROLE_ADD:
         name = rpc_pb2.AuthRoleAddRequest.FromString(body).name
         if not name or name in roles:
             return None
         return state._replace(revision=revision, roles={**roles, name: frozenset()})
-    if change is Change.ROLE_DELETE:
+    if change is AuthChange.ROLE_DELETE:
         name = rpc_pb2.AuthRoleDeleteRequest.FromString(body).role
         if name not in roles or (state.enabled and name == "root"):
             return None
         users = {key: user._replace(roles=user.roles - {name}) for key, user in state.users.items()}
         return state._replace(revision=revision, roles=_without(roles, name), users=users)
-    if change is Change.ROLE_GRANT_PERMISSION:
+    if change is AuthChange.ROLE_GRANT_PERMISSION:
         request = rpc_pb2.AuthRoleGrantPermissionRequest.FromString(body)
         name, key, range_end = request.name, request.perm.key, request.perm.range_end
     else:
@@ -268,14 +275,14 @@ def _with_role(state: State, change: Change, body: bytes) -> State | None:
     if name not in roles:
         return None
     held = frozenset(each for each in roles[name] if each[:2] != (key, range_end))
-    if change is Change.ROLE_GRANT_PERMISSION:
+    if change is AuthChange.ROLE_GRANT_PERMISSION:
         held |= {(key, range_end, int(request.perm.permType))}
     elif len(held) == len(roles[name]):
         return None
     return state._replace(revision=revision, roles={**roles, name: held})
 
 
-class Users:
+class AuthHistory:
     """The authentication state by log index. The canonical history passes it each entry once, in
     order."""
 
@@ -284,56 +291,56 @@ class Users:
         """The authorization error for each index, or None if the entry was allowed. Includes only
         entries applied with authentication enabled and not rejected by an alarm."""
         self._indexes: list[int] = [0]
-        self._states: list[State] = [State()]
+        self._states: list[AuthState] = [AuthState()]
 
     @property
-    def now(self) -> State:
+    def now(self) -> AuthState:
         """The state after the last entry."""
         return self._states[-1]
 
-    def at(self, index: int) -> State:
+    def at(self, index: int) -> AuthState:
         """Returns the state after the entry at `index`."""
         return self._states[bisect_right(self._indexes, index) - 1]
 
-    def between(self, first: int, last: int) -> list[State]:
+    def between(self, first: int, last: int) -> list[AuthState]:
         """Returns every state that was current after an entry from `first` through `last`."""
         return self._states[
             bisect_right(self._indexes, first) - 1 : bisect_right(self._indexes, last)
         ]
 
-    def is_over(self, who: Asker | None) -> bool:
+    def is_expired(self, principal: Principal | None) -> bool:
         """Returns whether the principal's credentials are no longer valid. This check precedes all
         others."""
-        return self.now.enabled and who is not None and _is_over(self.now, who)
+        return self.now.enabled and principal is not None and _is_expired(self.now, principal)
 
-    def judge(
-        self, index: int, command: Command, who: Asker | None, model: Model
+    def authorize(
+        self, index: int, command: Command, principal: Principal | None, model: Model
     ) -> EtcdError | None:
         """Returns the error that denies an entry, if any. Applies allowed authentication
         changes."""
         kind = command.kind
-        refused = None
+        denial = None
         if self.now.enabled:
-            if not (who is None and kind in _OF_MEMBERS) and kind not in (
+            if not (principal is None and kind in _INTERNAL_COMMANDS) and kind not in (
                 CommandKind.BATCH,
                 CommandKind.RESERVE_BATCH,
             ):
-                administers = kind in _FOR_ADMINISTRATORS
+                administers = kind in _ADMIN_COMMANDS
                 needs = _needs(command, model)
-                refused = refusal(self.now, who, needs, administers=administers)
-            elif self.is_over(who):
-                refused = errors.INVALID_AUTH_TOKEN
-            self.verdicts[index] = refused
-        if refused is None and kind == CommandKind.AUTH_CHANGE:
+                denial = authorization_error(self.now, principal, needs, administers=administers)
+            elif self.is_expired(principal):
+                denial = errors.INVALID_AUTH_TOKEN
+            self.verdicts[index] = denial
+        if denial is None and kind == CommandKind.AUTH_CHANGE:
             after = _changed(self.now, command.payload)
             if after is not None and after is not self.now:
                 self._indexes.append(index)
                 self._states.append(after)
-        return refused
+        return denial
 
-    def may_change(self, item: BatchItem, who: Asker | None, model: Model) -> bool:
+    def may_change(self, item: BatchItem, principal: Principal | None, model: Model) -> bool:
         """Returns whether a batch item is allowed."""
-        needs = [Need(True, item.key)]
+        needs = [RequiredAccess(True, item.key)]
         if item.action == BatchAction.PUT_LEASE:
-            needs += _of_lease(item.lease, model)
-        return refusal(self.now, who, needs) is None
+            needs += _lease_needs(item.lease, model)
+        return authorization_error(self.now, principal, needs) is None

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from tests.linear.history import Event, WatchRecord, WatchResponse, covers
 
 if TYPE_CHECKING:
-    from tests.sim.tracking.canon import Canon
+    from tests.sim.tracking.canon import CanonicalHistory
 
-__all__ = ("Delivered", "Memories", "delivered_before", "name_of", "owed")
+__all__ = ("WatchProgress", "PerWatchState", "initial_progress", "name_of", "expected_events")
 
 M = TypeVar("M")
 
 
-class Memories(Generic[M]):
+class PerWatchState(Generic[M]):
     """Per-watch state. Holds a reference to each record so that its `id` is not reused."""
 
     def __init__(self, make: Callable[[WatchRecord], M]) -> None:
@@ -24,38 +24,40 @@ class Memories(Generic[M]):
 
     def of(self, record: WatchRecord) -> M:
         """Returns the state for this watch, creating it if needed."""
-        found = self._of.get(id(record))
-        if found is None:
-            found = self._of[id(record)] = (record, self._make(record))
-        return found[1]
+        entry = self._of.get(id(record))
+        if entry is None:
+            entry = self._of[id(record)] = (record, self._make(record))
+        return entry[1]
 
 
-class Delivered:
+class WatchProgress:
     """The progress of a watch, as seen by its client."""
 
     def __init__(self, record: WatchRecord) -> None:
         self.position = record.start_revision - 1
         """The revision through which all expected events were delivered, or -1 if unknown."""
-        self.pieces: list[Event] = []
+        self.fragments: list[Event] = []
         """Buffered events of an incomplete fragmented response."""
 
     def take(self, response: WatchResponse) -> tuple[Event, ...] | None:
         """Returns the events of a complete response, or None while fragments are missing."""
         if response.created and self.position < 0:
             self.position = response.revision
-        self.pieces += response.events
+        self.fragments += response.events
         if response.fragment:
             return None
-        events, self.pieces = tuple(self.pieces), []
+        events, self.fragments = tuple(self.fragments), []
         return events
 
 
-def delivered_before(record: WatchRecord) -> Delivered:
+def initial_progress(record: WatchRecord) -> WatchProgress:
     """Returns the initial progress of a watch."""
-    return Delivered(record)
+    return WatchProgress(record)
 
 
-def owed(canon: Canon, record: WatchRecord, after: int, upto: int) -> list[Event]:
+def expected_events(
+    canon: CanonicalHistory, record: WatchRecord, after: int, upto: int
+) -> list[Event]:
     """Returns the events with after < revision ≤ upto that match the watch's range and filters."""
     return [
         event

@@ -14,18 +14,18 @@ if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("Conflict", "Witness", "witness_of")
+__all__ = ("Conflict", "CommittedLog", "committed_log_of")
 
 
 class Conflict(NamedTuple):
     """Two different entries committed at the same index."""
 
     process: str
-    found: Entry
-    known: Entry
+    actual: Entry
+    expected: Entry
 
 
-class Witness:
+class CommittedLog:
     """The committed log, extended after every process step."""
 
     def __init__(self, world: World) -> None:
@@ -43,13 +43,13 @@ class Witness:
         self._commit: dict[str, int] = {}
         self._probe: dict[str, int] = {}
 
-    def forget(self, p: Process) -> None:
+    def reset(self, p: Process) -> None:
         """Resets a restarted process's position, so that its committed entries are checked
         again."""
         self._commit[p.name] = 0
         self._probe.pop(p.name, None)
 
-    def follow(self, p: Process) -> None:
+    def record_commits(self, p: Process) -> None:
         """Records the entries that this process considers committed. Idempotent."""
         log = log_of(p)
         commit = log.commit
@@ -58,18 +58,18 @@ class Witness:
             return
         self._commit[p.name] = commit
         for entry in entries_between(log, before + 1, commit):
-            known = self.entries.setdefault(entry.index, entry)
-            if known is not entry and known != entry:
-                self.conflict = self.conflict or Conflict(p.name, entry, known)
+            expected = self.entries.setdefault(entry.index, entry)
+            if expected is not entry and expected != entry:
+                self.conflict = self.conflict or Conflict(p.name, entry, expected)
         self._note(p, entries_between(log, self.last + 1, commit), commit)
 
-    def take(self, p: Process, entries: Sequence[Entry]) -> None:
+    def record_applied(self, p: Process, entries: Sequence[Entry]) -> None:
         """Records applied entries as committed, because they may be compacted before the next
         step."""
         for entry in entries:
-            known = self.entries.setdefault(entry.index, entry)
-            if known is not entry and known != entry:
-                self.conflict = self.conflict or Conflict(p.name, entry, known)
+            expected = self.entries.setdefault(entry.index, entry)
+            if expected is not entry and expected != entry:
+                self.conflict = self.conflict or Conflict(p.name, entry, expected)
         self._note(p, entries, entries[-1].index)
 
     def _note(self, p: Process, entries: Sequence[Entry], commit: int) -> None:
@@ -88,9 +88,9 @@ class Witness:
         if at <= log.base_index:
             at = log.commit
         self._probe[p.name] = at
-        found, known = entry_at(log, at), self.entries.get(at)
-        if found is not None and known is not None and found != known:
-            self.conflict = self.conflict or Conflict(p.name, found, known)
+        actual, expected = entry_at(log, at), self.entries.get(at)
+        if actual is not None and expected is not None and actual != expected:
+            self.conflict = self.conflict or Conflict(p.name, actual, expected)
 
     def term_at(self, index: int) -> int | None:
         """Returns the term of a committed entry, or None if it has not been reported."""
@@ -99,7 +99,10 @@ class Witness:
 
     def committed_before(self, term: int) -> int:
         """Returns the highest index known to be committed in a term before `term`."""
-        return max((index for told, index in self.reported.items() if told < term), default=0)
+        return max(
+            (index for reported_term, index in self.reported.items() if reported_term < term),
+            default=0,
+        )
 
     def adopt(self, index: int, conf: ConfState) -> None:
         """Records a recovered configuration that was never observed. A single voter can crash
@@ -115,6 +118,6 @@ class Witness:
         return self.confs.get(change)
 
 
-def witness_of(world: World) -> Witness:
+def committed_log_of(world: World) -> CommittedLog:
     """Returns the committed log shared by the world's invariants."""
-    return shared(Witness, world)
+    return shared(CommittedLog, world)

@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 from kvstore.client import Client, mesh
 from kvstore.doors.xds.service import DiscoveryService
 from kvstore.mesh.envoy.inspector import TCP_ALPN
-from kvstore.mesh.shapes import USUAL_PORTS
+from kvstore.mesh.shapes import APP_PORTS_KEY
 from kvstore.model.instances import Instance, Status
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, identity
-from tests.support.gateways import told
+from tests.support.gateways import gateway_metadata
 from tests.support.member_thread import member_thread
 from tests.support.policies.generator import IDENTITIES
 from tests.support.policies.layout import DETECTING, Layout
@@ -68,7 +68,7 @@ class Testbed:
         self._applied: list[mesh.Name] = []
         self._connections: dict[tuple[Any, ...], socket.socket] = {}
         stack.callback(self._disconnect)
-        authority = Authority(directory / "authority")
+        authority = CertificateAuthority(directory / "authority")
         self._contexts = {
             (name, is_disguised): _client_context(authority, name, announces_tcp=is_disguised)
             for name in IDENTITIES
@@ -98,14 +98,14 @@ class Testbed:
         for name, port in self._servers.provider_ports.items():
             protocol = name.partition("-")[2]
             instances.append(
-                _instance("edge", name, {protocol: port}, {USUAL_PORTS: f"{protocol}=9000"})
+                _instance("edge", name, {protocol: port}, {APP_PORTS_KEY: f"{protocol}=9000"})
             )
-        nodes = {"edge/gateway": told(f"127.0.0.1:{layout.gateway_http}", open=True)}
+        nodes = {"edge/gateway": gateway_metadata(f"127.0.0.1:{layout.gateway_http}", open=True)}
         for at in (layout.listeners["payment"], layout.listeners["ledger"]):
             http = "main" if at.service == DETECTING else "http"
             ports = {http: layout.http, "tcp": layout.tcp}
             own = dict(zip(ports, free_ports(2), strict=True))
-            metadata = {USUAL_PORTS: f"{http}={layout.http} tcp={layout.tcp}", **IN_MESH}
+            metadata = {APP_PORTS_KEY: f"{http}={layout.http} tcp={layout.tcp}", **IN_MESH}
             instances.append(_instance(at.namespace, at.service, own, metadata, "v1"))
             inbound = {}
             for name, port in ports.items():
@@ -147,7 +147,7 @@ class Testbed:
         """Envoy acknowledges listeners and clusters while they are still warming."""
         return (
             self._member.thread.run(self._is_acknowledged())
-            and all(set(each.ask(_WARMING).split()[1::2]) == {"0"} for each in self._envoys)
+            and all(set(each.admin_get(_WARMING).split()[1::2]) == {"0"} for each in self._envoys)
             and self._member.thread.run(self._is_acknowledged())
         )
 
@@ -155,11 +155,11 @@ class Testbed:
         """Whether the member has translated the newest resources and has nothing left to send."""
         discovery = self._discovery
         assert self._member.api.mesh is not None
-        edition = await self._member.api.mesh.documents.edition()
+        edition = await self._member.api.mesh.config.snapshot()
         if discovery._policies is not edition.policies or discovery._outdated:
             return False
-        lanes = [lane for each in discovery._streams for lane in each.dialogue.lanes.values()]
-        is_sending = any(lane.due or lane.owes or lane.flight for lane in lanes)
+        lanes = [lane for each in discovery._streams for lane in each.session.states.values()]
+        is_sending = any(lane.due or lane.response_owed or lane.in_flight for lane in lanes)
         has_all = len(discovery._streams) == len(self._envoys)
         return has_all and discovery.cache.is_idle and not is_sending
 
@@ -177,8 +177,8 @@ class Testbed:
         key = (at.service, at.port, request.identity, request.source_ip, request.sni)
         with ExitStack() as closing:
             try:
-                kept = None if request.is_disguised else self._connections.pop(key, None)
-                connection = kept or self._connect(at, request)
+                cached = None if request.is_disguised else self._connections.pop(key, None)
+                connection = cached or self._connect(at, request)
                 closing.enter_context(connection)
                 if at.is_http:
                     response, stays_open = _exchange(connection, request)
@@ -222,7 +222,9 @@ def _exchange(connection: socket.socket, request: Request) -> tuple[str, bool]:
     return f"{response.status} {detail}".strip(), not response.will_close
 
 
-def _client_context(authority: Authority, name: str, *, announces_tcp: bool) -> ssl.SSLContext:
+def _client_context(
+    authority: CertificateAuthority, name: str, *, announces_tcp: bool
+) -> ssl.SSLContext:
     issued = authority.issue(hosts=[f"spiffe://{name}"])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False

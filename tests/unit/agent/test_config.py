@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.agent.config import (
-    BadConfig,
+    ConfigError,
     check_seconds,
     default_id,
     distinct_checks,
@@ -48,7 +48,7 @@ def test_checks(text: str, probe: Probe) -> None:
 
 @pytest.mark.parametrize("text", ["", "udp://h:1", "cmd", "cmd:'", "ttl:x:/a", "h:1", "ttl"])
 def test_invalid_checks_are_rejected(text: str) -> None:
-    with pytest.raises(BadConfig):
+    with pytest.raises(ConfigError):
         parse_probe(text)
 
 
@@ -60,14 +60,14 @@ def test_default_timeout_is_capped_by_the_interval() -> None:
     assert timeout(10.0, None) == 2.0
     assert timeout(0.5, None) == 0.5
     assert timeout(10.0, 9.0) == 9.0
-    with pytest.raises(BadConfig, match="invalid timeout 11 s"):
+    with pytest.raises(ConfigError, match="invalid timeout 11 s"):
         timeout(10.0, 11.0)
 
 
 def test_checks_get_unique_names() -> None:
     checks = distinct_checks(Check(TcpProbe(), name) for name in ("", "tcp-2", "", ""))
     assert [check.title for check in checks] == ["tcp", "tcp-2", "tcp-3", "tcp-4"]
-    with pytest.raises(BadConfig, match="too many checks: 17"):
+    with pytest.raises(ConfigError, match="too many checks: 17"):
         distinct_checks(Check(TcpProbe(), f"c{n}") for n in range(17))
 
 
@@ -75,17 +75,17 @@ def test_ports() -> None:
     assert parse_ports(["8080"]) == {"main": 8080}
     assert list(parse_ports(["http=80", "admin=81"]).items()) == [("http", 80), ("admin", 81)]
     for wrong in (["x"], ["0"], ["65536"], ["=1"], ["a=b=1"], ["1", "2"], ["http=-1"]):
-        with pytest.raises(BadConfig):
+        with pytest.raises(ConfigError):
             parse_ports(wrong)
 
 
 def test_pairs_and_durations() -> None:
     assert parse_pairs(["a=b=c", "d="]) == {"a": "b=c", "d": ""}
-    with pytest.raises(BadConfig, match="not key=value"):
+    with pytest.raises(ConfigError, match="not key=value"):
         parse_pairs(["=x"])
     assert check_seconds("1m30s") == 90.0
     for wrong in ("10", "-1s", "31d", "9000h"):
-        with pytest.raises(BadConfig):
+        with pytest.raises(ConfigError):
             check_seconds(wrong)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.accounts import find_account
-from kvstore.agent.config import Account, AgentConfig, BadConfig, OpenPort, check_programs
+from kvstore.agent.config import Account, AgentConfig, ConfigError, OpenPort, check_programs
 from kvstore.agent.confinement import (
     ConfinedProber,
     Confinement,
@@ -21,7 +21,7 @@ from kvstore.agent.file import parse_config
 from kvstore.cli.options import GLOBAL_OPTIONS
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check, CommandProbe, Probe, TtlProbe
-from kvstore.model.checks.tally import Finding, Verdict
+from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
 from tests.support.tools import require
 
 SHOP = Account("shop", 64001, 64002, (64002, 64003), "/srv/shop")
@@ -35,7 +35,7 @@ def config_of(service: str, top: str = "") -> AgentConfig:
     return config
 
 
-def checked(probe: Probe, account: Account) -> Finding:
+def checked(probe: Probe, account: Account) -> ProbeResult:
     prober = ConfinedProber(Prober(), Confinement(account, drops_credentials=True))
     return asyncio.run(prober.probe(Check(probe, timeout_s=60.0), Target("127.0.0.1", 80)))
 
@@ -90,10 +90,12 @@ def test_a_ttl_check_discloses_no_file_of_another_user(tmp_path: Path) -> None:
     link.symlink_to(key)
     os.mkfifo(fifo)
     owner = SHOP._replace(uid=os.geteuid())
-    assert checked(TtlProbe(str(link), 3600.0), owner).verdict is Verdict.PASSING
+    assert checked(TtlProbe(str(link), 3600.0), owner).verdict is ProbeVerdict.PASSING
     for path, account in ((link, SHOP), (fifo, owner)):
         problem = f"cannot read {path}: it must be a regular file that shop owns"
-        assert checked(TtlProbe(str(path), 3600.0), account) == Finding(Verdict.CRITICAL, problem)
+        assert checked(TtlProbe(str(path), 3600.0), account) == ProbeResult(
+            ProbeVerdict.CRITICAL, problem
+        )
 
 
 @as_root
@@ -151,5 +153,5 @@ def test_ports_in_the_file() -> None:
     ],
 )
 def test_settings_that_cannot_apply_are_rejected(service: str, top: str, message: str) -> None:
-    with pytest.raises(BadConfig, match=message):
+    with pytest.raises(ConfigError, match=message):
         config_of(service, top)

@@ -8,14 +8,14 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.agent.config import BadConfig, ServiceConfig
+from kvstore.agent.config import ConfigError, ServiceConfig
 from kvstore.agent.containers.container import Container, read_container, signal_number
 from kvstore.agent.containers.engine import socket_path
-from kvstore.agent.containers.keeper import Keeper
+from kvstore.agent.containers.keeper import ContainerReconciler
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.model.checks.spec import HttpProbe
-from kvstore.model.checks.tally import Standing
-from tests.support.fake_engine import described
+from kvstore.model.checks.tally import CheckStatus
+from tests.support.fake_engine import container_info
 from tests.unit.agent.test_registration import Cluster
 from tests.unit.store.node.leaping import LeapingLoop
 
@@ -24,18 +24,22 @@ WEB = {"kvstore.service": "web"}
 
 
 def services(labels: dict[str, str], host: Host = HOST, **options: Any) -> list[ServiceConfig]:
-    found, problems = services_of(read_container(described("shop-web-1", labels, **options)), host)
+    found, problems = services_of(
+        read_container(container_info("shop-web-1", labels, **options)), host
+    )
     assert not problems
     return found
 
 
 def problem(labels: dict[str, str], host: Host = HOST, **options: Any) -> str:
-    found, problems = services_of(read_container(described("shop-web-1", labels, **options)), host)
+    found, problems = services_of(
+        read_container(container_info("shop-web-1", labels, **options)), host
+    )
     assert not found
-    (sentence,) = problems
+    (message,) = problems
     start = "cannot register container shop-web-1: "
-    assert sentence.startswith(start)
-    return sentence.removeprefix(start)
+    assert message.startswith(start)
+    return message.removeprefix(start)
 
 
 def test_all_labels() -> None:
@@ -78,7 +82,7 @@ def test_id_does_not_depend_on_the_host_port() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "host", "place"),
+    ("options", "host", "expected"),
     [
         # A published port uses the host's address, or the address that it is bound to.
         ({"published": {"80/tcp": "0.0.0.0:8080"}}, HOST, ("10.0.0.5", 8080)),
@@ -97,13 +101,13 @@ def test_id_does_not_depend_on_the_host_port() -> None:
         ({"exposed": ["80/tcp"], "network_mode": "host"}, HOST, ("10.0.0.5", 80)),
     ],
 )
-def test_registered_address(options: Any, host: Host, place: tuple[str, int]) -> None:
+def test_registered_address(options: Any, host: Host, expected: tuple[str, int]) -> None:
     (one,) = services(WEB, host, **options)
-    assert (one.address, one.port) == place
+    assert (one.address, one.port) == expected
 
 
 @pytest.mark.parametrize(
-    ("labels", "options", "host", "sentence"),
+    ("labels", "options", "host", "message"),
     [
         (WEB, {}, HOST, "it exposes no port; set the label kvstore.port=NUMBER"),
         (
@@ -169,27 +173,27 @@ def test_registered_address(options: Any, host: Host, place: tuple[str, int]) ->
         ),
     ],
 )
-def test_invalid_labels_are_reported(labels: Any, options: Any, host: Host, sentence: str) -> None:
-    assert problem(labels, host, **options) == sentence
+def test_invalid_labels_are_reported(labels: Any, options: Any, host: Host, message: str) -> None:
+    assert problem(labels, host, **options) == message
 
 
 def test_invalid_service_does_not_affect_the_others() -> None:
-    told = described("a", {"kvstore.web.port": "80", "kvstore.admin.port": "x"})
-    found, problems = services_of(read_container(told), HOST)
+    data = container_info("a", {"kvstore.web.port": "80", "kvstore.admin.port": "x"})
+    found, problems = services_of(read_container(data), HOST)
     assert [each.service for each in found] == ["web"]
     assert len(problems) == 1
 
 
 def test_state_and_health() -> None:
-    told = described("a", WEB, health="unhealthy", stop_signal="SIGQUIT")
-    told["State"]["Health"]["Log"] = [{"Output": "old"}, {"Output": "refused"}]
-    one = read_container(told)
-    assert (one.health, one.health_output) == (Standing.DOWN, "refused")
+    data = container_info("a", WEB, health="unhealthy", stop_signal="SIGQUIT")
+    data["State"]["Health"]["Log"] = [{"Output": "old"}, {"Output": "refused"}]
+    one = read_container(data)
+    assert (one.health, one.health_output) == (CheckStatus.DOWN, "refused")
     assert (one.running, one.stop_signal) == (True, signal.SIGQUIT)
-    told["State"]["Paused"] = True
-    assert read_container(told).health_output == "paused"
-    told["State"]["Restarting"] = True
-    assert not read_container(told).running
+    data["State"]["Paused"] = True
+    assert read_container(data).health_output == "paused"
+    data["State"]["Restarting"] = True
+    assert not read_container(data).running
 
 
 @pytest.mark.parametrize(
@@ -202,41 +206,43 @@ def test_signals(written: str, number: int) -> None:
 
 def test_socket_path() -> None:
     assert socket_path("unix:///run/podman.sock") == socket_path("/run/podman.sock")
-    with pytest.raises(BadConfig, match="not a Unix socket"):
+    with pytest.raises(ConfigError, match="not a Unix socket"):
         socket_path("tcp://10.0.0.1:2375")
 
 
-@pytest.mark.parametrize(("stop_timeout", "goes_on_s"), [(None, 300), (900, 900), (-1, None)])
+@pytest.mark.parametrize(("stop_timeout", "resumes_after_s"), [(None, 300), (900, 900), (-1, None)])
 def test_container_that_survives_its_stop_signal_is_resumed(
-    stop_timeout: int | None, goes_on_s: int | None
+    stop_timeout: int | None, resumes_after_s: int | None
 ) -> None:
-    told = described("a", WEB, exposed=["80/tcp"])
-    told["Config"]["StopTimeout"] = stop_timeout
+    data = container_info("a", WEB, exposed=["80/tcp"])
+    data["Config"]["StopTimeout"] = stop_timeout
     cluster = Cluster()
 
     class Engine:
         async def container(self, _: str) -> Container:
-            return read_container(told)
+            return read_container(data)
 
     async def go() -> None:
-        keeper = Keeper("a", cast("Any", Engine()), HOST, cast("Any", cluster), cast("Any", None))
-        keeping = asyncio.create_task(keeper.step())
+        reconciler = ContainerReconciler(
+            "a", cast("Any", Engine()), HOST, cast("Any", cluster), cast("Any", None)
+        )
+        task = asyncio.create_task(reconciler.step())
         await asyncio.sleep(1)
-        keeper.signalled(signal.SIGTERM)
-        await asyncio.sleep((goes_on_s or 5_000) - 1)
-        assert said(cluster) == [
+        reconciler.on_signal(signal.SIGTERM)
+        await asyncio.sleep((resumes_after_s or 5_000) - 1)
+        assert non_heartbeat_calls(cluster) == [
             "register UP",
             "DRAINING: container received its stop signal SIGTERM",
         ]
         await asyncio.sleep(2)
-        back = ["UP: container is still running after SIGTERM"] if goes_on_s else []
-        assert said(cluster)[2:] == back
-        keeping.cancel()
-        await keeper.release()
+        back = ["UP: container is still running after SIGTERM"] if resumes_after_s else []
+        assert non_heartbeat_calls(cluster)[2:] == back
+        task.cancel()
+        await reconciler.release()
 
     with asyncio.Runner(loop_factory=LeapingLoop) as runner:
         runner.run(go())
 
 
-def said(cluster: Cluster) -> list[str]:
+def non_heartbeat_calls(cluster: Cluster) -> list[str]:
     return [call for call in cluster.calls if call != "heartbeat"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from kvstore.agent.containers.labels import KNOWN
+from kvstore.agent.containers.labels import SUPPORTED_LABELS
 from kvstore.agent.exits import EXIT_MEANINGS
 from kvstore.agent.file import parse_config
 
@@ -30,4 +30,4 @@ def test_example_file_parses() -> None:
 def test_labels_of_containers() -> None:
     section = (DOCS / "how-to/docker.md").read_text().split("## Labels")[1].split("\n## ")[0]
     labels = set(re.findall(r"`kvstore\.([a-z.]+)=", section))
-    assert labels == {*KNOWN, "meta.team"}
+    assert labels == {*SUPPORTED_LABELS, "meta.team"}

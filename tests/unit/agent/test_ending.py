@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.agent.envoy import ending, limits
 from kvstore.agent.envoy.admin import AdminError
-from kvstore.agent.envoy.ending import Ending
-from kvstore.agent.envoy.sockets import Ends, end_connections
-from kvstore.mesh.lasting import InForce, Lasting
+from kvstore.agent.envoy.ending import ConnectionTerminator
+from kvstore.agent.envoy.sockets import ConnectionAddresses, reset_connections
+from kvstore.mesh.lasting import ActiveRules, OpenStream
 from tests.unit.store.node.on_loop import on_loop
 
 SERVER = """
@@ -35,13 +35,16 @@ def test_one_connection_of_a_child_is_reset() -> None:
     with subprocess.Popen([sys.executable, "-c", SERVER], stdout=subprocess.PIPE) as child:
         assert child.stdout
         port = int(child.stdout.readline())
-        place = ("127.0.0.1", port)
-        with socket.create_connection(place) as first, socket.create_connection(place) as second:
-            ends = Ends(f"127.0.0.1:{port}", f"127.0.0.1:{first.getsockname()[1]}")
+        address = ("127.0.0.1", port)
+        with (
+            socket.create_connection(address) as first,
+            socket.create_connection(address) as second,
+        ):
+            ends = ConnectionAddresses(f"127.0.0.1:{port}", f"127.0.0.1:{first.getsockname()[1]}")
             assert child.stdout.readline()
-            gone = Ends(f"127.0.0.1:{port}", "127.0.0.1:1")
+            gone = ConnectionAddresses(f"127.0.0.1:{port}", "127.0.0.1:1")
             try:
-                assert end_connections(child.pid, {ends, gone}) == {ends}
+                assert reset_connections(child.pid, {ends, gone}) == {ends}
             except PermissionError:
                 child.kill()
                 pytest.skip("pidfd_getfd is not permitted here")
@@ -50,11 +53,11 @@ def test_one_connection_of_a_child_is_reset() -> None:
                 first.recv(10)
             second.sendall(b"ping")
             assert second.recv(10) == b"ping"
-    assert end_connections(child.pid, {ends}) == set()
+    assert reset_connections(child.pid, {ends}) == set()
 
 
-def lasting(caller: str, port: int) -> Lasting:
-    return Lasting("inbound|8080", "10.0.0.5:18080", f"10.0.0.7:{port}", caller, method="GET")
+def connection(caller: str, port: int) -> OpenStream:
+    return OpenStream("inbound|8080", "10.0.0.5:18080", f"10.0.0.7:{port}", caller, method="GET")
 
 
 class Admin:
@@ -63,7 +66,7 @@ class Admin:
     def __init__(self) -> None:
         self.fails = 1
 
-    async def access_rules(self) -> InForce:
+    async def authorization_rules(self) -> ActiveRules:
         self.fails -= 1
         if self.fails == 0:
             raise AdminError("envoy is not responding")
@@ -71,7 +74,7 @@ class Admin:
             "permissions": [{"any": True}],
             "principals": [{"authenticated": {"principal_name": {"exact": "order"}}}],
         }
-        return InForce({"inbound|8080": [{"action": "DENY", "policies": {"a": policy}}]}, {})
+        return ActiveRules({"inbound|8080": [{"action": "DENY", "policies": {"a": policy}}]}, {})
 
 
 @on_loop
@@ -80,33 +83,33 @@ async def test_reported_connections_are_reauthorized(monkeypatch: pytest.MonkeyP
     renewed: list[bool] = []
     problem: list[OSError] = []
 
-    def end(pid: int, wanted: set[Ends]) -> set[Ends]:
+    def end(pid: int, targets: set[ConnectionAddresses]) -> set[ConnectionAddresses]:
         if problem:
             raise problem.pop()
-        ended.append((pid, {each.far for each in wanted}))
-        return wanted
+        ended.append((pid, {each.far for each in targets}))
+        return targets
 
     async def renew() -> None:
         renewed.append(True)
 
-    async def look(*found: tuple[str, int, int]) -> None:
+    async def report(*found: tuple[str, int, int]) -> None:
         for caller, port, pid in found:
-            judge.take(lasting(caller, port), pid)
+            terminator.add(connection(caller, port), pid)
         await asyncio.sleep(0.1)
 
-    monkeypatch.setattr(ending, "end_connections", end)
+    monkeypatch.setattr(ending, "reset_connections", end)
     monkeypatch.setattr(limits, "REPORTS_S", 0.0)
-    judge = Ending("payment", Admin(), renew)  # type: ignore[arg-type]
-    keeping = asyncio.create_task(judge.keep())
-    await look(("order", 1, 7))
+    terminator = ConnectionTerminator("payment", Admin(), renew)  # type: ignore[arg-type]
+    task = asyncio.create_task(terminator.run())
+    await report(("order", 1, 7))
     assert ended == [], "without the policies, nothing is reset until the next report"
-    await look(("order", 1, 7), ("order", 2, 7), ("cart", 3, 7))
+    await report(("order", 1, 7), ("order", 2, 7), ("cart", 3, 7))
     assert ended == [(7, {"10.0.0.7:1", "10.0.0.7:2"})]
-    await look(("cart", 3, 7))
+    await report(("cart", 3, 7))
     problem.append(ProcessLookupError())
-    await look(("order", 1, 7))
+    await report(("order", 1, 7))
     assert (len(ended), renewed) == (1, [])
     problem.append(PermissionError(1, "Operation not permitted"))
-    await look(("order", 1, 7))
+    await report(("order", 1, 7))
     assert (len(ended), renewed) == (1, [True])
-    keeping.cancel()
+    task.cancel()

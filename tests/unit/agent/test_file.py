@@ -9,8 +9,8 @@ import pytest
 from kvstore.agent.config import (
     AgentConfig,
     AgentLogin,
-    BadConfig,
     ClusterConfig,
+    ConfigError,
     EnvoyConfig,
     MeshConfig,
 )
@@ -210,9 +210,9 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
     ],
 )
 def test_errors_include_line_and_field(text: str, error: str) -> None:
-    with pytest.raises(BadConfig) as refused:
+    with pytest.raises(ConfigError) as caught:
         parse(text)
-    assert str(refused.value).startswith(error)
+    assert str(caught.value).startswith(error)
 
 
 def test_credentials() -> None:
@@ -222,12 +222,12 @@ def test_credentials() -> None:
     assert by_password == AgentLogin(user="al", password_file=Path("/run/pw"))
     by_token = parse(f"token_file: /run/token\n{services}").login
     assert by_token == AgentLogin(token_file=Path("/run/token"))
-    for wrong, said in (
+    for wrong, message in (
         ("user: al", "set either user and password_file"),
         ("user: al\npassword_file: a\ntoken_file: b", "or only token_file"),
         ("user: al\npassword: hidden", "use password_file or token_file"),
     ):
-        with pytest.raises(BadConfig, match=said) as error:
+        with pytest.raises(ConfigError, match=message) as error:
             parse(f"{wrong}\n{services}")
         assert "hidden" not in str(error.value)
 
@@ -237,7 +237,7 @@ def test_oversized_or_missing_file(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         read_config(file)
     file.write_bytes(b"#" * (1024**2 + 1))
-    with pytest.raises(BadConfig, match="larger than"):
+    with pytest.raises(ConfigError, match="larger than"):
         read_config(file)
     file.write_text(ONE)
     assert read_config(file).services[0].service == "payment"

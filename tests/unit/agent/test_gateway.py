@@ -14,15 +14,21 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from kvstore.agent.config import BadConfig, EdgeConfig, EnvoyConfig, Listen, ServiceConfig
+from kvstore.agent.config import (
+    ConfigError,
+    EnvoyConfig,
+    GatewayConfig,
+    ListenAddress,
+    ServiceConfig,
+)
 from kvstore.agent.envoy.addresses import ReservedAddresses
 from kvstore.agent.envoy.admin import Admin
 from kvstore.agent.envoy.members import Members
 from kvstore.agent.exits import StartError
-from kvstore.agent.gateway.addresses import parse_addresses, parse_range, port_names, take, url
+from kvstore.agent.gateway.addresses import parse_addresses, parse_range, port_names, reserve, url
 from kvstore.agent.gateway.bootstrap import bootstrap, labels_of
 from kvstore.agent.gateway.certificate import Certificate, read_pair
-from kvstore.agent.gateway.ports import documents, free_port, keep_ports, main_port
+from kvstore.agent.gateway.ports import allocate_ports, free_port, main_port, resources
 from kvstore.client.endpoints import Rotation, parse_endpoints
 from kvstore.client.errors import PermissionDeniedError
 from kvstore.client.logins import Login
@@ -31,7 +37,7 @@ from kvstore.mesh.model import Kind
 from kvstore.mesh.reading import decode
 from kvstore.model.fixed_names import fixed_port_key, ports_in
 from kvstore.model.names import InstanceName, ServiceName, instance_key
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.servers import free_ports
 from tests.unit.store.node.on_loop import on_loop
 
@@ -41,15 +47,15 @@ from tests.unit.store.node.on_loop import on_loop
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("0.0.0.0:8080", Listen("0.0.0.0", 8080)),
-        (" HTTP://LocalHost:8080/ ", Listen("127.0.0.1", 8080)),
-        ("*:80", Listen("0.0.0.0", 80)),
-        (":80", Listen("0.0.0.0", 80)),
-        ("80", Listen("0.0.0.0", 80)),
-        ("[::1]:80", Listen("::1", 80)),
+        ("0.0.0.0:8080", ListenAddress("0.0.0.0", 8080)),
+        (" HTTP://LocalHost:8080/ ", ListenAddress("127.0.0.1", 8080)),
+        ("*:80", ListenAddress("0.0.0.0", 80)),
+        (":80", ListenAddress("0.0.0.0", 80)),
+        ("80", ListenAddress("0.0.0.0", 80)),
+        ("[::1]:80", ListenAddress("::1", 80)),
     ],
 )
-def test_listen_address_formats(text: str, found: Listen) -> None:
+def test_listen_address_formats(text: str, found: ListenAddress) -> None:
     assert parse_addresses([text], has_certificate=False) == (found,)
 
 
@@ -58,11 +64,11 @@ def test_certificate_enables_tls_unless_the_scheme_is_http() -> None:
     assert [each.is_secure for each in found] == [False, True, True]
     assert port_names(found) == {"http": 8080, "https": 8443, "https-9443": 9443}
     assert [url(each, "a") for each in found[:2]] == ["http://a:8080/", "https://a:8443/"]
-    assert url(Listen("0.0.0.0", 443, is_secure=True), "a") == "https://a/"
+    assert url(ListenAddress("0.0.0.0", 443, is_secure=True), "a") == "https://a/"
 
 
 @pytest.mark.parametrize(
-    ("texts", "has_certificate", "problem"),
+    ("values", "has_certificate", "problem"),
     [
         ([], False, "at least one address is required"),
         (["invalid"], False, "invalid listen address 'invalid'"),
@@ -75,15 +81,15 @@ def test_certificate_enables_tls_unless_the_scheme_is_http() -> None:
         ([f":{port}" for port in range(1, 40)], False, "too many addresses: 39"),
     ],
 )
-def test_invalid_listen_addresses(texts: list[str], has_certificate: bool, problem: str) -> None:
-    with pytest.raises(BadConfig, match=problem):
-        parse_addresses(texts, has_certificate=has_certificate)
+def test_invalid_listen_addresses(values: list[str], has_certificate: bool, problem: str) -> None:
+    with pytest.raises(ConfigError, match=problem):
+        parse_addresses(values, has_certificate=has_certificate)
 
 
 def test_address_in_use_is_rejected() -> None:
-    places, others = ReservedAddresses(), ReservedAddresses()
+    addresses, others = ReservedAddresses(), ReservedAddresses()
     (port,) = free_ports(1)
-    listen = [Listen("127.0.0.1", port)]
+    listen = [ListenAddress("127.0.0.1", port)]
     try:
         with (
             socket.create_server(("127.0.0.1", port)),
@@ -91,14 +97,14 @@ def test_address_in_use_is_rejected() -> None:
                 StartError, match=f"cannot bind 127.0.0.1:{port}: address already in use"
             ),
         ):
-            take(places, listen)
-        take(places, listen)
+            reserve(addresses, listen)
+        reserve(addresses, listen)
         with pytest.raises(StartError, match="address already in use"):
-            take(others, listen)  # a second gateway, whose Envoy could share the port
+            reserve(others, listen)  # a second gateway, whose Envoy could share the port
         with pytest.raises(StartError, match="not an address of this host"):
-            take(others, [Listen("198.51.100.7", port)])
+            reserve(others, [ListenAddress("198.51.100.7", port)])
     finally:
-        places.close()
+        addresses.close()
         others.close()
 
 
@@ -106,86 +112,92 @@ def test_address_in_use_is_rejected() -> None:
 
 
 def test_invalid_certificate_files(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
-    with pytest.raises(BadConfig, match="does not match certificate"):
+    with pytest.raises(ConfigError, match="does not match certificate"):
         read_pair(str(one.cert), str(two.key))
-    with pytest.raises(BadConfig, match="No such file or directory"):
+    with pytest.raises(ConfigError, match="No such file or directory"):
         read_pair("/nowhere.pem", str(two.key))
-    with pytest.raises(BadConfig, match="no PEM certificate found"):
+    with pytest.raises(ConfigError, match="no PEM certificate found"):
         read_pair(str(one.key), str(one.key))
 
 
 def test_certificate_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     cert, key = tmp_path / "own.pem", tmp_path / "own.key"
     cert.write_bytes(one.cert.read_bytes())
     key.write_bytes(one.key.read_bytes())
-    kept = Certificate(str(cert), str(key), tmp_path)
-    assert kept.file.stat().st_mode & 0o777 == 0o600
+    certificate = Certificate(str(cert), str(key), tmp_path)
+    assert certificate.file.stat().st_mode & 0o777 == 0o600
     cert.write_bytes(two.cert.read_bytes())
-    kept.look()
-    assert one.cert.read_bytes() in kept.file.read_bytes(), "the new key has not been written yet"
+    certificate.reload()
+    assert one.cert.read_bytes() in certificate.file.read_bytes(), (
+        "the new key has not been written yet"
+    )
     assert not caplog.messages
     for _ in range(3):
-        kept.look()
-    (told,) = caplog.messages
-    assert told.startswith("cannot use the new certificate files; keeping the previous ones: ")
+        certificate.reload()
+    (message,) = caplog.messages
+    assert message.startswith("cannot use the new certificate files; keeping the previous ones: ")
     key.write_bytes(two.key.read_bytes())
-    kept.look()
-    assert two.cert.read_bytes() in kept.file.read_bytes()
-    assert two.key.read_bytes() in kept.file.read_bytes()
+    certificate.reload()
+    assert two.cert.read_bytes() in certificate.file.read_bytes()
+    assert two.key.read_bytes() in certificate.file.read_bytes()
 
 
 def test_a_full_disk_only_delays_a_new_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     pair = tmp_path / "own.pem"
     pair.write_bytes(one.cert.read_bytes() + one.key.read_bytes())
-    kept = Certificate(str(pair), str(pair), tmp_path)
+    certificate = Certificate(str(pair), str(pair), tmp_path)
     pair.write_bytes(two.cert.read_bytes() + two.key.read_bytes())
     with monkeypatch.context() as full:
         full.setattr(Path, "write_bytes", Mock(side_effect=OSError("no space left")))
-        kept.look()
+        certificate.reload()
     assert "yet: no space left" in caplog.text
-    kept.look()
-    assert two.cert.read_bytes() in kept.file.read_bytes()
+    certificate.reload()
+    assert two.cert.read_bytes() in certificate.file.read_bytes()
 
 
 # ---- bootstrap ----------------------------------------------------------------------------------
 
 
-def told(**edge: Any) -> Any:
-    listen = (Listen("0.0.0.0", 8080), Listen("0.0.0.0", 8443, is_secure=True))
-    given = EdgeConfig(listen=listen, dns_zone="kv.local", **edge)
+def build_bootstrap(**edge: Any) -> Any:
+    listen = (ListenAddress("0.0.0.0", 8080), ListenAddress("0.0.0.0", 8443, is_secure=True))
+    settings = GatewayConfig(listen=listen, dns_zone="kv.local", **edge)
     config = ServiceConfig(
         service="gateway",
         id="gateway-1",
         ports=port_names(listen),
         zone="a",
-        metadata=labels_of(given),
+        metadata=labels_of(settings),
     )
     return bootstrap(
         config,
-        given,
+        settings,
         members={"name": "discovery"},
         admin="admin.sock",
         identity="/run/identity",
         authorities="/etc/ssl/certs/ca-certificates.crt",
         certificate="/run/pair.pem",
-        credentials="/run/credentials.sock" if given.credentials else "",
+        credentials="/run/credentials.sock" if settings.credentials else "",
     )
 
 
 def test_node_metadata() -> None:
     """The control plane can parse the node."""
-    askers = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
-    given = {"trace_to": "http://127.0.0.1", "access_log": "stdout", "credentials": "/certificates"}
-    node = told(is_open=True, allows_without_cluster=True, **given)["node"]
-    found = askers.asker_of_node(node["id"], node["metadata"], **node["locality"])
+    node_metadata = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
+    settings = {
+        "trace_to": "http://127.0.0.1",
+        "access_log": "stdout",
+        "credentials": "/certificates",
+    }
+    node = build_bootstrap(is_open=True, allows_without_cluster=True, **settings)["node"]
+    found = node_metadata.asker_of_node(node["id"], node["metadata"], **node["locality"])
     assert (found.name, found.zone) == ("default/gateway/gateway-1", "a")
     assert found.caller.labels == {
         "app": "gateway",
@@ -194,7 +206,7 @@ def test_node_metadata() -> None:
         "credentials": "true",
     }
     assert found.tracing.cluster == "tracing"
-    assert (found.access_log, found.credentials) == (askers.STDOUT, "credentials")
+    assert (found.access_log, found.credentials) == (node_metadata.STDOUT, "credentials")
     plain, secure = found.gateway.listen
     assert (plain.at.port, plain.certificate) == (8080, "")
     assert (secure.at.port, secure.certificate, secure.key) == (8443, *["/run/pair.pem"] * 2)
@@ -203,10 +215,10 @@ def test_node_metadata() -> None:
 
 
 def test_resource_limits_and_trusted_hops() -> None:
-    askers = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
+    node_metadata = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
     share = EnvoyConfig(threads=4, connections=7, memory_bytes=2**28)
-    file = told(share=share, trusted_hops=2, takes_proxy_protocol=True, headers_kib=100)
-    found = askers.asker_of_node(file["node"]["id"], file["node"]["metadata"]).gateway
+    file = build_bootstrap(share=share, trusted_hops=2, takes_proxy_protocol=True, headers_kib=100)
+    found = node_metadata.asker_of_node(file["node"]["id"], file["node"]["metadata"]).gateway
     assert (found.trusted_hops, found.takes_proxy_protocol, found.headers_kib) == (2, True, 100)
     connections, heap = file["overload_manager"]["resource_monitors"]
     assert connections["typed_config"]["max_active_downstream_connections"] == 7
@@ -214,7 +226,7 @@ def test_resource_limits_and_trusted_hops() -> None:
 
 
 def test_unreachable_member_is_ejected() -> None:
-    members, _ = told()["static_resources"]["clusters"]
+    members, _ = build_bootstrap()["static_resources"]["clusters"]
     assert members["name"] == "discovery"
     assert members["outlier_detection"]["consecutive_local_origin_failure"] == 1
     # A burst of requests must not bypass the API key check.
@@ -228,9 +240,11 @@ def order_of_members(endpoints: str, whose: str) -> list[int]:
     connection: Any = SimpleNamespace(
         rotation=Rotation(parse_endpoints(endpoints)), login=Login(), tls=Tls()
     )
-    places = Members(connection, Path()).cluster(whose)["load_assignment"]["endpoints"]
-    assert [each["priority"] for each in places] == list(range(len(places)))
-    members = [member["endpoint"]["address"] for each in places for member in each["lb_endpoints"]]
+    addresses = Members(connection, Path()).cluster(whose)["load_assignment"]["endpoints"]
+    assert [each["priority"] for each in addresses] == list(range(len(addresses)))
+    members = [
+        member["endpoint"]["address"] for each in addresses for member in each["lb_endpoints"]
+    ]
     return [each["socket_address"]["port_value"] for each in members]
 
 
@@ -246,9 +260,9 @@ def test_each_gateway_prefers_one_member() -> None:
 async def test_unix_socket_listener_does_not_hide_other_addresses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    places = [{"socket_address": {"address": "::1", "port_value": 80}}, {"pipe": {"path": "/a"}}]
-    told = {"listener_statuses": [{"local_address": each} for each in places]}
-    monkeypatch.setattr("kvstore.agent.envoy.admin._request", lambda *_: json.dumps(told))
+    addresses = [{"socket_address": {"address": "::1", "port_value": 80}}, {"pipe": {"path": "/a"}}]
+    body = {"listener_statuses": [{"local_address": each} for each in addresses]}
+    monkeypatch.setattr("kvstore.agent.envoy.admin._request", lambda *_: json.dumps(body))
     assert await Admin(Path("admin.sock")).listening() == {"[::1]:80"}
 
 
@@ -282,7 +296,7 @@ def test_ports_are_stable_and_unique() -> None:
     assert not free_port(range(0), "default/redis")
     assert (parse_range("20000 - 20999")[-1], len(parse_range(""))) == (20_999, 0)
     for text in ("20000", "2-1", "0-5"):
-        with pytest.raises(BadConfig):
+        with pytest.raises(ConfigError):
             parse_range(text)
 
 
@@ -330,7 +344,7 @@ async def test_service_gets_a_port_once_it_declares_a_non_http_protocol() -> Non
     """The first registration has an unnamed port."""
     port = 6379
     client: Any = Registrations(("redis", {"main": port}), *[("redis", {"redis": port})] * 2)
-    await keep_ports(client, range(20_000, 20_010), ServiceName("default", "gateway"))
+    await allocate_ports(client, range(20_000, 20_010), ServiceName("default", "gateway"))
     assert client.written == [
         b"/kvstore/mesh/gateway/default/lb-redis",
         b"/kvstore/mesh/virtualservice/default/lb-redis",
@@ -339,7 +353,7 @@ async def test_service_gets_a_port_once_it_declares_a_non_http_protocol() -> Non
 
 def test_port_resources_are_valid() -> None:
     redis = ServiceName("shop", "redis")
-    written = dict(documents(redis, 6379, 20_017))
+    written = dict(resources(redis, 6379, 20_017))
     gateway, routes = (decode(key, value) for key, value in written.items())
     assert (gateway.kind, routes.kind) == (Kind.GATEWAY, Kind.VIRTUAL_SERVICE)
     assert list(ports_in(written[fixed_port_key(redis)])) == [20_017]

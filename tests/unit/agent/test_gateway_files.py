@@ -14,19 +14,19 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.extensions.transport_sockets.tls.v3.secret_pb2 import Secret
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
-from kvstore.agent.envoy.access_log import AccessLog, place_of_log
+from kvstore.agent.envoy.access_log import AccessLog, resolve_log_path
 from kvstore.agent.envoy.admin import AdminError
 from kvstore.agent.exits import StartError
 from kvstore.agent.gateway.credentials import Credentials
 from kvstore.client.tls import Tls
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.unit.store.node.on_loop import on_loop
 
 
-def put(folder: Path, issued: Issued) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    shutil.copy(issued.cert, folder / "tls.crt")
-    shutil.copy(issued.key, folder / "tls.key")
+def put(directory: Path, issued: IssuedCertificate) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    shutil.copy(issued.cert, directory / "tls.crt")
+    shutil.copy(issued.key, directory / "tls.key")
 
 
 def certificate(found: Secret | None) -> bytes:
@@ -40,88 +40,88 @@ def certificate(found: Secret | None) -> bytes:
 def test_credential_name_maps_to_a_directory(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    authority = Authority(tmp_path / "authority")
+    authority = CertificateAuthority(tmp_path / "authority")
     shop, own, new = (authority.issue(hosts=[name]) for name in "abc")
-    folder = tmp_path / "all"
-    put(folder / "shop", shop)
+    directory = tmp_path / "all"
+    put(directory / "shop", shop)
     put(tmp_path / "outside", shop)
-    known = Credentials(folder, Tls(cert=own.cert, key=own.key))
-    found = known.secret("certificate|shop")
+    credentials = Credentials(directory, Tls(cert=own.cert, key=own.key))
+    found = credentials.secret("certificate|shop")
     assert found is not None
     assert certificate(found) == shop.cert.read_bytes()
     assert found.tls_certificate.private_key.inline_bytes == shop.key.read_bytes()
     for name in ("../outside", "..", ".", "", "shop/../../outside", "/etc"):
-        assert certificate(known.secret(f"certificate|{name}")) == own.cert.read_bytes(), name
-        assert known.secret(f"authorities|{name}") is None, name
+        assert certificate(credentials.secret(f"certificate|{name}")) == own.cert.read_bytes(), name
+        assert credentials.secret(f"authorities|{name}") is None, name
 
-    assert certificate(known.secret("certificate|pay")) == own.cert.read_bytes()
-    assert certificate(known.secret("certificate|pay")) == own.cert.read_bytes()
-    told = [each for each in caplog.messages if each.startswith("cannot use credential 'pay'")]
-    assert len(told) == 1
-    assert "; falling back to --tls-cert" in told[0]
-    put(folder / "pay", new)
-    assert certificate(known.secret("certificate|pay")) == new.cert.read_bytes()
-    assert Credentials(folder, None).secret("certificate|none") is None
+    assert certificate(credentials.secret("certificate|pay")) == own.cert.read_bytes()
+    assert certificate(credentials.secret("certificate|pay")) == own.cert.read_bytes()
+    logged = [each for each in caplog.messages if each.startswith("cannot use credential 'pay'")]
+    assert len(logged) == 1
+    assert "; falling back to --tls-cert" in logged[0]
+    put(directory / "pay", new)
+    assert certificate(credentials.secret("certificate|pay")) == new.cert.read_bytes()
+    assert Credentials(directory, None).secret("certificate|none") is None
 
 
 def test_files_named_by_resources_are_reloaded(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The agent detects any kind of replacement, whereas Envoy only detects renames."""
-    authority = Authority(tmp_path / "authority")
+    authority = CertificateAuthority(tmp_path / "authority")
     one, two, own = (authority.issue(hosts=[name]) for name in "abc")
     cert, key, revoked = (tmp_path / name for name in ("cert.pem", "key.pem", "crl.pem"))
     name = f"certificate|{cert}|{key}"
-    known = Credentials(None, Tls(cert=own.cert, key=own.key))
-    assert certificate(known.secret(name)) == own.cert.read_bytes()
+    credentials = Credentials(None, Tls(cert=own.cert, key=own.key))
+    assert certificate(credentials.secret(name)) == own.cert.read_bytes()
     assert f"{cert}: No such file or directory" in caplog.text
     shutil.copy(one.cert, cert)
     shutil.copy(one.key, key)
-    assert certificate(known.secret(name)) == one.cert.read_bytes()
+    assert certificate(credentials.secret(name)) == one.cert.read_bytes()
     for link, new in ((cert, two.cert), (key, two.key)):  # like certbot
         link.unlink()
         link.symlink_to(new)
-    assert certificate(known.secret(name)) == two.cert.read_bytes()
+    assert certificate(credentials.secret(name)) == two.cert.read_bytes()
 
     name = f"authorities|{authority.file}|"
-    found = known.secret(name)
+    found = credentials.secret(name)
     assert found is not None
     assert found.validation_context.trusted_ca.inline_bytes == authority.file.read_bytes()
     assert not found.validation_context.HasField("crl")
-    assert known.secret(f"{name}{revoked}") is None
+    assert credentials.secret(f"{name}{revoked}") is None
     revoked.write_bytes(authority.revoke())
-    found = known.secret(f"{name}{revoked}")
+    found = credentials.secret(f"{name}{revoked}")
     assert found is not None
     assert found.validation_context.crl.inline_bytes == revoked.read_bytes()
 
 
 def test_partly_replaced_pair_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    authority = Authority(tmp_path / "authority")
+    authority = CertificateAuthority(tmp_path / "authority")
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     put(tmp_path / "shop", one)
-    known = Credentials(tmp_path, None)
-    known.secret("certificate|shop")
+    credentials = Credentials(tmp_path, None)
+    credentials.secret("certificate|shop")
     shutil.copy(two.cert, tmp_path / "shop" / "tls.crt")
-    assert certificate(known.secret("certificate|shop")) == one.cert.read_bytes()
+    assert certificate(credentials.secret("certificate|shop")) == one.cert.read_bytes()
     assert not caplog.messages, "the new key may be written next"
     for _ in range(3):
-        known.secret("certificate|shop")
-    (told,) = caplog.messages
-    assert "the key " in told
-    assert told.endswith("the previous files stay in use")
+        credentials.secret("certificate|shop")
+    (logged,) = caplog.messages
+    assert "the key " in logged
+    assert logged.endswith("the previous files stay in use")
     shutil.copy(two.key, tmp_path / "shop" / "tls.key")
-    assert certificate(known.secret("certificate|shop")) == two.cert.read_bytes()
+    assert certificate(credentials.secret("certificate|shop")) == two.cert.read_bytes()
 
 
 def test_client_ca_bundles(tmp_path: Path) -> None:
-    one, two = Authority(tmp_path / "one"), Authority(tmp_path / "two")
+    one, two = CertificateAuthority(tmp_path / "one"), CertificateAuthority(tmp_path / "two")
     for name in ("shop", "shop-cacert"):
         (tmp_path / name).mkdir()
-    known = Credentials(tmp_path, None)
-    assert known.secret("authorities|shop") is None
+    credentials = Credentials(tmp_path, None)
+    assert credentials.secret("authorities|shop") is None
     shutil.copy(one.file, tmp_path / "shop" / "ca.crt")
     (tmp_path / "shop" / "ca.crl").write_bytes(one.revoke())
-    found = known.secret("authorities|shop")
+    found = credentials.secret("authorities|shop")
     assert found is not None
     assert found.validation_context.trusted_ca.inline_bytes == one.file.read_bytes()
     assert found.validation_context.crl.inline_bytes == (tmp_path / "shop" / "ca.crl").read_bytes()
@@ -133,38 +133,38 @@ def test_client_ca_bundles(tmp_path: Path) -> None:
 
 @on_loop
 async def test_new_certificate_is_pushed_to_envoy(tmp_path: Path) -> None:
-    known = Credentials(tmp_path, None, look_s=0.01)
-    await known.open(tmp_path / "socket")
+    credentials = Credentials(tmp_path, None, scan_interval_s=0.01)
+    await credentials.open(tmp_path / "socket")
     try:
         async with grpc.aio.insecure_channel(f"unix:{tmp_path}/socket") as channel:
-            talk = channel.stream_stream(
+            stream = channel.stream_stream(
                 "/envoy.service.secret.v3.SecretDiscoveryService/DeltaSecrets",
                 DeltaDiscoveryRequest.SerializeToString,
                 DeltaDiscoveryResponse.FromString,
             )()
             name = "certificate|shop"
-            await talk.write(DeltaDiscoveryRequest(resource_names_subscribe=[name]))
-            assert (await talk.read()).removed_resources == [name]
-            await talk.write(DeltaDiscoveryRequest(response_nonce="0"))
-            shop = Authority(tmp_path / "authority").issue()
+            await stream.write(DeltaDiscoveryRequest(resource_names_subscribe=[name]))
+            assert (await stream.read()).removed_resources == [name]
+            await stream.write(DeltaDiscoveryRequest(response_nonce="0"))
+            shop = CertificateAuthority(tmp_path / "authority").issue()
             put(tmp_path / "shop", shop)
-            (found,) = (await talk.read()).resources
+            (found,) = (await stream.read()).resources
             secret = Secret()
             assert found.resource.Unpack(secret)
             assert (secret.name, certificate(secret)) == (name, shop.cert.read_bytes())
             # A secret that Envoy rejects is replaced by the previous one, and reported.
-            put(tmp_path / "shop", Authority(tmp_path / "other").issue())
-            nonce = (await talk.read()).nonce
+            put(tmp_path / "shop", CertificateAuthority(tmp_path / "other").issue())
+            nonce = (await stream.read()).nonce
             nack = DeltaDiscoveryRequest(response_nonce=nonce, error_detail={"message": "too new"})
-            await talk.write(nack)
-            assert (await talk.read()).resources[0].resource.Unpack(secret)
+            await stream.write(nack)
+            assert (await stream.read()).resources[0].resource.Unpack(secret)
             assert certificate(secret) == shop.cert.read_bytes()
-            report, _ = await known.reports()
+            report, _ = await credentials.reports()
             assert report.certificates["shop"].endswith("too new")
-            await talk.done_writing()
-            assert await talk.read() is grpc.aio.EOF
+            await stream.done_writing()
+            assert await stream.read() is grpc.aio.EOF
     finally:
-        await known.close()
+        await credentials.close()
 
 
 # ---- access logs --------------------------------------------------------------------------------
@@ -172,8 +172,8 @@ async def test_new_certificate_is_pushed_to_envoy(tmp_path: Path) -> None:
 
 def test_access_log_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert [place_of_log(each) for each in ("", "-", "stdout")] == ["", "-", "-"]
-    assert place_of_log("access.log") == str(tmp_path / "access.log")
+    assert [resolve_log_path(each) for each in ("", "-", "stdout")] == ["", "-", "-"]
+    assert resolve_log_path("access.log") == str(tmp_path / "access.log")
     with pytest.raises(StartError, match=r"--access-log: /nowhere/a: No such file or directory"):
         AccessLog("/nowhere/a")
 
@@ -184,15 +184,15 @@ async def test_rotated_log_is_reopened(tmp_path: Path) -> None:
     admin = AsyncMock()
     log = AccessLog(str(path))
     assert path.stat().st_mode & 0o777 == 0o640
-    await log.look(admin)
+    await log.reopen_if_rotated(admin)
     admin.reopen_logs.assert_not_awaited()
     path.rename(tmp_path / "access.log.1")
     admin.reopen_logs.side_effect = AdminError("envoy is not responding")
     with pytest.raises(AdminError):
-        await log.look(admin)
+        await log.reopen_if_rotated(admin)
     admin.reopen_logs.side_effect = None
-    await log.look(admin)
+    await log.reopen_if_rotated(admin)
     assert admin.reopen_logs.await_count == 2
     assert path.exists()
-    await log.look(admin)
+    await log.reopen_if_rotated(admin)
     assert admin.reopen_logs.await_count == 2

@@ -16,7 +16,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from kvstore.agent.identity import Identity, IdentityRefused
+from kvstore.agent.identity import Identity, IdentityDeniedError
 from kvstore.client.call import Unary
 from kvstore.client.errors import PermissionDeniedError, UnavailableError
 from kvstore.errors import Code
@@ -31,7 +31,7 @@ DAY = 24 * HOUR
 over_days = partial(on_leaping_loop, limit_s=30 * DAY)
 
 
-class World:
+class FakeCluster:
     """A fake cluster client whose wall clock tracks the simulated event loop."""
 
     def __init__(self) -> None:
@@ -39,10 +39,10 @@ class World:
         self.loop = asyncio.get_running_loop()
         self.loop_began_s = self.loop.time()
         self.known = Authorities("cluster.local", (new_authority(),))
-        self.trouble: Exception | None = None
+        self.error: Exception | None = None
         self.signed_at: list[float] = []
         """Times of all signing requests, in hours."""
-        self.asked = 0
+        self.request_count = 0
 
     def wall(self) -> float:
         return self.began_s + self.hours() * HOUR
@@ -51,13 +51,13 @@ class World:
         return (self.loop.time() - self.loop_began_s) / HOUR
 
     def identity(self, directory: Path, **more: Any) -> Identity:
-        told: Any = {"namespace": "shop", "chance": lambda: 0.5, "wall": self.wall, **more}
-        return Identity(self, "order", directory, **told)  # type: ignore[arg-type]
+        options: Any = {"namespace": "shop", "chance": lambda: 0.5, "wall": self.wall, **more}
+        return Identity(self, "order", directory, **options)  # type: ignore[arg-type]
 
     async def call(self, call: Unary[Any]) -> Any:
-        self.asked += 1
-        if self.trouble is not None:
-            raise self.trouble
+        self.request_count += 1
+        if self.error is not None:
+            raise self.error
         if isinstance(call.request, GetInstancesRequest):
             return None
         now_s = self.wall()
@@ -67,11 +67,11 @@ class World:
             return call.convert(pb.AuthoritiesResponse(certificates=trusted, signer=signer))
         name = f"spiffe://cluster.local/ns/{call.request.namespace}/sa/{call.request.service}"
         now = datetime.fromtimestamp(now_s, UTC)
-        made = issue(self.known, name, call.request.request, now, timedelta(days=1))
+        issued = issue(self.known, name, call.request.request, now, timedelta(days=1))
         self.signed_at.append(round(self.hours(), 1))
         answer = pb.SignResponse(
             identity=name,
-            certificates=made.certificates,
+            certificates=issued.certificates,
             authorities=trusted,
             renew_after_ms=round(DAY * 500),
             signer=signer,
@@ -83,9 +83,9 @@ def unavailable() -> Exception:
     return UnavailableError("no member is reachable", code=Code.UNAVAILABLE)
 
 
-async def keeping(identity: Identity, seconds: float) -> None:
+async def run_renewal(identity: Identity, seconds: float) -> None:
     """Runs certificate renewal for `seconds`."""
-    task = asyncio.create_task(identity.keep())
+    task = asyncio.create_task(identity.renew_forever())
     await asyncio.sleep(seconds)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
@@ -125,83 +125,83 @@ def check_files(identity: Identity) -> None:
 
 @over_days
 async def test_certificates_are_renewed_at_half_of_their_life(tmp_path: Path) -> None:
-    world = World()
-    identity = world.identity(tmp_path / "run" / "identity")
+    cluster = FakeCluster()
+    identity = cluster.identity(tmp_path / "run" / "identity")
     await identity.obtain()
     await asyncio.to_thread(check_files, identity)
-    await keeping(identity, 3 * DAY)
-    assert world.signed_at == [0.0, 10.8, 21.6, 32.4, 43.2, 54.0, 64.8], (
+    await run_renewal(identity, 3 * DAY)
+    assert cluster.signed_at == [0.0, 10.8, 21.6, 32.4, 43.2, 54.0, 64.8], (
         "slightly early because of jitter"
     )
-    assert world.asked < 3 * DAY / 200, "the CA bundle is polled only every few minutes"
+    assert cluster.request_count < 3 * DAY / 200, "the CA bundle is polled only every few minutes"
     await asyncio.to_thread(check_files, identity)
 
 
 @over_days
 async def test_new_ca_is_trusted_within_minutes(tmp_path: Path) -> None:
-    world = World()
-    identity = world.identity(tmp_path)
+    cluster = FakeCluster()
+    identity = cluster.identity(tmp_path)
     await identity.obtain()
-    await keeping(identity, HOUR)
-    world.known = world.known.followed_by(new_authority(), "cluster.local", world.wall(), HOUR)
-    await keeping(identity, 0.2 * HOUR)
-    assert world.signed_at == [0.0]
+    await run_renewal(identity, HOUR)
+    cluster.known = cluster.known.rotate_to(new_authority(), "cluster.local", cluster.wall(), HOUR)
+    await run_renewal(identity, 0.2 * HOUR)
+    assert cluster.signed_at == [0.0]
     trusted = await asyncio.to_thread(identity.files.authorities.read_text)
-    assert trusted == world.known.anchors(world.wall())
+    assert trusted == cluster.known.anchors(cluster.wall())
     assert trusted.count("BEGIN") == 2
-    await keeping(identity, HOUR)
-    assert len(world.signed_at) == 2, "the certificate is renewed once the new CA signs"
-    assert 2.0 <= world.signed_at[1] <= 2.1
+    await run_renewal(identity, HOUR)
+    assert len(cluster.signed_at) == 2, "the certificate is renewed once the new CA signs"
+    assert 2.0 <= cluster.signed_at[1] <= 2.1
 
 
 @over_days
 async def test_old_certificate_is_used_while_the_cluster_is_unreachable(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    world = World()
-    identity = world.identity(tmp_path)
+    cluster = FakeCluster()
+    identity = cluster.identity(tmp_path)
     await identity.obtain()
     before = await asyncio.to_thread(serial, identity.files.certificate)
-    world.trouble = unavailable()
-    await keeping(identity, 20 * HOUR)
+    cluster.error = unavailable()
+    await run_renewal(identity, 20 * HOUR)
     assert identity.problem == "no member is reachable"
-    assert identity.is_good
+    assert identity.is_valid
     assert (
         caplog.text.count("for shop/order: no member is reachable; the current one is valid") == 1
     )
 
-    later = world.identity(tmp_path)
+    later = cluster.identity(tmp_path)
     await later.obtain()
-    assert later.is_good, "the agent was restarted meanwhile"
+    assert later.is_valid, "the agent was restarted meanwhile"
     assert await asyncio.to_thread(serial, later.files.certificate) == before
     caplog.clear()
-    await keeping(later, 5 * HOUR)
-    assert not later.is_good
+    await run_renewal(later, 5 * HOUR)
+    assert not later.is_valid
     assert "the certificate of shop/order expired at" in caplog.text
-    world.trouble = None
-    await keeping(later, 0.1 * HOUR)
-    assert later.is_good
+    cluster.error = None
+    await run_renewal(later, 0.1 * HOUR)
+    assert later.is_valid
     assert not later.problem
 
 
 @over_days
 async def test_missing_cluster_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    world = World()
-    world.trouble = unavailable()
-    identity = world.identity(tmp_path)
+    cluster = FakeCluster()
+    cluster.error = unavailable()
+    identity = cluster.identity(tmp_path)
     obtaining = asyncio.create_task(identity.obtain())
     await asyncio.sleep(60)
-    (said,) = caplog.messages
-    assert said.startswith("cannot reach the cluster: no member is reachable")
-    world.trouble = None
+    (message,) = caplog.messages
+    assert message.startswith("cannot reach the cluster: no member is reachable")
+    cluster.error = None
     await obtaining
-    assert identity.is_good
+    assert identity.is_valid
 
 
 @over_days
 async def test_existing_files_must_be_complete_and_for_this_service(tmp_path: Path) -> None:
-    world = World()
-    identity = world.identity(tmp_path)
+    cluster = FakeCluster()
+    identity = cluster.identity(tmp_path)
     await identity.obtain()
     files = identity.files
     spoil: list[Callable[[], Any]] = [
@@ -211,16 +211,16 @@ async def test_existing_files_must_be_complete_and_for_this_service(tmp_path: Pa
     ]
     for each in spoil:
         await asyncio.to_thread(each)
-        world.trouble = unavailable()
-        again = world.identity(tmp_path)
+        cluster.error = unavailable()
+        again = cluster.identity(tmp_path)
         obtaining = asyncio.create_task(again.obtain())
         await asyncio.sleep(600)
         assert not obtaining.done(), "it waits for a member"
-        world.trouble = None
+        cluster.error = None
         await obtaining
         await asyncio.to_thread(check_files, again)
-    world.trouble = unavailable()
-    cart = asyncio.create_task(Identity(world, "cart", tmp_path).obtain())  # type: ignore[arg-type]
+    cluster.error = unavailable()
+    cart = asyncio.create_task(Identity(cluster, "cart", tmp_path).obtain())  # type: ignore[arg-type]
     await asyncio.sleep(600)
     assert not cart.done(), "another service's files are ignored"
     cart.cancel()
@@ -228,21 +228,21 @@ async def test_existing_files_must_be_complete_and_for_this_service(tmp_path: Pa
 
 @over_days
 async def test_denial_is_fatal_at_startup_and_retried_later(tmp_path: Path) -> None:
-    world = World()
-    identity = world.identity(tmp_path)
-    refusal = PermissionDeniedError("permission denied", code=Code.PERMISSION_DENIED)
-    world.trouble = refusal
-    with pytest.raises(IdentityRefused) as refused:
+    cluster = FakeCluster()
+    identity = cluster.identity(tmp_path)
+    denial = PermissionDeniedError("permission denied", code=Code.PERMISSION_DENIED)
+    cluster.error = denial
+    with pytest.raises(IdentityDeniedError) as caught:
         await identity.obtain()
-    assert str(refused.value) == (
+    assert str(caught.value) == (
         "cannot obtain a certificate for shop/order: permission denied: the agent's user needs "
         "write permission for the prefix /kvstore/services/shop/order/"
     )
-    world.trouble = None
+    cluster.error = None
     await identity.obtain()
-    world.trouble = refusal
-    asked = world.asked
-    await keeping(identity, 2 * HOUR)
-    assert identity.is_good
+    cluster.error = denial
+    request_count = cluster.request_count
+    await run_renewal(identity, 2 * HOUR)
+    assert identity.is_valid
     assert identity.problem.startswith("permission denied")
-    assert world.asked - asked < 200, "at most one request per minute"
+    assert cluster.request_count - request_count < 200, "at most one request per minute"

@@ -14,13 +14,13 @@ from typing import IO, Any, cast
 
 import pytest
 
-from kvstore.agent.config import BadConfig
+from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import StartError
 from kvstore.agent.on_change import followed, limits, reaction, templates
-from kvstore.agent.on_change.facts import as_json, facts_of, variables
-from kvstore.agent.on_change.reaction import Reaction
+from kvstore.agent.on_change.facts import as_json, instance_data, variables
+from kvstore.agent.on_change.reaction import OnChangeRunner
 from kvstore.agent.on_change.settings import Settings, parse_services
-from kvstore.agent.on_change.templates import BadTemplate, Filled, replace_file
+from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile, replace_file
 from kvstore.client.errors import KvError, UnavailableError
 from kvstore.client.registry.answers import RegistryHeader, Update
 from kvstore.client.registry.values import Instance, Status
@@ -45,29 +45,29 @@ def instance(id: str, address: str = "10.0.0.1", **fields: Any) -> Instance:
 def test_names_of_services() -> None:
     assert PAYMENT.service == ("default", "payment")
     assert CART.service == ("shop", "cart")
-    assert CART.word == "CART_SHOP"
+    assert CART.variable_prefix == "CART_SHOP"
     assert len(parse_services(["payment", "payment", "payment.default"], "default")) == 1
     for wrong in ("./reload.sh", "Payment", "", "a b"):
-        with pytest.raises(BadConfig, match="invalid name"):
+        with pytest.raises(ConfigError, match="invalid name"):
             parse_services([wrong], "default")
 
 
 def test_timestamps_checks_and_revisions_are_ignored() -> None:
     before = instance("p-1", mod_revision=3, changed_at_ms=1)
-    assert facts_of([before]) == facts_of(
+    assert instance_data([before]) == instance_data(
         [instance("p-1", mod_revision=9, changed_at_ms=5, lease=7)]
     )
-    assert facts_of([before]) != facts_of([instance("p-1", weight=2)])
+    assert instance_data([before]) != instance_data([instance("p-1", weight=2)])
 
 
 def test_malformed_address_is_omitted() -> None:
-    given = [instance("1", "::1"), instance("2", "a_b.example"), instance("3", "h;}server{")]
-    assert [each["target"] for each in facts_of(given)] == ["[::1]:80", "a_b.example:80"]
+    instances = [instance("1", "::1"), instance("2", "a_b.example"), instance("3", "h;}server{")]
+    assert [each["target"] for each in instance_data(instances)] == ["[::1]:80", "a_b.example:80"]
 
 
 def test_variables_that_are_too_long_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = {PAYMENT: facts_of([instance("1"), instance("2", "10.0.0.2")]), CART: ()}
-    found, too_long = variables(answers, [PAYMENT, CART])
+    services = {PAYMENT: instance_data([instance("1"), instance("2", "10.0.0.2")]), CART: ()}
+    found, too_long = variables(services, [PAYMENT, CART])
     assert found == {
         "KVSTORE_CHANGED": "payment cart.shop",
         "PAYMENT_ADDRESSES": "10.0.0.1:80 10.0.0.2:80",
@@ -75,7 +75,7 @@ def test_variables_that_are_too_long_are_named(monkeypatch: pytest.MonkeyPatch) 
     }
     assert not too_long
     monkeypatch.setattr(limits, "VARIABLE_BYTES_MAX", 30)
-    found, too_long = variables(answers, [])
+    found, too_long = variables(services, [])
     assert "PAYMENT_ADDRESSES" not in found
     assert too_long == ["PAYMENT_ADDRESSES"]
 
@@ -85,8 +85,8 @@ def test_variables_that_are_too_long_are_named(monkeypatch: pytest.MonkeyPatch) 
 
 def filled(directory: Path, text: str, *instances: Instance) -> str:
     (directory / "in.j2").write_text(text)
-    file = Filled(directory / "in.j2", directory / "out")
-    file.fill({PAYMENT: facts_of(instances)})
+    file = TemplateFile(directory / "in.j2", directory / "out")
+    file.render({PAYMENT: instance_data(instances)})
     return (directory / "out").read_text()
 
 
@@ -103,7 +103,7 @@ def test_a_template_sees_instances_and_services(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("a\n{% for %}", r"in\.j2:2: Expected"),
         ("a\n\n{{ adress }}", r"in\.j2:3: 'adress' is undefined"),
@@ -116,10 +116,12 @@ def test_a_template_sees_instances_and_services(tmp_path: Path) -> None:
         (b"\xff\xfe", "utf-8"),
     ],
 )
-def test_a_faulty_template_names_its_line(tmp_path: Path, text: str | bytes, says: str) -> None:
+def test_a_faulty_template_names_its_line(tmp_path: Path, text: str | bytes, message: str) -> None:
     (tmp_path / "in.j2").write_bytes(text if isinstance(text, bytes) else text.encode())
-    with pytest.raises(BadTemplate, match=says):
-        Filled(tmp_path / "in.j2", tmp_path / "out").fill({PAYMENT: facts_of([instance("1")])})
+    with pytest.raises(BadTemplateError, match=message):
+        TemplateFile(tmp_path / "in.j2", tmp_path / "out").render(
+            {PAYMENT: instance_data([instance("1")])}
+        )
     assert not (tmp_path / "out").exists()
 
 
@@ -192,7 +194,7 @@ def test_a_file_that_cannot_be_replaced_is_written(mounted: Path) -> None:
 
 def test_partial_write_is_repaired(mounted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as crash:
-        crash.setattr(templates, "_fill", lambda file, content: file.write(content[:2]) / 0)
+        crash.setattr(templates, "_write_all", lambda file, content: file.write(content[:2]) / 0)
         with pytest.raises(ZeroDivisionError):
             replace_file(mounted, b"new")
     assert mounted.read_bytes() == b"ned and long"
@@ -241,23 +243,23 @@ class Reader:
 
 
 class Command:
-    """A fake process that records its input and exits with the next code in `World.codes`."""
+    """A fake process that records its input and exits with the next code in `Harness.codes`."""
 
-    name, end, running = "command", "ended badly", False
+    name, exit_description, running = "command", "ended badly", False
 
     def __init__(
         self, argv: Sequence[str], found: dict[str, str], *, stdin: IO[bytes], **_: Any
     ) -> None:
-        self.given = json.load(stdin)
+        self.instances = json.load(stdin)
         self.found = found
 
     async def start(self) -> None:
         pass
 
     async def wait(self) -> int:
-        world = World.current
-        world.runs.append((world.time, [each["id"] for each in self.given]))
-        code = world.codes.pop(0) if world.codes else 0
+        harness = Harness.current
+        harness.runs.append((harness.time, [each["id"] for each in self.instances]))
+        code = harness.codes.pop(0) if harness.codes else 0
         if isinstance(code, StartError):
             raise code
         return code
@@ -277,53 +279,56 @@ class StillLoop(LeapingLoop):
         return self.leaps.leapt_s
 
 
-class World:
+class Harness:
     """Runs the command loop in simulated time with fake readers."""
 
-    current: World
+    current: Harness
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        World.current = self
+        Harness.current = self
         self.readers: dict[str, Reader] = {}
         self.runs: list[tuple[float, list[str]]] = []
         self.codes: list[Any] = []
         self.revision = 0
         self.began = 0.0
 
-        def read(*given: Any, **named: Any) -> Reader:
-            made = Reader(*given, **named)
-            self.readers[made.service] = made
-            return made
+        def read(*instances: Any, **named: Any) -> Reader:
+            reader = Reader(*instances, **named)
+            self.readers[reader.service] = reader
+            return reader
 
         monkeypatch.setattr(followed, "AsyncReader", read)
-        monkeypatch.setattr(reaction, "Program", Command)
+        monkeypatch.setattr(reaction, "ChildProcess", Command)
 
     @property
     def time(self) -> float:
         """Seconds since the start, rounded to tenths."""
         return round(asyncio.get_running_loop().time() - self.began, 1)
 
-    async def tell(self, *ids: str, service: str = "payment", **fields: Any) -> int:
+    async def send(self, *ids: str, service: str = "payment", **fields: Any) -> int:
         """Sends a snapshot and returns its revision."""
         self.revision += 1
-        told = tuple(instance(each, mod_revision=self.revision, **fields) for each in ids)
-        update = Update(RegistryHeader(), self.revision, is_snapshot=True, snapshot=told)
+        snapshot = tuple(instance(each, mod_revision=self.revision, **fields) for each in ids)
+        update = Update(RegistryHeader(), self.revision, is_snapshot=True, snapshot=snapshot)
         await self.readers[service].sink.apply(update)
         return self.revision
 
     def run(
-        self, story: Callable[[], Awaitable[None]], files: Sequence[Filled] = (), **fields: Any
+        self,
+        scenario: Callable[[], Awaitable[None]],
+        files: Sequence[TemplateFile] = (),
+        **fields: Any,
     ) -> Any:
-        """Runs the command loop alongside `story`, stops it afterwards, and returns its exit
+        """Runs the command loop alongside `scenario`, stops it afterwards, and returns its exit
         code."""
 
         async def played() -> int:
             self.began = asyncio.get_running_loop().time()
             settings = Settings(**{"services": (PAYMENT,), "command": ("x",), **fields})
-            acting = Reaction(settings, files, cast("Any", Connection()))
+            acting = OnChangeRunner(settings, files, cast("Any", Connection()))
             running = asyncio.create_task(acting.run())
             await asyncio.sleep(0)
-            await story()
+            await scenario()
             if not running.done():
                 await asyncio.sleep(0.1)
                 signal.raise_signal(signal.SIGTERM)
@@ -334,144 +339,144 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    return World(monkeypatch)
+def harness(monkeypatch: pytest.MonkeyPatch) -> Iterator[Harness]:
+    return Harness(monkeypatch)
 
 
-def test_runs_at_startup_and_after_the_debounce_delay(world: World) -> None:
-    async def story() -> None:
-        await world.tell("a")
+def test_runs_at_startup_and_after_the_debounce_delay(harness: Harness) -> None:
+    async def scenario() -> None:
+        await harness.send("a")
         await asyncio.sleep(3)
-        assert world.readers["payment"].acknowledged == 1
-        await world.tell("a", "b")  # at 3.0
+        assert harness.readers["payment"].acknowledged == 1
+        await harness.send("a", "b")  # at 3.0
         await asyncio.sleep(0.6)
-        last = await world.tell("a", "b", "c")
+        last = await harness.send("a", "b", "c")
         await asyncio.sleep(0.9)
-        assert world.readers["payment"].acknowledged == 1
+        assert harness.readers["payment"].acknowledged == 1
         await asyncio.sleep(0.3)
-        assert world.readers["payment"].acknowledged == last
+        assert harness.readers["payment"].acknowledged == last
 
-    assert world.run(story) == 0
-    assert world.runs == [(0.0, ["a"]), (4.6, ["a", "b", "c"])]
+    assert harness.run(scenario) == 0
+    assert harness.runs == [(0.0, ["a"]), (4.6, ["a", "b", "c"])]
 
 
-def test_continuous_changes_are_handled_after_max_wait(world: World) -> None:
-    async def story() -> None:
+def test_continuous_changes_are_handled_after_max_wait(harness: Harness) -> None:
+    async def scenario() -> None:
         for number in range(20):
-            await world.tell(str(number))
+            await harness.send(str(number))
             await asyncio.sleep(0.5)
 
-    world.run(story, max_wait_s=3.0)
-    times = [time for time, _ in world.runs]
+    harness.run(scenario, max_wait_s=3.0)
+    times = [time for time, _ in harness.runs]
     assert times[:2] == [0.0, 3.5]
     assert times[2] - times[1] <= 3.5
 
 
-def test_unchanged_instances_are_acknowledged_without_a_run(world: World) -> None:
-    async def story() -> None:
-        await world.tell("a")
+def test_unchanged_instances_are_acknowledged_without_a_run(harness: Harness) -> None:
+    async def scenario() -> None:
+        await harness.send("a")
         await asyncio.sleep(2)
-        same = await world.tell("a", changed_at_ms=5)
-        assert world.readers["payment"].acknowledged == same
-        await world.tell("a", "b")
+        same = await harness.send("a", changed_at_ms=5)
+        assert harness.readers["payment"].acknowledged == same
+        await harness.send("a", "b")
         await asyncio.sleep(0.5)
-        back = await world.tell("a")
+        back = await harness.send("a")
         await asyncio.sleep(9)
-        assert world.readers["payment"].acknowledged == back
+        assert harness.readers["payment"].acknowledged == back
 
-    world.run(story)
-    assert world.runs == [(0.0, ["a"])]
+    harness.run(scenario)
+    assert harness.runs == [(0.0, ["a"])]
 
 
-def test_failed_command_is_retried_and_not_acknowledged(world: World) -> None:
-    world.codes = [1, 1, 1, 0]
+def test_failed_command_is_retried_and_not_acknowledged(harness: Harness) -> None:
+    harness.codes = [1, 1, 1, 0]
 
-    async def story() -> None:
-        await world.tell("a")
+    async def scenario() -> None:
+        await harness.send("a")
         await asyncio.sleep(6.9)
-        assert world.readers["payment"].acknowledged == 0
+        assert harness.readers["payment"].acknowledged == 0
         await asyncio.sleep(60)
-        assert world.readers["payment"].acknowledged == 1
+        assert harness.readers["payment"].acknowledged == 1
 
-    world.run(story)
-    assert [time for time, _ in world.runs] == [0.0, 1.0, 3.0, 7.0]
+    harness.run(scenario)
+    assert [time for time, _ in harness.runs] == [0.0, 1.0, 3.0, 7.0]
 
 
-def test_first_run_waits_for_all_services(world: World) -> None:
-    async def story() -> None:
-        await world.tell("a")
+def test_first_run_waits_for_all_services(harness: Harness) -> None:
+    async def scenario() -> None:
+        await harness.send("a")
         await asyncio.sleep(30)
-        assert not world.runs
-        await world.tell(service="cart")
+        assert not harness.runs
+        await harness.send(service="cart")
 
-    world.run(story, services=(PAYMENT, CART))
-    assert world.runs == [(30.0, ["a"])]
+    harness.run(scenario, services=(PAYMENT, CART))
+    assert harness.runs == [(30.0, ["a"])]
 
 
-def test_outage_is_tolerated_but_initial_rejection_is_fatal(world: World) -> None:
+def test_outage_is_tolerated_but_initial_rejection_is_fatal(harness: Harness) -> None:
     lost = UnavailableError("gone")
 
-    async def story() -> None:
-        sink = world.readers["payment"].sink
+    async def scenario() -> None:
+        sink = harness.readers["payment"].sink
         assert sink.lost(lost, False)
-        await world.tell("a")
+        await harness.send("a")
         await asyncio.sleep(1)
         assert sink.lost(lost, False)
         assert sink.lost(KvError("not yours"), True)
         await asyncio.sleep(60)
 
-    assert world.run(story) == 0
-    assert world.runs == [(0.0, ["a"])]
+    assert harness.run(scenario) == 0
+    assert harness.runs == [(0.0, ["a"])]
 
     async def refused() -> None:
-        assert not world.readers["payment"].sink.lost(KvError("no such namespace"), True)
+        assert not harness.readers["payment"].sink.lost(KvError("no such namespace"), True)
 
     with pytest.raises(KvError, match="no such namespace"):
-        world.run(refused)
+        harness.run(refused)
 
 
-def test_once_returns_the_exit_code_or_raises(world: World) -> None:
-    async def story() -> None:
-        await world.tell("a")
+def test_once_returns_the_exit_code_or_raises(harness: Harness) -> None:
+    async def scenario() -> None:
+        await harness.send("a")
 
-    world.codes = [7]
-    assert world.run(story, once=True) == 7
-    world.codes = [StartError(127, "no such file")]
+    harness.codes = [7]
+    assert harness.run(scenario, once=True) == 7
+    harness.codes = [StartError(127, "no such file")]
     with pytest.raises(StartError, match="no such file"):
-        world.run(story)
+        harness.run(scenario)
 
     async def silence() -> None:
-        world.readers["payment"].sink.lost(UnavailableError("unreachable"), False)
+        harness.readers["payment"].sink.lost(UnavailableError("unreachable"), False)
         await asyncio.sleep(5.1)
 
     with pytest.raises(UnavailableError, match="unreachable"):
-        world.run(silence, once=True)
+        harness.run(silence, once=True)
 
 
 def test_with_a_template_the_command_runs_only_when_the_file_changes(
-    world: World, tmp_path: Path
+    harness: Harness, tmp_path: Path
 ) -> None:
     source, out = tmp_path / "in.j2", tmp_path / "out"
     source.write_text("{{ instances | length }}")
     out.write_text("1")
-    world.codes = [0, 1, 0]
+    harness.codes = [0, 1, 0]
 
-    async def story() -> None:
-        await world.tell("a")  # The file is current, but the command may not have run.
+    async def scenario() -> None:
+        await harness.send("a")  # The file is current, but the command may not have run.
         await asyncio.sleep(1.5)
-        last = await world.tell("b")
+        last = await harness.send("b")
         await asyncio.sleep(1.5)
-        assert world.readers["payment"].acknowledged == last
-        await world.tell("b", "c")  # the first attempt fails
+        assert harness.readers["payment"].acknowledged == last
+        await harness.send("b", "c")  # the first attempt fails
         await asyncio.sleep(5)
 
-    world.run(story, [Filled(source, out)])
+    harness.run(scenario, [TemplateFile(source, out)])
     assert out.read_text() == "2"
-    assert world.runs == [(0.0, ["a"]), (4.0, ["b", "c"]), (5.0, ["b", "c"])]
+    assert harness.runs == [(0.0, ["a"]), (4.0, ["b", "c"]), (5.0, ["b", "c"])]
 
 
 def test_written_file_triggers_the_command_even_if_the_next_one_fails(
-    world: World, tmp_path: Path
+    harness: Harness, tmp_path: Path
 ) -> None:
     files = []
     for name, text in (
@@ -479,21 +484,23 @@ def test_written_file_triggers_the_command_even_if_the_next_one_fails(
         ("colours", "{% for each in instances %}{{ each.metadata['colour'] }}{% endfor %}"),
     ):
         (tmp_path / f"{name}.j2").write_text(text)
-        files.append(Filled(tmp_path / f"{name}.j2", tmp_path / name))
+        files.append(TemplateFile(tmp_path / f"{name}.j2", tmp_path / name))
 
-    async def story() -> None:
-        await world.tell("a", metadata={"colour": ""})
+    async def scenario() -> None:
+        await harness.send("a", metadata={"colour": ""})
         await asyncio.sleep(1)
-        await world.tell("a", "b")  # Rendering the second template fails, so its file is unchanged.
+        await harness.send(
+            "a", "b"
+        )  # Rendering the second template fails, so its file is unchanged.
         await asyncio.sleep(1.5)
-        await world.tell("a", "b", metadata={"colour": ""})
+        await harness.send("a", "b", metadata={"colour": ""})
         await asyncio.sleep(5)
 
-    world.run(story, files)
-    assert [told for _, told in world.runs] == [["a"], ["a", "b"]]
+    harness.run(scenario, files)
+    assert [snapshot for _, snapshot in harness.runs] == [["a"], ["a", "b"]]
 
 
 def test_json_is_one_array() -> None:
-    answers = {PAYMENT: facts_of([instance("1")]), CART: facts_of([instance("2")])}
-    assert [each["id"] for each in json.loads(as_json(answers))] == ["1", "2"]
-    assert re.fullmatch(rb"\[.*\]\n", as_json(answers))
+    services = {PAYMENT: instance_data([instance("1")]), CART: instance_data([instance("2")])}
+    assert [each["id"] for each in json.loads(as_json(services))] == ["1", "2"]
+    assert re.fullmatch(rb"\[.*\]\n", as_json(services))

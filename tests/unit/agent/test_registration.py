@@ -10,10 +10,10 @@ from typing import Any, cast
 import pytest
 
 from kvstore.agent import limits
-from kvstore.agent.registration import Refused, Registration
+from kvstore.agent.registration import Registration, RegistrationRejectedError
 from kvstore.client.errors import KvError, UnavailableError
 from kvstore.client.registry import (
-    Acknowledged,
+    AckSummary,
     AsyncRegistry,
     CheckResult,
     DeregisterResult,
@@ -40,7 +40,7 @@ class Cluster:
         self.fails: KvError | None = None
         self.slow: Callable[[], Awaitable[None]] | None = None
         """Awaited before a registration takes effect."""
-        self.acknowledged: Acknowledged | None = Acknowledged(True, 1)
+        self.acknowledged: AckSummary | None = AckSummary(True, 1)
 
     def _called(self, what: str) -> None:
         self.calls.append(what)
@@ -78,9 +78,9 @@ class Cluster:
         return DeregisterResult(HEADER, True, None, self.acknowledged)
 
 
-def made(cluster: Cluster, **fields: Any) -> Registration:
+def make_registration(cluster: Cluster, **fields: Any) -> Registration:
     calls = cast("AsyncRegistry", cluster)
-    return Registration(calls, replace(PAYMENT, **fields), chance=lambda: 0.5)
+    return Registration(calls, replace(PAYMENT, **fields), rng=lambda: 0.5)
 
 
 async def until(holds: Callable[[], object]) -> None:
@@ -94,21 +94,21 @@ def result(name: str, status: Status) -> CheckResult:
 
 
 def test_heartbeats_are_sent_until_deregistration() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await until(lambda: cluster.calls.count("heartbeat") == 3)
         assert await one.deregister("enough", 2.0)
         assert cluster.calls == ["register UP", *["heartbeat"] * 3, "deregister: enough (2.0)"]
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_lost_registration_is_restored_with_the_current_state() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster, reported=Status.STARTING)
+        one = make_registration(cluster, reported=Status.STARTING)
         one.start()
         await until(lambda: cluster.instance)
         one.report(Status.UP, {"http": result("http", Status.UP)})
@@ -122,31 +122,31 @@ def test_lost_registration_is_restored_with_the_current_state() -> None:
         await until(lambda: cluster.calls[-2:] == ["register DOWN", "http DOWN"])
         await one.deregister("", 0.0)
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_metadata_change_registers_again() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster, reported=Status.STARTING)
+        one = make_registration(cluster, reported=Status.STARTING)
         one.start()
         await until(lambda: cluster.instance)
         one.report(Status.UP, {"http": result("http", Status.UP)})
         await until(lambda: "http UP" in cluster.calls)
-        one.change({"tls": "yes"})
+        one.set_metadata({"tls": "yes"})
         await until(lambda: cluster.instance and cluster.instance.metadata == {"tls": "yes"})
         await until(lambda: "heartbeat" in cluster.calls)
         assert await one.deregister("enough", 0.0)
         changes = [each for each in cluster.calls if each.startswith("register")]
         assert changes == ["register STARTING", "register UP"]
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_worst_result_is_reported_first_and_none_twice() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster, reported=Status.STARTING)
+        one = make_registration(cluster, reported=Status.STARTING)
         one.start()
         await until(lambda: cluster.instance)
         results = {
@@ -159,33 +159,33 @@ def test_worst_result_is_reported_first_and_none_twice() -> None:
         for _ in range(3):
             one.report(Status.DEGRADED, results)
         await until(lambda: "heartbeat" in cluster.calls)
-        told = [call for call in cluster.calls if call != "heartbeat"]
-        assert told == ["register STARTING", "b DEGRADED", "a UP", "c UP"]
+        sent = [call for call in cluster.calls if call != "heartbeat"]
+        assert sent == ["register STARTING", "b DEGRADED", "a UP", "c UP"]
         await one.deregister("", 0.0)
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_every_jwks_change_is_reported() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await until(lambda: cluster.instance)
-        told = f"{ISSUERS} UP"
+        sent = f"{ISSUERS} UP"
         for count, last in enumerate(("known", "unknown"), 1):
             output = f"a: unknown\nb: {last}"
             one.report(Status.UP, {ISSUERS: replace(result(ISSUERS, Status.UP), output=output)})
-            await until(lambda count=count: cluster.calls.count(told) == count)
+            await until(lambda count=count: cluster.calls.count(sent) == count)
         await one.deregister("", 0.0)
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_draining_survives_reregistration() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await until(lambda: one.registered)
         one.drain("it is stopped")
@@ -193,17 +193,17 @@ def test_draining_survives_reregistration() -> None:
         cluster.instance = None
         await until(lambda: cluster.instance)
         await one.release()
-        told = [call for call in cluster.calls if call != "heartbeat"]
-        assert told == ["register UP", "DRAINING: it is stopped", "register DRAINING"]
+        sent = [call for call in cluster.calls if call != "heartbeat"]
+        assert sent == ["register UP", "DRAINING: it is stopped", "register DRAINING"]
         assert cluster.instance is not None, "it is left to expire"
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_resume_restores_the_check_status() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await until(lambda: one.registered)
         one.drain("it is stopped")
@@ -212,19 +212,19 @@ def test_resume_restores_the_check_status() -> None:
         one.resume("it goes on")
         await until(lambda: "http DEGRADED" in cluster.calls)
         await one.release()
-        told = [call for call in cluster.calls if call != "heartbeat"]
-        assert told[2:] == ["DEGRADED: it goes on", "http DEGRADED"]
+        sent = [call for call in cluster.calls if call != "heartbeat"]
+        assert sent[2:] == ["DEGRADED: it goes on", "http DEGRADED"]
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_requests_are_retried_during_an_outage(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
 
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
         cluster.fails = UnavailableError("unreachable")
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await until(lambda: len(cluster.calls) >= 3)
         cluster.fails = None
@@ -235,32 +235,32 @@ def test_requests_are_retried_during_an_outage(caplog: pytest.LogCaptureFixture)
         await until(lambda: caplog.text.count("the cluster is available again") == 2)
         await one.deregister("", 0.0)
 
-    asyncio.run(go())
+    asyncio.run(run())
     assert caplog.text.count("is unavailable") == 2, "each outage is logged once"
 
 
 def test_permanent_error_at_first_registration_is_fatal() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
         cluster.fails = KvError("no namespace 'x'", code=Code.NOT_FOUND)
-        one = made(cluster)
-        with pytest.raises(Refused, match="no namespace 'x'"):
+        one = make_registration(cluster)
+        with pytest.raises(RegistrationRejectedError, match="no namespace 'x'"):
             await one.start()
         cluster.fails = None
         assert await one.deregister("", 1.0), "there is nothing to deregister"
         assert cluster.calls == ["register UP"]
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_later_rejection_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "REFUSED_PAUSE_S", 0.01)
+    monkeypatch.setattr(limits, "REJECTED_RETRY_S", 0.01)
 
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster)
+        one = make_registration(cluster)
         task = one.start()
         await until(lambda: one.registered)
         cluster.instance = None
@@ -271,11 +271,11 @@ def test_later_rejection_is_retried(
         await until(lambda: cluster.instance)
         await one.deregister("", 0.0)
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_no_registration_comes_after_the_deregistration() -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
         arrived, go_on = asyncio.Event(), asyncio.Event()
 
@@ -284,7 +284,7 @@ def test_no_registration_comes_after_the_deregistration() -> None:
             await go_on.wait()
 
         cluster.slow = slow
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await arrived.wait()
         leaving = asyncio.create_task(one.deregister("end", 0.0))
@@ -295,42 +295,42 @@ def test_no_registration_comes_after_the_deregistration() -> None:
         assert cluster.calls == ["register UP", "deregister: end (None)"]
         assert cluster.instance is None
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize(
     ("acknowledged", "everyone"),
     [
-        (Acknowledged(True, 3), True),
-        (Acknowledged(True, 3, cannot_acknowledge={"dns": 0}), True),
-        (Acknowledged(True, 3, cannot_acknowledge={"etcd watch": 1}), False),
-        (Acknowledged(False, 3), False),
+        (AckSummary(True, 3), True),
+        (AckSummary(True, 3, cannot_acknowledge={"dns": 0}), True),
+        (AckSummary(True, 3, cannot_acknowledge={"etcd watch": 1}), False),
+        (AckSummary(False, 3), False),
         (None, False),
     ],
 )
 def test_deregister_returns_whether_all_acknowledged(
-    acknowledged: Acknowledged | None, everyone: bool
+    acknowledged: AckSummary | None, everyone: bool
 ) -> None:
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
         cluster.acknowledged = acknowledged
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await until(lambda: one.registered)
         assert await one.deregister("end", 1.0) is everyone
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DEREGISTER_S", 0.1)
 
-    async def go() -> None:
+    async def run() -> None:
         cluster = Cluster()
-        one = made(cluster)
+        one = make_registration(cluster)
         one.start()
         await until(lambda: one.registered)
         cluster.fails = UnavailableError("unreachable")
         assert not await one.deregister("end", 0.1)
 
-    asyncio.run(go())
+    asyncio.run(run())

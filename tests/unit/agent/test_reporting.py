@@ -10,15 +10,15 @@ import pytest
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.envoy import limits
-from kvstore.agent.envoy.reporting import keep_reporting
+from kvstore.agent.envoy.reporting import run_reporter
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.aio import AsyncClient
 from kvstore.mesh.figures import (
-    FIGURES_PREFIX,
-    ONLOOKERS_PREFIX,
+    REPORTS_PREFIX,
+    WATCHERS_PREFIX,
     Callee,
-    Calls,
+    RequestStats,
     read_report,
 )
 from tests.support.member_thread import member_thread
@@ -33,35 +33,35 @@ class Busy:
     def __init__(self) -> None:
         self.count = 0
 
-    async def calls(self) -> dict[Callee, Calls]:
+    async def calls(self) -> dict[Callee, RequestStats]:
         self.count += 10
-        return {PAYMENT: Calls({"2xx": self.count})}
+        return {PAYMENT: RequestStats({"2xx": self.count})}
 
 
-async def follow(address: str) -> None:
+async def run_viewers(address: str) -> None:
     """Runs two viewers in sequence."""
     busy = Busy()
     async with AsyncClient(address, user="agent", password="agent") as client:
-        telling = asyncio.create_task(keep_reporting(client, busy, ORDER))  # type: ignore[arg-type]
+        reporter = asyncio.create_task(run_reporter(client, busy, ORDER))  # type: ignore[arg-type]
         for _ in range(2):
-            async with client.watch(FIGURES_PREFIX, prefix=True) as changes:
+            async with client.watch(REPORTS_PREFIX, prefix=True) as changes:
                 async with client.lease(10) as lease:
-                    assert not telling.done()
-                    await client.put(ONLOOKERS_PREFIX + b"me", b"", lease=lease.id)
-                    told = (await anext(changes)).events[0].kv
-                assert told.key == FIGURES_PREFIX + b"default/order/order-1"
-                assert read_report(told.value).calls[PAYMENT].count == 10
-            assert not (await client.get_prefix(FIGURES_PREFIX)).kvs
-        telling.cancel()
-        await asyncio.gather(telling, return_exceptions=True)
+                    assert not reporter.done()
+                    await client.put(WATCHERS_PREFIX + b"me", b"", lease=lease.id)
+                    report = (await anext(changes)).events[0].kv
+                assert report.key == REPORTS_PREFIX + b"default/order/order-1"
+                assert read_report(report.value).calls[PAYMENT].count == 10
+            assert not (await client.get_prefix(REPORTS_PREFIX)).kvs
+        reporter.cancel()
+        await asyncio.gather(reporter, return_exceptions=True)
 
 
-async def refused(address: str) -> None:
+async def run_denied(address: str) -> None:
     async with AsyncClient(address, user="other", password="other") as client:
-        await asyncio.wait_for(keep_reporting(client, Busy(), ORDER), 10)  # type: ignore[arg-type]
+        await asyncio.wait_for(run_reporter(client, Busy(), ORDER), 10)  # type: ignore[arg-type]
 
 
-def said(caplog: pytest.LogCaptureFixture) -> list[str]:
+def agent_logs(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Returns the agent's log messages, excluding those of the in-process member."""
     return [each.getMessage() for each in caplog.records if each.name.startswith("kvstore.agent")]
 
@@ -69,7 +69,7 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_agents_report_only_while_a_viewer_is_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(limits, "TELL_S", 0.05)
+    monkeypatch.setattr(limits, "STATS_INTERVAL_S", 0.05)
     caplog.set_level(logging.INFO, "kvstore.agent")
     with member_thread(tmp_path) as member:
         with Client(member.address, timeout=30) as client:
@@ -80,8 +80,8 @@ def test_agents_report_only_while_a_viewer_is_connected(
             both = {"read": True, "write": True, "prefix": True}
             client.call(accounts.role_grant_permission("agent", "/kvstore/figures/", **both))
             client.call(accounts.auth_enable())
-        asyncio.run(follow(member.address))
-        assert not said(caplog)
-        asyncio.run(refused(member.address))
-    (sentence,) = said(caplog)
-    assert "grant read and write access to /kvstore/figures/" in sentence
+        asyncio.run(run_viewers(member.address))
+        assert not agent_logs(caplog)
+        asyncio.run(run_denied(member.address))
+    (message,) = agent_logs(caplog)
+    assert "grant read and write access to /kvstore/figures/" in message

@@ -17,15 +17,15 @@ from google.protobuf.any_pb2 import Any as Packed
 
 from kvstore.agent.config import (
     AgentConfig,
-    BadConfig,
+    ConfigError,
     EnvoyConfig,
     MeshConfig,
     ServiceConfig,
     check_programs,
 )
-from kvstore.agent.shared.answers import Answers
-from kvstore.agent.shared.names import marked, rename
-from kvstore.agent.shared.relay import Node, Split
+from kvstore.agent.shared.answers import AdminCache
+from kvstore.agent.shared.names import prefixed, rename
+from kvstore.agent.shared.relay import Node, RequestSplitter
 from kvstore.mesh.envoy.names import PASSTHROUGH, PROXY
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
@@ -59,7 +59,7 @@ jwtRules:
 # ---- names --------------------------------------------------------------------------------------
 
 
-def told(kind: ResourceType, body: bytes) -> str:
+def prefixed_text(kind: ResourceType, body: bytes) -> str:
     """Returns a prefixed resource in text format."""
     packed = Packed(type_url=str(kind), value=body)
     assert rename(packed, MARK)
@@ -76,17 +76,17 @@ def test_all_resource_references_are_prefixed(path: Path) -> None:
     seen: set[Reference] = set()
     while ahead:
         reference = ahead.pop()
-        found = translation.answer(*reference, BOTH)
+        found = translation.build(*reference, BOTH)
         if reference in seen or found.resource is None:
             continue
         seen.add(reference)
         ahead += found.refers_to
-        text = told(reference.type, found.resource.body)
-        assert f'"{marked(reference.name, MARK)}"' in text
+        text = prefixed_text(reference.type, found.resource.body)
+        assert f'"{prefixed(reference.name, MARK)}"' in text
         leads_to = set(re.findall(r'\b(?:cluster|cluster_name|route_config_name): "(.*?)"', text))
         assert all(each.startswith(("inbound|", f"{MARK}@")) for each in leads_to), leads_to
         for _, name in (reference, *found.refers_to):
-            if marked(name, MARK) == name:
+            if prefixed(name, MARK) == name:
                 assert name.startswith("inbound|")
                 continue
             left = set(re.findall(rf'(\w+): "{re.escape(name)}"', text))
@@ -97,12 +97,12 @@ def test_all_resource_references_are_prefixed(path: Path) -> None:
 
 def test_http_proxy_request_uses_its_workloads_cluster() -> None:
     translation = Translation(Policies([]), SHOP)
-    texts = []
+    rendered = []
     for kind in (ResourceType.LISTENER, ResourceType.ROUTES):
-        found = translation.answer(kind, PROXY, BOTH).resource
+        found = translation.build(kind, PROXY, BOTH).resource
         assert found
-        texts.append(told(kind, found.body))
-    listener, table = texts
+        rendered.append(prefixed_text(kind, found.body))
+    listener, table = rendered
     assert 'key: "x-kvstore-called"' in listener
     assert 'value: "order-8081@%REQ(:authority)%"' in listener
     assert 'cluster_header: "x-kvstore-called"' in table
@@ -112,9 +112,9 @@ def test_http_proxy_request_uses_its_workloads_cluster() -> None:
 # ---- requests -----------------------------------------------------------------------------------
 
 
-def split() -> Split:
+def split() -> RequestSplitter:
     nodes = {mark: Node(id=f"default/{mark}/1", cluster=mark) for mark in ("order", "cart")}
-    return Split(nodes, {"8080": "order", "8081": "cart"})
+    return RequestSplitter(nodes, {"8080": "order", "8081": "cart"})
 
 
 def request(**fields: object) -> DeltaDiscoveryRequest:
@@ -158,10 +158,10 @@ def test_initial_resource_versions_are_split() -> None:
 def test_nack_is_routed_to_its_workload_without_the_prefix() -> None:
     shared = split()
     [*shared.requests(request())]
-    refusal = request(response_nonce="cart@3")
-    refusal.error_detail.message = "cart@outbound|80||a: no such thing"
-    ((mark, told),) = shared.requests(refusal)
-    assert (mark, told.error_detail.message) == ("cart", "outbound|80||a: no such thing")
+    nack = request(response_nonce="cart@3")
+    nack.error_detail.message = "cart@outbound|80||a: no such thing"
+    ((mark, part),) = shared.requests(nack)
+    assert (mark, part.error_detail.message) == ("cart", "outbound|80||a: no such thing")
 
 
 # ---- settings -----------------------------------------------------------------------------------
@@ -185,17 +185,17 @@ def test_incompatible_services_cannot_share_an_envoy(
     other: dict[str, object], problem: str
 ) -> None:
     services = (ORDER, replace(ORDER, **{"service": "cart", **other}))
-    with pytest.raises(BadConfig, match=problem):
+    with pytest.raises(ConfigError, match=problem):
         check_programs(AgentConfig(services=services, one_envoy=True))
 
 
 def test_shared_envoy_requires_stop_with_agent() -> None:
-    with pytest.raises(BadConfig, match="cannot be combined with --no-stop-with-agent"):
+    with pytest.raises(ConfigError, match="cannot be combined with --no-stop-with-agent"):
         check_programs(AgentConfig(services=(ORDER,), one_envoy=True, stop_with_agent=False))
 
 
 def test_shared_envoy_requires_a_sidecar() -> None:
-    with pytest.raises(BadConfig, match="no service has a sidecar"):
+    with pytest.raises(ConfigError, match="no service has a sidecar"):
         check_programs(AgentConfig(services=(replace(ORDER, mesh=None),), one_envoy=True))
 
 
@@ -204,26 +204,26 @@ def test_shared_envoy_requires_a_sidecar() -> None:
 
 def test_admin_responses_are_cached_briefly() -> None:
     async def ask() -> list[str]:
-        asked: list[str] = []
+        sent: list[str] = []
         runs = ["first"]
 
         async def send(path: str, method: str) -> str:
-            asked.append(f"{method} {path}")
+            sent.append(f"{method} {path}")
             if runs == ["away"]:
                 raise ConnectionRefusedError
-            return f"{runs} {len(asked)}"
+            return f"{runs} {len(sent)}"
 
-        answers = Answers(send, lambda: runs[0])
-        answers.kept_s = 60.0
-        assert len({*(await gather(*(answers.ask("/ready", "GET") for _ in range(9))))}) == 1
-        await answers.ask("/stats", "GET")
-        await answers.ask("/stats", "GET")
+        answers = AdminCache(send, lambda: runs[0])
+        answers.ttl_s = 60.0
+        assert len({*(await gather(*(answers.request("/ready", "GET") for _ in range(9))))}) == 1
+        await answers.request("/stats", "GET")
+        await answers.request("/stats", "GET")
         runs[0] = "away"
         for _ in range(2):
             with pytest.raises(ConnectionRefusedError):
-                await answers.ask("/ready", "GET")
+                await answers.request("/ready", "GET")
         runs[0] = "second"
-        assert (await answers.ask("/ready", "GET")).startswith("['second']")
-        return asked
+        assert (await answers.request("/ready", "GET")).startswith("['second']")
+        return sent
 
     assert run(ask()) == ["GET /ready", *["GET /stats"] * 2, *["GET /ready"] * 3]

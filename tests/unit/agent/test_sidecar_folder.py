@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.envoy.folder import Folder
+from kvstore.agent.envoy.folder import RuntimeDirectory
 from tests.support.quiet import until
 
 _KILLED = """
@@ -46,12 +46,12 @@ def test_next_sidecar_removes_an_abandoned_directory(
 ) -> None:
     monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
     (tmp_path / "kvstore-backup").mkdir()  # unrelated directory
-    running = Folder("cart", stop_with_agent=True)
+    running = RuntimeDirectory("cart", stop_with_agent=True)
     outlived = _left(stop_with_agent=False)
     left = _left(stop_with_agent=True)
     assert (left / "key.pem").exists()
 
-    own = Folder("order", stop_with_agent=True)
+    own = RuntimeDirectory("order", stop_with_agent=True)
 
     staying = {tmp_path / "kvstore-backup", running.path, outlived, own.path}
     assert set(tmp_path.iterdir()) == staying

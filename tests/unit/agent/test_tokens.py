@@ -10,10 +10,10 @@ from kvstore.agent.envoy.members import Members
 from kvstore.client import users
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
-from kvstore.doors.grpc.services.registration import Api, build_api
+from kvstore.doors.grpc.services.registration import GrpcApi, build_api
 from kvstore.security.settings import LoginConfig
 from tests.unit.doors.grpc.serving import transport
-from tests.unit.registry.world import world
+from tests.unit.registry.world import registry_cluster
 from tests.unit.store.node.on_loop import on_loop
 
 
@@ -22,10 +22,10 @@ async def test_token_is_replaced_when_a_member_loses_it(
     tmp_path: Path,
 ) -> None:
     async with AsyncExitStack() as stack:
-        made = await stack.enter_async_context(world(tmp_path, "a", "b"))
-        apis: dict[str, Api] = {}
+        cluster = await stack.enter_async_context(registry_cluster(tmp_path, "a", "b"))
+        apis: dict[str, GrpcApi] = {}
         endpoints = []
-        for name, registry in made.registries.items():
+        for name, registry in cluster.registries.items():
             logins = LoginConfig(bcrypt_cost=4)
             apis[name] = build_api(registry.node, registry.service, logins)
             front = transport(apis[name].table)
@@ -44,19 +44,19 @@ async def test_token_is_replaced_when_a_member_loses_it(
         await members.renew_token()
 
         def token() -> str:
-            (told,) = json.loads((tmp_path / "token.json").read_text())["resources"]
-            return str(told["generic_secret"]["secret"]["inline_string"])
+            (secret,) = json.loads((tmp_path / "token.json").read_text())["resources"]
+            return str(secret["generic_secret"]["secret"]["inline_string"])
 
         first = token()
         assert await members.use_token()
         assert token() == first
 
-        forgetful = apis["b"].identities  # simulate a restart
-        forgetful._tokens.clear()
-        forgetful._last = None
+        restarted = apis["b"].authenticator  # simulate a restart
+        restarted._tokens.clear()
+        restarted._last = None
         await members.use_token()
         assert token() != first
-        assert all(api.identities._tokens.find(token()) for api in apis.values())
+        assert all(api.authenticator._tokens.find(token()) for api in apis.values())
 
         async with AsyncClient(endpoints, user="root", password="root") as admin:
             await admin.call(users.user_passwd("edge", "another"))

@@ -12,15 +12,15 @@ import dns.message
 import dns.rcode
 import pytest
 
-from kvstore.agent.config import AgentConfig, BadConfig, MeshConfig, ServiceConfig, check_programs
+from kvstore.agent.config import AgentConfig, ConfigError, MeshConfig, ServiceConfig, check_programs
 from kvstore.agent.exits import StartError
 from kvstore.agent.sidecar.bootstrap import Outbound
-from kvstore.agent.sidecar.calls import Call
+from kvstore.agent.sidecar.calls import Upstream
 from kvstore.agent.transparent import shared, tools
 from kvstore.agent.transparent.files import name_servers, resolv_conf, switch_conf
-from kvstore.agent.transparent.hosts import Hosts, Unknown
+from kvstore.agent.transparent.hosts import Hosts, UnknownServiceError
 from kvstore.agent.transparent.resolver import Resolver
-from kvstore.agent.transparent.rules import Own, commands, rules, shared_rules
+from kvstore.agent.transparent.rules import NamespaceConfig, commands, rules, shared_rules
 from kvstore.client.errors import PermissionDeniedError, UnavailableError
 from kvstore.client.registry.values import Instance
 
@@ -37,19 +37,19 @@ class FakeCluster:
     def __init__(self) -> None:
         self.registry = self
         self.instances = {"payment": [PAYMENT]}
-        self.asked: list[str] = []
-        self.is_away = False
+        self.requested: list[str] = []
+        self.is_unavailable = False
 
     async def get_instances(self, service: str, **_: Any) -> list[Instance]:
-        self.asked.append(service)
-        if self.is_away:
+        self.requested.append(service)
+        if self.is_unavailable:
             raise UnavailableError("unreachable")
         if service == "secret":
             raise PermissionDeniedError("permission denied")
         return self.instances.get(service, [])
 
     async def call(self, operation: Any) -> Any:
-        if self.is_away:
+        if self.is_unavailable:
             raise UnavailableError("unreachable")
         name = SimpleNamespace(kind="serviceentry", namespace="default", name="api")
         is_about_entries = operation.request.kind == "serviceentry"
@@ -71,35 +71,35 @@ def with_hosts(work: Callable[[Hosts, FakeCluster, list[Outbound]], Awaitable[No
 
 
 def test_a_service_has_one_address() -> None:
-    async def look(hosts: Hosts, cluster: FakeCluster, announced: list[Outbound]) -> None:
+    async def check(hosts: Hosts, cluster: FakeCluster, announced: list[Outbound]) -> None:
         names = ("payment", "payment.default", "payment.default.svc", "PAYMENT.default")
         found = await asyncio.gather(*map(hosts.find, names))
         assert set(found) == {"240.240.0.1"}
-        assert cluster.asked == ["payment"]
+        assert cluster.requested == ["payment"]
         # HTTP services also get the default port.
         ports = [(each.port, each.listen) for each in announced]
         assert ports == [(port, (f"240.240.0.1:{port}",)) for port in (9, 80, 8080)]
         assert hosts.outbound == tuple(announced)
 
-    with_hosts(look)
+    with_hosts(check)
 
 
 def test_non_mesh_names_are_not_resolved() -> None:
-    async def look(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
+    async def check(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
         assert await hosts.find("example.org") == ""
         assert await hosts.find("www.example.org") == ""
         assert await hosts.find("_ldap._tcp.example.org") == ""
         assert await hosts.find("missing") == ""
         for name in ("missing", "secret"):
-            with pytest.raises(Unknown):
+            with pytest.raises(UnknownServiceError):
                 await hosts.find(f"{name}.default.svc.cluster.local")
         assert not announced
 
-    with_hosts(look)
+    with_hosts(check)
 
 
 def test_service_entry_hosts_have_addresses() -> None:
-    async def look(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
+    async def check(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
         assert await hosts.find("api.example.com") == "240.240.0.1"
         assert await hosts.find("www.example.com") == "240.240.0.2"
         assert [(each.host, each.port) for each in announced] == [
@@ -107,37 +107,37 @@ def test_service_entry_hosts_have_addresses() -> None:
             ("www.example.com", 443),
         ]
 
-    with_hosts(look)
+    with_hosts(check)
 
 
 def test_cached_names_resolve_during_an_outage() -> None:
-    async def look(hosts: Hosts, cluster: FakeCluster, _: list[Outbound]) -> None:
+    async def check(hosts: Hosts, cluster: FakeCluster, _: list[Outbound]) -> None:
         assert await hosts.find("payment")
-        cluster.is_away = True
+        cluster.is_unavailable = True
         assert await hosts.find("payment")
         assert await hosts.find("www.example.org") == ""
         with pytest.raises(OSError, match="is unavailable"):
             await hosts.find("order.default.svc")
 
-    with_hosts(look)
+    with_hosts(check)
 
 
 def test_configured_upstreams_get_addresses_in_advance() -> None:
-    async def look(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
-        found = await hosts.reach(Call("payment"))
+    async def check(hosts: Hosts, _: FakeCluster, announced: list[Outbound]) -> None:
+        found = await hosts.add_upstream(Upstream("payment"))
         assert found == ("PAYMENT", "240.240.0.1", {"http": 8080, "tcp-admin": 9})
-        assert (await hosts.reach(Call("mail", 25))).ports == {"25": 25}
-        assert (await hosts.reach(Call("later"))).ports == {"main": 80}
+        assert (await hosts.add_upstream(Upstream("mail", 25))).ports == {"25": 25}
+        assert (await hosts.add_upstream(Upstream("later"))).ports == {"main": 80}
         assert await hosts.find("mail") == "240.240.0.2"
 
-    with_hosts(look)
+    with_hosts(check)
 
 
 # ---- DNS ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("name", "kind", "said"),
+    ("name", "kind", "expected"),
     [
         ("payment", "A", ["payment. 30 IN A 240.240.0.1"]),
         ("payment", "AAAA", []),
@@ -145,26 +145,26 @@ def test_configured_upstreams_get_addresses_in_advance() -> None:
         ("away.default.svc", "A", dns.rcode.SERVFAIL),
     ],
 )
-def test_dns_responses(name: str, kind: str, said: Any) -> None:
-    async def find(asked: str) -> str:
-        if asked == "payment":
+def test_dns_responses(name: str, kind: str, expected: Any) -> None:
+    async def find(requested: str) -> str:
+        if requested == "payment":
             return "240.240.0.1"
-        raise Unknown(asked) if asked.startswith("missing") else ConnectionError
+        raise UnknownServiceError(requested) if requested.startswith("missing") else ConnectionError
 
     async def run() -> None:
         answers: asyncio.Queue[bytes] = asyncio.Queue()
         resolver = Resolver(find, ())
-        question = dns.message.make_query(name, kind)
-        resolver.take(question.to_wire(), answers.put_nowait, by_tcp=False)
-        resolver.take(b"no question", answers.put_nowait, by_tcp=False)
+        query = dns.message.make_query(name, kind)
+        resolver.handle(query.to_wire(), answers.put_nowait, by_tcp=False)
+        resolver.handle(b"no question", answers.put_nowait, by_tcp=False)
         answer = dns.message.from_wire(await answers.get())
         await resolver.close()
-        assert answer.id == question.id
+        assert answer.id == query.id
         assert answers.empty()
-        if isinstance(said, list):
-            assert [each.to_text() for each in answer.answer] == said
+        if isinstance(expected, list):
+            assert [each.to_text() for each in answer.answer] == expected
         else:
-            assert answer.rcode() == said
+            assert answer.rcode() == expected
 
     asyncio.run(run())
 
@@ -173,15 +173,15 @@ def test_dns_responses(name: str, kind: str, said: Any) -> None:
 
 
 def test_resolv_conf() -> None:
-    machine = """
+    host_config = """
 # made by hand
 nameserver 10.0.0.2
 nameserver fe80::1%eth0
 search corp.example example.org
 options ndots:2 edns0
 """
-    assert name_servers(machine) == ["10.0.0.2", "fe80::1%eth0"]
-    assert resolv_conf(machine, "shop").splitlines() == [
+    assert name_servers(host_config) == ["10.0.0.2", "fe80::1%eth0"]
+    assert resolv_conf(host_config, "shop").splitlines() == [
         "nameserver 127.0.0.53",
         "search shop.svc.cluster.local corp.example example.org",
         "options ndots:2 edns0",
@@ -190,17 +190,19 @@ options ndots:2 edns0
 
 
 def test_nsswitch_does_not_bypass_the_resolver() -> None:
-    machine = "passwd: files\nhosts:  mymachines resolve [!UNAVAIL=return] files myhostname dns\n"
-    assert switch_conf(machine) == "passwd: files\nhosts:  files myhostname dns\n"
+    host_config = (
+        "passwd: files\nhosts:  mymachines resolve [!UNAVAIL=return] files myhostname dns\n"
+    )
+    assert switch_conf(host_config) == "passwd: files\nhosts:  files myhostname dns\n"
 
 
 def test_rules() -> None:
-    both = Own(("10.0.0.5", "fd00::5"), (8080, 9090))
+    both = NamespaceConfig(("10.0.0.5", "fd00::5"), (8080, 9090))
     assert "ip daddr { 127.0.0.0/8, 10.0.0.5 } tcp dport { 8080, 9090 } accept" in rules(both)
     assert "ip6 daddr { ::1, fd00::5 } socket wildcard 1 accept" in rules(both)
     lines = [" ".join(each) for each in commands(both)]
     assert "ip route add local 0.0.0.0/0 dev lo src 10.0.0.5" in lines
-    alone = [" ".join(each) for each in commands(Own((), (8080,)))]
+    alone = [" ".join(each) for each in commands(NamespaceConfig((), (8080,)))]
     assert alone == ["ip link set lo up", "ip route add local 0.0.0.0/0 dev lo"]
 
 
@@ -216,13 +218,13 @@ def test_shared_network_redirects_dns_only_for_resolv_conf_servers() -> None:
 def test_transparent_requires_stop_with_agent() -> None:
     mesh = MeshConfig(transparent=True)
     service = ServiceConfig(service="order", ports={"main": 8080}, mesh=mesh)
-    with pytest.raises(BadConfig, match="--no-stop-with-agent"):
+    with pytest.raises(ConfigError, match="--no-stop-with-agent"):
         check_programs(AgentConfig(services=(service,), command=("a",), stop_with_agent=False))
     check_programs(AgentConfig(services=(service,), command=("a",)))
 
 
 def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared, "_OF_MACHINES", tmp_path)
+    monkeypatch.setattr(shared, "_HOST_ONLY_SYSCTL", tmp_path)
 
     async def run() -> None:
         network = shared.SharedNetwork(tmp_path, ())

@@ -7,19 +7,19 @@ import codecs
 import pytest
 
 from kvstore.base.documents import (
-    BadDocument,
-    Place,
-    decoded,
+    DocumentError,
+    SourceNode,
+    decode_text,
+    node_from_json,
     parse_json,
     parse_yaml,
     parse_yaml_stream,
-    place_of_json,
 )
 
 TEXT = "name: Zoë\nport: 80\n"
 
 
-def document(text: str) -> Place:
+def document(text: str) -> SourceNode:
     found = parse_yaml(text.encode(), "x.yaml")
     assert found is not None
     return found
@@ -39,7 +39,7 @@ def document(text: str) -> Place:
     ],
 )
 def test_encoding_is_detected(content: bytes) -> None:
-    assert decoded(content) == TEXT
+    assert decode_text(content) == TEXT
     place = parse_yaml(content, "x.yaml")
     assert place is not None
     assert place.pairs()["name"].text() == "Zoë"
@@ -55,7 +55,7 @@ def test_encoding_is_detected(content: bytes) -> None:
     ],
 )
 def test_invalid_encoding_is_rejected(content: bytes, said: str) -> None:
-    with pytest.raises(BadDocument) as caught:
+    with pytest.raises(DocumentError) as caught:
         parse_yaml(content, "x.yaml")
     assert said in str(caught.value)
 
@@ -86,7 +86,7 @@ def test_stream_yields_each_non_empty_document() -> None:
     first, second = parse_yaml_stream(text, "x.yaml")
     assert (str(first), first.pairs()["a"].number()) == ("x.yaml:3", 1)
     inner = second.pairs()["b"]
-    assert (inner.line, str(inner.pairs()["c"]), inner.apart().pairs()["c"].field) == (
+    assert (inner.line, str(inner.pairs()["c"]), inner.as_root().pairs()["c"].field) == (
         7,
         "x.yaml:8: b.c",
         "c",
@@ -96,15 +96,15 @@ def test_stream_yields_each_non_empty_document() -> None:
 def test_json_with_tabs_and_surrogate_pairs_is_parsed() -> None:
     (found,) = parse_yaml_stream(b'{\n\t"a": "\\ud83d\\ude00",\n\t"b": "\\ud83d"\n}', "x.json")
     assert found.pairs()["a"].text() == "\N{GRINNING FACE}"
-    with pytest.raises(BadDocument, match=r"b: .* unpaired surrogate"):
+    with pytest.raises(DocumentError, match=r"b: .* unpaired surrogate"):
         found.pairs()["b"].text()
 
 
 def test_parsed_json_can_be_read_like_a_file() -> None:
-    found = place_of_json({"a": [1, 2.5, True, None, "x"]}, "/key").pairs()["a"]
+    found = node_from_json({"a": [1, 2.5, True, None, "x"]}, "/key").pairs()["a"]
     number, decimal, flag, empty, text = found.items()
     assert (number.number(), decimal.decimal(), flag.flag(), empty.is_empty) == (1, 2.5, True, True)
     assert (number.decimal(), text.text(), str(text)) == (1.0, "x", "/key: a[4]")
-    with pytest.raises(BadDocument) as caught:
+    with pytest.raises(DocumentError) as caught:
         text.decimal()
-    assert (caught.value.place, caught.value.problem) == (text, "expected an integer")
+    assert (caught.value.source_node, caught.value.problem) == (text, "expected an integer")

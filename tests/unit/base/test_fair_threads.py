@@ -7,14 +7,14 @@ import threading
 
 import pytest
 
-from kvstore.base.fair_threads import Turns
+from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
 async def test_jobs_run_one_at_a_time() -> None:
-    turns = Turns(at_once=1, waiting_of_one_max=32)
+    turns = FairExecutor(concurrency=1, waiting_per_source_max=32)
     begun, held, running = threading.Event(), threading.Event(), 0
 
     def work() -> int:
@@ -40,7 +40,7 @@ async def test_jobs_run_one_at_a_time() -> None:
 
 @on_loop
 async def test_job_error_is_raised_in_the_caller() -> None:
-    turns = Turns(at_once=1, waiting_of_one_max=32)
+    turns = FairExecutor(concurrency=1, waiting_per_source_max=32)
 
     def fail() -> None:
         raise ValueError("no")

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore.base.tls_contexts import new_context, web_context
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 
 SOURCES = Path(kvstore.__file__).parent
 OWN_CONTEXTS = ("SSLContext", "create_default_context", "_create_unverified_context")
@@ -38,7 +38,7 @@ def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
 def test_ca_without_critical_constraints_is_trusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     issued = authority.issue("both")
     server = new_context(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(issued.cert, issued.key)

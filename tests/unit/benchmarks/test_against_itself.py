@@ -24,9 +24,9 @@ def test_ratio_is_p99_with_snapshot_divided_by_p99_without() -> None:
 
 @pytest.mark.parametrize("phase", ["with", "without"])
 def test_too_few_calls_invalidate_the_run(phase: str) -> None:
-    figures = {"p99_with": 6.0, "calls_with": 2000, "p99_without": 2.0, "calls_without": 1000}
+    extra = {"p99_with": 6.0, "calls_with": 2000, "p99_without": 2.0, "calls_without": 1000}
     void: list[str] = []
-    p99_ratio(outcome(**{**figures, f"calls_{phase}": 99}), void)
+    p99_ratio(outcome(**{**extra, f"calls_{phase}": 99}), void)
     assert void == [f"99 calls {phase} a snapshot are too few for a p99"]
     void.clear()
     p99_ratio(outcome(), void)

@@ -15,10 +15,10 @@ from benchmarks.generator import requests, unary
 from benchmarks.generator.caller import Caller, CallError
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.jobs import Job
-from benchmarks.generator.leases import Keeper
+from benchmarks.generator.leases import LeaseRenewer
 from benchmarks.generator.requests import Method, Space, draw
 from benchmarks.generator.responder import Responder
-from benchmarks.generator.steady import Steady
+from benchmarks.generator.steady import FixedRateLoad
 from kvstore.pb import rpc_pb2
 
 MESSAGE = bytes(40)
@@ -94,7 +94,7 @@ def test_fixed_rate_load_groups_latencies_by_phase() -> None:
     with responding() as responder:
         connection = Connection(responder.port)
         began = perf_counter()
-        steady = Steady(connection, draw([calls.put(100)], Space(10)), rate=1000)
+        steady = FixedRateLoad(connection, draw([calls.put(100)], Space(10)), rate=1000)
         for phase in ("without", "with"):
             steady.begin(phase)
             enough = connection.sent + 50
@@ -114,7 +114,7 @@ def test_fixed_rate_load_groups_latencies_by_phase() -> None:
 def test_late_call_is_timed_from_its_scheduled_time() -> None:
     with responding() as responder:
         connection = Connection(responder.port)
-        steady = Steady(connection, draw([calls.put(100)], Space(10)), rate=100)
+        steady = FixedRateLoad(connection, draw([calls.put(100)], Space(10)), rate=100)
         # Simulate a server that stalls for 0.1 s.
         time.sleep(0.1)
         steady.send_due()
@@ -127,21 +127,21 @@ def test_late_call_is_timed_from_its_scheduled_time() -> None:
 
 
 def test_lease_is_lost_when_response_has_no_ttl() -> None:
-    def answer(lease: int, ttl_s: int) -> bytes:
+    def response(lease: int, ttl_s: int) -> bytes:
         return rpc_pb2.LeaseKeepAliveResponse(ID=lease, TTL=ttl_s).SerializeToString()
 
     with responding() as responder:
-        keeper = Keeper(responder.port)
+        renewer = LeaseRenewer(responder.port)
         for lease in (7, 8):
-            keeper.renew(lease, owner=0)
-        keeper.answered(answer(7, 300))
-        assert (keeper.gone, set(keeper.waiting)) == (set(), {8})
-        keeper.answered(answer(8, 0))
-        assert (keeper.gone, keeper.renewed, keeper.waiting) == ({8}, 2, {})
-        assert not keeper.connection.failures
-        keeper.answered(answer(9, 300))
-        assert keeper.connection.failures
-        keeper.connection.close()
+            renewer.renew(lease, owner=0)
+        renewer.on_response(response(7, 300))
+        assert (renewer.expired, set(renewer.waiting)) == (set(), {8})
+        renewer.on_response(response(8, 0))
+        assert (renewer.expired, renewer.renewed, renewer.waiting) == ({8}, 2, {})
+        assert not renewer.connection.failures
+        renewer.on_response(response(9, 300))
+        assert renewer.connection.failures
+        renewer.connection.close()
 
 
 def test_job_round_trips_through_json() -> None:

@@ -20,8 +20,8 @@ GOOD = Outcome(
 )
 
 
-def void(run: Outcome, revisions: int | None = 1000, answer_bytes: int = 10) -> list[str]:
-    return reasons_void(run, revisions=revisions, answer_bytes=answer_bytes)
+def void(run: Outcome, revisions: int | None = 1000, response_bytes: int = 10) -> list[str]:
+    return reasons_void(run, revisions=revisions, response_bytes=response_bytes)
 
 
 def test_good_run_is_valid() -> None:
@@ -41,7 +41,7 @@ def test_revision_mismatch_invalidates_the_run() -> None:
 
 
 def test_short_responses_invalidate_the_run() -> None:
-    (reason,) = void(GOOD, answer_bytes=100)
+    (reason,) = void(GOOD, response_bytes=100)
     assert "less than 100 each" in reason
 
 

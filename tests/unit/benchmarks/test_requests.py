@@ -36,7 +36,7 @@ def test_compare_and_put_uses_the_same_key_throughout() -> None:
 
 
 def test_conditional_put_fails_for_existing_keys() -> None:
-    method = calls.refused_put(56_000)
+    method = calls.failing_conditional_put(56_000)
     txn = rpc_pb2.TxnRequest.FromString(method.message(7))
     (condition,) = txn.compare
     assert (condition.key, condition.version) == (key_of(7), 0)
@@ -71,8 +71,8 @@ def test_numbered_put_contains_its_event_number() -> None:
 @pytest.mark.parametrize("size", [0, 1, 16_383, 16_384, 16_385, 40_000])
 def test_frames_carry_the_body_and_end_the_stream_once(size: int) -> None:
     body = bytes(size) or b"?"
-    pieces, counted, writes = request("/a.B/C", body, 2)
-    found = FrameSplitter().feed((9).to_bytes(4, "big").join(pieces))
+    fragments, counted, writes = request("/a.B/C", body, 2)
+    found = FrameSplitter().feed((9).to_bytes(4, "big").join(fragments))
     kinds = [kind for kind, *_ in found]
     assert kinds == [frames.HEADERS] + [frames.DATA] * (len(found) - 1)
     assert {stream for _, _, stream, _ in found} == {9}
@@ -100,12 +100,12 @@ def test_random_keys_are_reproducible_and_cover_the_space() -> None:
 def test_sequential_space_yields_each_key_once() -> None:
     drawn = list(draw([calls.delete()], Space(50, step=1)))
     assert len(drawn) == 50
-    assert len({pieces for pieces, _, _ in drawn}) == 50
+    assert len({fragments for fragments, _, _ in drawn}) == 50
 
 
 def test_methods_are_chosen_by_weight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "_DRAWN", 10_000)
-    methods = [calls.range_keys().often(9), calls.put(100)]
+    methods = [calls.range_keys().weighted(9), calls.put(100)]
     drawn = itertools.islice(draw(methods, Space(1000)), 10_000)
     assert sum(writes for _, _, writes in drawn) == pytest.approx(1000, rel=0.15)
 
@@ -129,8 +129,8 @@ def test_messages_are_reassembled_across_frames() -> None:
 
 
 def test_fields_parses_top_level_tags() -> None:
-    answer = rpc_pb2.LeaseKeepAliveResponse(ID=2**62, TTL=300).SerializeToString()
-    assert list(fields(answer)) == [(0x10, 2**62), (0x18, 300)]
+    response = rpc_pb2.LeaseKeepAliveResponse(ID=2**62, TTL=300).SerializeToString()
+    assert list(fields(response)) == [(0x10, 2**62), (0x18, 300)]
     assert varint(300) == b"\xac\x02"
-    answer = rpc_pb2.WatchResponse(created=True, events=[{}, {}]).SerializeToString()
-    assert [tag for tag, _ in fields(answer)] == [0x18, 0x5A, 0x5A]
+    response = rpc_pb2.WatchResponse(created=True, events=[{}, {}]).SerializeToString()
+    assert [tag for tag, _ in fields(response)] == [0x18, 0x5A, 0x5A]

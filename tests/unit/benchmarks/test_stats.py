@@ -11,32 +11,32 @@ from benchmarks.stats import median_interval, ratios
 
 
 def test_interval_of_five_values_is_their_full_range() -> None:
-    found = median_interval([3.0, 1.0, 2.0, 5.0, 4.0])
-    assert (found.median, found.low, found.high, found.count) == (3.0, 1.0, 5.0, 5)
-    assert found.coverage == pytest.approx(1 - 2 / 32)
+    interval = median_interval([3.0, 1.0, 2.0, 5.0, 4.0])
+    assert (interval.median, interval.low, interval.high, interval.count) == (3.0, 1.0, 5.0, 5)
+    assert interval.coverage == pytest.approx(1 - 2 / 32)
 
 
 def test_interval_of_many_values_excludes_the_extremes() -> None:
-    found = median_interval([float(n) for n in range(1, 31)])
-    assert found.median == 15.5
-    assert (found.low, found.high) == (10.0, 21.0)
-    assert 0.95 <= found.coverage < 0.96
+    interval = median_interval([float(n) for n in range(1, 31)])
+    assert interval.median == 15.5
+    assert (interval.low, interval.high) == (10.0, 21.0)
+    assert 0.95 <= interval.coverage < 0.96
 
 
 def test_interval_of_one_value_has_no_coverage() -> None:
-    found = median_interval([2.0])
-    assert (found.low, found.median, found.high, found.coverage) == (2.0, 2.0, 2.0, 0.0)
+    interval = median_interval([2.0])
+    assert (interval.low, interval.median, interval.high, interval.coverage) == (2.0, 2.0, 2.0, 0.0)
 
 
 def test_interval_has_its_stated_coverage() -> None:
-    chance = random.Random(7)
+    rng = random.Random(7)
     rounds, held, promised = 2000, 0, 0.0
     for _ in range(rounds):
-        found = median_interval([chance.expovariate(1.0) for _ in range(9)])
-        held += found.low <= 0.6931 <= found.high
-        promised = found.coverage
+        interval = median_interval([rng.expovariate(1.0) for _ in range(9)])
+        held += interval.low <= 0.6931 <= interval.high
+        promised = interval.coverage
     assert held / rounds == pytest.approx(promised, abs=0.02)
-    assert median([found.low, found.high]) > 0
+    assert median([interval.low, interval.high]) > 0
 
 
 def test_empty_and_unpaired_input_is_rejected() -> None:

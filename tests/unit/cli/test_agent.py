@@ -14,28 +14,28 @@ from kvstore.cli.options import DURATION, GlobalOption
 
 RUN = agent.get_command(click.Context(agent), "run")
 assert RUN is not None
-BESIDE_A_FILE = {"config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level"}
-OF_ONE_SERVICE = [
+ALLOWED_WITH_CONFIG = {"config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level"}
+PER_SERVICE_OPTIONS = [
     option
     for option in RUN.params
     if isinstance(option, click.Option) and not isinstance(option, GlobalOption)
-    if option.name not in BESIDE_A_FILE
+    if option.name not in ALLOWED_WITH_CONFIG
 ]
 
 
-def refusal(*words: str) -> str:
+def usage_error(*words: str) -> str:
     done = CliRunner().invoke(cli, ["agent", "run", *words])
     assert done.exit_code == 2, done.output
     return done.output
 
 
-@pytest.mark.parametrize("option", OF_ONE_SERVICE, ids=lambda option: option.opts[0])
+@pytest.mark.parametrize("option", PER_SERVICE_OPTIONS, ids=lambda option: option.opts[0])
 def test_per_service_flags_conflict_with_config(option: click.Option, tmp_path: Path) -> None:
     file = tmp_path / "services.yaml"
     file.write_text("services: [{service: db, port: 5432}]")
     value = "1s" if option.type is DURATION else "1"
     words = [option.opts[0]] if option.is_flag else [option.opts[0], value]
-    assert f"{option.opts[0]} cannot be combined with --config" in refusal(
+    assert f"{option.opts[0]} cannot be combined with --config" in usage_error(
         f"--config={file}", *words
     )
 
@@ -58,4 +58,4 @@ def test_per_service_flags_conflict_with_config(option: click.Option, tmp_path: 
     ],
 )
 def test_dependent_flag_names_its_requirement(flag: str, needs: str) -> None:
-    assert f"requires {needs}" in refusal("--service=db", "--port=1", flag)
+    assert f"requires {needs}" in usage_error("--service=db", "--port=1", flag)

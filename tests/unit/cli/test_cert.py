@@ -25,12 +25,12 @@ def run(line: str) -> Result:
 
 
 def test_printed_commands_are_valid(here: Path) -> None:
-    made = run("cert init 'my certs' --host=n1.example --host 10.0.0.1")
-    assert made.exit_code == 0
-    assert "for localhost, 127.0.0.1, ::1, n1.example, 10.0.0.1" in made.output
+    result = run("cert init 'my certs' --host=n1.example --host 10.0.0.1")
+    assert result.exit_code == 0
+    assert "for localhost, 127.0.0.1, ::1, n1.example, 10.0.0.1" in result.output
     serve, client = (
         shlex.split(block.partition("kvstore ")[2].partition("\n\n")[0])
-        for block in made.output.replace("\\\n", " ").split(":\n")[1:]
+        for block in result.output.replace("\\\n", " ").split(":\n")[1:]
     )
     config = build_config(read_settings(serve[1:], {}))
     assert [url.text for url in config.client_urls] == ["https://localhost:2379"]
@@ -43,11 +43,11 @@ def test_printed_commands_are_valid(here: Path) -> None:
 def test_show_describes_a_certificate(here: Path) -> None:
     run("cert init")
     assert "made     certs/user-alice.pem" in run("cert user alice").output
-    said = run("cert show certs/user-alice.pem").output
-    assert said.startswith("certs/user-alice.pem: certificate for clients\n  name       alice\n")
-    assert "(certs/ca.pem)\n  key        certs/user-alice.key matches" in said
-    (facts,) = json.loads(run("cert show certs/server.key -w json").output)
-    assert facts["certificateFile"] == "certs/server.pem"
+    text = run("cert show certs/user-alice.pem").output
+    assert text.startswith("certs/user-alice.pem: certificate for clients\n  name       alice\n")
+    assert "(certs/ca.pem)\n  key        certs/user-alice.key matches" in text
+    (info,) = json.loads(run("cert show certs/server.key -w json").output)
+    assert info["certificateFile"] == "certs/server.pem"
     (here / "certs/server.key").chmod(0o644)
     assert "run: chmod 600 certs/server.key" in run("cert show certs/server.key").output
 
@@ -55,14 +55,14 @@ def test_show_describes_a_certificate(here: Path) -> None:
 def test_revoke_prints_the_crl_flag(here: Path) -> None:
     run("cert init")
     assert "--client-crl-file=certs/revoked.crl" in run("cert revoke certs/client.pem").output
-    said = run("cert show certs/revoked.crl").output
-    assert said.startswith("certs/revoked.crl: certificate revocation list (CRL)\n")
-    (facts,) = json.loads(run("cert show certs/client.pem -w json").output)
-    assert facts["serial"] in said
+    text = run("cert show certs/revoked.crl").output
+    assert text.startswith("certs/revoked.crl: certificate revocation list (CRL)\n")
+    (info,) = json.loads(run("cert show certs/client.pem -w json").output)
+    assert info["serial"] in text
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "said"),
+    ("line", "code", "text"),
     [
         ("cert init --host=http://n1", 128, "omit the scheme"),
         ("cert init -w table", 4, "table not supported"),
@@ -70,8 +70,8 @@ def test_revoke_prints_the_crl_flag(here: Path) -> None:
         ("cert show nothing.pem", 6, "No such file or directory: nothing.pem"),
     ],
 )
-def test_usage_errors_create_no_files(here: Path, line: str, code: int, said: str) -> None:
-    refused = run(line)
-    assert refused.exit_code == code
-    assert said in refused.output
+def test_usage_errors_create_no_files(here: Path, line: str, code: int, text: str) -> None:
+    result = run(line)
+    assert result.exit_code == code
+    assert text in result.output
     assert not list(here.iterdir())

@@ -61,13 +61,13 @@ def test_a_clean_directory(data_dir: Path) -> None:
     assert check(f"--data-dir={data_dir}", "-q").output == ""
 
 
-@pytest.mark.parametrize("place", ["wal", "store"])
-def test_corruption_is_found_and_located(data_dir: Path, place: str) -> None:
+@pytest.mark.parametrize("component", ["wal", "store"])
+def test_corruption_is_found_and_located(data_dir: Path, component: str) -> None:
     layout = Layout(data_dir)
-    file = layout.store if place == "store" else sorted(layout.wal.iterdir())[0]
+    file = layout.store if component == "store" else sorted(layout.wal.iterdir())[0]
     raw = file.read_bytes()
     # The database file also contains obsolete pages, so corrupt every copy of the value.
-    copies = -1 if place == "store" else 1
+    copies = -1 if component == "store" else 1
     file.write_bytes(raw.replace(b"v" * 100, b"w" + b"v" * 99, copies))
     result = check(f"--data-dir={data_dir}")
     assert result.exit_code == 1

@@ -66,7 +66,7 @@ def test_flags_override_environment_variables(seen: list[dict[str, Any]]) -> Non
 
 
 @pytest.mark.parametrize(
-    ("argv", "code", "said"),
+    ("argv", "code", "message"),
     [
         (["get"], 128, "Error: get command needs one argument as key"),
         (["get", "--nosuch", "k"], 128, "No such option"),
@@ -87,11 +87,11 @@ def test_flags_override_environment_variables(seen: list[dict[str, Any]]) -> Non
     ],
 )
 def test_errors_have_a_message_and_etcdctls_exit_code(
-    argv: list[str], code: int, said: str
+    argv: list[str], code: int, message: str
 ) -> None:
     result = run(*argv)
     assert result.exit_code == code
-    assert said in result.output
+    assert message in result.output
     assert "Traceback" not in result.output
 
 
@@ -100,8 +100,8 @@ def test_unreachable_server_names_the_endpoint_and_exits_with_2() -> None:
         taken.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         where = f"127.0.0.1:{taken.getsockname()[1]}"
         # the first timeout may expire before the connection is refused
-        for patience in ("300ms", "3s"):
-            result = run("get", "k", f"--endpoints={where}", f"--command-timeout={patience}")
+        for timeout in ("300ms", "3s"):
+            result = run("get", "k", f"--endpoints={where}", f"--command-timeout={timeout}")
             if "cannot connect" in result.output:
                 break
     assert result.exit_code == 2

@@ -25,15 +25,15 @@ def lines(member: MemberThread, command: str) -> list[str]:
     return result.stdout.splitlines()
 
 
-def refused(member: MemberThread, command: str) -> str:
+def error_of(member: MemberThread, command: str) -> str:
     result = member.type(command)
     assert result.exit_code
     return result.output
 
 
 def test_plan_and_key_lifecycle(member: MemberThread) -> None:
-    assert "plan gold not found" in refused(member, "gateway key create alice --plan gold")
-    assert "no limit specified" in refused(member, "gateway plan set gold")
+    assert "plan gold not found" in error_of(member, "gateway key create alice --plan gold")
+    assert "no limit specified" in error_of(member, "gateway plan set gold")
     assert lines(member, "gateway plan set ' Gold' --per-minute 1000 --service payment") == [
         "Plan gold: 1000 requests per minute, for default/payment"
     ]
@@ -43,14 +43,14 @@ def test_plan_and_key_lifecycle(member: MemberThread) -> None:
         ["gold", "-", "1000", "-", "default/payment"],
     ]
     (first,) = lines(member, "gateway key create alice --plan gold")
-    told = json.loads(lines(member, "gateway key rotate Alice -w json")[0])
-    assert (told["client"], told["plan"]) == ("alice", "gold")
-    assert len({first, told["key"]}) == 2
+    data = json.loads(lines(member, "gateway key rotate Alice -w json")[0])
+    assert (data["client"], data["plan"]) == ("alice", "gold")
+    assert len({first, data["key"]}) == 2
     assert lines(member, "gateway key list")[1].split()[:3] == ["alice", "gold", "2"]
     assert lines(member, "gateway key change alice --plan free") == ["alice now uses plan free"]
-    assert "used by alice" in refused(member, "gateway plan delete free")
+    assert "used by alice" in error_of(member, "gateway plan delete free")
     assert lines(member, "gateway key revoke alice") == ["Revoked the keys of alice"]
-    assert "client alice not found" in refused(member, "gateway key revoke alice")
+    assert "client alice not found" in error_of(member, "gateway key revoke alice")
     assert lines(member, "gateway plan delete free") == ["Plan free deleted"]
     assert json.loads(lines(member, "gateway plan list -w json")[0]) == [
         {"name": "gold", "per_minute": 1000, "services": ["default/payment"]}
@@ -59,15 +59,15 @@ def test_plan_and_key_lifecycle(member: MemberThread) -> None:
 
 def test_hourly_monthly_and_per_service_quotas(member: MemberThread) -> None:
     silver = "gateway plan set silver --per-hour 100 --per-month 9000"
-    (said,) = lines(member, f"{silver} --quota payment=2/minute --quota payment=30/day")
-    assert said.startswith(
+    (text,) = lines(member, f"{silver} --quota payment=2/minute --quota payment=30/day")
+    assert text.startswith(
         "Plan silver: 100 requests per hour, 9000 requests per month; default/pay"
     )
-    assert said.endswith("payment: 2 requests per minute, 30 requests per day")
+    assert text.endswith("payment: 2 requests per minute, 30 requests per day")
     heading, *_ = lines(member, "gateway plan list")
     assert heading.split()[-6:] == ["SERVICES", "PER", "HOUR", "PER", "MONTH", "QUOTAS"]
-    told = json.loads(lines(member, "gateway plan list -w json")[0])
-    assert next(each for each in told if each["name"] == "silver") == {
+    data = json.loads(lines(member, "gateway plan list -w json")[0])
+    assert next(each for each in data if each["name"] == "silver") == {
         "name": "silver",
         "per_hour": 100,
         "per_month": 9000,
@@ -75,9 +75,9 @@ def test_hourly_monthly_and_per_service_quotas(member: MemberThread) -> None:
         "quotas": {"default/payment": {"per_minute": 2, "per_day": 30}},
     }
     for wrong in ("payment", "payment=5", "payment=0/day", "payment=5/week"):
-        assert "use the form payment=10/minute" in refused(member, f"{silver} --quota {wrong}")
+        assert "use the form payment=10/minute" in error_of(member, f"{silver} --quota {wrong}")
     for wrong in ("payment=5/day --quota payment=6/day", "'a b=5/day'", "a=5/day --service b"):
-        assert refused(member, f"{silver} --quota {wrong}")
+        assert error_of(member, f"{silver} --quota {wrong}")
     lines(member, "gateway plan delete silver")
 
 
@@ -91,22 +91,22 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
     stored = lines(member, "get /kvstore/gateway/clients/dora --print-value-only")[0]
     assert json.loads(stored)["keys"][0]["sha256"] == sha256(key.encode()).hexdigest()
 
-    def asked(name: str, given: str) -> str:
-        result = member.type(create(name, "-"), given)
+    def import_error(name: str, stdin: str) -> str:
+        result = member.type(create(name, "-"), stdin)
         assert result.exit_code
-        assert not given.strip() or given.strip() not in result.output
+        assert not stdin.strip() or stdin.strip() not in result.output
         return result.output
 
-    assert "already belongs to dora" in asked("emil", key)
-    assert "dora already has a key" in asked("dora", "x" * 16)
-    assert "16 to 1000 characters, not 15" in asked("emil", "x" * 15 + "\n")
-    assert "without spaces" in asked("emil", "two lines\nof some text")
-    assert "without spaces" in asked("emil", "ключ-ключ-ключ-ключ")
+    assert "already belongs to dora" in import_error("emil", key)
+    assert "dora already has a key" in import_error("dora", "x" * 16)
+    assert "16 to 1000 characters, not 15" in import_error("emil", "x" * 15 + "\n")
+    assert "without spaces" in import_error("emil", "two lines\nof some text")
+    assert "without spaces" in import_error("emil", "ключ-ключ-ключ-ключ")
     # The user passes the key itself instead of a path.
     for typed in ("k" * 40, "k" * 400):
-        said = refused(member, create("emil", typed))
-        assert "file not found" in said
-        assert typed not in said
+        text = error_of(member, create("emil", typed))
+        assert "file not found" in text
+        assert typed not in text
     lines(member, "gateway key revoke dora")
     result = member.type(create("emil", "-"), key)
     assert result.exit_code == 0, result.output
@@ -115,13 +115,13 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
 def test_usage_key_flag_names_a_client(member: MemberThread) -> None:
     assert lines(member, "gateway usage --key unknown --by HOUR") == []
     assert json.loads(lines(member, "gateway usage -w json --days 1")[0]) == []
-    assert "invalid client name" in refused(member, "gateway usage --key 'a b'")
+    assert "invalid client name" in error_of(member, "gateway usage --key 'a b'")
 
 
 def test_invalid_stored_client_is_reported(member: MemberThread) -> None:
     lines(member, "put /kvstore/gateway/clients/eve {}")
-    shown = member.type("gateway key list").output
-    assert "invalid client /kvstore/gateway/clients/eve: " in shown
+    output = member.type("gateway key list").output
+    assert "invalid client /kvstore/gateway/clients/eve: " in output
 
 
 CALLERS = """
@@ -164,7 +164,7 @@ def test_apply_from_a_file(
     # A key created by a command is not in the file, so it is revoked.
     lines(member, "gateway key rotate hugo")
     file.write_text(CALLERS.replace("DIGEST", digests[2]).replace("1_000", "5"))
-    assert "hugo and gina have the same key" in refused(member, apply)
+    assert "hugo and gina have the same key" in error_of(member, apply)
     file.write_text(CALLERS.replace("- sha256: DIGEST", "").replace("1_000", "5"))
     changed, *others = lines(member, apply)
     assert changed.startswith("plan metal changed: 5 requests per minute, for default/payment (was")
@@ -173,12 +173,12 @@ def test_apply_from_a_file(
         "client gina changed: 1 key revoked",
         "client hugo changed: 1 key revoked",
     ]
-    told = json.loads(lines(member, f"{apply} -w json")[0])
-    assert {each["outcome"] for kind in told.values() for each in kind} == {"unchanged"}
+    data = json.loads(lines(member, f"{apply} -w json")[0])
+    assert {each["outcome"] for kind in data.values() for each in kind} == {"unchanged"}
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("plans: {p: {per_minutes: 5}}", ":1: plans.p.per_minutes: unknown field; did you mean"),
         ("plans: {p: {}}", "plans.p: a plan requires either a limit"),
@@ -195,7 +195,7 @@ def test_apply_from_a_file(
         ("", "contains no plans"),
     ],
 )
-def test_file_errors_are_reported(member: MemberThread, text: str, said: str) -> None:
+def test_file_errors_are_reported(member: MemberThread, text: str, message: str) -> None:
     result = member.type("gateway apply -f -", text)
-    assert said in result.output
+    assert message in result.output
     assert result.exit_code

@@ -23,13 +23,13 @@ def test_advertised_address_serves_all_ports(
     monkeypatch: pytest.MonkeyPatch, listen: list[str], address: str
 ) -> None:
     """The default is the local address used to reach the cluster."""
-    made = []
+    configs = []
     monkeypatch.setattr(command, "run_agent", lambda *_: 0)
-    monkeypatch.setattr(command, "AgentConfig", lambda services, **_: made.extend(services))
+    monkeypatch.setattr(command, "AgentConfig", lambda services, **_: configs.extend(services))
     flags = [f"--listen={each}" for each in listen]
     done = CliRunner().invoke(cli, ["--endpoints=127.0.0.1:2379", "gateway", "run", *flags])
     assert done.exit_code == 0, done.output
-    assert [each.address for each in made] == [address]
+    assert [each.address for each in configs] == [address]
 
 
 @pytest.mark.parametrize(
@@ -39,13 +39,13 @@ def test_advertised_address_serves_all_ports(
 def test_the_gateway_flag_becomes_a_label(
     monkeypatch: pytest.MonkeyPatch, value: str, label: str
 ) -> None:
-    made = []
+    configs = []
     monkeypatch.setattr(command, "run_agent", lambda *_: 0)
-    monkeypatch.setattr(command, "AgentConfig", lambda services, **_: made.extend(services))
+    monkeypatch.setattr(command, "AgentConfig", lambda services, **_: configs.extend(services))
     flags = ["--listen=127.0.0.1:8080", "--namespace=shop", f"--gateway={value}"]
     done = CliRunner().invoke(cli, ["gateway", "run", *flags])
     if label:
-        assert [each.metadata for each in made] == [{"kvstore/gateway": label}]
+        assert [each.metadata for each in configs] == [{"kvstore/gateway": label}]
     else:
         assert done.exit_code != 0
         assert "--gateway" in done.output

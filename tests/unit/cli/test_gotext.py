@@ -52,16 +52,16 @@ def test_hex_escapes() -> None:
 
 
 def test_json_escapes_html_and_omits_zero_fields() -> None:
-    answer = pb.MemberListResponse()
-    answer.members.add(ID=2**64 - 1, name="<&>", isLearner=False)
-    assert to_json(message_fields(answer)) == (
+    response = pb.MemberListResponse()
+    response.members.add(ID=2**64 - 1, name="<&>", isLearner=False)
+    assert to_json(message_fields(response)) == (
         r'{"members":[{"ID":18446744073709551615,"name":"\u003c\u0026\u003e"}]}'
     )
 
 
 def test_json_names_the_chosen_field_of_a_oneof_in_camel_case() -> None:
-    answer = pb.TxnResponse(succeeded=True)
-    answer.responses.add(response_delete_range=pb.DeleteRangeResponse(deleted=3))
-    assert to_json(message_fields(answer)) == (
+    response = pb.TxnResponse(succeeded=True)
+    response.responses.add(response_delete_range=pb.DeleteRangeResponse(deleted=3))
+    assert to_json(message_fields(response)) == (
         '{"succeeded":true,"responses":[{"Response":{"ResponseDeleteRange":{"deleted":3}}}]}'
     )

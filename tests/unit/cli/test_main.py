@@ -68,7 +68,7 @@ def test_serve_help_comes_from_the_flag_table() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "message"),
     [
         (["--electon-timeout=1"], "did you mean --election-timeout?"),
         (
@@ -78,15 +78,15 @@ def test_serve_help_comes_from_the_flag_table() -> None:
         (["--election-timeout=1"], "less than 5 heartbeats"),
     ],
 )
-def test_invalid_serve_flags_exit_with_2(flags: list[str], said: str) -> None:
+def test_invalid_serve_flags_exit_with_2(flags: list[str], message: str) -> None:
     result = CliRunner().invoke(cli, ["serve", *flags])
     assert result.exit_code == 2
     assert result.output.startswith("kvstore serve: ")
-    assert said in result.output
+    assert message in result.output
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "said"),
+    ("line", "code", "message"),
     [
         ("nothing", 128, "No such command 'nothing'."),
         ("downgrade", 128, "No such command 'downgrade'.\n"),
@@ -104,11 +104,11 @@ def test_invalid_serve_flags_exit_with_2(flags: list[str], said: str) -> None:
     ],
 )
 def test_a_wrong_command_line_has_its_exit_code_and_a_suggestion(
-    line: str, code: int, said: str
+    line: str, code: int, message: str
 ) -> None:
     result = CliRunner().invoke(cli, line.split())
     assert (result.exit_code, result.output.count("Error: ")) == (code, 1)
-    assert said in result.output
+    assert message in result.output
 
 
 def test_ctrl_c_shows_no_traceback_while_modules_are_imported(tmp_path: Path) -> None:

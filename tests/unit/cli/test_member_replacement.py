@@ -12,7 +12,7 @@ import pytest
 from kvstore import errors
 from kvstore.cli import member_replacement
 from kvstore.cli.exits import CliError
-from kvstore.cli.member_replacement import Replaced
+from kvstore.cli.member_replacement import Replacement
 from kvstore.cli.printers import Printer
 from kvstore.client import ConnectError, TlsError
 from kvstore.errors import EtcdError
@@ -27,7 +27,7 @@ def member(id_: int, name: str, *, learner: bool = False) -> pb.Member:
     return pb.Member(ID=id_, name=name, isLearner=learner, **urls)
 
 
-class Died(Exception):  # noqa: N818 - what happened, not what is wrong
+class CrashError(Exception):
     """A simulated crash of the command."""
 
 
@@ -41,7 +41,7 @@ class Members:
         self.running = {"http://n2:2379": SECOND, "http://n3:2379": THIRD}
         self.endpoints = ("http://n2:2379",)
         self.turned_to: tuple[str, ...] = ()
-        self.refusals: list[EtcdError] = []
+        self.failures: list[EtcdError] = []
         """Errors to raise for the next membership changes."""
         self.dies: tuple[int, bool] | None = None
         self._ids = count(0x100)
@@ -51,17 +51,17 @@ class Members:
         dies, has_effect = self.dies or (-1, False)
         now = next(self._calls) == dies
         if now and not has_effect:
-            raise Died
+            raise CrashError
         try:
-            return self._answer(operation)
+            return self._respond(operation)
         finally:
             if now:
-                raise Died
+                raise CrashError
 
-    def turn_to(self, endpoints: tuple[str, ...]) -> None:
+    def switch_endpoints(self, endpoints: tuple[str, ...]) -> None:
         self.turned_to = endpoints
 
-    def _answer(self, operation: Any) -> Any:
+    def _respond(self, operation: Any) -> Any:
         request = operation.request
         if isinstance(request, pb.StatusRequest):
             if operation.endpoint not in self.running:
@@ -69,8 +69,8 @@ class Members:
             header = pb.ResponseHeader(member_id=self.running[operation.endpoint])
             return pb.StatusResponse(header=header)
         if not isinstance(request, pb.MemberListRequest):
-            if self.refusals:
-                raise self.refusals.pop(0)
+            if self.failures:
+                raise self.failures.pop(0)
             self._change(request)
         return pb.MemberListResponse(members=self.members.values())
 
@@ -92,7 +92,7 @@ class Members:
 
 def replace(
     members: Members, lost: int = LOST, name: str = "", url: str = "", **how: Any
-) -> Replaced:
+) -> Replacement:
     flags = {"learner": False, "running": False, **how}
     return member_replacement.replace(members, lost, name, [url] if url else [], **flags)  # type: ignore[arg-type]
 
@@ -107,11 +107,11 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def test_new_member_inherits_the_old_ones_settings(capfdbinary: Any) -> None:
     members = Members(learner=True)
-    found = replace(members)
+    result = replace(members)
     assert [(list(new.peerURLs), new.isLearner) for new in members.new] == [
         (["http://n1:2380"], True)
     ]
-    Printer("simple").show("member_replace", found)
+    Printer("simple").show("member_replace", result)
     assert (
         capfdbinary.readouterr().out.decode()
         == """Member 100 will replace a once it is started
@@ -126,11 +126,11 @@ On the host of n1:
 3. Wait until `kvstore member list` shows it as started.
 """
     )
-    Printer("json", hex=True).show("member_replace", found)
-    told = json.loads(capfdbinary.readouterr().out)
-    assert told["replaced"] == {"ID": "a"} and told["member"]["ID"] == "100"
-    assert not told["started"] and len(told["steps"]) == 3
-    assert told["flags"]["initial-cluster-state"] == "existing"
+    Printer("json", hex=True).show("member_replace", result)
+    data = json.loads(capfdbinary.readouterr().out)
+    assert data["replaced"] == {"ID": "a"} and data["member"]["ID"] == "100"
+    assert not data["started"] and len(data["steps"]) == 3
+    assert data["flags"]["initial-cluster-state"] == "existing"
 
 
 @pytest.mark.parametrize("has_effect", [False, True])
@@ -138,12 +138,12 @@ On the host of n1:
 def test_resumes_after_a_crash_at_any_step(call: int, has_effect: bool) -> None:
     members = Members()
     members.dies = (call, has_effect)
-    with pytest.raises(Died):
+    with pytest.raises(CrashError):
         replace(members, name="n1", url="http://n1:2380")
     for _ in range(2):
-        found = replace(members, name="n1", url="http://n1:2380")
+        result = replace(members, name="n1", url="http://n1:2380")
         assert members.members.keys() == {SECOND, THIRD, 0x100}
-        assert found.member == members.new[0]
+        assert result.member == members.new[0]
 
 
 def test_rerun_does_not_affect_the_new_member() -> None:
@@ -151,8 +151,8 @@ def test_rerun_does_not_affect_the_new_member() -> None:
     (new,) = (replace(members).member,)
     members.members[new.ID].name = "n1"
     members.members[new.ID].clientURLs.append("http://n1:2379")
-    found = replace(members, name="n1", url="http://n1:2380")
-    assert found.started and not found.is_reachable and new.ID in members.members
+    result = replace(members, name="n1", url="http://n1:2380")
+    assert result.started and not result.is_reachable and new.ID in members.members
     members.running["http://n1:2379"] = new.ID
     assert replace(members, name="n1", url="http://n1:2380").is_reachable
 
@@ -169,12 +169,12 @@ def test_rerun_requires_name_and_urls_once_the_member_is_removed() -> None:
 
 def test_replacement_may_use_another_host() -> None:
     members = Members()
-    found = replace(members, name="n4", url="http://n4:2380")
-    assert found.flags["name"] == "n4" and list(found.member.peerURLs) == ["http://n4:2380"]
+    result = replace(members, name="n4", url="http://n4:2380")
+    assert result.flags["name"] == "n4" and list(result.member.peerURLs) == ["http://n4:2380"]
 
 
 @pytest.mark.parametrize(
-    ("change", "how", "said"),
+    ("change", "how", "message"),
     [
         ({"http://n1:2379": LOST}, {}, "is not lost: it responds at http://n1:2379"),
         ({"http://n1:2379": 0}, {}, "may not be lost: a server responds"),
@@ -182,11 +182,11 @@ def test_replacement_may_use_another_host() -> None:
     ],
 )
 def test_preconditions_are_checked_before_any_change(
-    change: dict[str, int], how: dict[str, str], said: str
+    change: dict[str, int], how: dict[str, str], message: str
 ) -> None:
     members = Members()
     members.running |= change
-    with pytest.raises(CliError, match=said):
+    with pytest.raises(CliError, match=message):
         replace(members, **how)
     assert members.members.keys() == {LOST, SECOND, THIRD}
 
@@ -207,26 +207,26 @@ def test_a_running_member_is_replaced_by_the_others() -> None:
 
 def test_transient_errors_are_retried_and_others_print_a_resume_command() -> None:
     members = Members()
-    members.refusals = [errors.UNHEALTHY, errors.TIMEOUT, errors.MEMBER_NOT_FOUND]
+    members.failures = [errors.UNHEALTHY, errors.TIMEOUT, errors.MEMBER_NOT_FOUND]
     replace(members)
     members = Members()
-    members.refusals = [errors.NOT_ENOUGH_STARTED]
+    members.failures = [errors.NOT_ENOUGH_STARTED]
     again = (
         "kvstore --endpoints=http://n2:2379 member replace a --name=n1 --peer-urls=http://n1:2380$"
     )
     with pytest.raises(CliError, match=f"not enough started members\n.*{again}"):
         replace(members)
-    members.refusals = [errors.UNHEALTHY] * 100
+    members.failures = [errors.UNHEALTHY] * 100
     with pytest.raises(CliError, match=f"unhealthy cluster\n.*{again}"):
         replace(members)
 
 
 def test_tls_failure_is_treated_as_a_live_server() -> None:
     class Encrypted(Members):
-        def _answer(self, operation: Any) -> Any:
+        def _respond(self, operation: Any) -> Any:
             if operation.endpoint == "http://n1:2379":
                 raise TlsError("the certificate is of another authority")
-            return super()._answer(operation)
+            return super()._respond(operation)
 
     with pytest.raises(CliError, match="may not be lost"):
         replace(Encrypted())

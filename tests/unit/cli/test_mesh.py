@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from kvstore.cli.exits import CliError
 from kvstore.cli.main import cli
-from kvstore.cli.mesh.arguments import names_of, read_files
+from kvstore.cli.mesh.arguments import parse_names, read_files
 from kvstore.client import mesh
 from kvstore.mesh import kinds
 from tests.support.member_thread import member_thread
@@ -19,19 +19,19 @@ from tests.support.member_thread import member_thread
 
 def test_resource_name_formats() -> None:
     name = mesh.Name
-    assert names_of(["vs", "payment", "cart"]) == [name("vs", "payment"), name("vs", "cart")]
-    assert names_of(["vs/payment", "dr/x"]) == [name("vs", "payment"), name("dr", "x")]
-    assert names_of(["VirtualService", "shop/a"]) == [name("VirtualService", "a", "shop")]
-    for words, said in (
+    assert parse_names(["vs", "payment", "cart"]) == [name("vs", "payment"), name("vs", "cart")]
+    assert parse_names(["vs/payment", "dr/x"]) == [name("vs", "payment"), name("dr", "x")]
+    assert parse_names(["VirtualService", "shop/a"]) == [name("VirtualService", "a", "shop")]
+    for words, message in (
         (["vs"], "missing resource name"),
         (["vs/a", "b"], "missing resource kind"),
     ):
-        with pytest.raises(CliError, match=said):
-            names_of(words)
+        with pytest.raises(CliError, match=message):
+            parse_names(words)
 
 
 def test_kind_abbreviations_match_the_servers() -> None:
-    assert {short: kind.lower() for short, kind in kinds.SHORT.items()} == mesh.KINDS
+    assert {short: kind.lower() for short, kind in kinds.SHORT_NAMES.items()} == mesh.KINDS
 
 
 def test_directory_is_read_without_recursion(tmp_path: Path) -> None:

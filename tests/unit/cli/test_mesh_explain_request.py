@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from kvstore.doors.grpc.services import mesh_messages
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain import explain
 from kvstore.mesh.explain.request import Request
 from kvstore.mesh.policies import Policies
 from kvstore.model.instances import Instance
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from tests.support.member_thread import MemberThread, member_thread
 from tests.support.sample_mesh import services
 from tests.unit.mesh.texts import document
@@ -131,7 +131,7 @@ def test_invalid_options(member: MemberThread, arguments: str, error: str) -> No
 
 
 def test_a_request_has_a_size_limit() -> None:
-    with pytest.raises(Invalid, match="request is too large"):
+    with pytest.raises(ValidationError, match="request is too large"):
         Request(headers={"x-large": "x" * 70_000})
 
 
@@ -171,5 +171,7 @@ def test_a_gateway_reads_client_certificates_only_with_mutual_tls(
     labels = {"istio": "ingressgateway"}
     gateway = Instance("shop", "gateway", "1", "10.0.0.1", {"https": 8443}, metadata=labels)
     request = Request(host=sni, sni=sni, principal=principal)
-    found = explain(World(policies, services(gateway)), f"gateway:{port}", "shop", request=request)
+    found = explain(
+        PushContext(policies, services(gateway)), f"gateway:{port}", "shop", request=request
+    )
     assert [each.outcome for each in found.verdicts] == [outcome]

@@ -39,7 +39,7 @@ class _Terminal:
         self.seen = b""
         os.set_blocking(self.ours, False)
 
-    def says(self, text: bytes) -> bool:
+    def has_printed(self, text: bytes) -> bool:
         """Returns whether `text` has been printed."""
         try:
             self.seen += os.read(self.ours, 65_536)
@@ -62,10 +62,10 @@ def test_password_is_not_echoed() -> None:
     terminal = _Terminal()
     try:
         for prompt in (b"Password of al: ", b"again for confirmation: "):
-            until(partial(terminal.says, prompt), "the prompt")
+            until(partial(terminal.has_printed, prompt), "the prompt")
             until(lambda: not terminal.echoes(), "the echo is off")
             os.write(terminal.ours, b"hidden\n")
-        until(lambda: terminal.says(b"got 6"), "the password is read")
+        until(lambda: terminal.has_printed(b"got 6"), "the password is read")
         assert b"hidden" not in terminal.seen
     finally:
         terminal.close()
@@ -74,7 +74,10 @@ def test_password_is_not_echoed() -> None:
 def test_echo_is_restored_after_an_interrupt() -> None:
     terminal = _Terminal()
     try:
-        until(lambda: terminal.says(b"Password of al: ") and not terminal.echoes(), "the prompt")
+        until(
+            lambda: terminal.has_printed(b"Password of al: ") and not terminal.echoes(),
+            "the prompt",
+        )
         os.write(terminal.ours, b"\x03")
         assert terminal.process.wait(30) != 0
         assert terminal.echoes()
@@ -83,7 +86,7 @@ def test_echo_is_restored_after_an_interrupt() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "typed", "said"),
+    ("words", "typed", "message"),
     [
         ("al", "a\nb\n", "given passwords are different"),
         ("al", "\n", "empty password"),
@@ -94,9 +97,9 @@ def test_echo_is_restored_after_an_interrupt() -> None:
         ("", "", "user add command requires user name as its argument"),
     ],
 )
-def test_invalid_password_adds_no_user(words: str, typed: str, said: str) -> None:
+def test_invalid_password_adds_no_user(words: str, typed: str, message: str) -> None:
     result = CliRunner().invoke(cli, ["user", "add", *words.split()], input=typed)
-    assert (result.exit_code, result.output.splitlines()[-1]) == (128, f"Error: {said}")
+    assert (result.exit_code, result.output.splitlines()[-1]) == (128, f"Error: {message}")
 
 
 @pytest.mark.parametrize(

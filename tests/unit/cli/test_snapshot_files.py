@@ -25,7 +25,7 @@ from kvstore.cli.main import cli
 from kvstore.store.backup import buckets, pages, unpacking
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.writing import BoltWriter, in_memory
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.machine.kit import Bench
 
@@ -36,10 +36,10 @@ def with_hash(content: bytes) -> bytes:
 
 @pytest.fixture(scope="module")
 def backup() -> bytes:
-    bench = Bench(MemoryStore(Machine.TABLES))
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     bench.put(b"colour", b"green")
     with closing(bench.store.read()) as txn:
-        return with_hash(b"".join(BoltWriter(exported_buckets(txn)).pieces()))
+        return with_hash(b"".join(BoltWriter(exported_buckets(txn)).chunks()))
 
 
 @pytest.fixture(autouse=True)
@@ -145,8 +145,8 @@ def bolt_file(*bodies: tuple[int, int, bytes]) -> bytes:
 
 
 def journal_file(records: bytes) -> bytes:
-    journal = in_memory(buckets.OWN_JOURNAL, [(b"k", zlib.compress(records))])
-    return with_hash(b"".join(BoltWriter([journal]).pieces()))
+    journal = in_memory(buckets.KVSTORE_JOURNAL, [(b"k", zlib.compress(records))])
+    return with_hash(b"".join(BoltWriter([journal]).chunks()))
 
 
 MALFORMED = {

@@ -43,7 +43,7 @@ def test_conditions(line: str, expected: pb.Compare) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("k = v", 'expected a form like mod("key") > "0"'),
         ('value("k")', "malformed comparison"),
@@ -53,10 +53,10 @@ def test_conditions(line: str, expected: pb.Compare) -> None:
         ('value("\\q") = "1"', "invalid escape sequence"),
     ],
 )
-def test_wrong_conditions_are_explained(line: str, said: str) -> None:
+def test_wrong_conditions_are_explained(line: str, message: str) -> None:
     with pytest.raises(CliError) as caught:
         parse_compare(line)
-    assert said in caught.value.message
+    assert message in caught.value.message
     assert caught.value.code == INVALID_INPUT
 
 

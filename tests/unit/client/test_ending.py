@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client, ClientClosedError, KvError, UnavailableError
-from kvstore.client.blocking.lease import Keeper
-from kvstore.client.limits import ENDING_S
+from kvstore.client.blocking.lease import LeaseRenewer
+from kvstore.client.limits import SHUTDOWN_TIMEOUT_S
 from kvstore.client.threads import Stream, close_channels
 from tests.support.fake_registry import FakeRegistry
 from tests.unit.doors.grpc.conftest import Local
@@ -26,17 +26,17 @@ HEADERS = b"\1\x04\0\0\0\1"
 GOAWAY = b"\0\0\x08\x07\0\0\0\0\0" + bytes(8)
 """A GOAWAY frame with last stream ID 0 and NO_ERROR."""
 
-ENOUGH_S = 20.0
+TIMEOUT_S = 20.0
 """A generous timeout for operations that normally take a second."""
 
 
-class SilentServer:
+class UnresponsiveServer:
     """A server that accepts a request, never responds, and sends GOAWAY when it is stopped."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        self.asked = threading.Event()
+        self.stream_opened = threading.Event()
         """Set once a stream has been opened."""
         self._gone = threading.Event()
         self._thread = threading.Thread(target=self._serve, daemon=True)
@@ -48,11 +48,11 @@ class SilentServer:
             connection.sendall(SETTINGS + SETTINGS_ACK)
             received = b""
             while HEADERS not in received:
-                piece = connection.recv(65536)
-                if not piece:
+                chunk = connection.recv(65536)
+                if not chunk:
                     return
-                received += piece
-            self.asked.set()
+                received += chunk
+            self.stream_opened.set()
             self._gone.wait()
             self._listener.close()
             connection.sendall(GOAWAY)
@@ -64,16 +64,16 @@ class SilentServer:
 
 def given_up_while_the_server_stops(delay_s: float) -> float:
     """Stops the server around a watch's timeout, and returns how long `close` then takes."""
-    server = SilentServer()
+    server = UnresponsiveServer()
     client = Client(server.endpoint)
     with ThreadPoolExecutor(1) as pool:
         watching = pool.submit(client.watch, "k", timeout=0.2)
         # On a busy host, the watch may time out before it reaches the server.
-        if server.asked.wait(delay_s + 0.1):
+        if server.stream_opened.wait(delay_s + 0.1):
             time.sleep(delay_s)
             server.stop()
         with pytest.raises(KvError):
-            watching.result(ENOUGH_S)
+            watching.result(TIMEOUT_S)
     begun = time.monotonic()
     client.close()
     return time.monotonic() - begun
@@ -83,7 +83,7 @@ def test_close_returns_if_watch_times_out_during_server_shutdown() -> None:
     # The race in grpcio has a narrow window, so try many delays.
     delays = [0.15 + 0.002 * i for i in range(32)]
     with ThreadPoolExecutor(len(delays)) as pool:
-        assert max(pool.map(given_up_while_the_server_stops, delays)) < ENOUGH_S
+        assert max(pool.map(given_up_while_the_server_stops, delays)) < TIMEOUT_S
 
 
 @pytest.fixture
@@ -120,7 +120,7 @@ def test_cancel_and_close_do_not_hang_on_a_stuck_reader(
     opened: list[Any] = [
         client.watch("k"),
         other.registry.watch("payment"),
-        other.registry.resolver("payment").wait_ready(ENOUGH_S),
+        other.registry.resolver("payment").wait_ready(TIMEOUT_S),
         client.tree_cache("t/").start(),
     ]
     begun = time.monotonic()
@@ -129,13 +129,13 @@ def test_cancel_and_close_do_not_hang_on_a_stuck_reader(
             getattr(each, "cancel", getattr(each, "close", None))()
     client.close()
     other.close()
-    assert time.monotonic() - begun < ENOUGH_S
+    assert time.monotonic() - begun < TIMEOUT_S
     fake.stop()
 
 
 def test_watch_started_during_close_is_canceled(server: Local) -> None:
     with Client(server.target) as client:
-        client._connection.closing.ring()
+        client._connection.closing.trigger()
         assert client.watch("k").canceled
 
 
@@ -148,7 +148,7 @@ def test_forked_child_does_not_block_on_parents_locks(server: Local) -> None:
         tree = client.tree_cache("t/").start()
 
         def hold() -> None:
-            keeper = connection.singleton(Keeper)
+            keeper = connection.singleton(LeaseRenewer)
             with connection.lock, keeper._changed, watch._changed, tree._changed:
                 forked.set()
                 ended.wait()
@@ -164,7 +164,7 @@ def test_forked_child_does_not_block_on_parents_locks(server: Local) -> None:
         forked.wait()
         connection.pid += 1  # simulates a forked child
         try:
-            pool.submit(leave).result(ENOUGH_S)
+            pool.submit(leave).result(TIMEOUT_S)
         finally:
             connection.pid -= 1
             ended.set()
@@ -186,12 +186,12 @@ def test_client_survives_failure_to_start_a_thread(
         start, refused = threading.Thread.start, threading.Event()
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", refuse)
-            assert refused.wait(ENOUGH_S)  # triggered by a lease renewal
+            assert refused.wait(TIMEOUT_S)  # triggered by a lease renewal
             with pytest.raises(UnavailableError, match="cannot start a thread"):
                 client.watch("k")
         assert not lease.wait_lost(3)
         client.put("t/k", "")
-        assert tree.wait_for(lambda known: known.get("t/k"), ENOUGH_S)
+        assert tree.wait_for(lambda known: known.get("t/k"), TIMEOUT_S)
 
 
 def test_close_channels_does_not_hang_on_a_stuck_channel() -> None:
@@ -199,6 +199,6 @@ def test_close_channels_does_not_hang_on_a_stuck_channel() -> None:
     stuck, well = SimpleNamespace(close=released.wait), SimpleNamespace(close=closed.set)
     begun = time.monotonic()
     close_channels((stuck, well))
-    assert ENDING_S <= time.monotonic() - begun < ENOUGH_S
+    assert SHUTDOWN_TIMEOUT_S <= time.monotonic() - begun < TIMEOUT_S
     assert closed.is_set()
     released.set()

@@ -71,7 +71,7 @@ def test_lock_acquisition_times_out(platform: ModuleType) -> None:
     assert done(platform, lambda: platform.acquired(lock, 0.0))
     if platform is threads:  # The threading lock is reentrant.
         found: list[bool] = []
-        other = threading.Thread(target=lambda: found.append(threads.acquired(lock, 0.01)))
+        other = threading.Thread(target=lambda: found.append(threads.acquire_within(lock, 0.01)))
         other.start()
         other.join()
         assert found == [False]
@@ -91,8 +91,8 @@ def test_concurrent_work_is_abandoned_after_timeout() -> None:
         ended.append(1)
 
     begun = time.monotonic()
-    threads.together([lambda: sleep(0.0), lambda: sleep(5.0)], 0.3)
-    asyncio.run(tasks.together([lambda: nap(0.0), lambda: nap(5.0)], 0.3))
+    threads.run_concurrently([lambda: sleep(0.0), lambda: sleep(5.0)], 0.3)
+    asyncio.run(tasks.run_concurrently([lambda: nap(0.0), lambda: nap(5.0)], 0.3))
     assert ended == [1, 1]
     assert time.monotonic() - begun < 4
 

@@ -61,8 +61,8 @@ def test_retryable_errors_depend_on_the_effect(
         (Effect.REPEATABLE, read),
         (Effect.WRITE, write),
     ):
-        pause = attempts(effect).failed(failure(status, effect), 0.0)
-        assert (pause is not None) == repeats, effect
+        backoff = attempts(effect).failed(failure(status, effect), 0.0)
+        assert (backoff is not None) == repeats, effect
 
 
 def test_call_to_specific_endpoint_is_not_retried() -> None:
@@ -72,9 +72,9 @@ def test_call_to_specific_endpoint_is_not_retried() -> None:
 
 def test_backoff_follows_full_rounds_and_is_capped() -> None:
     calls = attempts(Effect.READ, deadline=math.inf)
-    pauses = [calls.failed(failure(REFUSED, Effect.READ), 0.0) for _ in range(30)]
-    assert pauses[:6] == [0.0, 0.0, 0.025, 0.0, 0.0, 0.05]
-    assert max(each or 0.0 for each in pauses) == BACKOFF_MAX_S
+    backoffs = [calls.failed(failure(REFUSED, Effect.READ), 0.0) for _ in range(30)]
+    assert backoffs[:6] == [0.0, 0.0, 0.025, 0.0, 0.0, 0.05]
+    assert max(each or 0.0 for each in backoffs) == BACKOFF_MAX_S
     assert backoff_s(1, lambda: 0.0) == pytest.approx(0.0225)
     assert backoff_s(1, lambda: 1.0) == pytest.approx(0.0275)
 
@@ -86,8 +86,8 @@ def test_retries_stop_at_the_deadline() -> None:
     assert calls.failed(error, 0.99) is None
     # Retries continue until the deadline, even if all endpoints fail immediately.
     many, now = attempts(Effect.READ, deadline=60.0, endpoints=5), 0.0
-    while (pause := many.failed(error, now)) is not None:
-        now += pause
+    while (backoff := many.failed(error, now)) is not None:
+        now += backoff
     assert now > 60.0 - 1.1 * BACKOFF_MAX_S
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.client.threads import Stream, StreamEnded
+from kvstore.client.threads import Stream, StreamClosedError
 
 
 class FakeCall(grpc.RpcError):
@@ -49,7 +49,7 @@ def _no_collector() -> Iterator[None]:
 def test_stream_raises_its_final_status() -> None:
     stream = Stream(FakeCall("a", "b"))
     assert [next(stream), next(stream)] == ["a", "b"]
-    with pytest.raises(StreamEnded) as raised:
+    with pytest.raises(StreamClosedError) as raised:
         next(stream)
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
     assert raised.value.details() == "gone"
@@ -60,7 +60,7 @@ def test_failed_stream_releases_call_while_error_is_referenced() -> None:
     call = FakeCall("a")
     gone, stream = weakref.ref(call), Stream(call)
     del call
-    with pytest.raises(StreamEnded) as raised:
+    with pytest.raises(StreamClosedError) as raised:
         list(stream)
     assert raised.value.__traceback__ is not None
     assert raised.value.__context__ is None

@@ -18,26 +18,28 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, KvError, TlsError
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.handshakes import trouble
+from kvstore.client.handshakes import diagnose
 from kvstore.client.tls import Tls
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.builds import environment
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import free_ports
 
 
 @pytest.fixture(scope="module")
-def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("ca"), "ours")
+def ca(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path_factory.mktemp("ca"), "ours")
 
 
 @pytest.fixture(scope="module")
-def other(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("other"), "theirs")
+def other(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path_factory.mktemp("other"), "theirs")
 
 
 @contextmanager
-def door(own: Issued | None, clients: Authority | None = None) -> Iterator[str]:
+def handshake_server(
+    own: IssuedCertificate | None, clients: CertificateAuthority | None = None
+) -> Iterator[str]:
     """Runs a server that only does a TLS handshake, or plaintext HTTP. Yields host:port."""
     context = None
     if own is not None:
@@ -78,45 +80,51 @@ def door(own: Issued | None, clients: Authority | None = None) -> Iterator[str]:
     thread.join(5)
 
 
-def refusal(endpoint: str, **files: Any) -> str:
+def tls_error(endpoint: str, **files: Any) -> str:
     """Returns the message of the TlsError that a request to `endpoint` raises."""
     with Client(endpoint, timeout=20, **files) as client, pytest.raises(TlsError) as caught:
         client.get("k")
     return caught.value.message
 
 
-def test_rejected_server_certificate_is_diagnosed(ca: Authority, other: Authority) -> None:
-    with door(ca.issue("n1")) as there:
-        said = refusal(f"https://{there}", ca=other.file)
-        assert f"not signed by a CA in {other.file}, but by CN=ours" in said
-        assert "by a CA that the system trusts, but by CN=ours" in refusal(f"https://{there}")
-    with door(ca.issue("n1", ["n1.example", "10.0.0.1"])) as there:
-        said = refusal(there, ca=ca.file.read_bytes())
-        assert f"of {there} is valid for n1.example, 10.0.0.1, not 127.0.0.1" in said
-    with door(ca.issue("n1", days=-1)) as there:
-        assert "; replace it on the server" in refusal(there, ca=ca.file)
+def test_rejected_server_certificate_is_diagnosed(
+    ca: CertificateAuthority, other: CertificateAuthority
+) -> None:
+    with handshake_server(ca.issue("n1")) as address:
+        message = tls_error(f"https://{address}", ca=other.file)
+        assert f"not signed by a CA in {other.file}, but by CN=ours" in message
+        assert "by a CA that the system trusts, but by CN=ours" in tls_error(f"https://{address}")
+    with handshake_server(ca.issue("n1", ["n1.example", "10.0.0.1"])) as address:
+        message = tls_error(address, ca=ca.file.read_bytes())
+        assert f"of {address} is valid for n1.example, 10.0.0.1, not 127.0.0.1" in message
+    with handshake_server(ca.issue("n1", days=-1)) as address:
+        assert "; replace it on the server" in tls_error(address, ca=ca.file)
 
 
-def test_rejected_client_certificate_is_diagnosed(ca: Authority, other: Authority) -> None:
-    with door(ca.issue("n1"), clients=ca) as there:
-        assert "requires a client certificate" in refusal(there, ca=ca.file)
-        stranger = other.issue("al")
-        said = refusal(there, ca=ca.file, cert=stranger.cert, key=stranger.key)
-        assert f"does not trust the CA that signed the client certificate {stranger.cert}" in said
-        ended = ca.issue("al", days=-1)
-        said = refusal(there, ca=ca.file, cert=ended.cert, key=ended.key)
-        assert f"the client certificate {ended.cert} has expired" in said
+def test_rejected_client_certificate_is_diagnosed(
+    ca: CertificateAuthority, other: CertificateAuthority
+) -> None:
+    with handshake_server(ca.issue("n1"), clients=ca) as address:
+        assert "requires a client certificate" in tls_error(address, ca=ca.file)
+        untrusted = other.issue("al")
+        message = tls_error(address, ca=ca.file, cert=untrusted.cert, key=untrusted.key)
+        assert (
+            f"does not trust the CA that signed the client certificate {untrusted.cert}" in message
+        )
+        expired = ca.issue("al", days=-1)
+        message = tls_error(address, ca=ca.file, cert=expired.cert, key=expired.key)
+        assert f"the client certificate {expired.cert} has expired" in message
 
 
-def test_tls_and_plaintext_mismatch_is_diagnosed(ca: Authority) -> None:
-    with door(ca.issue("n1")) as there:
-        assert f"{there} requires TLS; use https://{there}" in refusal(there)
-    with door(None) as there:
-        said = refusal(f"https://{there}", ca=ca.file)
-        assert said == f"https://{there} does not use TLS; use http://{there}"
+def test_tls_and_plaintext_mismatch_is_diagnosed(ca: CertificateAuthority) -> None:
+    with handshake_server(ca.issue("n1")) as address:
+        assert f"{address} requires TLS; use https://{address}" in tls_error(address)
+    with handshake_server(None) as address:
+        message = tls_error(f"https://{address}", ca=ca.file)
+        assert message == f"https://{address} does not use TLS; use http://{address}"
 
 
-def test_server_that_is_shutting_down_is_retried(ca: Authority) -> None:
+def test_server_that_is_shutting_down_is_retried(ca: CertificateAuthority) -> None:
     """A closed connection is not evidence of a TLS problem."""
     closed: list[socket.socket] = []
 
@@ -140,17 +148,21 @@ def test_server_that_is_shutting_down_is_retried(ca: Authority) -> None:
     assert len(closed) == 3
 
 
-def test_asyncio_client_gives_the_same_diagnosis(ca: Authority, other: Authority) -> None:
-    async def main(there: str) -> None:
-        async with AsyncClient(there, ca=other.file, timeout=20) as client:
+def test_asyncio_client_gives_the_same_diagnosis(
+    ca: CertificateAuthority, other: CertificateAuthority
+) -> None:
+    async def main(address: str) -> None:
+        async with AsyncClient(address, ca=other.file, timeout=20) as client:
             with pytest.raises(TlsError, match="but by CN=ours"):
                 await client.get("k")
 
-    with door(ca.issue("n1")) as there:
-        asyncio.run(main(there))
+    with handshake_server(ca.issue("n1")) as address:
+        asyncio.run(main(address))
 
 
-def test_invalid_tls_files_are_rejected_by_the_constructor(ca: Authority, other: Authority) -> None:
+def test_invalid_tls_files_are_rejected_by_the_constructor(
+    ca: CertificateAuthority, other: CertificateAuthority
+) -> None:
     one, two = ca.issue("one"), other.issue("two")
     with pytest.raises(ValueError, match="does not match certificate"):
         Client(cert=one.cert, key=two.key)
@@ -163,13 +175,15 @@ def test_invalid_tls_files_are_rejected_by_the_constructor(ca: Authority, other:
 
 
 @contextmanager
-def server(own: Issued, clients: Authority | None = None, port: int = 0) -> Iterator[int]:
+def server(
+    own: IssuedCertificate, clients: CertificateAuthority | None = None, port: int = 0
+) -> Iterator[int]:
     """Runs a TLS gRPC server that returns an empty response to every Range."""
 
-    def answer(_request: bytes, _context: object) -> bytes:
+    def respond(_request: bytes, _context: object) -> bytes:
         return pb.RangeResponse().SerializeToString()
 
-    handlers = {"Range": grpc.unary_unary_rpc_method_handler(answer)}
+    handlers = {"Range": grpc.unary_unary_rpc_method_handler(respond)}
     running = grpc.server(ThreadPoolExecutor(2))
     running.add_generic_rpc_handlers(
         (grpc.method_handlers_generic_handler("etcdserverpb.KV", handlers),)
@@ -187,18 +201,20 @@ def server(own: Issued, clients: Authority | None = None, port: int = 0) -> Iter
         running.stop(None).wait()
 
 
-def test_replaced_certificate_is_used_without_a_new_client(ca: Authority, other: Authority) -> None:
+def test_replaced_certificate_is_used_without_a_new_client(
+    ca: CertificateAuthority, other: CertificateAuthority
+) -> None:
     own, theirs = ca.issue("al"), other.issue("al")
     with server(ca.issue("n1"), clients=other) as port:
         endpoint = f"https://127.0.0.1:{port}"
         with Client(endpoint, ca=ca.file, cert=own.cert, key=own.key, timeout=20) as client:
             with pytest.raises(KvError):
                 client.get("k", timeout=0.5)
-            found = trouble(Endpoint.parse(endpoint), Tls(ca.file, own.cert, own.key))
+            found = diagnose(Endpoint.parse(endpoint), Tls(ca.file, own.cert, own.key))
             assert found is not None
             # This server sends no alert, so the diagnosis is a guess and the client keeps retrying.
-            assert f"may not trust the issuer of {own.cert}" in found.sentence
-            assert not found.lasting
+            assert f"may not trust the issuer of {own.cert}" in found.message
+            assert not found.permanent
             own.replace_by(theirs)
             assert client.get("k") is None
 
@@ -222,9 +238,9 @@ def test_forked_child_does_not_remove_parents_tunnel_socket() -> None:
     subprocess.run([sys.executable, "-c", FORKS], env=environment(), check=True, timeout=30)
 
 
-def test_verify_false_accepts_any_server_certificate(other: Authority) -> None:
-    ended = other.issue("n1", ["elsewhere"], days=-1)
-    with server(ended) as port:
+def test_verify_false_accepts_any_server_certificate(other: CertificateAuthority) -> None:
+    expired = other.issue("n1", ["elsewhere"], days=-1)
+    with server(expired) as port:
         with Client(f"https://127.0.0.1:{port}", verify=False, timeout=20) as client:
             assert client.get("k") is None
 

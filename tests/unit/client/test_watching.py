@@ -127,11 +127,11 @@ def test_incomplete_fragments_are_discarded_on_reconnect() -> None:
 
 def test_too_many_fragments_are_rejected() -> None:
     watch = cursor(3)
-    piece = message(5, (4,), fragment=True)
+    fragment = message(5, (4,), fragment=True)
     for _ in range(WATCH_FRAGMENTS_MAX):
-        watch.feed(piece)
+        watch.feed(fragment)
     with pytest.raises(KvError, match="fragments"):
-        watch.feed(piece)
+        watch.feed(fragment)
 
 
 def test_duplicate_events_are_dropped() -> None:
@@ -213,43 +213,43 @@ def test_every_event_is_delivered_once_across_reconnects(
     assert seen == [revision for revision, size in history for _ in range(size)]
 
 
-def told(revision: int) -> Any:
+def range_at(revision: int) -> Any:
     return range_result(rpc_pb2.RangeResponse(header=rpc_pb2.ResponseHeader(revision=revision)))
 
 
 def test_lagging_member_is_tolerated_but_restored_cluster_fails_the_watch() -> None:
     watch = cursor(3)
     watch.feed(message(7, created=True))
-    assert not watch.in_doubt
+    assert not watch.needs_revision_check
     watch.feed(message(9, (8, 9)))
     watch.open_request()
     watch.feed(message(9, created=True))
-    assert not watch.in_doubt
+    assert not watch.needs_revision_check
     watch.open_request()
     watch.feed(message(8, created=True))
-    assert watch.in_doubt
-    watch.compare(told(9))
-    assert not watch.in_doubt
+    assert watch.needs_revision_check
+    watch.check_revision(range_at(9))
+    assert not watch.needs_revision_check
     watch.open_request()
     watch.feed(message(5, created=True))
-    assert watch.in_doubt
+    assert watch.needs_revision_check
     with pytest.raises(WatchCompacted) as end:
-        watch.compare(told(8))
+        watch.check_revision(range_at(8))
     assert end.value.compact_revision == 9
 
 
 def test_future_start_revision_needs_no_check() -> None:
     watch = cursor(100)
     watch.feed(message(7, created=True))
-    assert not watch.in_doubt
+    assert not watch.needs_revision_check
 
 
 def test_seen_revision_ahead_of_server_triggers_check() -> None:
     watch = cursor(100, seen=7)
     watch.feed(message(7, created=True))
-    assert not watch.in_doubt
+    assert not watch.needs_revision_check
     watch = cursor(100, seen=99)
     watch.feed(message(7, created=True))
-    assert watch.in_doubt
+    assert watch.needs_revision_check
     with pytest.raises(WatchCompacted):
-        watch.compare(told(98))
+        watch.check_revision(range_at(98))

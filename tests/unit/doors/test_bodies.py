@@ -16,14 +16,14 @@ import pytest
 from aiohttp import web
 
 from kvstore.base import arriving
-from kvstore.base.arriving import ARRIVING, SMALL_BYTES
+from kvstore.base.arriving import REQUEST_BUDGET, SMALL_BYTES
 from kvstore.base.sockets import bind_tcp
-from kvstore.doors.http.bodies import TooLarge, parsed, read_body
-from kvstore.doors.http.partial_messages import Scales
+from kvstore.doors.http.bodies import BodyTooLargeError, parse_body, read_body
+from kvstore.doors.http.partial_messages import WebSocketLimiter
 from kvstore.doors.http.server import HttpServer
 from kvstore.errors import USER_EMPTY, EtcdError
 
-MOST = 2 * 1024 * 1024
+MAX_BYTES = 2 * 1024 * 1024
 
 
 def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None]]) -> None:
@@ -38,12 +38,12 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
 
         async def measure(request: web.Request) -> web.Response:
             try:
-                return web.Response(text=str(len(await read_body(request, MOST, know))))
-            except (EtcdError, TooLarge) as error:
+                return web.Response(text=str(len(await read_body(request, MAX_BYTES, know))))
+            except (EtcdError, BodyTooLargeError) as error:
                 return web.Response(status=400, text=str(error))
 
         async def converse(request: web.Request) -> web.WebSocketResponse:
-            opened = web.WebSocketResponse(max_msg_size=MOST)
+            opened = web.WebSocketResponse(max_msg_size=MAX_BYTES)
             await opened.prepare(request)
             async for each in opened:
                 await opened.send_str(str(len(each.data or "")))
@@ -60,7 +60,7 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
         async with aiohttp.ClientSession() as session:
             await test(session, f"http://127.0.0.1:{port}/", known)
         await server.stop()
-        assert ARRIVING.bytes == 0
+        assert REQUEST_BUDGET.bytes == 0
 
     asyncio.run(run())
 
@@ -69,8 +69,8 @@ def test_compressed_bodies_are_decompressed_up_to_the_limit() -> None:
     async def test(session: aiohttp.ClientSession, url: str, _: list[str]) -> None:
         async def post(body: bytes, packing: str) -> tuple[int, str]:
             headers = {"Content-Encoding": packing}
-            async with session.post(url, data=body, headers=headers) as answer:
-                return answer.status, await answer.text()
+            async with session.post(url, data=body, headers=headers) as response:
+                return response.status, await response.text()
 
         text = b"some text " * 10_000
         assert await post(gzip.compress(text), "gzip") == (200, "100000")
@@ -79,9 +79,9 @@ def test_compressed_bodies_are_decompressed_up_to_the_limit() -> None:
         assert "truncated or corrupt" in (await post(gzip.compress(text)[:-20], "gzip"))[1]
         assert "truncated or corrupt" in (await post(text, "gzip"))[1]
         assert "Content-Encoding br" in (await post(text, "br"))[1]
-        status, told = await post(gzip.compress(bytes(100 * MOST)), "gzip")
+        status, message = await post(gzip.compress(bytes(100 * MAX_BYTES)), "gzip")
         assert status == 400
-        assert int(told.split()[0]) <= MOST + 256 * 1024, "the rest is not decompressed"
+        assert int(message.split()[0]) <= MAX_BYTES + 256 * 1024, "the rest is not decompressed"
 
     serve(test)
 
@@ -94,11 +94,11 @@ def test_anonymous_clients_may_send_only_small_bodies() -> None:
 
         known.clear()
         for body in (bytes(SMALL_BYTES), chunks(64)):
-            async with session.post(url, data=body) as answer:
-                assert await answer.text() == str(SMALL_BYTES)
+            async with session.post(url, data=body) as response:
+                assert await response.text() == str(SMALL_BYTES)
         for body in (bytes(SMALL_BYTES + 1), chunks(65)):
-            async with session.post(url, data=body) as answer:
-                assert await answer.text() == str(USER_EMPTY)
+            async with session.post(url, data=body) as response:
+                assert await response.text() == str(USER_EMPTY)
 
     serve(test)
 
@@ -109,7 +109,7 @@ def test_websocket_messages_have_size_and_time_limits(monkeypatch: pytest.Monkey
         async with session.ws_connect(url) as opened:
             await opened.send_str("x" * 100_000)
             assert await opened.receive_str() == "100000"
-            monkeypatch.setattr(arriving, "ARRIVAL_S", 0.1)
+            monkeypatch.setattr(arriving, "READ_TIMEOUT_S", 0.1)
             await opened.ping()
             await asyncio.sleep(0.3)
             await opened.send_str("silence between messages is no harm")
@@ -143,22 +143,22 @@ def test_frames_are_tracked_under_any_fragmentation(step: int) -> None:
             pass
 
     async def test() -> None:
-        scales = Scales(Reader(), None)  # type: ignore[arg-type]
+        limiter = WebSocketLimiter(Reader(), None)  # type: ignore[arg-type]
         mask = bytes(4)
         ping = b"\x89\x82" + mask + b"hi"
         begun = b"\x01\xfe" + struct.pack(">H", 300) + mask + bytes(300) + ping
         ended = b"\x80\x85" + mask + b"hello"
-        before = ARRIVING.bytes
+        before = REQUEST_BUDGET.bytes
         for _ in range(3):
             for at in range(0, len(begun), step):
-                scales.feed_data(begun[at : at + step])
-            assert 300 <= ARRIVING.bytes - before <= 320
+                limiter.feed_data(begun[at : at + step])
+            assert 300 <= REQUEST_BUDGET.bytes - before <= 320
             for at in range(0, len(ended), step):
-                scales.feed_data(ended[at : at + step])
-            assert ARRIVING.bytes == before
-        scales.feed_data(begun)
-        scales.feed_eof()
-        assert ARRIVING.bytes == before
+                limiter.feed_data(ended[at : at + step])
+            assert REQUEST_BUDGET.bytes == before
+        limiter.feed_data(begun)
+        limiter.feed_eof()
+        assert REQUEST_BUDGET.bytes == before
 
     asyncio.run(test())
 
@@ -171,17 +171,17 @@ def test_large_bodies_are_parsed_in_a_thread_with_a_value_limit() -> None:
             threads.append(threading.current_thread())
             return json.loads(text)
 
-        assert await parsed(b"[1]", read) == [1]
+        assert await parse_body(b"[1]", read) == [1]
         long = json.dumps(["x" * 100_000]).encode()
-        assert await parsed(long, read) == ["x" * 100_000]
+        assert await parse_body(long, read) == ["x" * 100_000]
         assert threads[0] is threading.main_thread() is not threads[1]
         scattered = b"[" + b"[]," * 100_000 + b"[]]"
         with pytest.raises(EtcdError, match="more than 100000 values"):
-            await parsed(scattered, read, lets_others_run=True)
+            await parse_body(scattered, read, releases_gil=True)
         objects = json.dumps([{"a": 1}] * 40_000).encode()
         with pytest.raises(EtcdError, match="more than 100000 values"):
-            await parsed(objects, read)
-        assert len(await parsed(objects, read, lets_others_run=True)) == 40_000
-        assert ARRIVING.bytes == 0
+            await parse_body(objects, read)
+        assert len(await parse_body(objects, read, releases_gil=True)) == 40_000
+        assert REQUEST_BUDGET.bytes == 0
 
     asyncio.run(test())

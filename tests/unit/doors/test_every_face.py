@@ -23,20 +23,21 @@ from kvstore.doors.consul.app import make_app as consul
 from kvstore.doors.dns.server import DnsServer
 from kvstore.doors.dns.settings import make_settings
 from kvstore.doors.eureka.app import make_app as eureka
-from kvstore.doors.grpc.gateway_calls import Caller, Calls
+from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
 from kvstore.doors.http.app import make_app
 from kvstore.doors.http.health import HealthChecks
 from kvstore.doors.http.server import HttpServer
-from kvstore.doors.http.surroundings import Surroundings
-from kvstore.doors.web.door import PageDoor
+from kvstore.doors.http.surroundings import ServerContext
+from kvstore.doors.web.door import WebUiMount
 from kvstore.model.instances import Status, consul_status, eureka_status
 from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as registry
 from kvstore.pb import rpc_pb2 as etcd
 from kvstore.server.dns import bind_dns
 from kvstore.server.urls import ListenUrl
-from tests.support.doors import Doors, doors
-from tests.unit.doors.consul.api import Api
+from tests.support.doors import Frontends as Doors
+from tests.support.doors import http_frontends
+from tests.unit.doors.consul.api import ConsulClient
 from tests.unit.doors.eureka.eureka import Eureka, record
 from tests.unit.store.node.on_loop import on_loop
 
@@ -59,12 +60,12 @@ def words(status: Status) -> str:
     return f"{consul_status(status) or 'passing'} {eureka_status(status)}"
 
 
-class Faces:
+class Frontends:
     """One member with all of its front ends."""
 
     def __init__(self, opened: Doors, eureka_url: str, web_url: str, dns_port: int) -> None:
         self.web_url = web_url
-        self.consul = Api(opened)
+        self.consul = ConsulClient(opened)
         other = Doors(opened.world, opened.session)
         other.urls = {"a": eureka_url}
         self.eureka = Eureka(other)
@@ -76,38 +77,40 @@ class Faces:
         """Calls a gRPC method in process."""
         method: Any = self.api.table.get(path)
         payload = request.SerializeToString()
-        nobody = Caller({}, "", None)
-        return answer.FromString(await Calls(self.api.table).unary(method, payload, nobody))
+        anonymous = CallerInfo({}, "", None)
+        return answer.FromString(
+            await InProcessCalls(self.api.table).unary(method, payload, anonymous)
+        )
 
 
-async def by_etcd(faces: Faces) -> set[Seen]:
-    wanted = etcd.RangeRequest(key=ROOT, range_end=ROOT[:-1] + b"0")
-    found = await faces.call("/etcdserverpb.KV/Range", wanted, etcd.RangeResponse)
-    told = [json.loads(kv.value) for kv in found.kvs]
+async def by_etcd(frontends: Frontends) -> set[Seen]:
+    request = etcd.RangeRequest(key=ROOT, range_end=ROOT[:-1] + b"0")
+    found = await frontends.call("/etcdserverpb.KV/Range", request, etcd.RangeResponse)
+    data = [json.loads(kv.value) for kv in found.kvs]
     return {
         Seen(each["service"], each["address"], each["port"], words(Status(each["status"])))
-        for each in told
+        for each in data
     }
 
 
-async def by_the_registry(faces: Faces) -> set[Seen]:
+async def by_the_registry(frontends: Frontends) -> set[Seen]:
     seen = set()
     for label in LABELS:
-        wanted = registry.GetInstancesRequest(
+        request = registry.GetInstancesRequest(
             service=registry.ServiceName(service=label),
             selection=registry.Selection(health=registry.Selection.ALL),
         )
         path = "/kvstore.registry.v1.Registry/GetInstances"
-        for each in (await faces.call(path, wanted, registry.GetInstancesResponse)).instances:
+        for each in (await frontends.call(path, request, registry.GetInstancesResponse)).instances:
             status = Status(registry.Status.Name(each.status))
             seen.add(Seen(label, each.address, each.ports[0].number, words(status)))
     return seen
 
 
-async def by_consul(faces: Faces) -> set[Seen]:
+async def by_consul(frontends: Frontends) -> set[Seen]:
     seen = set()
     for label, name in zip(LABELS, SERVICES, strict=True):
-        for each in await faces.consul.get(f"health/service/{name}"):
+        for each in await frontends.consul.get(f"health/service/{name}"):
             address = each["Service"]["Address"] or each["Node"]["Address"]
             found = {check["Status"] for check in each["Checks"]}
             worst = next(s for s in ("critical", "warning", "passing") if s in found | {"passing"})
@@ -115,22 +118,22 @@ async def by_consul(faces: Faces) -> set[Seen]:
     return seen
 
 
-async def by_eureka(faces: Faces) -> set[Seen]:
+async def by_eureka(frontends: Frontends) -> set[Seen]:
     seen = set()
-    for each in (await faces.eureka.json("apps"))["applications"]["application"]:
-        for told in each["instance"]:
+    for each in (await frontends.eureka.json("apps"))["applications"]["application"]:
+        for data in each["instance"]:
             label = each["name"].lower().replace("_", "-")
-            port = told["port"]["$"] if told["port"]["@enabled"] == "true" else 0
-            seen.add(Seen(label, told["ipAddr"], port, told["status"]))
+            port = data["port"]["$"] if data["port"]["@enabled"] == "true" else 0
+            seen.add(Seen(label, data["ipAddr"], port, data["status"]))
     return seen
 
 
-async def by_dns(faces: Faces) -> set[Seen]:
+async def by_dns(frontends: Frontends) -> set[Seen]:
     """DNS returns only routable instances."""
     seen = set()
     for label in LABELS:
-        question = dns.message.make_query(f"{label}.service.consul", "SRV", use_edns=0)
-        answer = await dns.asyncquery.tcp(question, "127.0.0.1", port=faces.dns_port, timeout=5)
+        query = dns.message.make_query(f"{label}.service.consul", "SRV", use_edns=0)
+        answer = await dns.asyncquery.tcp(query, "127.0.0.1", port=frontends.dns_port, timeout=5)
         places = {
             each.name: each[0].address
             for each in answer.additional
@@ -141,8 +144,8 @@ async def by_dns(faces: Faces) -> set[Seen]:
     return seen
 
 
-Face = Callable[[Faces], Awaitable[set[Seen]]]
-FACES: dict[str, tuple[Face, Callable[[Seen], Seen | None]]] = {
+Lookup = Callable[[Frontends], Awaitable[set[Seen]]]
+PROTOCOLS: dict[str, tuple[Lookup, Callable[[Seen], Seen | None]]] = {
     "etcd": (by_etcd, lambda each: each),
     "registry": (by_the_registry, lambda each: each),
     "consul": (by_consul, lambda each: each._replace(status=each.status.split()[0])),
@@ -152,71 +155,71 @@ FACES: dict[str, tuple[Face, Callable[[Seen], Seen | None]]] = {
 """For each protocol, its query function and how it maps a stored instance (None: not returned)."""
 
 
-async def change(faces: Faces, chance: random.Random) -> str:
+async def change(frontends: Frontends, rng: random.Random) -> str:
     """Makes a random change through a random API, and returns a description of it."""
-    number = chance.randrange(4)
-    place = chance.randrange(len(SERVICES))
+    number = rng.randrange(4)
+    place = rng.randrange(len(SERVICES))
     name, address = SERVICES[place], f"10.0.{place}.{number + 1}"
     present = [
         entry
-        for service in faces.registry.catalog.services.values()
+        for service in frontends.registry.catalog.services.values()
         for entry in service.entries.values()
     ]
-    kind = chance.choice(("consul", "eureka", "etcd", "status", "override", "check", "remove"))
+    kind = rng.choice(("consul", "eureka", "etcd", "status", "override", "check", "remove"))
     if not present or kind in ("consul", "eureka", "etcd"):
-        port = chance.randrange(8000, 8003)
+        port = rng.randrange(8000, 8003)
         if kind == "eureka":
             host = f"{name}-{number}"
-            told = record(name.upper(), host, ipAddr=address, port={"$": port, "@enabled": "true"})
-            told["status"] = chance.choice(("UP", "DOWN", "STARTING"))
-            assert (await faces.eureka.post(told)).status == 204
-            return f"{told['status']} by Eureka: {name} {number}"
+            data = record(name.upper(), host, ipAddr=address, port={"$": port, "@enabled": "true"})
+            data["status"] = rng.choice(("UP", "DOWN", "STARTING"))
+            assert (await frontends.eureka.post(data)).status == 204
+            return f"{data['status']} by Eureka: {name} {number}"
         if kind == "etcd":
-            status = chance.choice(list(Status))
+            status = rng.choice(list(Status))
             value = {"address": address, "port": port, "status": status}
             value |= {"service": LABELS[place], "reported": status}
             key = ROOT + f"{LABELS[place]}/plain-{number}".encode()
             put = etcd.PutRequest(key=key, value=json.dumps(value).encode())
-            await faces.call("/etcdserverpb.KV/Put", put, etcd.PutResponse)
+            await frontends.call("/etcdserverpb.KV/Put", put, etcd.PutResponse)
             return f"{status} by etcd: {name} {number}"
-        told = {"ID": f"{name} {number}", "Address": address, "Port": port, "Tags": ["a b", "é"]}
-        check = {"TTL": "60s", "Status": chance.choice(("passing", "warning", "critical"))}
-        await faces.consul.register(name, **told, Check=check)
+        data = {"ID": f"{name} {number}", "Address": address, "Port": port, "Tags": ["a b", "é"]}
+        check = {"TTL": "60s", "Status": rng.choice(("passing", "warning", "critical"))}
+        await frontends.consul.register(name, **data, Check=check)
         return f"{check['Status']} by Consul: {name} {number}"
-    victim: InstanceName = chance.choice(sorted(entry.name for entry in present))
-    status = chance.choice((Status.UP, Status.DEGRADED, Status.DOWN, Status.STARTING))
+    victim: InstanceName = rng.choice(sorted(entry.name for entry in present))
+    status = rng.choice((Status.UP, Status.DEGRADED, Status.DOWN, Status.STARTING))
     match kind:
         case "status":
-            await faces.registry.report(victim, status)
+            await frontends.registry.report(victim, status)
         case "override":
-            decided = chance.choice((None, Status.OUT_OF_SERVICE, Status.DRAINING))
-            await faces.registry.override(victim, decided)
+            decided = rng.choice((None, Status.OUT_OF_SERVICE, Status.DRAINING))
+            await frontends.registry.override(victim, decided)
         case "check":
             result = {"name": "service:any", "output": "text"}
-            await faces.registry.check_result(victim, status, result)
+            await frontends.registry.check_result(victim, status, result)
         case _:
-            await faces.registry.deregister(victim)
+            await frontends.registry.deregister(victim)
     return f"{kind} {status}: {victim}"
 
 
 @asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[Faces]:
-    inside: list[Surroundings] = []
+async def serving(directory: Path) -> AsyncIterator[Frontends]:
+    inside: list[ServerContext] = []
 
-    def keep(surroundings: Surroundings) -> Any:
-        inside.append(surroundings)
-        return consul(surroundings)
+    def keep(context: ServerContext) -> Any:
+        inside.append(context)
+        return consul(context)
 
-    async with doors(directory, keep) as opened:
-        door = HttpServer(eureka(inside[0]))
-        await door.prepare()
+    async with http_frontends(directory, keep) as opened:
+        eureka_server = HttpServer(eureka(inside[0]))
+        await eureka_server.prepare()
         listener = socket.create_server(("127.0.0.1", 0))
-        await door.start([listener])
-        surroundings, node = inside[0], inside[0].node
-        pages = PageDoor(surroundings)
+        await eureka_server.start([listener])
+        context, node = inside[0], inside[0].node
+        pages = WebUiMount(context)
         checks = HealthChecks(node, node.metrics, 1.0)
         site = HttpServer(
-            make_app(node, node.metrics, checks, hosts=surroundings.hosts, more=pages.handlers)
+            make_app(node, node.metrics, checks, hosts=context.hosts, extra_routes=pages.handlers)
         )
         await site.prepare()
         web_listener = socket.create_server(("127.0.0.1", 0))
@@ -228,22 +231,22 @@ async def serving(directory: Path) -> AsyncIterator[Faces]:
         try:
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"
             web_url = f"http://127.0.0.1:{web_listener.getsockname()[1]}"
-            yield Faces(opened, url, web_url, bound.udp[0].getsockname()[1])
+            yield Frontends(opened, url, web_url, bound.udp[0].getsockname()[1])
         finally:
             await names.stop()
             pages.stop()
             await site.stop()
-            await door.stop()
+            await eureka_server.stop()
 
 
 @pytest.mark.parametrize("changes", [60, pytest.param(200, marks=pytest.mark.nightly)])
 @on_loop
 async def test_all_protocols_agree_after_every_change(changes: int, tmp_path: Path) -> None:
-    chance = random.Random(20)
-    async with serving(tmp_path) as faces:
+    rng = random.Random(20)
+    async with serving(tmp_path) as frontends:
         for number in range(changes):
-            what = f"change {number}, {await change(faces, chance)}"
-            stored = await by_etcd(faces)
-            for face, (ask, told) in FACES.items():
-                wanted = {shown for each in stored if (shown := told(each)) is not None}
-                assert await ask(faces) == wanted, f"{face} after {what}"
+            what = f"change {number}, {await change(frontends, rng)}"
+            stored = await by_etcd(frontends)
+            for protocol, (ask, data) in PROTOCOLS.items():
+                expected = {shown for each in stored if (shown := data(each)) is not None}
+                assert await ask(frontends) == expected, f"{protocol} after {what}"

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
 from prometheus_client.parser import text_string_to_metric_families as plain
 
-from kvstore.doors.http.exposition import OPENMETRICS, TEXT, Exposition, chosen_type
+from kvstore.doors.http.exposition import OPENMETRICS, TEXT, Exposition, negotiate_type
 
 PROMETHEUS = (
     "application/openmetrics-text;version=1.0.0;q=0.5,application/openmetrics-text;version=0.0.1;"
@@ -18,7 +18,7 @@ PROMETHEUS = (
 
 
 @pytest.mark.parametrize(
-    ("accept", "wanted"),
+    ("accept", "expected"),
     [
         ("", TEXT),
         ("*/*", TEXT),
@@ -30,8 +30,8 @@ PROMETHEUS = (
         ("application/openmetrics-text;q=x", TEXT),
     ],
 )
-def test_preferred_format_is_chosen(accept: str, wanted: str) -> None:
-    assert chosen_type(accept) == wanted
+def test_preferred_format_is_chosen(accept: str, expected: str) -> None:
+    assert negotiate_type(accept) == expected
 
 
 def registry() -> CollectorRegistry:
@@ -61,8 +61,8 @@ def test_integers_and_names_follow_each_format() -> None:
 
 
 def test_both_formats_parse_to_the_original_samples() -> None:
-    wanted = [each for family in registry().collect() for each in family.samples]
-    wanted = [each for each in wanted if not each.name.endswith("_created")]
+    expected = [each for family in registry().collect() for each in family.samples]
+    expected = [each for each in expected if not each.name.endswith("_created")]
     for parse, kind in ((plain, TEXT), (openmetrics, OPENMETRICS)):
         exposition = Exposition()
         for _ in range(2):  # The second pass uses the cached line prefixes.
@@ -70,5 +70,5 @@ def test_both_formats_parse_to_the_original_samples() -> None:
             got = [each for family in parse(text) for each in family.samples]
             got = [each for each in got if not each.name.endswith("_created")]
             assert [repr((each.name, each.labels, float(each.value))) for each in got] == [
-                repr((each.name, each.labels, float(each.value))) for each in wanted
+                repr((each.name, each.labels, float(each.value))) for each in expected
             ]

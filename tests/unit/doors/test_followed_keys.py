@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from kvstore.doors.http import followed_keys
-from kvstore.doors.http.followed_keys import follow_keys
+from kvstore.doors.http.followed_keys import sync_keys
 from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import RangeResponse, WatchResponse
-from kvstore.store.node.answers import Answer
+from kvstore.store.node.answers import ReadResult
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
@@ -38,19 +38,19 @@ class Member:
 
     def __init__(self) -> None:
         self.watches = self
-        self.asked = 0
+        self.reads = 0
         changed = WatchResponse(events=[Event(kv=KeyValue(key=b"/b"))])
         self.streams = [Stream([changed, WatchResponse(canceled=True)]), Stream([changed])]
         self.opened: list[Stream] = []
 
     def range(self, request: Any, done: Callable[..., None]) -> None:
         assert (request.key, request.range_end, request.serializable) == (b"/", b"0", True)
-        self.asked += 1
-        if self.asked == 1:
+        self.reads += 1
+        if self.reads == 1:
             done(None, TOO_MANY_REQUESTS)
             return
         found = RangeResponse(kvs=[KeyValue(key=b"/a")])
-        done(Answer(10 * self.asked, found.SerializeToString()), None)
+        done(ReadResult(10 * self.reads, found.SerializeToString()), None)
 
     def open(self, _woken: Callable[[], None]) -> Stream:
         self.opened.append(self.streams.pop(0))
@@ -61,17 +61,17 @@ class Member:
 async def test_keys_are_reloaded_when_changes_may_be_missing(monkeypatch: Any) -> None:
     monkeypatch.setattr(followed_keys, "_RETRY_S", 0.0)
     member: Any = Member()
-    heard: list[Any] = []
+    received: list[Any] = []
 
     async def loaded(kvs: Sequence[Any], revision: int) -> None:
-        heard.append((revision, [kv.key for kv in kvs]))
+        received.append((revision, [kv.key for kv in kvs]))
 
-    following = asyncio.create_task(
-        follow_keys(member, b"/", b"0", loaded, lambda event: heard.append(event.kv.key))
+    task = asyncio.create_task(
+        sync_keys(member, b"/", b"0", loaded, lambda event: received.append(event.kv.key))
     )
-    await until(lambda: len(heard) == 4)
-    assert heard == [(20, [b"/a"]), b"/b", (30, [b"/a"]), b"/b"]
+    await until(lambda: len(received) == 4)
+    assert received == [(20, [b"/a"]), b"/b", (30, [b"/a"]), b"/b"]
     assert [each.starts_at for each in member.opened] == [21, 31], "nothing in between is missed"
-    following.cancel()
-    await asyncio.wait((following,))
+    task.cancel()
+    await asyncio.wait((task,))
     assert all(each.closed for each in member.opened)

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.doors.consul.app import make_app as consul
 from kvstore.doors.eureka.app import make_app as eureka
-from tests.support.doors import doors
+from tests.support.doors import http_frontends
 from tests.unit.doors.eureka.eureka import record
 from tests.unit.store.node.on_loop import on_loop
 
@@ -29,12 +29,12 @@ REBOUND = {"Origin": "http://evil.example", "Host": "evil.example", "Sec-Fetch-S
 async def test_only_non_browser_clients_and_listed_origins_may_write(
     tmp_path: Path, make_app: Any, method: str, path: str, body: Any
 ) -> None:
-    async with doors(tmp_path / "a", make_app) as opened:
+    async with http_frontends(tmp_path / "a", make_app) as opened:
         for headers in (PAGE, REBOUND):
-            answer = await opened.ask(method, path, json=body, headers=headers)
+            answer = await opened.request(method, path, json=body, headers=headers)
             assert answer.status == 403
-        assert (await opened.ask(method, path, json=body)).status < 300
+        assert (await opened.request(method, path, json=body)).status < 300
     named = {"writing_origins": ("http://somewhere.example",)}
-    async with doors(tmp_path / "b", make_app, **named) as opened:
-        assert (await opened.ask(method, path, json=body, headers=PAGE)).status < 300
-        assert (await opened.ask(method, path, json=body, headers=REBOUND)).status == 403
+    async with http_frontends(tmp_path / "b", make_app, **named) as opened:
+        assert (await opened.request(method, path, json=body, headers=PAGE)).status < 300
+        assert (await opened.request(method, path, json=body, headers=REBOUND)).status == 403

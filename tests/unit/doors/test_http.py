@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from kvstore.base import entrances
-from kvstore.base.metrics import Durations, Metrics
+from kvstore.base.metrics import FastHistogram, Metrics
 from kvstore.doors.http.app import make_app
 from kvstore.doors.http.collectors import (
     HealthCollector,
@@ -99,12 +99,12 @@ class FakeNode:
     lease_count: int = 3
     machine: FakeMachine = field(default_factory=FakeMachine)
     key_count: int | None = 2
-    apply_durations: Durations = field(default_factory=lambda: Durations((0.1, 1.0)))
+    apply_durations: FastHistogram = field(default_factory=lambda: FastHistogram((0.1, 1.0)))
     active_alarms: list[tuple[int, int]] = field(default_factory=list)
     linear_error: EtcdError | None = None
     local_error: EtcdError | None = None
     silent: bool = False
-    stands_aside: bool = False
+    fenced: bool = False
     disk_problem: str = ""
     requests: list[Any] = field(default_factory=list)
     watches: FakeWatches = field(default_factory=FakeWatches)
@@ -125,10 +125,12 @@ class FakeNode:
         return FakeStatus(leader=self.leader_id)
 
 
-Ask = Callable[[str], Awaitable[tuple[int, str, Any]]]
+Fetch = Callable[[str], Awaitable[tuple[int, str, Any]]]
 
 
-def serve(node: FakeNode, test: Callable[[Ask, Metrics], Awaitable[None]], **options: Any) -> None:
+def serve(
+    node: FakeNode, test: Callable[[Fetch, Metrics], Awaitable[None]], **options: Any
+) -> None:
     """Runs `test` against the endpoints on a real socket."""
 
     async def run() -> None:
@@ -144,27 +146,27 @@ def serve(node: FakeNode, test: Callable[[Ask, Metrics], Awaitable[None]], **opt
         await server.start([listener])
         async with aiohttp.ClientSession() as session:
 
-            async def ask(
+            async def fetch(
                 path: str, method: str = "GET", headers: dict[str, str] | None = None
             ) -> tuple[int, str, Any]:
                 url = f"http://127.0.0.1:{port}{path}"
-                async with session.request(method, url, headers=headers) as answer:
-                    return answer.status, await answer.text(), answer.headers
+                async with session.request(method, url, headers=headers) as response:
+                    return response.status, await response.text(), response.headers
 
-            await test(ask, metrics)
+            await test(fetch, metrics)
         await server.stop()
 
     asyncio.run(run())
 
 
 def get(node: FakeNode, path: str, **request: Any) -> tuple[int, str, Any]:
-    answers = []
+    responses = []
 
-    async def test(ask: Any, _metrics: Metrics) -> None:
-        answers.append(await ask(path, **request))
+    async def test(fetch: Any, _metrics: Metrics) -> None:
+        responses.append(await fetch(path, **request))
 
     serve(node, test)
-    return answers[0]
+    return responses[0]
 
 
 def test_healthy_member_passes_health_check() -> None:
@@ -214,8 +216,8 @@ def test_healthy_member_passes_health_check() -> None:
 )
 def test_health_and_its_reasons(node: FakeNode, path: str, status: int, reason: str) -> None:
     health = "true" if status == 200 else "false"
-    answer = get(node, path)
-    assert answer[:2] == (status, f'{{"health":"{health}","reason":"{reason}"}}')
+    response = get(node, path)
+    assert response[:2] == (status, f'{{"health":"{health}","reason":"{reason}"}}')
 
 
 def test_livez_and_readyz_of_a_healthy_member() -> None:
@@ -292,15 +294,15 @@ def test_version_with_and_without_a_cluster_version() -> None:
 
 
 def test_metrics_listener_has_no_version_endpoint() -> None:
-    async def test(ask: Any, _metrics: Metrics) -> None:
-        assert (await ask("/version"))[0] == 404
-        assert (await ask("/metrics"))[0] == 200
+    async def test(fetch: Any, _metrics: Metrics) -> None:
+        assert (await fetch("/version"))[0] == 404
+        assert (await fetch("/metrics"))[0] == 200
 
     serve(FakeNode(), test, with_version=False)
 
 
 def test_unlisted_hosts_get_421() -> None:
-    async def test(ask: Any, _metrics: Metrics) -> None:
+    async def test(fetch: Any, _metrics: Metrics) -> None:
         for host, status in (
             ("kv.example", 200),
             ("kv.example:2381", 200),
@@ -309,20 +311,20 @@ def test_unlisted_hosts_get_421() -> None:
             ("kv.example.evil", 421),
         ):
             for method in ("GET", "OPTIONS"):
-                assert (await ask("/version", method, {"Host": host}))[0] == status, host
+                assert (await fetch("/version", method, {"Host": host}))[0] == status, host
 
     serve(FakeNode(), test, hosts=("kv.example", "::1"))
 
 
 def test_cors_headers_match_the_allowed_origins() -> None:
-    async def test(ask: Any, _metrics: Metrics) -> None:
-        _, _, headers = await ask("/version", headers={"Origin": "https://a.example"})
+    async def test(fetch: Any, _metrics: Metrics) -> None:
+        _, _, headers = await fetch("/version", headers={"Origin": "https://a.example"})
         assert headers["Access-Control-Allow-Origin"] == "https://a.example"
         assert headers["Access-Control-Allow-Headers"] == "accept, content-type, authorization"
-        status, _, headers = await ask("/version", headers={"Origin": "https://b.example"})
+        status, _, headers = await fetch("/version", headers={"Origin": "https://b.example"})
         assert status == 200
         assert not [name for name in headers if name.startswith("Access-Control")]
-        status, _, headers = await ask("/nowhere", headers={"Origin": "https://a.example"})
+        status, _, headers = await fetch("/nowhere", headers={"Origin": "https://a.example"})
         assert (status, headers["Access-Control-Allow-Origin"]) == (404, "https://a.example")
 
     serve(FakeNode(), test, origins=("https://a.example",))
@@ -377,13 +379,13 @@ def test_metrics_include_dashboard_names_with_correct_values() -> None:
 
 
 def test_file_descriptor_exhaustion_is_reported_in_health(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(ask: Any, _metrics: Metrics) -> None:
-        assert (await ask("/health"))[:2] == (200, '{"health":"true","reason":""}')
-        _, text, _ = await ask("/metrics")
+    async def test(fetch: Any, _metrics: Metrics) -> None:
+        assert (await fetch("/health"))[:2] == (200, '{"health":"true","reason":""}')
+        _, text, _ = await fetch("/metrics")
         assert sample(text, 'kvstore_port_connections{port="http"}') >= 1
         assert sample(text, 'kvstore_port_refused_connections_total{port="http"}') >= 0
         monkeypatch.setattr(entrances, "_limit", lambda: 3)
-        status, text, _ = await ask("/health")
+        status, text, _ = await fetch("/health")
         assert status == 200, "a restart would only move its clients to the others"
         assert "TOO MANY OPEN FILES" in text
 
@@ -391,11 +393,11 @@ def test_file_descriptor_exhaustion_is_reported_in_health(monkeypatch: pytest.Mo
 
 
 def test_health_checks_are_counted() -> None:
-    async def test(ask: Any, _metrics: Metrics) -> None:
-        await ask("/health")
-        await ask("/health?exclude=NOSPACE")
-        await ask("/readyz/linearizable_read")
-        text = (await ask("/metrics"))[1]
+    async def test(fetch: Any, _metrics: Metrics) -> None:
+        await fetch("/health")
+        await fetch("/health?exclude=NOSPACE")
+        await fetch("/readyz/linearizable_read")
+        text = (await fetch("/metrics"))[1]
         assert sample(text, "etcd_server_health_success") == 2
         assert sample(text, "etcd_server_health_failures") == 0
         labels = 'name="linearizable_read",status="success",type="readyz"'
@@ -409,10 +411,10 @@ def test_persistent_failure_and_recovery_are_each_logged_once(
 ) -> None:
     node = FakeNode(leader_id=0)
 
-    async def test(ask: Any, _metrics: Metrics) -> None:
+    async def test(fetch: Any, _metrics: Metrics) -> None:
         for leader in (0, 0, 0xB, 0xB, 0):
             node.leader_id = leader
-            await ask("/health")
+            await fetch("/health")
 
     caplog.set_level(logging.INFO, "kvstore")
     serve(node, test)

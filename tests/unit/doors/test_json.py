@@ -21,11 +21,11 @@ from kvstore.doors.grpc.services.registration import build_api
 from kvstore.doors.http.app import make_app
 from kvstore.doors.http.health import HealthChecks
 from kvstore.doors.http.server import HttpServer
-from kvstore.doors.json.door import JsonDoor
+from kvstore.doors.json.door import EtcdJsonApi
 from kvstore.doors.json.paths import find_routes
 from kvstore.doors.json.reading import read
-from kvstore.doors.json.request import Splitter
-from kvstore.doors.json.writing import pieces, write
+from kvstore.doors.json.request import ObjectSplitter
+from kvstore.doors.json.writing import chunks, write
 from kvstore.errors import Code, EtcdError
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
@@ -107,7 +107,7 @@ def test_transaction_nesting_limit_matches_grpc() -> None:
         read(rpc_pb2.TxnRequest, nested(49))
 
 
-def answers() -> list[Any]:
+def responses() -> list[Any]:
     kv = kv_pb2.KeyValue(key=b"\xff\x00", value=b"v", mod_revision=2**62, lease=-1)
     header = rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, raft_term=2)
     found = rpc_pb2.RangeResponse(header=header, kvs=[kv] * 3, more=True, count=9)
@@ -132,26 +132,26 @@ def answers() -> list[Any]:
     ]
 
 
-@pytest.mark.parametrize("answer", answers(), ids=lambda each: each.DESCRIPTOR.name)
-def test_responses_match_protobuf_json_format(answer: Any) -> None:
-    text = write(answer)
-    assert json.loads(text) == json_format.MessageToDict(answer, preserving_proto_field_name=True)
+@pytest.mark.parametrize("response", responses(), ids=lambda each: each.DESCRIPTOR.name)
+def test_responses_match_protobuf_json_format(response: Any) -> None:
+    text = write(response)
+    assert json.loads(text) == json_format.MessageToDict(response, preserving_proto_field_name=True)
     assert text == json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)
-    assert "".join(pieces(type(answer), answer.SerializeToString())) == text
-    assert read(type(answer), text.encode()) == answer
+    assert "".join(chunks(type(response), response.SerializeToString())) == text
+    assert read(type(response), text.encode()) == response
 
 
 def test_object_stream_is_split_under_any_fragmentation() -> None:
     objects = [b'{"a":"}\\"{"}', b"{}", b'{"b":[{"c":"\\\\"}]}']
     stream = b" \n".join(objects) + b"\n"
     for size in (1, 2, 5, 100):
-        splitter = Splitter(1000)
+        splitter = ObjectSplitter(1000)
         torn = [stream[at : at + size] for at in range(0, len(stream), size)]
         assert [text for part in torn for text in splitter.feed(part)] == objects
         splitter.end()
     with pytest.raises(EtcdError, match="must begin with"):
         list(splitter.feed(b"]"))
-    splitter = Splitter(1000)
+    splitter = ObjectSplitter(1000)
     assert not list(splitter.feed(b'{"a":'))
     with pytest.raises(EtcdError, match="unexpected end"):
         splitter.end()
@@ -165,9 +165,9 @@ def test_object_stream_is_split_under_any_fragmentation() -> None:
 class Service:
     """The JSON API on its own node, with a client."""
 
-    def __init__(self, node: LocalNode, door: JsonDoor, table: Any, url: str) -> None:
+    def __init__(self, node: LocalNode, frontend: EtcdJsonApi, table: Any, url: str) -> None:
         self.node = node
-        self.door = door
+        self.frontend = frontend
         self.table = table
         self.url = url
         self.session: aiohttp.ClientSession
@@ -176,12 +176,12 @@ class Service:
         data = body if isinstance(body, str | bytes | None) else json.dumps(body)
         return self.session.post(f"{self.url}/v3/{path}", data=data, **options)
 
-    async def ask(self, path: str, body: Any = None, **options: Any) -> tuple[int, Any]:
+    async def call_raw(self, path: str, body: Any = None, **options: Any) -> tuple[int, Any]:
         """Returns the status and the response object without its header."""
-        async with self.post(path, body, **options) as answer:
-            found = json.loads(await answer.read())
+        async with self.post(path, body, **options) as response:
+            found = json.loads(await response.read())
             found.pop("header", None)
-            return answer.status, found
+            return response.status, found
 
 
 @asynccontextmanager
@@ -189,18 +189,18 @@ async def service(**options: Any) -> AsyncIterator[Service]:
     node = LocalNode(max_request_bytes=100_000)
     node.start()
     table = build_api(node, None, LoginConfig(bcrypt_cost=4)).table  # type: ignore[arg-type]
-    door = JsonDoor(table, 100_000, options.get("origins", ("*",)))
+    frontend = EtcdJsonApi(table, 100_000, options.get("origins", ("*",)))
     metrics = Metrics()
     checks = HealthChecks(node, metrics, timeout_s=1)  # type: ignore[arg-type]
-    app = make_app(node, metrics, checks, more=door.handlers, **options)  # type: ignore[arg-type]
+    app = make_app(node, metrics, checks, extra_routes=frontend.handlers, **options)  # type: ignore[arg-type]
     server = HttpServer(app)
     await server.prepare()
     listener = socket.create_server(("127.0.0.1", 0))
     await server.start([listener])
-    made = Service(node, door, table, f"http://127.0.0.1:{listener.getsockname()[1]}")
+    made = Service(node, frontend, table, f"http://127.0.0.1:{listener.getsockname()[1]}")
     async with aiohttp.ClientSession() as made.session:
         yield made
-    door.stop()
+    frontend.stop()
     await server.stop()
     node.stop()
 
@@ -228,16 +228,19 @@ def test_every_method_of_etcd_has_a_path() -> None:
 
 def test_keys_leases_and_errors() -> None:
     async def test(api: Service) -> None:
-        assert await api.ask("kv/put", {"key": b64("a"), "value": b64("1")}) == (200, {})
+        assert await api.call_raw("kv/put", {"key": b64("a"), "value": b64("1")}) == (200, {})
         kv = {"key": b64("a"), "create_revision": "2", "mod_revision": "2", "version": "1"}
         found = {"kvs": [kv | {"value": b64("1")}], "count": "1"}
-        assert await api.ask("kv/range", {"key": b64("a")}) == (200, found)
-        assert await api.ask("kv/range", {"key": b64("b")}) == (200, {})
-        assert await api.ask("lease/grant", {"TTL": 9, "ID": "7"}) == (200, {"ID": "7", "TTL": "9"})
+        assert await api.call_raw("kv/range", {"key": b64("a")}) == (200, found)
+        assert await api.call_raw("kv/range", {"key": b64("b")}) == (200, {})
+        assert await api.call_raw("lease/grant", {"TTL": 9, "ID": "7"}) == (
+            200,
+            {"ID": "7", "TTL": "9"},
+        )
         refused = {"code": 5, "message": "etcdserver: requested lease not found"}
-        assert await api.ask("lease/revoke", {"ID": "1"}) == (404, refused)
+        assert await api.call_raw("lease/revoke", {"ID": "1"}) == (404, refused)
         refused = {"code": 3, "message": "etcdserver: key is not provided"}
-        assert await api.ask("kv/range") == (400, refused)
+        assert await api.call_raw("kv/range") == (400, refused)
         method = api.table.get("/etcdserverpb.KV/Range")
         assert (method.started, method.received, method.sent) == (3, 3, 2)
         assert (method.handled[Code.OK], method.handled[Code.INVALID_ARGUMENT]) == (2, 1)
@@ -247,19 +250,19 @@ def test_keys_leases_and_errors() -> None:
 
 def test_unknown_paths_and_methods() -> None:
     async def test(api: Service) -> None:
-        assert await api.ask("nope") == (404, {"code": 5, "message": "Not Found"})
-        assert (await api.ask("kv/range/"))[0] == 404
+        assert await api.call_raw("nope") == (404, {"code": 5, "message": "Not Found"})
+        assert (await api.call_raw("kv/range/"))[0] == 404
         for method in ("GET", "PUT", "DELETE"):
-            async with api.session.request(method, api.url + "/v3/kv/range") as answer:
-                assert answer.status == 501
-                assert await answer.json() == {"code": 12, "message": "Method Not Allowed"}
+            async with api.session.request(method, api.url + "/v3/kv/range") as response:
+                assert response.status == 501
+                assert await response.json() == {"code": 12, "message": "Method Not Allowed"}
         for path, status in (
             ("/v3", 307),
             ("/v3beta/maintenance/status", 200),
             ("/v3alpha/x", 404),
         ):
-            async with api.session.post(api.url + path, allow_redirects=False) as answer:
-                assert answer.status == status, path
+            async with api.session.post(api.url + path, allow_redirects=False) as response:
+                assert response.status == status, path
 
     served(test)
 
@@ -272,16 +275,16 @@ def test_headers_set_metadata_and_timeout() -> None:
         method.handler = seen.append
         headers = {"Authorization": "Bearer t", "Grpc-Metadata-Token": "u", "Grpc-Timeout": "20m"}
         late = {"code": 4, "message": "context deadline exceeded"}
-        assert await api.ask("kv/put", {}, headers=headers) == (504, late)
+        assert await api.call_raw("kv/put", {}, headers=headers) == (504, late)
         (call,) = seen
         assert call.metadata == {"authorization": "Bearer t", "token": "u"}
         assert (call.deadline, call.via_gateway, call.cancelled) == (0.02, True, True)
         assert call.peer.startswith("ipv4:127.0.0.1:")
-        status, answer = await api.ask("kv/put", {}, headers={"Grpc-Timeout": "xx"})
-        assert (status, answer["message"]) == (400, "invalid grpc-timeout: xx")
+        status, response = await api.call_raw("kv/put", {}, headers={"Grpc-Timeout": "xx"})
+        assert (status, response["message"]) == (400, "invalid grpc-timeout: xx")
         method.handler = lambda _call: 1 // 0
-        status, answer = await api.ask("kv/put", {})
-        assert (status, answer["code"]) == (500, 13)
+        status, response = await api.call_raw("kv/put", {})
+        assert (status, response["code"]) == (500, 13)
 
         def refuse(_call: Any) -> None:
             raise EtcdError(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
@@ -305,21 +308,21 @@ def test_authorization_header_identifies_the_user() -> None:
             ("user/grant", {"user": "al", "role": "r"}),
             ("enable", {}),
         ):
-            assert await api.ask(f"auth/{path}", body) == (200, {}), path
-        _, login = await api.ask("auth/authenticate", {"name": "al", "password": "al"})
-        for key, token, status, code, said in (
+            assert await api.call_raw(f"auth/{path}", body) == (200, {}), path
+        _, login = await api.call_raw("auth/authenticate", {"name": "al", "password": "al"})
+        for key, token, status, code, message in (
             ("a", "", 400, 3, "user name is empty"),
             ("a", "junk", 401, 16, "invalid auth token"),
             ("b", login["token"], 403, 7, "permission denied"),
         ):
             headers = {"Authorization": token} if token else {}
-            refused = {"code": code, "message": f"etcdserver: {said}"}
-            assert await api.ask("kv/range", {"key": b64(key)}, headers=headers) == (
+            refused = {"code": code, "message": f"etcdserver: {message}"}
+            assert await api.call_raw("kv/range", {"key": b64(key)}, headers=headers) == (
                 status,
                 refused,
             )
         headers = {"Authorization": f"Bearer {login['token']}"}
-        assert await api.ask("kv/range", {"key": b64("a")}, headers=headers) == (200, {})
+        assert await api.call_raw("kv/range", {"key": b64("a")}, headers=headers) == (200, {})
 
     served(test)
 
@@ -328,16 +331,16 @@ def test_watch_streams_lines_until_client_disconnects() -> None:
     async def test(api: Service) -> None:
         method = api.table.get("/etcdserverpb.Watch/Watch")
         create = {"create_request": {"key": b64("a"), "prev_kv": True}}
-        async with api.post("watch", create) as answer:
-            assert json.loads(await answer.content.readline())["result"]["created"] is True
-            await api.ask("kv/put", {"key": b64("a"), "value": b64("1")})
-            (event,) = json.loads(await answer.content.readline())["result"]["events"]
+        async with api.post("watch", create) as response:
+            assert json.loads(await response.content.readline())["result"]["created"] is True
+            await api.call_raw("kv/put", {"key": b64("a"), "value": b64("1")})
+            (event,) = json.loads(await response.content.readline())["result"]["events"]
             assert event["kv"]["value"] == b64("1")
-            await api.ask("kv/deleterange", {"key": b64("a")})
-            (event,) = json.loads(await answer.content.readline())["result"]["events"]
+            await api.call_raw("kv/deleterange", {"key": b64("a")})
+            (event,) = json.loads(await response.content.readline())["result"]["events"]
             assert (event["type"], event["prev_kv"]["value"]) == ("DELETE", b64("1"))
             assert api.node.watches.watchers == 1
-            answer.close()
+            response.close()
         while not method.handled[Code.CANCELLED]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         assert api.node.watches.watchers == 0
@@ -347,7 +350,7 @@ def test_watch_streams_lines_until_client_disconnects() -> None:
 
 def test_keep_alives_get_responses_while_the_body_is_open() -> None:
     async def test(api: Service) -> None:
-        await api.ask("lease/grant", {"TTL": 9, "ID": 7})
+        await api.call_raw("lease/grant", {"TTL": 9, "ID": 7})
         more = asyncio.Event()
 
         async def body() -> AsyncIterator[bytes]:
@@ -355,27 +358,27 @@ def test_keep_alives_get_responses_while_the_body_is_open() -> None:
             await more.wait()
             yield b'D":1}\n'
 
-        async with api.session.post(api.url + "/v3/lease/keepalive", data=body()) as answer:
-            assert json.loads(await answer.content.readline())["result"]["TTL"] == "9"
+        async with api.session.post(api.url + "/v3/lease/keepalive", data=body()) as response:
+            assert json.loads(await response.content.readline())["result"]["TTL"] == "9"
             more.set()
-            last = json.loads(await answer.content.readline())["result"]
+            last = json.loads(await response.content.readline())["result"]
             assert (last["ID"], "TTL" in last) == ("1", False)
-            assert await answer.content.read() == b""
-        async with api.post("lease/keepalive") as answer:
-            assert (answer.status, await answer.read()) == (200, b"")
+            assert await response.content.read() == b""
+        async with api.post("lease/keepalive") as response:
+            assert (response.status, await response.read()) == (200, b"")
 
     served(test)
 
 
 def test_server_streams_and_large_responses_are_complete() -> None:
     async def test(api: Service) -> None:
-        async with api.post("maintenance/snapshot") as answer:
-            lines = [json.loads(line)["result"] async for line in answer.content]
+        async with api.post("maintenance/snapshot") as response:
+            lines = [json.loads(line)["result"] async for line in response.content]
         blob = b"".join(base64.b64decode(line["blob"]) for line in lines)
         assert bytes(range(256)) * 401 + b"tail" in blob
         for number in range(40):
-            await api.ask("kv/put", {"key": b64(f"k{number}"), "value": b64(bytes(3000))})
-        _, found = await api.ask("kv/range", {"key": "AA==", "range_end": "AA=="})
+            await api.call_raw("kv/put", {"key": b64(f"k{number}"), "value": b64(bytes(3000))})
+        _, found = await api.call_raw("kv/range", {"key": "AA==", "range_end": "AA=="})
         assert (len(found["kvs"]), found["count"]) == (40, "40")
 
     served(test)
@@ -383,27 +386,27 @@ def test_server_streams_and_large_responses_are_complete() -> None:
 
 def test_stream_error_sets_http_status_if_nothing_was_sent() -> None:
     async def test(api: Service) -> None:
-        status, answer = await api.ask("watch", '{"create_request":')
-        assert (status, answer["error"]["code"]) == (400, 3)
-        status, answer = await api.ask("election/observe", "[")
-        assert (status, answer["code"]) == (400, 3)
+        status, response = await api.call_raw("watch", '{"create_request":')
+        assert (status, response["error"]["code"]) == (400, 3)
+        status, response = await api.call_raw("election/observe", "[")
+        assert (status, response["code"]) == (400, 3)
         async with api.post("lease/keepalive", '{"ID":7}[') as late:
             first, second = (await late.text()).splitlines()
             assert (late.status, "result" in first) == (200, True)
             assert json.loads(second)["error"]["code"] == 3
-        api.door.stop()
-        status, answer = await api.ask("watch", "{}")
-        assert (status, answer["error"]["message"]) == (503, "etcdserver: server stopped")
+        api.frontend.stop()
+        status, response = await api.call_raw("watch", "{}")
+        assert (status, response["error"]["message"]) == (503, "etcdserver: server stopped")
 
     served(test)
 
 
 def test_streams_close_when_the_server_stops() -> None:
     async def test(api: Service) -> None:
-        async with api.post("watch", {"create_request": {"key": b64("a")}}) as answer:
-            await answer.content.readline()
-            api.door.stop()
-            last = json.loads(await answer.content.readline())["error"]
+        async with api.post("watch", {"create_request": {"key": b64("a")}}) as response:
+            await response.content.readline()
+            api.frontend.stop()
+            last = json.loads(await response.content.readline())["error"]
             assert (last["code"], last["message"]) == (14, "etcdserver: server stopped")
 
     served(test)
@@ -417,12 +420,12 @@ def test_bodies_are_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) ->
     async def test(api: Service) -> None:
         large = {"key": b64("a"), "value": b64(bytes(150_000))}
         refused = {"code": 3, "message": "etcdserver: request is too large"}
-        assert await api.ask("kv/put", large) == (400, refused)
-        status, answer = await api.ask("kv/put", {"value": b64(bytes(700_000))})
-        assert (status, answer["code"]) == (429, 8)
-        status, answer = await api.ask("kv/put", b" " * 1_300_000)
-        assert (status, answer["code"]) == (429, 8)
-        monkeypatch.setattr(arriving, "ARRIVAL_S", 0.05)
+        assert await api.call_raw("kv/put", large) == (400, refused)
+        status, response = await api.call_raw("kv/put", {"value": b64(bytes(700_000))})
+        assert (status, response["code"]) == (429, 8)
+        status, response = await api.call_raw("kv/put", b" " * 1_300_000)
+        assert (status, response["code"]) == (429, 8)
+        monkeypatch.setattr(arriving, "READ_TIMEOUT_S", 0.05)
         began = time.monotonic()
         async with api.session.post(api.url + "/v3/kv/put", data=drip()) as slow:
             assert slow.status == 504
@@ -434,16 +437,16 @@ def test_bodies_are_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) ->
 def test_origins_listed_in_cors_may_read_streams_and_open_websockets() -> None:
     async def test(api: Service) -> None:
         create = {"create_request": {"key": b64("a")}}
-        async with api.post("watch", create, headers={"Origin": PAGE}) as answer:
-            assert answer.headers["Access-Control-Allow-Origin"] == PAGE
-            answer.close()
+        async with api.post("watch", create, headers={"Origin": PAGE}) as response:
+            assert response.headers["Access-Control-Allow-Origin"] == PAGE
+            response.close()
         url = api.url + "/v3/watch"
         protocols = ("Bearer", "secret")
         async with api.session.ws_connect(url, origin=PAGE, protocols=protocols) as page:
             assert page.protocol == "Bearer"
             await page.send_json(create)
             assert (await page.receive_json())["result"]["created"] is True
-            await api.ask("kv/put", {"key": b64("a")})
+            await api.call_raw("kv/put", {"key": b64("a")})
             assert len((await page.receive_json())["result"]["events"]) == 1
             await page.send_str("[]")
             assert (await page.receive_json())["error"]["code"] == 3

@@ -43,31 +43,31 @@ def below(prefix: str) -> dict[str, str]:
     return {"key": b64(prefix), "range_end": b64(prefix_end(prefix.encode()))}
 
 
-async def said(api: Service, path: str, body: Any) -> Any:
+async def call_ok(api: Service, path: str, body: Any) -> Any:
     """Makes a request that must succeed, and returns the response object with its header."""
-    async with api.post(path, body, headers={"Content-Type": "application/json"}) as answer:
-        text = await answer.text()
-        assert answer.status == 200, text
+    async with api.post(path, body, headers={"Content-Type": "application/json"}) as response:
+        text = await response.text()
+        assert response.status == 200, text
         return json.loads(text)
 
 
 async def version(api: Service) -> tuple[int, int]:
     """Returns the server version, which every client fetches first to choose its paths."""
-    async with api.session.get(f"{api.url}/version") as answer:
-        told = json.loads(await answer.text())
-    major, minor, _ = (int(part) for part in told["etcdserver"].split("."))
-    assert [int(part) for part in told["etcdcluster"].split(".")][:2] == [major, minor]
+    async with api.session.get(f"{api.url}/version") as response:
+        result = json.loads(await response.text())
+    major, minor, _ = (int(part) for part in result["etcdserver"].split("."))
+    assert [int(part) for part in result["etcdcluster"].split(".")][:2] == [major, minor]
     return major, minor
 
 
-async def chunk(answer: aiohttp.ClientResponse) -> bytes:
+async def chunk(response: aiohttp.ClientResponse) -> bytes:
     """Reads one HTTP chunk, as some clients do. Skips chunks that hold only a newline, which etcd
     may send."""
     data = b"\n"
     while data == b"\n":
-        data, ended = await answer.content.readchunk()
+        data, ended = await response.content.readchunk()
         while not ended:
-            more, ended = await answer.content.readchunk()
+            more, ended = await response.content.readchunk()
             data += more
     return data
 
@@ -78,30 +78,32 @@ async def chunk(answer: aiohttp.ClientResponse) -> bytes:
 @calls("Patroni 4.1.5")
 async def _patroni(api: Service) -> None:
     assert await version(api) >= (3, 4)
-    members = (await said(api, "cluster/member/list", {}))["members"]
+    members = (await call_ok(api, "cluster/member/list", {}))["members"]
     assert [url for member in members for url in member.get("clientURLs", [])]
     login = {"name": "patroni", "password": "secret"}
-    _, refused = await api.ask("auth/authenticate", login)  # Patroni continues without a token
+    _, refused = await api.call_raw("auth/authenticate", login)  # Patroni continues without a token
     not_enabled = 9, "etcdserver: authentication is not enabled"
     assert (refused["code"], refused["message"]) == not_enabled
 
-    lease = (await said(api, "lease/grant", {"TTL": 30}))["ID"]
+    lease = (await call_ok(api, "lease/grant", {"TTL": 30}))["ID"]
     assert isinstance(lease, str)
-    assert (await said(api, "lease/keepalive", {"ID": lease}))["result"]["TTL"] == "30"
-    assert "TTL" not in (await said(api, "lease/keepalive", {"ID": "77"}))["result"]
+    assert (await call_ok(api, "lease/keepalive", {"ID": lease}))["result"]["TTL"] == "30"
+    assert "TTL" not in (await call_ok(api, "lease/keepalive", {"ID": "77"}))["result"]
 
     shop = "/service/shop/"
     leader = {"key": b64(shop + "leader"), "value": b64("one"), "lease": lease}
     put = [{"request_put": leader}]
     absent = {"key": leader["key"], "target": "CREATE", "create_revision": "0"}
-    assert (await said(api, "kv/txn", {"compare": [absent], "success": put}))["succeeded"] is True
-    assert "succeeded" not in await said(api, "kv/txn", {"compare": [absent], "success": put})
+    assert (await call_ok(api, "kv/txn", {"compare": [absent], "success": put}))[
+        "succeeded"
+    ] is True
+    assert "succeeded" not in await call_ok(api, "kv/txn", {"compare": [absent], "success": put})
     mine = {"key": leader["key"], "target": "VALUE", "value": leader["value"]}
     again = {"request_txn": {"compare": [absent], "success": put}}
     renewed = {"compare": [mine], "success": put, "failure": [again]}
-    assert (await said(api, "kv/txn", renewed))["succeeded"] is True
+    assert (await call_ok(api, "kv/txn", renewed))["succeeded"] is True
 
-    found = await said(api, "kv/range", {**below(shop), "serializable": True})
+    found = await call_ok(api, "kv/range", {**below(shop), "serializable": True})
     (node,) = found["kvs"]
     assert (node["lease"], node["value"]) == (lease, leader["value"])
     revision = found["header"]["revision"]
@@ -115,19 +117,19 @@ async def _patroni(api: Service) -> None:
             "the watch starts at the revision that was read"
         )
         delete = [{"request_delete_range": {"key": leader["key"]}}]
-        assert (await said(api, "kv/txn", {"compare": [mine], "success": delete}))["succeeded"]
+        assert (await call_ok(api, "kv/txn", {"compare": [mine], "success": delete}))["succeeded"]
         (event,) = json.loads(await watch.content.readline())["result"]["events"]
         assert (event["type"], event["kv"]["key"]) == ("DELETE", leader["key"])
         watch.close()
 
-    renewed = await said(api, "kv/txn", renewed)
+    renewed = await call_ok(api, "kv/txn", renewed)
     assert renewed["responses"][0]["response_txn"]["succeeded"] is True
     other = {"key": leader["key"], "target": "MOD", "mod_revision": revision}
-    assert "succeeded" not in await said(api, "kv/txn", {"compare": [other], "success": delete})
-    status, gone = await api.ask("kv/put", {**leader, "lease": "77"})
+    assert "succeeded" not in await call_ok(api, "kv/txn", {"compare": [other], "success": delete})
+    status, gone = await api.call_raw("kv/put", {**leader, "lease": "77"})
     assert (status, gone["code"]) == (404, 5)
     assert gone["message"] == "etcdserver: requested lease not found"
-    assert (await said(api, "kv/deleterange", below(shop)))["deleted"] == "1"
+    assert (await call_ok(api, "kv/deleterange", below(shop)))["deleted"] == "1"
 
 
 # ---- Gateways -----------------------------------------------------------------------------------
@@ -137,7 +139,7 @@ async def _patroni(api: Service) -> None:
 async def _apisix(api: Service) -> None:
     await version(api)
     for folder in ("routes", "upstreams"):  # as `apisix init` does
-        await said(api, "kv/put", {"key": b64(f"/edge/{folder}/"), "value": b64("init_dir")})
+        await call_ok(api, "kv/put", {"key": b64(f"/edge/{folder}/"), "value": b64("init_dir")})
     defaults = dict.fromkeys(
         (
             *("limit", "revision", "sort_order", "sort_target", "min_mod_revision"),
@@ -146,24 +148,24 @@ async def _apisix(api: Service) -> None:
         0,
     )
     defaults |= dict.fromkeys(("serializable", "keys_only", "count_only"), False)
-    found = await said(api, "kv/range", {**below("/edge/routes/"), **defaults})
+    found = await call_ok(api, "kv/range", {**below("/edge/routes/"), **defaults})
     assert [kv["value"] for kv in found["kvs"]] == [b64("init_dir")]
-    assert "kvs" not in await said(api, "kv/range", {**below("/edge/none"), **defaults})
+    assert "kvs" not in await call_ok(api, "kv/range", {**below("/edge/none"), **defaults})
 
     key, text = b64("/edge/routes/1"), b64('{"uri":"/hello"}')
-    first = await said(api, "kv/put", {"key": key, "value": text, "prev_kv": True})
+    first = await call_ok(api, "kv/put", {"key": key, "value": text, "prev_kv": True})
     assert "prev_kv" not in first, "APISIX would return 200 instead of 201"
-    assert "prev_kv" in await said(api, "kv/put", {"key": key, "value": text, "prev_kv": True})
-    lease = (await said(api, "lease/grant", {"TTL": 60, "ID": 0}))["ID"]
-    (kv,) = (await said(api, "kv/range", {"key": key, **defaults}))["kvs"]
+    assert "prev_kv" in await call_ok(api, "kv/put", {"key": key, "value": text, "prev_kv": True})
+    lease = (await call_ok(api, "lease/grant", {"TTL": 60, "ID": 0}))["ID"]
+    (kv,) = (await call_ok(api, "kv/range", {"key": key, **defaults}))["kvs"]
     old = {"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": kv["mod_revision"]}
     put = {"requestPut": {"key": key, "value": text, "lease": lease}}
-    assert (await said(api, "kv/txn", {"compare": [old], "success": [put]}))["succeeded"] is True
+    assert (await call_ok(api, "kv/txn", {"compare": [old], "success": [put]}))["succeeded"] is True
     new = {"key": key, "target": "CREATE", "createRevision": 0}
-    assert not (await said(api, "kv/txn", {"compare": [new], "success": [put]})).get("succeeded")
+    assert not (await call_ok(api, "kv/txn", {"compare": [new], "success": [put]})).get("succeeded")
     asked = {"ID": lease, "keys": True}
-    assert (await said(api, "kv/lease/timetolive", asked))["keys"] == [key]
-    assert (await said(api, "lease/keepalive", {"ID": lease}))["result"]["ID"] == lease
+    assert (await call_ok(api, "kv/lease/timetolive", asked))["keys"] == [key]
+    assert (await call_ok(api, "lease/keepalive", {"ID": lease}))["result"]["ID"] == lease
 
     create = {**below("/edge/"), "start_revision": int(first["header"]["revision"])}
     async with api.post("watch", {"create_request": create}) as watch:
@@ -172,11 +174,11 @@ async def _apisix(api: Service) -> None:
         while len(events) < 3:
             events += json.loads(await watch.content.readline())["result"]["events"]
         assert [event["kv"]["key"] for event in events] == [key] * 3
-        await said(api, "kv/lease/revoke", {"ID": lease})
+        await call_ok(api, "kv/lease/revoke", {"ID": lease})
         (event,) = json.loads(await watch.content.readline())["result"]["events"]
         assert event["type"] == "DELETE" and "value" not in event["kv"]
         watch.close()
-    assert "deleted" not in await said(api, "kv/deleterange", {"key": key}), (
+    assert "deleted" not in await call_ok(api, "kv/deleterange", {"key": key}), (
         "APISIX maps this to 404"
     )
 
@@ -184,16 +186,16 @@ async def _apisix(api: Service) -> None:
 @calls("APISIX, after a compaction")
 async def _apisix_compacted(api: Service) -> None:
     """APISIX reloads everything if a watch response has `compact_revision`."""
-    revision = (await said(api, "kv/put", {"key": b64("old")}))["header"]["revision"]
-    await said(api, "kv/put", {"key": b64("old")})
-    await said(api, "kv/compaction", {"revision": int(revision) + 1})
+    revision = (await call_ok(api, "kv/put", {"key": b64("old")}))["header"]["revision"]
+    await call_ok(api, "kv/put", {"key": b64("old")})
+    await call_ok(api, "kv/compaction", {"revision": int(revision) + 1})
     create = {**below("old"), "start_revision": int(revision)}
     async with api.post("watch", {"create_request": create}) as watch:
-        told = json.loads(await watch.content.readline())["result"]
-        while "compact_revision" not in told:
-            told = json.loads(await watch.content.readline())["result"]
-        assert int(told["compact_revision"]) == int(revision) + 1
-        assert told["canceled"] is True
+        result = json.loads(await watch.content.readline())["result"]
+        while "compact_revision" not in result:
+            result = json.loads(await watch.content.readline())["result"]
+        assert int(result["compact_revision"]) == int(revision) + 1
+        assert result["canceled"] is True
         watch.close()
 
 
@@ -203,39 +205,41 @@ async def _apisix_compacted(api: Service) -> None:
 @calls("Python, etcd3gw 2.8.0")
 async def _etcd3gw(api: Service) -> None:
     assert await version(api) >= (3, 4)
-    status = await said(api, "maintenance/status", {})
-    members = (await said(api, "cluster/member/list", {}))["members"]
+    status = await call_ok(api, "maintenance/status", {})
+    members = (await call_ok(api, "cluster/member/list", {}))["members"]
     assert status["leader"] in [member["ID"] for member in members]
-    lease = int((await said(api, "lease/grant", {"TTL": 30, "ID": 0}))["ID"])
+    lease = int((await call_ok(api, "lease/grant", {"TTL": 30, "ID": 0}))["ID"])
     key, value = b64("/locks/a"), b64("me")
     taking = {
         "compare": [{"key": key, "result": "EQUAL", "target": "CREATE", "create_revision": 0}],
         "success": [{"request_put": {"key": key, "value": value, "lease": lease}}],
         "failure": [{"request_range": {"key": key}}],
     }
-    assert (await said(api, "kv/txn", taking))["succeeded"] is True
-    assert "succeeded" not in await said(api, "kv/txn", taking)
-    assert int((await said(api, "kv/lease/timetolive", {"ID": lease}))["TTL"]) > 0
-    assert (await said(api, "lease/keepalive", {"ID": lease}))["result"]["TTL"] == "30"
+    assert (await call_ok(api, "kv/txn", taking))["succeeded"] is True
+    assert "succeeded" not in await call_ok(api, "kv/txn", taking)
+    assert int((await call_ok(api, "kv/lease/timetolive", {"ID": lease}))["TTL"]) > 0
+    assert (await call_ok(api, "lease/keepalive", {"ID": lease}))["result"]["TTL"] == "30"
     ordered = {"sort_order": 2, "sort_target": 3}
-    found = await said(api, "kv/range", {**below("/locks/"), **ordered})
+    found = await call_ok(api, "kv/range", {**below("/locks/"), **ordered})
     assert [kv["value"] for kv in found["kvs"]] == [value]
     everything = {"key": "AA==", "range_end": "AA==", "sort_order": 0, "sort_target": 0}
-    assert int((await said(api, "kv/range", everything))["count"]) >= 1
+    assert int((await call_ok(api, "kv/range", everything))["count"]) >= 1
 
     create = {**below("/locks/"), "prev_kv": True}
     async with api.post("watch", {"create_request": create}) as watch:
         assert json.loads(await chunk(watch))["result"]["created"] is True
         for text in ("short", LONG):
-            await said(api, "kv/put", {"key": key, "value": b64(text)})
-            told = json.loads(await chunk(watch))["result"]  # etcd3gw parses each chunk separately
-            assert told["events"][0]["kv"]["value"] == b64(text)
+            await call_ok(api, "kv/put", {"key": key, "value": b64(text)})
+            result = json.loads(await chunk(watch))[
+                "result"
+            ]  # etcd3gw parses each chunk separately
+            assert result["events"][0]["kv"]["value"] == b64(text)
         watch.close()
     giving = [{"key": key, "result": "EQUAL", "target": "VALUE", "value": b64(LONG)}]
     delete = [{"request_delete_range": {"key": key}}]
-    assert (await said(api, "kv/txn", {"compare": giving, "success": delete}))["succeeded"]
-    await said(api, "kv/lease/revoke", {"ID": lease})
-    assert int((await said(api, "kv/lease/timetolive", {"ID": lease}))["TTL"]) == -1
+    assert (await call_ok(api, "kv/txn", {"compare": giving, "success": delete}))["succeeded"]
+    await call_ok(api, "kv/lease/revoke", {"ID": lease})
+    assert int((await call_ok(api, "kv/lease/timetolive", {"ID": lease}))["TTL"]) == -1
 
 
 # ---- Storage ------------------------------------------------------------------------------------
@@ -244,11 +248,11 @@ async def _etcd3gw(api: Service) -> None:
 @calls("Vitastor's monitor")
 async def _vitastor(api: Service) -> None:
     """Vitastor watches over a WebSocket, and reconnects after five seconds without a message."""
-    lease = (await said(api, "lease/grant", {"TTL": "30"}))["ID"]
+    lease = (await call_ok(api, "lease/grant", {"TTL": "30"}))["ID"]
     state = {"key": b64("/vitastor/mon/master"), "value": b64("{}"), "lease": lease}
     absent = {"target": "CREATE", "create_revision": 0, "key": state["key"]}
     taking = {"compare": [absent], "success": [{"requestPut": state}]}
-    taken = await said(api, "kv/txn", taking)
+    taken = await call_ok(api, "kv/txn", taking)
     assert taken["succeeded"] is True
     revision = int(taken["header"]["revision"])
     create = {"key": b64("/vitastor/"), "range_end": b64("/vitastor0"), "watch_id": 1}
@@ -257,7 +261,7 @@ async def _vitastor(api: Service) -> None:
         await page.send_json({"create_request": create})
         first = (await page.receive_json())["result"]
         assert first["created"] is True and "canceled" not in first
-        await said(api, "kv/deleterange", {"key": state["key"]})
+        await call_ok(api, "kv/deleterange", {"key": state["key"]})
         (event,) = (await page.receive_json())["result"]["events"]
         assert (event["type"], event["kv"]["key"]) == ("DELETE", state["key"])
         await page.send_json({"progress_request": {}})

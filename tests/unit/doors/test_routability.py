@@ -18,9 +18,9 @@ from envoy.config.core.v3.health_check_pb2 import HealthStatus
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.agent.kubernetes.objects import Name
-from kvstore.agent.kubernetes.publishing import published
-from kvstore.agent.on_change.followed import Followed
-from kvstore.agent.on_change.settings import Named
+from kvstore.agent.kubernetes.publishing import desired_objects
+from kvstore.agent.on_change.followed import ServiceWatch
+from kvstore.agent.on_change.settings import ServiceArgument
 from kvstore.client import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.client.registry import (
@@ -39,7 +39,7 @@ from kvstore.doors.xds.service import DiscoveryService
 from kvstore.registry import selection
 from kvstore.registry.feeds import Batch
 from tests.unit.doors.grpc.serving import transport
-from tests.unit.doors.test_every_face import Faces, serving
+from tests.unit.doors.test_every_face import Frontends, serving
 from tests.unit.doors.xds.client import Client as XdsClient
 from tests.unit.store.node.nodes import put
 from tests.unit.store.node.on_loop import on_loop
@@ -74,16 +74,16 @@ def address(position: int) -> str:
     return f"10.0.0.{position + 1}"
 
 
-async def store(faces: Faces, position: int, fields: dict[str, Any]) -> int:
+async def store(frontends: Frontends, position: int, fields: dict[str, Any]) -> int:
     value = json.dumps({"address": address(position), "port": 8080, **fields})
     key = f"/kvstore/services/default/pay/{position}"
-    return await put(faces.registry.node, key.encode(), value.encode())
+    return await put(frontends.registry.node, key.encode(), value.encode())
 
 
 @asynccontextmanager
-async def grpc_endpoint(faces: Faces) -> AsyncIterator[str]:
-    DiscoveryService(faces.registry, faces.api).register()
-    listener = transport(faces.api.table)
+async def grpc_endpoint(frontends: Frontends) -> AsyncIterator[str]:
+    DiscoveryService(frontends.registry, frontends.api).register()
+    listener = transport(frontends.api.table)
     (endpoint,) = await listener.listen("127.0.0.1:0")
     await listener.start()
     try:
@@ -128,17 +128,19 @@ async def from_client(client: AsyncClient) -> dict[str, set[str]]:
             balancer.began(picked.id)
             picks.add(picked.address)
     ready = asyncio.Event()
-    on_change = Followed(connection_of(client), Named("pay", SERVICE), HEALTHY, "", ready.set)
+    on_change = ServiceWatch(
+        connection_of(client), ServiceArgument("pay", SERVICE), HEALTHY, "", ready.set
+    )
     on_change.start()
     await ready.wait()
     await on_change.stop()
-    found["on-change"] = {each["address"] for each in on_change.answer or ()}
+    found["on-change"] = {each["address"] for each in on_change.instances or ()}
     return found
 
 
-async def from_dns(faces: Faces, name: str, kind: str) -> set[str]:
+async def from_dns(frontends: Frontends, name: str, kind: str) -> set[str]:
     query = dns.message.make_query(name, kind, use_edns=0)
-    response = await dns.asyncquery.tcp(query, "127.0.0.1", port=faces.dns_port, timeout=30)
+    response = await dns.asyncquery.tcp(query, "127.0.0.1", port=frontends.dns_port, timeout=30)
     section = response.additional if kind == "SRV" else response.answer
     return {record.address for records in section for record in records}
 
@@ -146,8 +148,8 @@ async def from_dns(faces: Faces, name: str, kind: str) -> set[str]:
 async def from_xds(endpoint: str) -> set[str]:
     async with grpc.aio.insecure_channel(endpoint) as channel:
         client = XdsClient(channel)
-        await client.say("ClusterLoadAssignment", CLUSTER, node="default/order/1")
-        (resource,) = (await client.hear()).resources
+        await client.send("ClusterLoadAssignment", CLUSTER, node="default/order/1")
+        (resource,) = (await client.receive()).resources
     assignment = ClusterLoadAssignment.FromString(resource.resource.value)
     return {
         each.endpoint.address.socket_address.address
@@ -157,10 +159,10 @@ async def from_xds(endpoint: str) -> set[str]:
     }
 
 
-async def from_http(faces: Faces) -> dict[str, set[str]]:
-    passing = await faces.consul.get("health/service/pay?passing")
-    query = await faces.consul.get("query/nearby/execute")
-    (application,) = (await faces.eureka.json("apps"))["applications"]["application"]
+async def from_http(frontends: Frontends) -> dict[str, set[str]]:
+    passing = await frontends.consul.get("health/service/pay?passing")
+    query = await frontends.consul.get("query/nearby/execute")
+    (application,) = (await frontends.eureka.json("apps"))["applications"]["application"]
     return {
         "Consul": {row["Service"]["Address"] for row in passing},
         "Consul query": {row["Service"]["Address"] for row in query["Nodes"]},
@@ -168,9 +170,9 @@ async def from_http(faces: Faces) -> dict[str, set[str]]:
     }
 
 
-def from_kubernetes(faces: Faces) -> set[str]:
-    instances = [entry.known for entry in faces.registry.catalog.entries(SERVICE)]
-    objects = published(Name("default", "pay"), instances)
+def from_kubernetes(frontends: Frontends) -> set[str]:
+    instances = [entry.valid_instance for entry in frontends.registry.catalog.entries(SERVICE)]
+    objects = desired_objects(Name("default", "pay"), instances)
     assert objects is not None
     endpoints = [each for part in objects.slices for each in part["endpoints"]]
     return {each["addresses"][0] for each in endpoints if each["conditions"]["ready"]}
@@ -180,28 +182,32 @@ def from_kubernetes(faces: Faces) -> set[str]:
 async def test_every_lookup_agrees_on_the_routable_instances(tmp_path: Path) -> None:
     """The cases run in sequence on one member, so that cached responses are tested too."""
     async with (
-        serving(tmp_path) as faces,
-        grpc_endpoint(faces) as endpoint,
+        serving(tmp_path) as frontends,
+        grpc_endpoint(frontends) as endpoint,
         AsyncClient(endpoint) as client,
     ):
         query = {"Name": "nearby", "Service": {"Service": "pay"}}
-        assert (await faces.consul.opened.ask("POST", "/v1/query", json=query)).status == 200
+        assert (
+            await frontends.consul.opened.request("POST", "/v1/query", json=query)
+        ).status == 200
         for case, (instances, positions) in CASES.items():
             for position in range(10):
-                await store(faces, position, (instances + [DOWN] * 10)[position])
-            found = await from_client(client) | await from_http(faces)
-            found["DNS A"] = await from_dns(faces, "pay.service.consul", "A")
-            found["DNS SRV"] = await from_dns(faces, "pay.service.consul", "SRV")
+                await store(frontends, position, (instances + [DOWN] * 10)[position])
+            found = await from_client(client) | await from_http(frontends)
+            found["DNS A"] = await from_dns(frontends, "pay.service.consul", "A")
+            found["DNS SRV"] = await from_dns(frontends, "pay.service.consul", "SRV")
             found["xDS"] = await from_xds(endpoint)
-            found["Kubernetes"] = from_kubernetes(faces)
-            found["/find"] = await from_find(faces)
+            found["Kubernetes"] = from_kubernetes(frontends)
+            found["/find"] = await from_find(frontends)
             assert found == dict.fromkeys(found, frozenset(map(address, positions))), case
             (summary,) = await client.registry.list_services()
             assert summary.routable == len(positions), case
 
 
-async def from_find(faces: Faces) -> set[str]:
-    async with faces.consul.opened.session.get(f"{faces.web_url}/api/v1/find/pay") as response:
+async def from_find(frontends: Frontends) -> set[str]:
+    async with frontends.consul.opened.session.get(
+        f"{frontends.web_url}/api/v1/find/pay"
+    ) as response:
         return {each["address"] for each in (await response.json())["instances"]}
 
 
@@ -209,9 +215,9 @@ async def from_find(faces: Faces) -> set[str]:
 @on_loop
 async def test_a_watch_tracks_the_routable_instances(resumes: bool, tmp_path: Path) -> None:
     rng = random.Random(5)
-    async with serving(tmp_path) as faces:
-        registry = faces.registry
-        await store(faces, 0, LIVE)
+    async with serving(tmp_path) as frontends:
+        registry = frontends.registry
+        await store(frontends, 0, LIVE)
         subscriber = await registry.watching.subscribe(SERVICE, selection.HEALTHY)
         snapshot = await subscriber.next()
         assert isinstance(snapshot, Batch)
@@ -221,22 +227,22 @@ async def test_a_watch_tracks_the_routable_instances(resumes: bool, tmp_path: Pa
             if resumes:
                 subscriber.close()
             states = rng.choices([LIVE, STALE, ZERO, DOWN, STALE | ZERO], k=3)
-            await asyncio.gather(*(store(faces, rng.randrange(4), each) for each in states))
+            await asyncio.gather(*(store(frontends, rng.randrange(4), each) for each in states))
             expected = {entry.name.id for entry in (await registry.instances(SERVICE)).entries}
             if resumes:
                 subscriber = await registry.watching.subscribe(
                     SERVICE, selection.HEALTHY, after_revision=revision
                 )
                 batches = [subscriber.resumed] if subscriber.resumed else []
-                if subscriber.anew:
+                if subscriber.needs_snapshot:
                     snapshot = await subscriber.next()
                     assert isinstance(snapshot, Batch)
                     seen = {entry.name.id for entry in snapshot.entries}
             else:
                 feed = subscriber.feed
                 feed.flush()
-                batches = [feed.batch(number) for number in range(subscriber.place, feed.end)]
-                subscriber.place = feed.end
+                batches = [feed.batch(number) for number in range(subscriber.position, feed.end)]
+                subscriber.position = feed.end
             for event in (event for batch in batches for event in batch.events):
                 (seen.remove if event.left else seen.add)(event.entry.name.id)
             assert seen == expected
@@ -249,10 +255,10 @@ async def test_a_watch_resumed_from_an_older_member_drops_instances_on_standby(
     standby: dict[str, Any], tmp_path: Path
 ) -> None:
     """An older member has sent the instance, and this member would never report its removal."""
-    async with serving(tmp_path) as faces:
-        await store(faces, 0, LIVE)
-        revision = await store(faces, 1, standby)
-        subscriber = await faces.registry.watching.subscribe(
+    async with serving(tmp_path) as frontends:
+        await store(frontends, 0, LIVE)
+        revision = await store(frontends, 1, standby)
+        subscriber = await frontends.registry.watching.subscribe(
             SERVICE, selection.HEALTHY, after_revision=revision
         )
         first = await subscriber.next()

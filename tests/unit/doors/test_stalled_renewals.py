@@ -10,14 +10,14 @@ import pytest
 
 from kvstore.doors.consul import app as consul
 from kvstore.doors.eureka import app as eureka
-from kvstore.doors.grpc.gateway_calls import Caller, Calls
+from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
 from kvstore.errors import EtcdError
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.store.machine import MEMBER
 from kvstore.store.machine.command import CommandKind
 from tests.support.door_users import Users
-from tests.support.doors import doors
-from tests.unit.doors.consul.api import loaded
+from tests.support.doors import http_frontends
+from tests.unit.doors.consul.api import json_of
 from tests.unit.registry.world import Observer, payment, register
 from tests.unit.store.node.on_loop import on_leaping_loop
 
@@ -31,8 +31,8 @@ class Client:
     """Sends requests to one member, with a token if authentication is enabled."""
 
     def __init__(self, opened, member, token):
-        self.calls = Calls(opened.apis[member].table)
-        self.caller = Caller({"authorization": token} if token else {}, "", None)
+        self.calls = InProcessCalls(opened.apis[member].table)
+        self.caller = CallerInfo({"authorization": token} if token else {}, "", None)
         self._opened = opened
         self._options = {
             "member": member,
@@ -40,7 +40,7 @@ class Client:
         }
 
     async def http(self, method, path, body=None):
-        return await self._opened.ask(method, path, json=body, **self._options)
+        return await self._opened.request(method, path, json=body, **self._options)
 
     async def grant(self):
         grant = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=2)
@@ -67,7 +67,7 @@ async def repeat(renew):
 async def stall(stalled, leader, renewals, seconds=STALL_S):
     tasks = [asyncio.create_task(repeat(renew)) for renew in renewals]
     core = stalled.running.core
-    core.pause()
+    core.yield_to_loop()
     put = rpc_pb2.PutRequest(key=b"unapplied").SerializeToString()
     leader.write(CommandKind.PUT, put, lambda *_: None, MEMBER)
     await asyncio.sleep(seconds)
@@ -80,7 +80,7 @@ async def stall(stalled, leader, renewals, seconds=STALL_S):
 
 
 async def consul_renewals(client):
-    session = loaded(await client.http("PUT", "/v1/session/create", {"TTL": "10s"}))["ID"]
+    session = json_of(await client.http("PUT", "/v1/session/create", {"TTL": "10s"}))["ID"]
     checks = [{"CheckID": name, "TTL": "2s", "Status": "passing"} for name in "ab"]
     service = {"Name": "web", "Address": "10.0.0.1", "Port": 80, "Checks": checks}
     assert (await client.http("PUT", "/v1/agent/service/register", service)).status == 200
@@ -110,7 +110,7 @@ async def eureka_renewals(client):
 )
 @on_leaping_loop
 async def test_nothing_expires(tmp_path, app, http_renewals, role, authenticated):
-    async with doors(tmp_path, app.make_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, app.make_app, "a", "b", "c") as opened:
         leader = await opened.world.leader()
         stalled = (await getattr(opened.world, role)()).node
         token = ""
@@ -137,7 +137,7 @@ async def test_nothing_expires(tmp_path, app, http_renewals, role, authenticated
 
 @on_leaping_loop
 async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_path):
-    async with doors(tmp_path, consul.make_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, consul.make_app, "a", "b", "c") as opened:
         leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")
@@ -154,7 +154,7 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
 @on_leaping_loop
 async def test_a_pending_renewal_of_an_impossible_session_does_not_stop_the_leader(tmp_path):
     """The low 64 bits of a session ID are its lease, and these do not fit a signed lease ID."""
-    async with doors(tmp_path, consul.make_app, "a", "b", "c") as opened:
+    async with http_frontends(tmp_path, consul.make_app, "a", "b", "c") as opened:
         leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")

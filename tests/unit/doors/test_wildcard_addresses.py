@@ -11,9 +11,9 @@ from tests.unit.store.node.on_loop import on_loop
 
 @on_loop
 async def test_no_http_api_stores_a_wildcard_address(tmp_path: Path) -> None:
-    async with serving(tmp_path) as faces:
-        revision = faces.registry.node.revision
-        consul = faces.consul.opened
+    async with serving(tmp_path) as frontends:
+        revision = frontends.registry.node.revision
+        consul = frontends.consul.opened
         for address in ("0.0.0.0", "0:0:0:0:0:0:0:0"):
             service = {"Service": "db", "Address": address, "Port": 1}
             node = {"Node": "n", "Address": address}
@@ -25,9 +25,9 @@ async def test_no_http_api_stores_a_wildcard_address(tmp_path: Path) -> None:
             ):
                 assert (await consul.put(f"/v1/{path}", json=body)).status in (400, 409), body
             for field in ("ipAddr", "hostName"):
-                response = await faces.eureka.post(record("DB", "db-0") | {field: address})
+                response = await frontends.eureka.post(record("DB", "db-0") | {field: address})
                 assert (response.status, "wildcard" in response.text) == (400, True)
-            url = f"{faces.web_url}/api/v1/services/db/instances"
+            url = f"{frontends.web_url}/api/v1/services/db/instances"
             async with consul.session.post(url, json={"address": address, "port": 1}) as reply:
                 assert "wildcard" in await reply.text()
-        assert faces.registry.node.revision == revision
+        assert frontends.registry.node.revision == revision

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mesh.grpc.bootstrap import Files, Member, bootstrap
-from kvstore.model.names import Invalid
+from kvstore.mesh.grpc.bootstrap import CertificatePaths, XdsServer, bootstrap
+from kvstore.model.names import ValidationError
 
-MEMBERS = [Member("10.0.0.1:2379"), Member("10.0.0.2:2379"), Member("10.0.0.3:2379")]
+MEMBERS = [XdsServer("10.0.0.1:2379"), XdsServer("10.0.0.2:2379"), XdsServer("10.0.0.3:2379")]
 
 
 def test_minimal_bootstrap() -> None:
@@ -31,13 +31,13 @@ def test_minimal_bootstrap() -> None:
 
 def test_bootstrap_with_certificates_and_locality() -> None:
     found = bootstrap(
-        [Member("a:2379", secure=True)],
+        [XdsServer("a:2379", secure=True)],
         "shop/order/1",
-        told={"version": "v2"},
+        node_metadata={"version": "v2"},
         region="eu",
         zone="eu-1",
-        tls=Files(ca="/ca.pem"),
-        identity=Files("/i/ca.pem", "/i/cert.pem", "/i/key.pem"),
+        tls=CertificatePaths(ca="/ca.pem"),
+        identity=CertificatePaths("/i/ca.pem", "/i/cert.pem", "/i/key.pem"),
     )
     assert found["node"]["locality"] == {"region": "eu", "zone": "eu-1"}
     assert found["xds_servers"][0]["channel_creds"] == [
@@ -64,5 +64,5 @@ def test_clients_list_all_members_in_rotated_order() -> None:
 
 
 def test_invalid_node_id_is_rejected() -> None:
-    with pytest.raises(Invalid, match="Order!"):
+    with pytest.raises(ValidationError, match="Order!"):
         bootstrap(MEMBERS, "shop/Order!/1")

@@ -20,7 +20,7 @@ from tests.support.gateway_api import document
 
 def parsed(*resources: dict[str, Any]) -> list[AnyDocument]:
     reading = read("\n---\n".join(map(json.dumps, resources)), "a.yaml", Scope("shop"))
-    assert not reading.mistakes
+    assert not reading.errors
     return list(reading.documents)
 
 

@@ -19,7 +19,7 @@ PAGES = {
     "mesh-resources": (documentation, [kind for kind in Kind if kind not in gateway_api.SCHEMA]),
     "gateway-api": (gateway_api_page, [*gateway_api.SCHEMA]),
 }
-ELSEWHERE = {
+SET_INDIRECTLY = {
     "HttpMatch": {"claims", "without_claims"},  # set through `headers`
     "Target": {"headers"},  # TCP and TLS targets have none
     "StreamMatch": {"sni_hosts"},  # only TLS matches have these
@@ -60,8 +60,10 @@ def test_type_titles_are_unambiguous(name: str) -> None:
 @pytest.mark.parametrize("kind", Kind)
 def test_every_model_attribute_has_a_schema_field(kind: Kind) -> None:
     for message in messages(SCHEMA[kind]):
-        if dataclasses.is_dataclass(message.make):
-            wanted = {each.name for each in dataclasses.fields(message.make)}
-            written = {each.into for each in message.fields if not (each.refused or each.idle)}
-            assert written <= wanted
-            assert wanted - written <= ELSEWHERE.get(message.make.__name__, set())
+        if dataclasses.is_dataclass(message.build):
+            attributes = {each.name for each in dataclasses.fields(message.build)}
+            written = {
+                each.into for each in message.fields if not (each.unsupported or each.ignored)
+            }
+            assert written <= attributes
+            assert attributes - written <= SET_INDIRECTLY.get(message.build.__name__, set())

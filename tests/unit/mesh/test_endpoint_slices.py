@@ -9,11 +9,11 @@ import yaml
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.doors.xds.touching import touched_by
+from kvstore.doors.xds.touching import scope_of_change
 from kvstore.mesh.envoy.backends import backend_of
-from kvstore.mesh.envoy.world import Inquiry, World
+from kvstore.mesh.envoy.world import PushContext, TranslationContext
 from kvstore.mesh.explain.explaining import explain
-from kvstore.mesh.explain.wording import subject_words
+from kvstore.mesh.explain.wording import describe_subject
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
@@ -24,7 +24,7 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.names import ServiceName
 from tests.support.endpoint_slices import endpoint, endpoint_slice, service
 from tests.support.sample_mesh import services, sidecar
-from tests.unit.mesh.test_entries import places
+from tests.unit.mesh.test_entries import endpoint_addresses
 from tests.unit.mesh.texts import document
 
 HOST = "web.shop.svc.cluster.local"
@@ -36,16 +36,16 @@ REGISTERED = Instance("shop", "web", "1", "10.9.9.9", {"main": 8080})
 
 def resources(*manifests: dict[str, Any]) -> tuple[AnyDocument, ...]:
     reading = read(yaml.dump_all(manifests), "f.yaml")
-    assert not reading.mistakes
+    assert not reading.errors
     return reading.documents
 
 
 def addresses(*manifests: dict[str, Any], port: int = 8080, of: Any = None) -> set[str]:
-    return places(HOST, port, *resources(*manifests), of=of or {})
+    return endpoint_addresses(HOST, port, *resources(*manifests), of=of or {})
 
 
-def warnings(*given: AnyDocument, views: tuple[ServiceView, ...] = ()) -> list[str]:
-    return [f"{each.field}: {each.text}" for each in check(given, views)]
+def warnings(*configured: AnyDocument, views: tuple[ServiceView, ...] = ()) -> list[str]:
+    return [f"{each.field}: {each.text}" for each in check(configured, views)]
 
 
 def test_a_slice_is_stored_as_written() -> None:
@@ -56,7 +56,7 @@ def test_a_slice_is_stored_as_written() -> None:
     assert (found.written, found.remarks) == (manifest, ())
     assert found.key == b"/kvstore/mesh/endpointslice/shop/web-1"
     assert decode(found.key, encode(found)) == found
-    assert subject_words(found) == "web: 1 of 1 endpoints ready"
+    assert describe_subject(found) == "web: 1 of 1 endpoints ready"
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_a_slice_is_stored_as_written() -> None:
     ],
 )
 def test_invalid_slices_are_rejected(manifest: dict[str, Any], error: str) -> None:
-    (found,) = read(yaml.dump(manifest), "f.yaml").mistakes
+    (found,) = read(yaml.dump(manifest), "f.yaml").errors
     assert error in found.text
     assert found.line
 
@@ -90,10 +90,10 @@ def test_slices_add_to_each_other_and_to_instances() -> None:
     other = endpoint_slice("other-1", "10.0.0.7")
     foreign = endpoint_slice("web-5", "10.0.0.8")
     foreign["metadata"]["namespace"] = "far"
-    wanted = {"10.0.0.1:3000", "10.0.0.2:3000", "fd00::1:4000", "10.9.9.9:8080"}
+    expected = {"10.0.0.1:3000", "10.0.0.2:3000", "fd00::1:4000", "10.9.9.9:8080"}
     for web in (WEB, service("web", clusterIP="None"), service("web", selector={"app": "web"})):
         found = addresses(web, ONE, again, ipv6, names, other, foreign, of=services(REGISTERED))
-        assert found == wanted
+        assert found == expected
 
 
 def test_a_slice_needs_a_service() -> None:
@@ -131,8 +131,8 @@ def test_terminating_endpoints_are_the_last_resort() -> None:
     assert addresses(WEB, unready, of=services(REGISTERED)) == {"10.9.9.9:8080"}
     down = services(REGISTERED._replace(override=Status.DOWN))
     assert "10.0.0.3:3000" in addresses(WEB, unready, of=down)
-    found = explain(World(Policies(resources(WEB, ONE, unready)), {}), "web", "shop")
-    assert found.ways[0].goals[0].instances == ("10.0.0.1",)
+    found = explain(PushContext(Policies(resources(WEB, ONE, unready)), {}), "web", "shop")
+    assert found.route_summaries[0].goals[0].instances == ("10.0.0.1",)
     ready, others = (each.text for each in found.findings if each.topic == "endpoints")
     assert ready == "EndpointSlice shop/web-1: 1 of 1 ready on port 3000"
     assert "0 of 3 ready on port 3000; 10.0.0.2 (not ready), 10.0.0.3 (terminating)" in others
@@ -140,8 +140,10 @@ def test_terminating_endpoints_are_the_last_resort() -> None:
 
 def test_slices_upgrade_a_port_to_http2_only_if_all_backends_support_it() -> None:
     def protocol(*manifests: dict[str, Any], of: Any = None) -> Protocol:
-        world = World(Policies(resources(*manifests)), of or {})
-        return backend_of(Inquiry(world, sidecar()), world.host(HOST, "shop"), 8080).port.spoken
+        world = PushContext(Policies(resources(*manifests)), of or {})
+        return backend_of(
+            TranslationContext(world, sidecar()), world.host(HOST, "shop"), 8080
+        ).port.protocol
 
     def declaring(name: str) -> dict[str, Any]:
         return endpoint_slice("web-2", "10.0.0.2", ports=[{"port": 1, "appProtocol": name}])
@@ -160,12 +162,12 @@ def test_slices_upgrade_a_port_to_http2_only_if_all_backends_support_it() -> Non
 def test_a_slice_cannot_opt_out_of_strict_mutual_tls() -> None:
     exempt = document("pa", "{selector: {matchLabels: {old: x}}, mtls: {mode: DISABLE}}", "b")
     evasive = endpoint_slice("web-1", "10.0.0.1", labels={"old": "x", TLS_MODE[0]: "disabled"})
-    given = *resources(WEB, evasive), STRICT, exempt
-    assert places(HOST, 8080, *given, of={}) == {"10.0.0.1:3000s"}
-    assert any("requires mutual TLS as web" in each for each in warnings(*given))
+    configured = *resources(WEB, evasive), STRICT, exempt
+    assert endpoint_addresses(HOST, 8080, *configured, of={}) == {"10.0.0.1:3000s"}
+    assert any("requires mutual TLS as web" in each for each in warnings(*configured))
     narrow = document("pa", "{selector: {matchLabels: {app: pods}}, mtls: {mode: STRICT}}")
     selecting = resources(service("web", selector={"app": "pods"}), ONE)
-    assert places(HOST, 8080, *selecting, narrow, of={}) == {"10.0.0.1:3000s"}
+    assert endpoint_addresses(HOST, 8080, *selecting, narrow, of={}) == {"10.0.0.1:3000s"}
 
 
 def test_lint_warns_about_plaintext_endpoints_among_encrypted_instances() -> None:
@@ -179,6 +181,6 @@ def test_lint_warns_about_plaintext_endpoints_among_encrypted_instances() -> Non
 
 def test_a_changed_slice_invalidates_only_its_services() -> None:
     moved = endpoint_slice("web-1", "10.0.0.1", labels={"kubernetes.io/service-name": "other"})
-    touched = touched_by(Policies(resources(WEB, ONE)), Policies(resources(WEB, moved)))
+    touched = scope_of_change(Policies(resources(WEB, ONE)), Policies(resources(WEB, moved)))
     assert touched is not None
     assert (touched.rules, touched.routes) == ({HOST, "other.shop.svc.cluster.local"}, set())

@@ -12,16 +12,16 @@ from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.extensions.clusters.dynamic_forward_proxy.v3.cluster_pb2 import ClusterConfig
 
-from kvstore.mesh.envoy.askers import Asker
+from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain.explaining import explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.workloads import service_view
-from tests.support.sample_mesh import IN_MESH, SHOP, grpc_program, instance, services, sidecar
+from tests.support.sample_mesh import IN_MESH, SHOP, instance, proxyless_client, services, sidecar
 from tests.unit.mesh.texts import document, reading
 
 DETAILS = "details.bookinfo.com"
@@ -41,35 +41,35 @@ def entry(spec: str, name: str = "vm", **more: Any) -> AnyDocument:
     return document("we", spec, name, **more)
 
 
-def places(
-    host: str, port: int, *documents: AnyDocument, of: Any = SHOP, asker: Asker | None = None
+def endpoint_addresses(
+    host: str, port: int, *documents: AnyDocument, of: Any = SHOP, client: XdsClient | None = None
 ) -> set[str]:
     """Returns a host's endpoint addresses. The suffix `s` marks mutual TLS."""
     translation = Translation(Policies(documents), of)
-    name, who = f"outbound|{port}||{host}", asker or sidecar()
-    found = translation.answer(ResourceType.CLUSTER, name, who).resource
+    name, requester = f"outbound|{port}||{host}", client or sidecar()
+    found = translation.build(ResourceType.CLUSTER, name, requester).resource
     assert found is not None
     cluster = Cluster.FromString(found.body)
-    told = cluster.load_assignment
+    assignment = cluster.load_assignment
     if cluster.type == Cluster.EDS:
-        answer = translation.answer(ResourceType.ENDPOINTS, name, who).resource
+        answer = translation.build(ResourceType.ENDPOINTS, name, requester).resource
         assert answer is not None
-        told = ClusterLoadAssignment.FromString(answer.body)
+        assignment = ClusterLoadAssignment.FromString(answer.body)
     return {
         (each.endpoint.address.pipe.path or f"{at.address}:{at.port_value}")
         + "s" * bool(each.metadata.filter_metadata and cluster.transport_socket_matches)
-        for group in told.endpoints
+        for group in assignment.endpoints
         for each in group.lb_endpoints
         for at in (each.endpoint.address.socket_address,)
     }
 
 
 def test_istio_workload_entry_examples() -> None:
-    given = document("se", ENTRY), entry(VM_1, "vm1"), entry(VM_2, "vm2")
-    assert places(DETAILS, 80, *given) == {"2.2.2.2:8080s", "3.3.3.3:8080s"}
+    resources = document("se", ENTRY), entry(VM_1, "vm1"), entry(VM_2, "vm2")
+    assert endpoint_addresses(DETAILS, 80, *resources) == {"2.2.2.2:8080s", "3.3.3.3:8080s"}
     # During a migration, a deployment with the same labels shares the traffic.
     moved = services(instance("details", 1, "eu/a"))
-    assert places(DETAILS, 80, *given, of=moved) == {
+    assert endpoint_addresses(DETAILS, 80, *resources, of=moved) == {
         "2.2.2.2:8080s",
         "3.3.3.3:8080s",
         next(iter(moved.values())).all[0].address + ":8080s",
@@ -78,11 +78,11 @@ def test_istio_workload_entry_examples() -> None:
         document("se", ENTRY.replace("STATIC", "DNS")),
         entry("{address: vm1.vpc01.corp.net, labels: {app: details}}"),
     )
-    assert places(DETAILS, 80, *by_name) == {"vm1.vpc01.corp.net:8080"}
+    assert endpoint_addresses(DETAILS, 80, *by_name) == {"vm1.vpc01.corp.net:8080"}
     one = document("se", ENTRY.replace("STATIC", "DNS_ROUND_ROBIN")), by_name[1]
-    assert places(DETAILS, 80, *one) == {"vm1.vpc01.corp.net:8080"}
+    assert endpoint_addresses(DETAILS, 80, *one) == {"vm1.vpc01.corp.net:8080"}
     elsewhere = document("se", ENTRY), entry(VM_1, "vm1", namespace="cart")
-    assert places(DETAILS, 80, *elsewhere) == set()
+    assert endpoint_addresses(DETAILS, 80, *elsewhere) == set()
 
 
 @pytest.mark.parametrize(
@@ -91,9 +91,11 @@ def test_istio_workload_entry_examples() -> None:
 )
 def test_endpoint_port_overrides_service_port(own: str, port: int) -> None:
     vm = entry(f"address: 2.2.2.2\nlabels: {{app: details}}\n{own}")
-    assert places(DETAILS, 80, document("se", ENTRY), vm) == {f"2.2.2.2:{port}"}
+    assert endpoint_addresses(DETAILS, 80, document("se", ENTRY), vm) == {f"2.2.2.2:{port}"}
     service = document("svc", "ports: [{port: 80, name: http, targetPort: 8080}]", "details")
-    assert places("details.shop.svc.cluster.local", 80, service, vm) == {f"2.2.2.2:{port}"}
+    assert endpoint_addresses("details.shop.svc.cluster.local", 80, service, vm) == {
+        f"2.2.2.2:{port}"
+    }
 
 
 @pytest.mark.parametrize(
@@ -109,7 +111,7 @@ def test_endpoint_port_overrides_service_port(own: str, port: int) -> None:
 def test_app_label_adds_entry_to_registered_service(called: int, own: str, port: int) -> None:
     of = services(instance("payment", 1, "eu/a", ports={"main": 8080, "admin": 9090}))
     vm = entry(f"address: 2.2.2.2\nlabels: {{app: payment, version: v9}}\n{own}")
-    found = places("payment.shop.svc.cluster.local", called, vm, of=of)
+    found = endpoint_addresses("payment.shop.svc.cluster.local", called, vm, of=of)
     assert f"2.2.2.2:{port}" in found and len(found) == 2
 
 
@@ -117,8 +119,8 @@ def test_service_backed_only_by_workload_entries() -> None:
     vm = entry("address: 2.2.2.2\nlabels: {app: mysql}\nports: {mysql: 3306}")
     host = "mysql.shop.svc.cluster.local"
     for called in (3306, 80):
-        assert places(host, called, vm) == {"2.2.2.2:3306"}
-    found = Translation(Policies([vm]), SHOP).answer(
+        assert endpoint_addresses(host, called, vm) == {"2.2.2.2:3306"}
+    found = Translation(Policies([vm]), SHOP).build(
         ResourceType.CLUSTER, f"outbound|3306||{host}", sidecar()
     )
     assert found.resource and found.documents == (vm,)
@@ -128,7 +130,7 @@ def test_service_backed_only_by_workload_entries() -> None:
 def test_registered_address_is_not_duplicated() -> None:
     (payment, *_) = SHOP.values()
     same = entry(f"address: {payment.all[0].address}\nlabels: {{app: payment}}")
-    assert len(places("payment.shop.svc.cluster.local", 8080, same)) == 4
+    assert len(endpoint_addresses("payment.shop.svc.cluster.local", 8080, same)) == 4
 
 
 @pytest.mark.parametrize(
@@ -145,11 +147,11 @@ def test_a_service_account_means_mutual_tls(
     labels: str, location: str, documents: list[str], is_mutual: bool
 ) -> None:
     vm = entry(f"{{serviceAccount: legacy, address: 2.2.2.2, labels: {{app: details{labels}}}}}")
-    given = [document("pa", f"{spec}\nmtls: {{mode: DISABLE}}") for spec in documents]
-    given += [vm, document("se", ENTRY.replace("MESH_INTERNAL", location))]
-    assert places(DETAILS, 80, *given) == {"2.2.2.2:8080" + "s" * is_mutual}
-    found = Translation(Policies(given), SHOP).answer(
-        ResourceType.CLUSTER, f"outbound|80||{DETAILS}", grpc_program()
+    resources = [document("pa", f"{spec}\nmtls: {{mode: DISABLE}}") for spec in documents]
+    resources += [vm, document("se", ENTRY.replace("MESH_INTERNAL", location))]
+    assert endpoint_addresses(DETAILS, 80, *resources) == {"2.2.2.2:8080" + "s" * is_mutual}
+    found = Translation(Policies(resources), SHOP).build(
+        ResourceType.CLUSTER, f"outbound|80||{DETAILS}", proxyless_client()
     )
     assert found.resource
     assert Cluster.FromString(found.resource.body).HasField("transport_socket") is is_mutual
@@ -163,7 +165,7 @@ def test_egress_gateways_are_reached_in_plaintext() -> None:
         instance("gateway", 2, "eu/a"),  # an application with this name
     )
     service = document("svc", "selector: {app: gateway}\nports: [{port: 80, name: http}]", "egress")
-    found = places("egress.shop.svc.cluster.local", 80, service, of=of)
+    found = endpoint_addresses("egress.shop.svc.cluster.local", 80, service, of=of)
     assert sorted(each[-1] for each in found) == ["0", "s"]
 
 
@@ -171,18 +173,23 @@ def test_unix_sockets_are_omitted_for_grpc_and_dns_clusters() -> None:
     file = entry('address: "unix:///run/details.sock"\nlabels: {app: details}', "file")
     vm = entry("address: 2.2.2.2\nlabels: {app: details}")
     name = entry("address: vm.example.com\nlabels: {app: details}", "name")
-    told = document("se", ENTRY), file
-    assert places(DETAILS, 80, *told, vm) == {"/run/details.sock", "2.2.2.2:8080"}
-    assert places(DETAILS, 80, *told, vm, asker=grpc_program()) == {"2.2.2.2:8080"}
-    assert places(DETAILS, 80, *told, vm, name) == {"2.2.2.2:8080", "vm.example.com:8080"}
+    resources = document("se", ENTRY), file
+    assert endpoint_addresses(DETAILS, 80, *resources, vm) == {"/run/details.sock", "2.2.2.2:8080"}
+    assert endpoint_addresses(DETAILS, 80, *resources, vm, client=proxyless_client()) == {
+        "2.2.2.2:8080"
+    }
+    assert endpoint_addresses(DETAILS, 80, *resources, vm, name) == {
+        "2.2.2.2:8080",
+        "vm.example.com:8080",
+    }
 
 
 @pytest.mark.parametrize("resolution", ["NONE", "DYNAMIC_DNS"])
 def test_wildcard_host_is_resolved_through_dns(resolution: str) -> None:
     text = "hosts: ['*.wild.com']\nresolution: %s\nports: [{number: 80, name: http}]"
     wide = document("se", text % resolution)
-    assert places("any.wild.com", 80, wide) == {"any.wild.com:80"}
-    found = Translation(Policies([wide]), SHOP).answer(
+    assert endpoint_addresses("any.wild.com", 80, wide) == {"any.wild.com:80"}
+    found = Translation(Policies([wide]), SHOP).build(
         ResourceType.CLUSTER, "outbound|80||*.wild.com", sidecar()
     )
     assert found.resource
@@ -197,18 +204,18 @@ def test_wildcard_host_is_resolved_through_dns(resolution: str) -> None:
 
 
 def test_explain_covers_configured_endpoints() -> None:
-    given = [document("se", ENTRY), entry(VM_1, "vm1")]
-    given.append(entry("address: 3.3.3.3\nlabels: {app: details}", "vm2"))
-    given.append(document("ap", "rules: [{from: [{source: {principals: ['*/sa/cart']}}]}]"))
-    found = explain(World(Policies(given), SHOP), DETAILS, "shop", "order")
-    assert found.ways[0].goals[0].instances == ("2.2.2.2", "3.3.3.3")
-    told = {(each.topic, each.passes): each.text for each in found.findings}
-    assert told["encryption", True] == "3.3.3.3: plaintext: the instance has no identity"
-    assert "order.shop is denied (403)" in told["access", False]
-    assert told["guards", False].startswith("policies are not enforced at 3.3.3.3")
+    resources = [document("se", ENTRY), entry(VM_1, "vm1")]
+    resources.append(entry("address: 3.3.3.3\nlabels: {app: details}", "vm2"))
+    resources.append(document("ap", "rules: [{from: [{source: {principals: ['*/sa/cart']}}]}]"))
+    found = explain(PushContext(Policies(resources), SHOP), DETAILS, "shop", "order")
+    assert found.route_summaries[0].goals[0].instances == ("2.2.2.2", "3.3.3.3")
+    actual = {(each.topic, each.passes): each.text for each in found.findings}
+    assert actual["encryption", True] == "3.3.3.3: plaintext: the instance has no identity"
+    assert "order.shop is denied (403)" in actual["access", False]
+    assert actual["guards", False].startswith("policies are not enforced at 3.3.3.3")
     assert {str(each) for each in found.documents} >= {"WorkloadEntry shop/vm1"}
-    nobody = explain(World(Policies(given[:1]), SHOP), DETAILS, "shop", "order")
-    assert [each.topic for each in nobody.findings if not each.passes] == ["instances"]
+    empty = explain(PushContext(Policies(resources[:1]), SHOP), DETAILS, "shop", "order")
+    assert [each.topic for each in empty.findings if not each.passes] == ["instances"]
 
 
 REGISTERED = [service_view(name, each.instances(), {}) for name, each in SHOP.items()]
@@ -237,8 +244,8 @@ REGISTERED = [service_view(name, each.instances(), {}) for name, each in SHOP.it
     ],
 )
 def test_lint_warnings(documents: list[tuple[str, str]], expected: str) -> None:
-    given = [document(kind, spec, f"d{at}") for at, (kind, spec) in enumerate(documents)]
-    found = [each.text for each in check(given, REGISTERED)]
+    resources = [document(kind, spec, f"d{at}") for at, (kind, spec) in enumerate(documents)]
+    found = [each.text for each in check(resources, REGISTERED)]
     assert bool(found) is bool(expected), found
     assert any(expected in each for each in found) or not expected, found
 
@@ -254,10 +261,10 @@ def test_lint_warnings(documents: list[tuple[str, str]], expected: str) -> None:
 )
 def test_invalid_entries_are_rejected(spec: str, expected: str) -> None:
     found = reading("we", spec)
-    assert any(expected in each.text for each in found.mistakes), found
+    assert any(expected in each.text for each in found.errors), found
 
 
 def test_ignored_fields_produce_warnings() -> None:
     found = reading("we", "address: 2.2.2.2\nnetwork: office\nlocality: us/us-east-1/az-1/r11")
-    assert not found.mistakes
+    assert not found.errors
     assert [each.field for each in found.problems] == ["spec.network", "spec.locality"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain.explaining import explain
 from kvstore.mesh.gateway_api.existence import backend_exists
 from kvstore.mesh.lint import check
@@ -46,7 +46,7 @@ def test_explain_and_lint_distinguish_missing_and_empty_backends() -> None:
     parents = [{"group": "", "kind": "Service", "name": "web"}]
     split = route("a", rule({"web": 3, "misspelt": 1}), parentRefs=parents)
     resources = read(yaml.dump_all((service("web"), split)), "f.yaml").documents
-    found = explain(World(Policies(resources), {}), "web", "shop").findings
+    found = explain(PushContext(Policies(resources), {}), "web", "shop").findings
     empty, missing = (each.text for each in found if "% of requests" in each.text)
     assert empty.endswith("75% of requests get a 503")
     assert missing == "misspelt.shop does not exist, so 25% of requests get a 500"

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from kvstore.mesh.access import AuthorizationPolicy
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain import Explanation, explain
 from kvstore.mesh.explain.access import admission
-from kvstore.mesh.explain.wording import duration_words, subject_words
-from kvstore.mesh.issuers import write_told
+from kvstore.mesh.explain.wording import describe_subject, format_duration_ms
+from kvstore.mesh.issuers import format_key_status
 from kvstore.mesh.model import AnyDocument, of_kind
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
 from kvstore.model.instances import ISSUERS, Status
-from kvstore.model.names import Invalid, ServiceName
+from kvstore.model.names import ServiceName, ValidationError
 from tests.support.sample_mesh import instance, services
 from tests.unit.mesh.texts import document, route
 
@@ -110,8 +110,10 @@ def test_policies_are_combined() -> None:
 # ---- explanations -------------------------------------------------------------------------------
 
 
-def told(*documents: AnyDocument, called: str = "payment", caller: str = "order") -> Explanation:
-    world = World(Policies(documents), SHOP)
+def explain_with(
+    *documents: AnyDocument, called: str = "payment", caller: str = "order"
+) -> Explanation:
+    world = PushContext(Policies(documents), SHOP)
     return explain(world, called, "shop", caller)
 
 
@@ -137,8 +139,8 @@ def topics(found: Explanation) -> dict[str, tuple[bool, str]]:
 
 
 def test_only_routable_instances_are_listed() -> None:
-    found = told()
-    (way,) = found.ways
+    found = explain_with()
+    (way,) = found.route_summaries
     assert (way.calls, way.timeout, way.retries) == ("", "", "2")
     (goal,) = way.goals
     assert (goal.instances, goal.others) == (
@@ -147,13 +149,13 @@ def test_only_routable_instances_are_listed() -> None:
     )
     assert found.port == 8080
     assert all(passes for passes, _ in topics(found).values())
-    assert told(called="database:5432").port == 5432
+    assert explain_with(called="database:5432").port == 5432
 
 
 def test_traffic_without_an_instance_is_reported() -> None:
     spec = "hosts: [payment]\nhttp:\n- match: [{uri: {prefix: /a}}]\n"
     spec += "  route: [{destination: {host: %s}}]"
-    found = told(document("vs", spec % "payment, subset: v9"), document("dr", SUBSETS))
+    found = explain_with(document("vs", spec % "payment, subset: v9"), document("dr", SUBSETS))
     expected = topics(found)
     assert expected["instances"] == (
         False,
@@ -169,7 +171,7 @@ def test_traffic_without_an_instance_is_reported() -> None:
     )
     assert (
         "nobody.shop has no routable instance"
-        in topics(told(document("vs", spec % "nobody")))["instances"][1]
+        in topics(explain_with(document("vs", spec % "nobody")))["instances"][1]
     )
 
 
@@ -179,10 +181,10 @@ def test_gateway_routes_are_reported() -> None:
     to = "http: [{route: [{destination: {host: payment}}]}]"
     shop = document("vs", f"hosts: [a.b.c]\ngateways: [edge]\n{to}", "web")
     by = "(VirtualService shop/web, Gateway shop/edge)"
-    assert topics(told(edge, shop))["gateways"] == (True, f"expose it as a.b.c {by}")
-    found = topics(told(edge, shop, called="a.b.c"))
+    assert topics(explain_with(edge, shop))["gateways"] == (True, f"expose it as a.b.c {by}")
+    found = topics(explain_with(edge, shop, called="a.b.c"))
     assert found["gateways"] == (True, f"route requests for it to payment.shop {by}")
-    assert "gateways" not in topics(told(edge, shop, called="order"))
+    assert "gateways" not in topics(explain_with(edge, shop, called="order"))
 
 
 def test_tcp_gateway_port_is_reported_only_for_its_destination() -> None:
@@ -190,28 +192,28 @@ def test_tcp_gateway_port_is_reported_only_for_its_destination() -> None:
     server += "- {port: {number: 20227, name: tcp, protocol: TCP}, hosts: ['*']}"
     routes = "hosts: ['*']\ngateways: [a]\ntcp: [{route: [{destination: {host: database}}]}]"
     given = document("gw", server), document("vs", routes)
-    assert "gateways" not in topics(told(*given, called="api.example.com"))
-    assert "expose it as" in topics(told(*given, called="database"))["gateways"][1]
+    assert "gateways" not in topics(explain_with(*given, called="api.example.com"))
+    assert "expose it as" in topics(explain_with(*given, called="database"))["gateways"][1]
 
 
 def test_route_actions_are_described() -> None:
     answers = "hosts: [payment]\nhttp:\n- {match: [{uri: {exact: /old}}, {method: {exact: PUT}}], "
-    found = told(
+    found = explain_with(
         document(
             "vs",
             f"{answers}redirect: {{uri: /new}}}}\n- {{directResponse: {{status: 418}}}}",
         )
     )
-    assert [(way.calls, way.more, way.goals) for way in found.ways] == [
+    assert [(way.calls, way.more, way.goals) for way in found.route_summaries] == [
         ("path is /old or method is PUT", ("redirect to /new (301)",), ()),
         ("", ("direct response with status 418",), ()),
     ]
-    trouble = route(
+    with_faults = route(
         "fault: {delay: {fixedDelay: 2s, percentage: {value: 12.5}}, "
         "abort: {httpStatus: 503, percentage: {value: 1}}}, mirror: {host: order}, "
         "rewrite: {uri: /x}, retries: {attempts: 3, perTryTimeout: 1s, retryOn: '5xx,418'}"
     )
-    (way,) = told(document("vs", trouble)).ways
+    (way,) = explain_with(document("vs", with_faults)).route_summaries
     assert way.retries == "3, 1s each, on 5xx, 418"
     assert way.more == (
         "12.5% delayed by 2s (fault injection)",
@@ -246,7 +248,7 @@ def test_encryption_is_explained(
         documents.append(document("dr", spec))
     if mode:
         documents.append(document("pa", f"mtls: {{mode: {mode}}}"))
-    found = topics(told(*documents, called=called, caller=caller))
+    found = topics(explain_with(*documents, called=called, caller=caller))
     assert found["encryption"][0] is passes
     assert expected in found["encryption"][1]
 
@@ -258,7 +260,7 @@ def test_instances_with_different_results_are_listed_separately() -> None:
         instance("order", 1, ""),
     )
     policy = document("ap", f"rules: [{{{FROM_ORDER}}}]")
-    found = explain(World(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/9"})
+    found = explain(PushContext(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/9"})
     why = "it matches no rule of AuthorizationPolicy shop/a"
     assert [(each.topic, each.passes, each.text) for each in found.findings[2:]] == [
         ("encryption", True, "old-1: plaintext: the instance has no identity"),
@@ -275,7 +277,9 @@ def test_instances_with_different_results_are_listed_separately() -> None:
         ),
         ("guards", False, "policies are not enforced at old-1: no sidecar is connected"),
     ]
-    found = explain(World(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/old-1"})
+    found = explain(
+        PushContext(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/old-1"}
+    )
     assert "guards" not in topics(found)
 
 
@@ -284,8 +288,8 @@ def test_tcp_routes_and_external_hosts() -> None:
         "hosts: [database]\ntcp: [{route: [{destination: {host: database}, weight: 1}, "
         "{destination: {host: payment}, weight: 3}]}]"
     )
-    found = told(document("vs", split), called="database")
-    assert [(goal.host, goal.share) for goal in found.ways[0].goals] == [
+    found = explain_with(document("vs", split), called="database")
+    assert [(goal.host, goal.share) for goal in found.route_summaries[0].goals] == [
         ("database.shop", 0.25),
         ("payment.shop", 0.75),
     ]
@@ -293,15 +297,15 @@ def test_tcp_routes_and_external_hosts() -> None:
         "se",
         "hosts: [api.example.com]\nresolution: DNS\nports: [{number: 443, name: tls}]",
     )
-    found = told(entry, called="api.example.com")
+    found = explain_with(entry, called="api.example.com")
     assert (found.host, found.service, found.port) == ("api.example.com", None, 443)
-    assert found.ways[0].goals[0].instances == ("api.example.com",)
+    assert found.route_summaries[0].goals[0].instances == ("api.example.com",)
     assert found.is_known
-    assert not told(called="nobody").is_known
+    assert not explain_with(called="nobody").is_known
 
 
 def test_jwt_issuers_are_reported() -> None:
-    found = told(
+    found = explain_with(
         document("ra", "jwtRules: [{issuer: https://login.example.com, jwks: '{\"keys\": []}'}]")
     )
     assert topics(found)["tokens"][1].endswith("verifies tokens from https://login.example.com")
@@ -310,10 +314,10 @@ def test_jwt_issuers_are_reported() -> None:
 
 def test_missing_issuer_keys_are_reported() -> None:
     known, lost, unasked = (f"https://{name}.example.com" for name in ("known", "lost", "new"))
-    output = write_told({known: "", lost: "timed out after 5 s"})
+    output = format_key_status({known: "", lost: "timed out after 5 s"})
     check = {"results": {ISSUERS: {"name": ISSUERS, "status": "UP", "output": output}}}
     rules = ", ".join(f"{{issuer: '{each}'}}" for each in (known, lost, unasked))
-    world = World(
+    world = PushContext(
         Policies([document("ra", f"jwtRules: [{rules}]")]),
         services(
             instance("payment", 1, "eu/a", check=check),
@@ -322,15 +326,17 @@ def test_missing_issuer_keys_are_reported() -> None:
         ),
     )
     found = [each for each in explain(world, "payment", "shop").findings if each.topic == "tokens"]
-    nobody = "the agent has not fetched them yet; proxyless gRPC servers and older agents never do"
+    not_fetched = (
+        "the agent has not fetched them yet; proxyless gRPC servers and older agents never do"
+    )
     unknown = "get a 401 because its keys are not loaded"
     assert [(each.passes, each.text) for each in found] == [
         (True, f"RequestAuthentication shop/a verifies tokens from {known}, {lost}, {unasked}"),
         (True, f"payment-1: the keys of {known} are loaded"),
-        (False, f"payment-2: tokens from {known} {unknown}: {nobody}"),
+        (False, f"payment-2: tokens from {known} {unknown}: {not_fetched}"),
         (False, f"payment-1: tokens from {lost} {unknown}: timed out after 5 s"),
-        (False, f"payment-2: tokens from {lost} {unknown}: {nobody}"),
-        (False, f"tokens from {unasked} {unknown}: {nobody}"),
+        (False, f"payment-2: tokens from {lost} {unknown}: {not_fetched}"),
+        (False, f"tokens from {unasked} {unknown}: {not_fetched}"),
     ]
 
 
@@ -339,11 +345,11 @@ def test_every_field_can_be_explained() -> None:
     for word, value in (("FOLDER", "/f"), ("EDGE_PORT", "9001"), ("EDGE_TCP", "9002")):
         text = text.replace(word, value)
     found = read(text, "every_field.yaml", Scope("shop"))
-    assert not found.mistakes
-    hosts = {host for each in found.documents for host in subject_words(each).split(", ")}
+    assert not found.errors
+    hosts = {host for each in found.documents for host in describe_subject(each).split(", ")}
     for host in (host for host in hosts if re.fullmatch(r"[a-z.]+", host)):
         for caller in ("order", "script", ""):
-            explained = told(*found.documents, called=host, caller=caller)
+            explained = explain_with(*found.documents, called=host, caller=caller)
             assert explained.is_known, host
             assert all(each.text.isprintable() for each in explained.findings)
 
@@ -358,12 +364,12 @@ def test_every_field_can_be_explained() -> None:
     ],
 )
 def test_invalid_arguments_are_rejected(called: str, caller: str, expected: str) -> None:
-    with pytest.raises(Invalid, match=expected):
-        told(called=called, caller=caller)
+    with pytest.raises(ValidationError, match=expected):
+        explain_with(called=called, caller=caller)
 
 
 def test_duration_and_subject_formatting() -> None:
-    assert [duration_words(ms) for ms in (0, 100, 90_000, 3_600_000)] == [
+    assert [format_duration_ms(ms) for ms in (0, 100, 90_000, 3_600_000)] == [
         "0s",
         "100ms",
         "1m30s",
@@ -376,7 +382,7 @@ def test_duration_and_subject_formatting() -> None:
         "pa": "selector: {matchLabels: {app: payment}}",
         "ap": "{}",
     }
-    assert {kind: subject_words(document(kind, spec)) for kind, spec in subjects.items()} == {
+    assert {kind: describe_subject(document(kind, spec)) for kind, spec in subjects.items()} == {
         "vs": "payment.shop, api.example.com",
         "dr": "payment.shop",
         "gw": "a.example.com",
@@ -384,4 +390,4 @@ def test_duration_and_subject_formatting() -> None:
         "ap": "all instances",
     }
     everywhere = document("pa", "mtls: {mode: STRICT}", namespace="istio-system")
-    assert subject_words(everywhere) == "the whole mesh"
+    assert describe_subject(everywhere) == "the whole mesh"

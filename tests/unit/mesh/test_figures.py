@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.agent.config import (
     AgentConfig,
-    BadConfig,
+    ConfigError,
     MeshConfig,
     ServiceConfig,
     check_programs,
@@ -23,26 +23,26 @@ from kvstore.agent.envoy.spans import Collector, collector_cluster, parse_collec
 from kvstore.agent.exits import StartError
 from kvstore.agent.metrics import MetricsServer
 from kvstore.agent.sidecar.calls import check_mesh
-from kvstore.cli.mesh.traffic import Order, picture, pressed, table
-from kvstore.cli.services.columns import Look, columns
+from kvstore.cli.mesh.traffic import SortState, handle_key, render_frame, table
+from kvstore.cli.services.columns import Style, columns
 from kvstore.client.values import KeyValue
 from kvstore.mesh.figures import (
     Callee,
-    Calls,
-    Report,
-    Reports,
-    grown,
+    RequestStats,
+    TrafficReport,
+    TrafficReports,
+    edge_json,
+    increase,
     read_report,
     read_stats,
     report_key,
-    shape,
     write_report,
 )
 
 PAYMENT = Callee("payment.default", 8080, "v2")
 
 
-def envoy_says(good: int, bad: int, up_to_1_ms: int, ejected: int = 0) -> dict[str, Any]:
+def envoy_stats(good: int, bad: int, up_to_1_ms: int, ejected: int = 0) -> dict[str, Any]:
     name = "cluster.payment/default|8080|v2"
     bounds = {0.5: 0, 1: up_to_1_ms, 5: good + bad}
     buckets = [{"upper_bound": at, "cumulative": count} for at, count in bounds.items()]
@@ -62,24 +62,24 @@ def envoy_says(good: int, bad: int, up_to_1_ms: int, ejected: int = 0) -> dict[s
 
 
 def test_envoy_stats_are_parsed() -> None:
-    before = read_stats(envoy_says(10, 0, 10))
-    assert before == {PAYMENT: Calls({"2xx": 10, "5xx": 0}, {1.0: 10})}
-    now = read_stats(envoy_says(107, 3, 90, ejected=1))
-    calls = grown(now, before)[PAYMENT]
+    before = read_stats(envoy_stats(10, 0, 10))
+    assert before == {PAYMENT: RequestStats({"2xx": 10, "5xx": 0}, {1.0: 10})}
+    now = read_stats(envoy_stats(107, 3, 90, ejected=1))
+    calls = increase(now, before)[PAYMENT]
     assert (calls.count, calls.failed, calls.ejected) == (100, 3, 1)
-    assert (calls.within_ms(0.5), calls.within_ms(0.99)) == (1.0, 5.0)
+    assert (calls.quantile_ms(0.5), calls.quantile_ms(0.99)) == (1.0, 5.0)
     # A restarted Envoy resets its counters.
-    assert grown(before, now) == before
-    assert Calls().within_ms(0.5) is None
-    assert Calls({"2xx": 9}, grpc_failed=4).failed == 4
+    assert increase(before, now) == before
+    assert RequestStats().quantile_ms(0.5) is None
+    assert RequestStats({"2xx": 9}, grpc_failed=4).failed == 4
     with pytest.raises(LookupError):
         read_stats({})
 
 
 def test_agent_reports_are_aggregated() -> None:
-    calls = {PAYMENT: Calls({"2xx": 97, "5xx": 3}, {1.0: 80, 1000.0: 20}, 1)}
-    text = write_report(Report(2.0, calls)).encode()
-    assert read_report(text) == Report(2.0, calls)
+    calls = {PAYMENT: RequestStats({"2xx": 97, "5xx": 3}, {1.0: 80, 1000.0: 20}, 1)}
+    text = write_report(TrafficReport(2.0, calls)).encode()
+    assert read_report(text) == TrafficReport(2.0, calls)
     with pytest.raises(ValueError, match="invalid traffic report"):
         read_report(b"[1]")
 
@@ -87,27 +87,27 @@ def test_agent_reports_are_aggregated() -> None:
         key = report_key("shop", "order", id)
         return KeyValue(key, value, 1, revision, 1, 0)
 
-    reports = Reports()
-    reports.take([kv("a", 5), kv("b", 6), kv("c", 6, b"strange")], 0.0)
-    (way,) = reports.ways
-    assert (way.caller, way.per_second, way.calls.count) == ("order.shop", 100.0, 200)
-    view = table(reports.ways, Order())
-    assert list(columns(view.headings, view.rows, Look())) == [
+    reports = TrafficReports()
+    reports.update([kv("a", 5), kv("b", 6), kv("c", 6, b"strange")], 0.0)
+    (edge,) = reports.edges
+    assert (edge.caller, edge.per_second, edge.calls.count) == ("order.shop", 100.0, 200)
+    view = table(reports.edges, SortState())
+    assert list(columns(view.headings, view.rows, Style())) == [
         "CALLER      DESTINATION  SUBSET  REQUESTS/S  FAILED  P50   P99  EJECTED",
         "order.shop  payment      v2      100.0       3%      1 ms  1 s  1 instance",
     ]
-    assert shape(way)["answers"] == {"2xx": 194, "5xx": 6}
+    assert edge_json(edge)["answers"] == {"2xx": 194, "5xx": 6}
     # One agent has exited, and the other continues.
-    reports.take([kv("a", 5), kv("b", 9)], 10.0)
-    assert [each.per_second for each in reports.ways] == [50.0]
+    reports.update([kv("a", 5), kv("b", 9)], 10.0)
+    assert [each.per_second for each in reports.edges] == [50.0]
 
 
 def test_key_bindings() -> None:
-    order = pressed(pressed(Order(), "left"), "r")
-    lines = picture([], order, 20, Look())
+    order = handle_key(handle_key(SortState(), "left"), "r")
+    lines = render_frame([], order, 20, Style())
     assert lines[-1] == "q quit  ←→ sort: p99, reversed  r reverse"
-    assert pressed(order, "q").ended
-    assert pressed(order, "x") == order
+    assert handle_key(order, "q").ended
+    assert handle_key(order, "x") == order
 
 
 def test_collectors() -> None:
@@ -124,19 +124,19 @@ def test_collectors() -> None:
     ["", "10.0.0.9:4317", "ftp://a", "http://a/v1/traces", "http://a:b", "http://u@a", "http://["],
 )
 def test_invalid_collector_url_is_rejected(url: str) -> None:
-    with pytest.raises(BadConfig, match="invalid collector URL"):
+    with pytest.raises(ConfigError, match="invalid collector URL"):
         check_mesh(MeshConfig(trace_to=url or " "), {})
 
 
 def test_invalid_telemetry_options_are_rejected() -> None:
-    with pytest.raises(BadConfig, match="between 0 and 100, got 101"):
+    with pytest.raises(ConfigError, match="between 0 and 100, got 101"):
         check_mesh(MeshConfig(trace_sample=101), {})
     assert parse_listen("[::1]:9100") == ("::1", 9100)
     for text in ("9100", "localhost:9100", "127.0.0.1:x"):
-        with pytest.raises(BadConfig, match="use IP:PORT"):
+        with pytest.raises(ConfigError, match="use IP:PORT"):
             parse_listen(text)
     plain = ServiceConfig(service="order", ports={"main": 1})
-    with pytest.raises(BadConfig, match="--metrics-listen requires --mesh"):
+    with pytest.raises(ConfigError, match="--metrics-listen requires --mesh"):
         check_programs(AgentConfig(services=(plain,), metrics_listen="127.0.0.1:9100"))
 
 
@@ -152,7 +152,7 @@ def test_metrics_port_in_use() -> None:
 
 def test_ejected_instances_are_exported_under_both_names() -> None:
     admin = create_autospec(Admin, instance=True)
-    admin.calls.return_value = {PAYMENT: Calls(ejected=2)}
+    admin.calls.return_value = {PAYMENT: RequestStats(ejected=2)}
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
 

@@ -10,7 +10,7 @@ from kvstore.mesh.lint import check
 from kvstore.mesh.names import Host, Scope
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.precedence import virtual_service_of
-from kvstore.mesh.reading import Reading, decode, encode, read
+from kvstore.mesh.reading import ParseResult, decode, encode, read
 from kvstore.model.names import ServiceName
 
 VERSION = "gateway.networking.k8s.io/v1"
@@ -18,7 +18,7 @@ TO = "backendRefs: [{name: payment, port: 80}]"
 SERVICE = "{kind: Service, group: '', name: payment}"
 
 
-def reading(*documents: tuple[str, str, str]) -> Reading:
+def reading(*documents: tuple[str, str, str]) -> ParseResult:
     """Parses resources given as (kind, name with optional namespace, spec)."""
     text = ""
     for kind, name, spec in documents:
@@ -40,12 +40,12 @@ def filters(kind: str, more: str = "") -> str:
 
 
 def listeners(*fields: str, more: str = "") -> str:
-    told = ", ".join(f"{{{each}}}" for each in fields)
-    return f"{{gatewayClassName: any, listeners: [{told}]{more}}}"
+    entries = ", ".join(f"{{{each}}}" for each in fields)
+    return f"{{gatewayClassName: any, listeners: [{entries}]{more}}}"
 
 
 HTTP = "name: a, port: 80, protocol: HTTP"
-MISTAKES = [
+ERRORS = [
     ("HTTPRoute", "{hostnames: ['10.0.0.1']}", "10.0.0.1 must be a host name"),
     ("HTTPRoute", "{hostnames: ['a.*.com']}", "invalid host name a.*.com"),
     ("HTTPRoute", rules("matches: [{path: {value: api}}]"), "must start with a slash"),
@@ -111,12 +111,12 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(
-    ("kind", "spec", "expected"), MISTAKES, ids=[expected[:40] for *_, expected in MISTAKES]
+    ("kind", "spec", "expected"), ERRORS, ids=[expected[:40] for *_, expected in ERRORS]
 )
 def test_validation_errors(kind: str, spec: str, expected: str) -> None:
     found = reading((kind, "a", spec))
     assert not found.documents
-    assert expected in "\n".join(map(str, found.mistakes))
+    assert expected in "\n".join(map(str, found.errors))
 
 
 WEB = ("Gateway", "web", listeners(f"{HTTP}, hostname: '*.example.com'"))
@@ -157,7 +157,7 @@ def test_unattached_route_reports_the_reason(
     others: list[tuple[str, str, str]], spec: str, reason: str
 ) -> None:
     found = reading(*others, ("HTTPRoute", "a", spec))
-    assert not found.mistakes
+    assert not found.errors
     documents = [replace(each, created=at) for at, each in enumerate(found.documents, 1)]
     route = documents[-1]
     conditions = Policies(documents).gateway_api.conditions
@@ -185,7 +185,7 @@ def test_older_resource_wins_across_apis(older: str) -> None:
         ("HTTPRoute", "a", f"{{parentRefs: [{SERVICE}], rules: [{{{TO}}}]}}"),
         ("VirtualService", "a", "{hosts: [payment], http: [{route: [{destination: {host: x}}]}]}"),
     )
-    assert not found.mistakes
+    assert not found.errors
     policies = Policies(replace(each, created=2 - (each.kind == older)) for each in found.documents)
     host = Host("payment.shop.svc.cluster.local", ServiceName("shop", "payment"))
     choice = virtual_service_of(policies, host, Caller("shop", {}))

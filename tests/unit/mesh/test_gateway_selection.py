@@ -41,7 +41,7 @@ def policies() -> Policies:
         gateway(name="internal"),
     ]
     reading = read(ISTIO + yaml.dump_all(resources), "f.yaml", Scope("shop"))
-    assert not reading.mistakes
+    assert not reading.errors
     return Policies(reading.documents)
 
 

@@ -15,16 +15,16 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.mesh.envoy.askers import Asker, Dialect, asker_of_node
+from kvstore.mesh.envoy.askers import Dialect, XdsClient, client_of_node
 from kvstore.mesh.envoy.gateway.tls import secret_of
-from kvstore.mesh.envoy.resources import Answer, ResourceType
+from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
-from kvstore.model.names import Invalid, ServiceName
-from tests.support.gateways import told
+from kvstore.model.names import ServiceName, ValidationError
+from tests.support.gateways import gateway_metadata
 from tests.support.sample_mesh import SHOP, instance, services, sidecar
 from tests.unit.mesh.texts import document
 
@@ -41,19 +41,21 @@ TYPES = {
 KEY = "envoy.filters.http.ext_authz"
 
 
-def gateway(*listen: Any, labels: dict[str, str] | None = None, **more: Any) -> Asker:
-    node = {**told(*(listen or (PLAIN, SECURE)), **more), "metadata": labels or {}}
-    return asker_of_node("shop/gateway/1", {"kvstore": node})
+def gateway(*listen: Any, labels: dict[str, str] | None = None, **more: Any) -> XdsClient:
+    node = {**gateway_metadata(*(listen or (PLAIN, SECURE)), **more), "metadata": labels or {}}
+    return client_of_node("shop/gateway/1", {"kvstore": node})
 
 
-def answer(kind: ResourceType, name: str, *documents: AnyDocument, **more: Any) -> Answer:
-    of, asker = more.get("of", SHOP), more.get("asker") or gateway()
-    return Translation(Policies(documents), of).answer(kind, name, asker)
+def build_result(
+    kind: ResourceType, name: str, *documents: AnyDocument, **more: Any
+) -> BuildResult:
+    of, client = more.get("of", SHOP), more.get("asker") or gateway()
+    return Translation(Policies(documents), of).build(kind, name, client)
 
 
-def made(*arguments: Any, **more: Any) -> Any:
+def as_json(*arguments: Any, **more: Any) -> Any:
     """Returns the resource in JSON form."""
-    found = answer(*arguments, **more).resource
+    found = build_result(*arguments, **more).resource
     assert found is not None
     message = TYPES[found.type].FromString(found.body)
     return MessageToDict(message, preserving_proto_field_name=True)
@@ -81,7 +83,7 @@ def annotated(name: str, value: str, spec: str) -> AnyDocument:
 
 def hosts(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> dict[str, Any]:
     """Returns virtual hosts by their first domain."""
-    table = made(ResourceType.ROUTES, name, *documents, **more)
+    table = as_json(ResourceType.ROUTES, name, *documents, **more)
     return {each["domains"][0]: each for each in table["virtual_hosts"]}
 
 
@@ -141,8 +143,8 @@ def test_gateway_node_metadata_is_parsed() -> None:
     ],
 )
 def test_invalid_gateway_metadata_is_rejected(gateway: Any, expected: str) -> None:
-    with pytest.raises(Invalid, match=expected):
-        asker_of_node("shop/gateway/1", {"kvstore": {"gateway": gateway}})
+    with pytest.raises(ValidationError, match=expected):
+        client_of_node("shop/gateway/1", {"kvstore": {"gateway": gateway}})
 
 
 # ---- built-in host names ------------------------------------------------------------------------
@@ -189,8 +191,8 @@ def test_large_route_configuration_is_built_incrementally() -> None:
 
 def test_built_in_names_qualify_other_namespaces_and_omit_the_gateway() -> None:
     of = services(instance("payment", 1, "eu/a"), instance("gateway", 1, "eu/a"))
-    asker = asker_of_node("edge/gateway/1", {"kvstore": told(PLAIN)})
-    assert [*hosts(of=of, asker=asker)] == [
+    client = client_of_node("edge/gateway/1", {"kvstore": gateway_metadata(PLAIN)})
+    assert [*hosts(of=of, client=client)] == [
         "*", "gateway.shop.lb.kvstore.local", "payment.shop.lb.kvstore.local"
     ]  # fmt: skip
     assert [*hosts(of=of)] == ["*", "payment.lb.kvstore.local"]
@@ -201,7 +203,7 @@ def test_unreadable_services_are_omitted() -> None:
         return service.service != "payment"
 
     name = document("svc", "ports: [{port: 80}]", "payment")
-    found = hosts(name, asker=replace(gateway(), may_read=may_read))
+    found = hosts(name, client=replace(gateway(), may_read=may_read))
     assert "payment.lb.kvstore.local" not in found
     assert "order.lb.kvstore.local" in found
 
@@ -229,21 +231,23 @@ http:
 
 
 def test_upstream_protocol_is_independent_of_the_client() -> None:
-    def spoken(name: str, asker: Asker | None = None) -> str:
-        options = made(ResourceType.CLUSTER, name, asker=asker)["typed_extension_protocol_options"]
+    def protocol(name: str, client: XdsClient | None = None) -> str:
+        options = as_json(ResourceType.CLUSTER, name, client=client)[
+            "typed_extension_protocol_options"
+        ]
         (found,) = options.values()
         return str(next(iter(found.get("explicit_http_config", found))))
 
-    assert spoken(PAYMENT) == "http_protocol_options"
-    assert spoken(PAYMENT.replace("outbound", "grpc")) == "http2_protocol_options"
-    assert spoken(PAYMENT, sidecar()) == "@type"  # a sidecar uses the caller's protocol
+    assert protocol(PAYMENT) == "http_protocol_options"
+    assert protocol(PAYMENT.replace("outbound", "grpc")) == "http2_protocol_options"
+    assert protocol(PAYMENT, sidecar()) == "@type"  # a sidecar uses the caller's protocol
 
 
 # ---- ports --------------------------------------------------------------------------------------
 
 
 def listener(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> Any:
-    return made(ResourceType.LISTENER, name, *documents, **more)
+    return as_json(ResourceType.LISTENER, name, *documents, **more)
 
 
 def own(*documents: AnyDocument, **more: Any) -> list[str]:
@@ -260,9 +264,12 @@ def test_ports_come_from_flags_and_gateway_resources() -> None:
         "{port: {number: 9000, name: d, protocol: HTTP}, bind: 10.0.0.5, hosts: [a.b.c]}"
     )
     assert own(several) == ["edge|8080", "edge|8443", "edge|9000", "edge|9000|10.0.0.5"]
-    assert own(several, asker=gateway("127.0.0.1:8080"))[-2:] == ["edge|9000", "edge|9000|10.0.0.5"]
+    assert own(several, client=gateway("127.0.0.1:8080"))[-2:] == [
+        "edge|9000",
+        "edge|9000|10.0.0.5",
+    ]
     # Port 80 is served on the plaintext address, if there is one.
-    assert "edge|80" in own(several, asker=gateway(SECURE))
+    assert "edge|80" in own(several, client=gateway(SECURE))
     at = listener(several, name="edge|9000|10.0.0.5")["address"]["socket_address"]
     assert (at["address"], at["port_value"]) == ("10.0.0.5", 9000)
     file = served("{port: {number: 1, name: a, protocol: HTTP}, bind: unix:///run/a, hosts: ['*']}")
@@ -275,16 +282,16 @@ def test_address_in_use_gets_no_second_listener() -> None:
         "{port: {number: 9000, name: b, protocol: HTTP}, bind: 0.0.0.0, hosts: [a.b.c]}, "
         "{port: {number: 9000, name: c, protocol: HTTP}, hosts: [d.b.c]}"
     )
-    assert own(edge, asker=gateway(PLAIN)) == ["edge|8080", "edge|9000|0.0.0.0"]
+    assert own(edge, client=gateway(PLAIN)) == ["edge|8080", "edge|9000|0.0.0.0"]
     both = web("{" + TO + "}", hosts="a.b.c, d.b.c")
     assert "a.b.c" in hosts(edge, both)
     assert {"a.b.c", "d.b.c"} <= {*hosts(edge, both, name="edge|9000|0.0.0.0")}
 
 
 def test_one_port_at_two_addresses_is_one_listener() -> None:
-    asker = gateway("127.0.0.1:8080", "127.0.0.2:8080")
-    assert own(asker=asker) == ["edge|8080"]
-    assert len(listener(asker=asker)["additional_addresses"]) == 1
+    client = gateway("127.0.0.1:8080", "127.0.0.2:8080")
+    assert own(client=client) == ["edge|8080"]
+    assert len(listener(client=client)["additional_addresses"]) == 1
 
 
 def test_a_gateway_is_selected_by_labels() -> None:
@@ -293,7 +300,7 @@ def test_a_gateway_is_selected_by_labels() -> None:
     )
     found = web("{" + TO + "}")
     assert "a.b.c" not in hosts(other, found)
-    assert "a.b.c" in hosts(other, found, asker=gateway(labels={"room": "attic"}))
+    assert "a.b.c" in hosts(other, found, client=gateway(labels={"room": "attic"}))
 
 
 @pytest.mark.parametrize(
@@ -340,7 +347,7 @@ def filters(chain: Any) -> dict[str, Any]:
 
 def rules(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> dict[str, Any]:
     """Returns a route configuration's per-filter settings by filter name."""
-    table = made(ResourceType.ROUTES, name, *documents, **more)
+    table = as_json(ResourceType.ROUTES, name, *documents, **more)
     found: dict[str, Any] = table.get("typed_per_filter_config", {})
     return found
 
@@ -355,7 +362,7 @@ def test_mutual_tls_denies_existing_connections_without_a_certificate() -> None:
 def test_removed_server_responds_with_421() -> None:
     found = hosts(name="edge|8443|shop/edge|s")
     assert [each["direct_response"]["status"] for each in found["*"]["routes"]] == [421]
-    nothing = answer(ResourceType.ROUTES, "edge|8443|shop/edge|s", asker=sidecar())
+    nothing = build_result(ResourceType.ROUTES, "edge|8443|shop/edge|s", client=sidecar())
     assert nothing.resource is None
 
 
@@ -403,13 +410,13 @@ def test_port_rules_match_gateway_ports(listen: list[str], port: int, is_meant: 
     )
     exact = served("{port: {number: 8080, name: a, protocol: HTTP}, hosts: [a.b.c]}")
     for documents in ((), (exact, served(f"{{{HTTP}, hosts: [d.b.c]}}", name="b", created=2))):
-        found = rules(denying, *documents, asker=gateway(*listen))["access.deny"]
+        found = rules(denying, *documents, client=gateway(*listen))["access.deny"]
         (policy,) = found["rbac"]["rules"]["policies"].values()
         assert ("not_rule" not in str(policy["permissions"])) is is_meant
 
 
 def test_without_cluster_allow_fails_open() -> None:
-    found = listener(asker=gateway(without_cluster="allow"))["default_filter_chain"]
+    found = listener(client=gateway(without_cluster="allow"))["default_filter_chain"]
     assert filters(found)["ext_authz"]["typed_config"]["failure_mode_allow"] is True
 
 
@@ -522,17 +529,20 @@ def test_unavailable_credential_falls_back_or_fails_closed() -> None:
 
 def test_named_credentials_are_served_by_the_agent() -> None:
     """Envoy reaches the agent through a dedicated cluster."""
-    asker = replace(gateway(), credentials="agent")
+    client = replace(gateway(), credentials="agent")
 
     def secrets(tls: str) -> list[tuple[str, str]]:
-        (found,) = chains(served(secure(tls)), asker=asker)
+        (found,) = chains(served(secure(tls)), client=client)
         common = found["transport_socket"]["typed_config"]["common_tls_context"]
         checked = common.get("combined_validation_context", {})
         signers = checked.get("validation_context_sds_secret_config")
-        given = [*common["tls_certificate_sds_secret_configs"], *([signers] if signers else [])]
+        configured = [
+            *common["tls_certificate_sds_secret_configs"],
+            *([signers] if signers else []),
+        ]
         return [
             (each["name"], "agent" if "api_config_source" in each["sds_config"] else "member")
-            for each in given
+            for each in configured
         ]
 
     own, signers = ("certificate|shop", "agent"), ("authorities|shop", "agent")
@@ -548,7 +558,7 @@ def test_agent_serves_certificate_files() -> None:
     """The agent is preferred because it detects new files however they are replaced."""
     edge = served(secure(f"mode: MUTUAL, caCertificates: /ca, {FILES}"))
     for files, source in (("agent", "api_config_source"), ("", "ads")):
-        (found,) = chains(edge, asker=gateway(files=files))
+        (found,) = chains(edge, client=gateway(files=files))
         common = found["transport_socket"]["typed_config"]["common_tls_context"]
         (secret,) = common["tls_certificate_sds_secret_configs"]
         checked = common["combined_validation_context"]["validation_context_sds_secret_config"]
@@ -606,7 +616,7 @@ def test_built_in_name_can_have_its_own_certificate() -> None:
     edge = served(secure(f"mode: MUTUAL, caCertificates: /ca, {FILES}", name))
     inside = document("vs", "hosts: [payment]\nhttp: [{" + TO + "}]")
     for documents in ((edge,), (edge, inside)):
-        table = made(ResourceType.ROUTES, "edge|8443", *documents)["virtual_hosts"]
+        table = as_json(ResourceType.ROUTES, "edge|8443", *documents)["virtual_hosts"]
         domains = [domain for host in table for domain in host["domains"]]
         assert len(domains) == len(set(domains))
         found = hosts(*documents, name="edge|8443")
@@ -646,13 +656,13 @@ def test_tcp_port_gets_its_own_listener() -> None:
         "hosts: ['*']\ngateways: [edge]\n"
         "tcp: [{match: [{port: 20000}], route: [{destination: {host: database}}]}]",
     )
-    assert answer(ResourceType.LISTENER, "edge|20000", edge).resource is None
+    assert build_result(ResourceType.LISTENER, "edge|20000", edge).resource is None
     deny = document(
         "ap",
         "selector: {matchLabels: {app: gateway}}\naction: DENY\n"
         "rules: [{from: [{source: {ipBlocks: [10.0.0.0/8]}}]}]",
     )
-    found = answer(ResourceType.LISTENER, "edge|20000", edge, to, deny)
+    found = build_result(ResourceType.LISTENER, "edge|20000", edge, to, deny)
     cluster = "outbound|5432||database.shop.svc.cluster.local"
     assert [each.name for each in found.refers_to] == [cluster]
     assert set(map(str, found.documents)) == {"VirtualService shop/a", "AuthorizationPolicy shop/a"}
@@ -743,8 +753,8 @@ def test_gateway_catch_all_route_comes_last(match: str) -> None:
 )
 def test_host_intersection(gateway: str, service: str, met: str) -> None:
     found = hosts(served(f"{{{HTTP}, hosts: [{gateway}]}}"), web("{" + TO + "}", hosts=service))
-    given = [domain for domain, host in found.items() if "lb.kvstore" not in domain]
-    assert given == ([met] if met == "*" else [met, "*"] if met else ["*"])
+    configured = [domain for domain, host in found.items() if "lb.kvstore" not in domain]
+    assert configured == ([met] if met == "*" else [met, "*"] if met else ["*"])
 
 
 def test_two_label_name_is_an_external_host() -> None:
@@ -832,8 +842,8 @@ def test_route_fields(fields: str, path: str, value: Any) -> None:
 
 def test_source_labels_match_the_gateway() -> None:
     def asked(**labels: str) -> bool:
-        wanted = ", ".join(f"{name}: {value}" for name, value in labels.items())
-        match = f"{{match: [{{sourceLabels: {{{wanted}}}}}], {TO}}}"
+        selector = ", ".join(f"{name}: {value}" for name, value in labels.items())
+        match = f"{{match: [{{sourceLabels: {{{selector}}}}}], {TO}}}"
         return "a.b.c" in hosts(ALL, web(match))
 
     assert asked(app="gateway")
@@ -860,9 +870,9 @@ http:
 
 
 def wants_key(found: Any, *, is_open: bool) -> bool:
-    told = found.get("typed_per_filter_config", {}).get(KEY, {})
-    assert ("disabled" in told) is (not is_open and "check_settings" not in told)
-    return "check_settings" in told
+    config = found.get("typed_per_filter_config", {}).get(KEY, {})
+    assert ("disabled" in config) is (not is_open and "check_settings" not in config)
+    return "check_settings" in config
 
 
 @pytest.mark.parametrize(
@@ -877,15 +887,15 @@ def wants_key(found: Any, *, is_open: bool) -> bool:
 )
 def test_open_annotation_controls_key_checks(value: str, is_open: bool, asked: list[bool]) -> None:
     found = annotated("open", value, TWO) if value else document("vs", TWO)
-    asker = gateway(open=is_open)
-    made = routes(ALL, found, asker=asker)
-    assert [wants_key(each, is_open=is_open) for each in made] == asked
+    client = gateway(open=is_open)
+    as_json = routes(ALL, found, client=client)
+    assert [wants_key(each, is_open=is_open) for each in as_json] == asked
     # If the gateway checks keys at all, it removes them even on routes that require none.
-    hidden = [each.get("request_headers_to_remove") == ["x-api-key"] for each in made]
+    hidden = [each.get("request_headers_to_remove") == ["x-api-key"] for each in as_json]
     assert hidden == [not is_open or each for each in asked]
-    twins = hosts(ALL, found, asker=asker)["a.b.c"]["routes"]
+    twins = hosts(ALL, found, client=client)["a.b.c"]["routes"]
     assert all(each.get("request_headers_to_remove") for each in twins) is all(hidden)
-    key = filters(listener(asker=asker)["default_filter_chain"])["ext_authz"]
+    key = filters(listener(client=client)["default_filter_chain"])["ext_authz"]
     assert key.get("disabled", False) is is_open
 
 
@@ -893,8 +903,8 @@ def test_key_parameter_annotation() -> None:
     found = annotated("key-parameter", "api_key", TWO)
     health, rest = routes(ALL, found)
     for each in (health, rest):
-        told = each["typed_per_filter_config"]["key_in_url"]
-        assert told["filter_context"] == {"parameter": "api_key"}
+        config = each["typed_per_filter_config"]["key_in_url"]
+        assert config["filter_context"] == {"parameter": "api_key"}
         assert each["request_headers_to_remove"] == ["x-api-key"]
     assert filters(listener(ALL, found)["default_filter_chain"])["key_in_url"]["disabled"] is True
     some = TWO.rpartition("\n")[0]
@@ -908,8 +918,8 @@ def test_key_parameter_annotation() -> None:
 def test_escaped_slashes_cannot_bypass_the_key_check() -> None:
     action = "path_with_escaped_slashes_action"
     for value, found in (("health", "UNESCAPE_AND_FORWARD"), ("", None)):
-        told = annotated("open", value, TWO) if value else document("vs", TWO)
-        manager = listener(ALL, told)["default_filter_chain"]["filters"][0]["typed_config"]
+        config = annotated("open", value, TWO) if value else document("vs", TWO)
+        manager = listener(ALL, config)["default_filter_chain"]["filters"][0]["typed_config"]
         assert manager.get(action) == found
 
 
@@ -950,9 +960,9 @@ def test_max_body_annotation() -> None:
 def test_equivalent_gateways_share_resources() -> None:
     translation = Translation(Policies([]), SHOP)
 
-    def shared(kind: ResourceType, name: str, number: int, **more: Any) -> Asker:
-        node = {"kvstore": told(PLAIN, **more)}
-        return translation.sharing(kind, name, asker_of_node(f"shop/gateway/{number}", node))
+    def shared(kind: ResourceType, name: str, number: int, **more: Any) -> XdsClient:
+        node = {"kvstore": gateway_metadata(PLAIN, **more)}
+        return translation.sharing(kind, name, client_of_node(f"shop/gateway/{number}", node))
 
     table = ResourceType.ROUTES, "edge|8080"
     assert shared(*table, 1) == shared(*table, 2)

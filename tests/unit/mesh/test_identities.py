@@ -12,7 +12,7 @@ from envoy.config.rbac.v3.rbac_pb2 import Principal
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.envoy.principals import account_like, request_principal
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 from tests.unit.mesh.texts import reading
 
 EXACT, PREFIX, SUFFIX = Match.EXACT, Match.PREFIX, Match.SUFFIX
@@ -66,16 +66,16 @@ def means(principal: Principal, token: dict[str, str]) -> bool:
     ],
 )
 def test_request_principal_matching(how: Match, text: str, subject: str, wanted: bool) -> None:
-    found = request_principal(TextMatch(how, text))
+    found = request_principal(StringMatch(how, text))
     assert means(found, {"iss": ISSUER, "sub": subject}) is wanted
 
 
 def test_subject_without_issuer_is_rejected() -> None:
-    (problem,) = reading("ap", "rules: [{from: [{source: {requestPrincipals: [bob]}}]}]").mistakes
+    (problem,) = reading("ap", "rules: [{from: [{source: {requestPrincipals: [bob]}}]}]").errors
     assert "bob has no issuer; use issuer/bob or */bob" in str(problem)
 
 
 def test_service_account_with_wildcard_namespace() -> None:
-    found = account_like(TextMatch(SUFFIX, "/order"), "shop").authenticated.principal_name
+    found = account_like(StringMatch(SUFFIX, "/order"), "shop").authenticated.principal_name
     assert fits(found, "spiffe://cluster.local/ns/bank/sa/order")
     assert not fits(found, "spiffe://cluster.local/ns/bank/sa/reorder")

@@ -14,8 +14,8 @@ from google.protobuf.json_format import MessageToDict
 
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.lasting import InForce, Lasting, read_lasting
-from kvstore.mesh.limits import LASTING_PATH_CHARS
+from kvstore.mesh.lasting import ActiveRules, OpenStream, parse_stream_report
+from kvstore.mesh.limits import REPORT_PATH_CHARS_MAX
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
 from tests.support.sample_mesh import SHOP, sidecar
@@ -25,36 +25,38 @@ ORDER = "spiffe://cluster.local/ns/shop/sa/order"
 NAMES = {"http": 8080, "tcp": 5432}
 
 
-def in_force(*documents: AnyDocument, identity: str = "/id") -> InForce:
+def active_rules(*documents: AnyDocument, identity: str = "/id") -> ActiveRules:
     """Returns the rules that Envoy's admin API would show for these resources."""
-    told = {
+    fields = {
         str(port): {"listen": f"10.0.0.5:1{port}", "to": f"127.0.0.1:{port}", "name": name}
         for name, port in NAMES.items()
     }
-    asker = sidecar("payment", identity, inbound=told)
+    client = sidecar("payment", identity, inbound=fields)
     translation = Translation(Policies(documents), SHOP)
 
     def made(kind: ResourceType, of: type[Any], port: int) -> Any:
-        found = translation.answer(kind, f"inbound|{port}", asker).resource
+        found = translation.build(kind, f"inbound|{port}", client).resource
         assert found
         return MessageToDict(of.FromString(found.body), preserving_proto_field_name=True)
 
     table = made(ResourceType.ROUTES, RouteConfiguration, 8080)
     listener = made(ResourceType.LISTENER, Listener, 5432)
-    return InForce.of(
+    return ActiveRules.of(
         {"configs": [{"route_config": table}]},
         {"configs": [{"active_state": {"listener": listener}}, {"name": "it is removed"}]},
     )
 
 
-def request(path: str = "/talk", *, caller: str = ORDER, **more: str) -> Lasting:
-    told = {"method": "GET", "host": "payment:8080", "client": "10.0.0.7"}
-    told |= {"certificate": "ab12" if caller else ""} | more
-    return Lasting("inbound|8080", "10.0.0.5:18080", "10.0.0.7:50000", caller, path=path, **told)
+def request(path: str = "/talk", *, caller: str = ORDER, **more: str) -> OpenStream:
+    fields = {"method": "GET", "host": "payment:8080", "client": "10.0.0.7"}
+    fields |= {"certificate": "ab12" if caller else ""} | more
+    return OpenStream(
+        "inbound|8080", "10.0.0.5:18080", "10.0.0.7:50000", caller, path=path, **fields
+    )
 
 
-def connection(caller: str = ORDER) -> Lasting:
-    return Lasting("inbound|5432", "10.0.0.5:15432", "10.0.0.7:50000", caller, client="10.0.0.7")
+def connection(caller: str = ORDER) -> OpenStream:
+    return OpenStream("inbound|5432", "10.0.0.5:15432", "10.0.0.7:50000", caller, client="10.0.0.7")
 
 
 def rule(text: str, action: str = "DENY") -> AnyDocument:
@@ -86,9 +88,9 @@ def operation(text: str) -> str:
     ],
 )
 def test_source_rules(documents: list[AnyDocument], is_refused: bool) -> None:
-    rules = in_force(*documents)
-    assert rules.refuse(request()) is is_refused
-    assert rules.refuse(connection()) is is_refused
+    rules = active_rules(*documents)
+    assert rules.denies(request()) is is_refused
+    assert rules.denies(connection()) is is_refused
 
 
 @pytest.mark.parametrize(
@@ -109,8 +111,8 @@ def test_source_rules(documents: list[AnyDocument], is_refused: bool) -> None:
     ],
 )
 def test_operation_rules(text: str, is_refused: bool) -> None:
-    assert in_force(rule(operation(text))).refuse(request()) is is_refused
-    assert in_force(rule(operation(text), "ALLOW")).refuse(request()) is not is_refused
+    assert active_rules(rule(operation(text))).denies(request()) is is_refused
+    assert active_rules(rule(operation(text), "ALLOW")).denies(request()) is not is_refused
 
 
 def test_unknown_attributes_never_deny() -> None:
@@ -118,27 +120,27 @@ def test_unknown_attributes_never_deny() -> None:
     by_token = source('requestPrincipals: ["*"]')
     for text in (when, by_token):
         for action in ("ALLOW", "DENY"):
-            assert not in_force(rule(text, action)).refuse(request())
-    long = "/" + "a" * LASTING_PATH_CHARS
+            assert not active_rules(rule(text, action)).denies(request())
+    long = "/" + "a" * REPORT_PATH_CHARS_MAX
     only = rule(operation(f'paths: ["*{"a" * 9}/end"]'), "ALLOW")
-    assert in_force(only).refuse(request("/a"))
-    assert not in_force(only).refuse(request(long[:LASTING_PATH_CHARS]))
+    assert active_rules(only).denies(request("/a"))
+    assert not active_rules(only).denies(request(long[:REPORT_PATH_CHARS_MAX]))
 
 
 def test_strict_mode_denies_callers_without_a_certificate() -> None:
     strict = document("pa", "mtls: {mode: STRICT}")
-    for rules, is_refused in ((in_force(), False), (in_force(strict), True)):
-        assert rules.refuse(request(caller="")) is is_refused
-        assert rules.refuse(connection("")) is is_refused
-        assert not rules.refuse(request())
-        assert not rules.refuse(connection())
-    assert in_force(strict, identity="").refuse(connection(""))
+    for rules, is_refused in ((active_rules(), False), (active_rules(strict), True)):
+        assert rules.denies(request(caller="")) is is_refused
+        assert rules.denies(connection("")) is is_refused
+        assert not rules.denies(request())
+        assert not rules.denies(connection())
+    assert active_rules(strict, identity="").denies(connection(""))
     # Gateway clients may have a certificate without a mesh identity.
-    assert not in_force(strict).refuse(request(caller="", certificate="ab12"))
+    assert not active_rules(strict).denies(request(caller="", certificate="ab12"))
 
 
 def test_reports_are_distinguished_from_other_log_lines() -> None:
     report = '{"lasting": "inbound|8080", "near": "a:1", "far": "b:2", "caller": null}'
-    assert read_lasting(report) == Lasting("inbound|8080", "a:1", "b:2")
+    assert parse_stream_report(report) == OpenStream("inbound|8080", "a:1", "b:2")
     for line in ("warning|it is {late}", '{"time": 3}', "{", "[]", '{"lasting": "x"}'):
-        assert read_lasting(line) is None
+        assert parse_stream_report(line) is None

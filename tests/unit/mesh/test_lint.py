@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mesh.entries import Place
+from kvstore.mesh.entries import Locality
 from kvstore.mesh.lint import check
 from kvstore.mesh.names import Scope
 from kvstore.mesh.reading import read
@@ -27,7 +27,7 @@ def service(name: str, *versions: str, plain: int = 0, port: str = "main") -> Se
                 {"app": short, "version": version},
                 {port: 8080},
                 "" if at < plain else identity_of(own),
-                Place("eu", "a"),
+                Locality("eu", "a"),
             )
             for at, version in enumerate(versions)
         ),
@@ -260,18 +260,18 @@ CASES = [
     ("documents", "expected"), CASES, ids=[expected[:40] for _, expected in CASES]
 )
 def test_lint_warnings(documents: list[tuple[str, str]], expected: str) -> None:
-    given = [
+    resources = [
         document(kind, spec, "ab"[at], created=at + 1) for at, (kind, spec) in enumerate(documents)
     ]
-    found = check(given, SERVICES)
+    found = check(resources, SERVICES)
     assert any(expected in each.text for each in found), "\n".join(map(str, found))
-    told = next(each for each in found if expected in each.text)
-    assert told.document in given
-    assert told.line >= 4 or not told.field
+    warning = next(each for each in found if expected in each.text)
+    assert warning.document in resources
+    assert warning.line >= 4 or not warning.field
 
 
 def test_valid_configuration_has_no_warnings() -> None:
-    given = [
+    resources = [
         document("vs", SUBSET.replace("v3", "v1")),
         document("dr", V1),
         document("pa", "mtls: {mode: STRICT}"),
@@ -283,7 +283,7 @@ def test_valid_configuration_has_no_warnings() -> None:
         document("vs", "hosts: [a.b.c]\n" + AT_EDGE % "/", "web"),
         document("gw", gateway("'*.b.c'"), "edge"),
     ]
-    assert list(map(str, check(given, SERVICES))) == []
+    assert list(map(str, check(resources, SERVICES))) == []
 
 
 @pytest.mark.parametrize(
@@ -357,8 +357,8 @@ def test_rule_in_another_namespace_hides_the_subset() -> None:
     hiding = document(
         "dr", "host: payment.shop\ntrafficPolicy: {tls: {mode: SIMPLE}}", "own", "cart"
     )
-    given = [document("vs", SUBSET.replace("v3", "v1")), document("dr", V1), hiding]
-    (found,) = check(given, SERVICES)
+    resources = [document("vs", SUBSET.replace("v3", "v1")), document("dr", V1), hiding]
+    (found,) = check(resources, SERVICES)
     assert str(found) == (
         "VirtualService shop/a: spec.http[0].route[0].destination: callers in cart use cart/own, "
         "which has no subset v1"
@@ -366,11 +366,13 @@ def test_rule_in_another_namespace_hides_the_subset() -> None:
 
 
 def test_subset_must_be_defined_in_the_service_namespace() -> None:
-    away = document("vs", SUBSET.replace("payment", "payment.shop").replace("v3", "v1"), "a", "ops")
+    remote = document(
+        "vs", SUBSET.replace("payment", "payment.shop").replace("v3", "v1"), "a", "ops"
+    )
     rule = V1.replace("payment", "payment.shop")
-    (found,) = check([away, document("dr", rule, "b", "ops")], SERVICES)
+    (found,) = check([remote, document("dr", rule, "b", "ops")], SERVICES)
     assert "callers in shop get a 503 because no DestinationRule applies there" in found.text
-    assert check([away, document("dr", rule, "b", "shop")], SERVICES) == []
+    assert check([remote, document("dr", rule, "b", "shop")], SERVICES) == []
 
 
 def test_parse_warnings_are_included() -> None:
@@ -390,8 +392,8 @@ spec: {host: "*.shop.svc.example.org"}
     assert [each.text for each in check(found.documents, SERVICES)] == [
         "no host matches *.shop.svc.example.org"
     ]
-    usual = read(text.replace("example.org", "cluster.local"), "f", Scope("shop", "example.org"))
-    assert usual.documents[0].spec == found.documents[0].spec
+    default = read(text.replace("example.org", "cluster.local"), "f", Scope("shop", "example.org"))
+    assert default.documents[0].spec == found.documents[0].spec
 
 
 def test_instance_labels() -> None:

@@ -24,7 +24,7 @@ def provider(fields: str) -> str:
 
 
 CUSTOM = "action: CUSTOM\nprovider: {name: x}\n"
-MISTAKES = [
+ERRORS = [
     # Scalars
     ("vs", route("timeOut: 5s"), "http[0].timeOut: unknown field; did you mean timeout?"),
     ("vs", route("perTryTimeout: 5s"), "it belongs under http.retries"),
@@ -335,13 +335,13 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(
-    ("kind", "spec", "expected"), MISTAKES, ids=[expected[:40] for *_, expected in MISTAKES]
+    ("kind", "spec", "expected"), ERRORS, ids=[expected[:40] for *_, expected in ERRORS]
 )
 def test_validation_errors(kind: str, spec: str, expected: str) -> None:
     found = reading(kind, spec)
     assert not found.documents
-    assert expected in "\n".join(map(str, found.mistakes))
-    assert all(str(each).startswith("f.yaml:") for each in found.mistakes)
+    assert expected in "\n".join(map(str, found.errors))
+    assert all(str(each).startswith("f.yaml:") for each in found.errors)
 
 
 WARNINGS = [
@@ -432,7 +432,7 @@ WARNINGS = [
 )
 def test_validation_warnings(kind: str, spec: str, expected: str) -> None:
     found = reading(kind, spec)
-    assert found.documents, "\n".join(map(str, found.mistakes))
+    assert found.documents, "\n".join(map(str, found.errors))
     assert expected in "\n".join(map(str, found.problems))
     assert any(expected in each.text for each in found.documents[0].remarks)
 
@@ -440,7 +440,7 @@ def test_validation_warnings(kind: str, spec: str, expected: str) -> None:
 @pytest.mark.parametrize("nothing", ["", "[]"])
 def test_empty_from_is_rejected(nothing: str) -> None:
     rule = f"rules:\n- from: {nothing}\n  to: [{{operation: {{methods: [GET]}}}}]"
-    (problem,) = reading("ap", rule).mistakes
+    (problem,) = reading("ap", rule).errors
     assert problem.field == "spec.rules[0].from"
 
 
@@ -449,7 +449,7 @@ def test_many_warnings_do_not_invalidate_a_resource() -> None:
     found = reading("ap", "rules:\n" + "\n".join(rules))
     assert len(found.documents) == 1
     assert len(found.problems) == 100
-    assert not found.mistakes
+    assert not found.errors
 
 
 @pytest.mark.parametrize(

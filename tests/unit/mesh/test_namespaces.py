@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mesh.applying import File, load
+from kvstore.mesh.applying import Manifest, load
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import decode, encode, read
@@ -57,7 +57,7 @@ def test_selectors_admit_routes_and_listener_sets_by_label(selector: str, expect
             ),
         )
     reading = read("\n---\n".join(manifests), "a.yaml")
-    assert not reading.mistakes
+    assert not reading.errors
     translated = Policies(reading.documents).gateway_api
     routes = {part.name.namespace for each in translated.at_gateways for part in each.parts}
     sets = {part.name.namespace for each in translated.gateways for part in each.parts[1:]}
@@ -70,14 +70,17 @@ def test_a_namespace_has_one_key_wherever_it_is_applied() -> None:
     assert namespace.key == b"/kvstore/mesh/namespace/shop/shop"
     assert namespace.written["metadata"] == {"name": "shop"}
     assert decode(namespace.key, encode(namespace)) == namespace
-    assert read(manifest.replace("shop", "a.b"), "a.yaml").mistakes
+    assert read(manifest.replace("shop", "a.b"), "a.yaml").errors
 
 
 def test_files_may_repeat_a_namespace() -> None:
     bare = b"{apiVersion: v1, kind: Namespace, metadata: {name: shop}}"
     labelled = bare.replace(b"shop", b"shop, labels: {team: a}")
     for last, warnings in ((bare, 0), (labelled, 1)):
-        for files in ([File("a", bare), File("b", last)], [File("a", bare + b"\n---\n" + last)]):
+        for files in (
+            [Manifest("a", bare), Manifest("b", last)],
+            [Manifest("a", bare + b"\n---\n" + last)],
+        ):
             loaded = load(files, Scope())
             assert [each.is_warning for each in loaded.problems] == [True] * warnings
             assert [b"team" in each.value for each in loaded.documents] == [last is labelled]

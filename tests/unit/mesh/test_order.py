@@ -11,13 +11,13 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.envoy.gateway.order import longest_first
 from kvstore.mesh.routing import HttpMatch, HttpRoute
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 PATHS = ("/", "/a", "/A", "/a/b", "/a/b/c", "/b", "/b/a")
 
 
 def route(name: str, *paths: str, how: Match = Match.PREFIX, **more: object) -> HttpRoute:
-    matches = tuple(HttpMatch(uri=TextMatch(how, path), **more) for path in paths)  # type: ignore[arg-type]
+    matches = tuple(HttpMatch(uri=StringMatch(how, path), **more) for path in paths)  # type: ignore[arg-type]
     return HttpRoute(name, match=matches)
 
 
@@ -34,7 +34,7 @@ def test_the_longest_path_comes_first() -> None:
     # A single resource keeps its order.
     assert order([pay, cards]) == "pay cards"
     # An earlier overlapping route moves up with the longer path; unrelated routes do not.
-    picky = route("picky", "/p", headers={"x": TextMatch(Match.PRESENT)})
+    picky = route("picky", "/p", headers={"x": StringMatch(Match.PRESENT)})
     assert order([pay], [route("other", "/x"), picky, cards]) == "picky cards pay other"
 
 
@@ -65,7 +65,7 @@ def test_each_resource_keeps_its_own_order(seed: int) -> None:
             return HttpRoute(name)
         how = random.choice((Match.PREFIX, Match.PATH, Match.EXACT, Match.REGEX))
         paths = random.sample(PATHS, random.randint(1, 2))
-        headers = {"x": TextMatch(Match.PRESENT)} if random.random() < 0.3 else {}
+        headers = {"x": StringMatch(Match.PRESENT)} if random.random() < 0.3 else {}
         return route(name, *paths, how=how, headers=headers, ignore_uri_case=random.random() < 0.2)
 
     documents = [[made(f"{n}.{at}") for at in range(random.randint(1, 6))] for n in range(3)]

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.merging import traffic_policy_of
-from kvstore.mesh.names import DocumentName, Host, Scope, host_of_service, spell_host
+from kvstore.mesh.names import DocumentName, Host, Scope, host_of_service, parse_host
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.precedence import (
     authorization_policies_of,
@@ -27,7 +27,7 @@ CART = Caller("cart", {"app": "cart"})
 TO = "route: [{destination: {host: payment}}]"
 
 
-def told(hidden: tuple) -> list[str]:  # type: ignore[type-arg]
+def reasons(hidden: tuple) -> list[str]:  # type: ignore[type-arg]
     return [f"{each.document.name} {each.why}" for each in hidden]
 
 
@@ -40,7 +40,7 @@ def test_only_the_oldest_virtual_service_applies() -> None:
     unstored = document("vs", route("name: c"), "b")
     found = virtual_service_of(Policies([unstored, younger, older]), PAYMENT, ORDER)
     assert found.document == older
-    assert told(found.hidden) == [
+    assert reasons(found.hidden) == [
         "shop/a is hidden by shop/z, which is older",
         "shop/b is hidden by shop/z, which is older",
     ]
@@ -56,13 +56,13 @@ def test_exact_hosts_and_private_resources_take_precedence() -> None:
     policies = Policies([wide, public, private])
     found = virtual_service_of(policies, PAYMENT, ORDER)
     assert found.document == private
-    assert told(found.hidden) == [
+    assert reasons(found.hidden) == [
         "shop/public is hidden by shop/private, which is exported specifically to shop",
         "shop/wide is hidden by shop/private, which has a more specific host",
     ]
     found = virtual_service_of(policies, PAYMENT, CART)
     assert found.document == public
-    assert "shop/private is not exported to cart" in told(found.hidden)
+    assert "shop/private is not exported to cart" in reasons(found.hidden)
 
 
 def test_routes_are_filtered_by_caller() -> None:
@@ -171,7 +171,7 @@ def test_the_callers_namespace_comes_first() -> None:
     policies = Policies([own, exact, root])
     found = destination_rule_of(policies, PAYMENT, CART)
     assert found.document == own
-    assert told(found.hidden) == [
+    assert reasons(found.hidden) == [
         "shop/exact is hidden by cart/own, which is in the caller's namespace",
         "istio-system/root is hidden by cart/own, which is in the caller's namespace",
     ]
@@ -188,7 +188,7 @@ def test_rules_in_unrelated_namespaces_never_apply() -> None:
     for caller in (ORDER, CART):
         found = destination_rule_of(policies, PAYMENT, caller)
         assert found.document is None
-        assert told(found.hidden) == ["team-a/plain applies only to callers in team-a"]
+        assert reasons(found.hidden) == ["team-a/plain applies only to callers in team-a"]
     assert destination_rule_of(policies, PAYMENT, Caller("team-a", {})).document
 
 
@@ -207,7 +207,7 @@ def test_rules_for_one_host_are_merged() -> None:
         ("v1", {"a": "b"}),
         ("v2", {}),
     ]
-    assert told(found.hidden) == [
+    assert reasons(found.hidden) == [
         "shop/d selects other callers (workloadSelector)",
         "shop/b contributes only its subsets; the trafficPolicy comes from the older shop/a",
         "shop/c is hidden by shop/a, which has a more specific host",
@@ -249,7 +249,7 @@ def test_service_entry_makes_a_two_label_host_external() -> None:
     rule = document("dr", "host: httpbin.org\nsubsets: [{name: v1}]", "r", "ext", created=3)
     assert routes.spec.hosts[0].service == ("org", "httpbin")
     policies = Policies([entry, routes, rule])
-    host = spell_host("httpbin.org", Scope(foreign=frozenset({"httpbin.org"})))
+    host = parse_host("httpbin.org", Scope(foreign=frozenset({"httpbin.org"})))
     assert host == Host("httpbin.org")
     found = virtual_service_of(policies, host, ORDER).document
     assert found.spec.http[0].route[0].destination.host == host
@@ -277,7 +277,7 @@ def test_most_specific_peer_authentication_applies() -> None:
     assert mutual_tls_of(policies, "shop", labels, 8080) is MutualTls.PERMISSIVE
     assert mutual_tls_of(policies, "other") is MutualTls.STRICT
     assert mutual_tls_of(Policies([own]), "shop", labels) is MutualTls.PERMISSIVE
-    assert told(peer_authentication_of(policies, "shop", labels).hidden) == [
+    assert reasons(peer_authentication_of(policies, "shop", labels).hidden) == [
         "shop/own sets no mode and inherits it from a broader policy",
         "shop/younger is hidden by shop/wide, which is older",
         "istio-system/mesh is hidden by shop/wide, which is more specific",

@@ -11,13 +11,13 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain import Explanation, explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.reading import Reading, read
+from kvstore.mesh.reading import ParseResult, read
 from kvstore.mesh.workloads import service_view
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName
@@ -31,7 +31,7 @@ DETECTED = "HTTP if detected, otherwise TCP"
 
 def explained(ports: dict[str, int], *resources: AnyDocument) -> Explanation:
     registry = services(instance("store", 1, "eu/a", ports=ports))
-    return explain(World(Policies(resources), registry), "store", "shop")
+    return explain(PushContext(Policies(resources), registry), "store", "shop")
 
 
 def findings(explanation: Explanation, topic: str) -> list[tuple[bool, str]]:
@@ -90,7 +90,7 @@ def test_explain_reports_a_service_that_disagrees_with_the_sidecar() -> None:
 def test_explain_lists_the_tcp_route_of_a_port_with_detection() -> None:
     route = document("vs", "hosts: [store]\ntcp: [{route: [{destination: {host: gone}}]}]")
     found = explained({"main": 7000}, route)
-    assert [(way.calls, way.goals[0].host) for way in found.ways] == [
+    assert [(way.calls, way.goals[0].host) for way in found.route_summaries] == [
         ("not HTTP", "gone.shop"),
         ("", "store.shop"),
     ]
@@ -99,7 +99,7 @@ def test_explain_lists_the_tcp_route_of_a_port_with_detection() -> None:
 
 def test_explain_names_no_status_code_for_a_tcp_port() -> None:
     down = services(instance("store", 1, "eu/a", ports={"tcp": 1}, reported=Status.DOWN))
-    ((_, text),) = findings(explain(World(Policies(()), down), "store", "shop"), "instances")
+    ((_, text),) = findings(explain(PushContext(Policies(()), down), "store", "shop"), "instances")
     assert text.endswith("so connections are closed")
 
 
@@ -113,21 +113,21 @@ def test_explain_reports_a_catch_all_gateway_route_only_for_its_destination() ->
         document("se", entry),
     ]
 
-    def texts(host: str) -> list[str]:
-        found = explain(World(Policies(resources), SHOP), host, "shop")
+    def messages(host: str) -> list[str]:
+        found = explain(PushContext(Policies(resources), SHOP), host, "shop")
         return [text.partition(" (")[0] for _, text in findings(found, "gateways")]
 
-    assert texts("payment") == texts("api.example.com") == []
-    assert texts("cart") == ["expose it as *"]
-    assert texts("www.example.com") == ["route requests for it to cart.shop"]
+    assert messages("payment") == messages("api.example.com") == []
+    assert messages("cart") == ["expose it as *"]
+    assert messages("www.example.com") == ["route requests for it to cart.shop"]
 
 
 def listener(name: str, ports: dict[str, int], *resources: AnyDocument) -> Listener:
     ((port_name, number),) = ports.items()
     inbound = {str(number): {"listen": "10.0.0.5:1", "to": "127.0.0.1:2", "name": port_name}}
-    asker = sidecar("store", inbound=inbound, calls={"store": f"127.0.0.2:{number}"})
+    client = sidecar("store", inbound=inbound, calls={"store": f"127.0.0.2:{number}"})
     registry = services(instance("store", 1, "eu/a", ports=ports))
-    answer = Translation(Policies(resources), registry).answer(ResourceType.LISTENER, name, asker)
+    answer = Translation(Policies(resources), registry).build(ResourceType.LISTENER, name, client)
     assert answer.resource is not None
     return Listener.FromString(answer.resource.body)
 
@@ -172,7 +172,7 @@ def test_lint_names_a_status_only_for_http_routes(
     assert advice.text.endswith(failure)
 
 
-def stream_route(kind: str, protocol: str, backend: str) -> Reading:
+def stream_route(kind: str, protocol: str, backend: str) -> ParseResult:
     """Returns a Gateway and a route to one backend."""
     head = "apiVersion: gateway.networking.k8s.io/v1"
     tls = ", tls: {mode: Passthrough}" if protocol == "TLS" else ""
@@ -189,7 +189,7 @@ metadata: {{name: a}}
 spec: {{{hosts}parentRefs: [{{name: edge}}], rules: [{{backendRefs: [{{port: 7000, {backend}}}]}}]}}
 """
     found = read(text, "f.yaml", Scope("shop"))
-    assert not found.mistakes
+    assert not found.errors
     return found
 
 
@@ -203,9 +203,9 @@ spec: {{{hosts}parentRefs: [{{name: edge}}], rules: [{{backendRefs: [{{port: 700
 )
 def test_lint_names_no_status_for_gateway_api_streams(protocol: str, failure: str) -> None:
     found = stream_route(f"{protocol}Route", protocol, "name: gone")
-    texts = [each.text for each in check(found.documents, [])]
-    assert any(failure in each for each in texts)
-    assert not any(re.search(r"\b50[03]\b", each) for each in texts)
+    messages = [each.text for each in check(found.documents, [])]
+    assert any(failure in each for each in messages)
+    assert not any(re.search(r"\b50[03]\b", each) for each in messages)
 
 
 def test_a_gateway_announces_tcp_to_a_port_with_detection() -> None:
@@ -213,7 +213,7 @@ def test_a_gateway_announces_tcp_to_a_port_with_detection() -> None:
     resources = stream_route("TCPRoute", "TCP", "name: store").documents
     registry = services(instance("store", 1, "eu/a", ports={"main": 7000}))
     translation = Translation(Policies(resources), registry)
-    answer = translation.answer(
+    answer = translation.build(
         ResourceType.LISTENER, "edge|9000", sidecar("gateway", gateway=gateway)
     )
     assert answer.resource is not None

@@ -11,10 +11,10 @@ from kvstore.mesh.access import Action, MutualTls
 from kvstore.mesh.entries import Resolution, lookup_of
 from kvstore.mesh.names import DocumentName, Scope
 from kvstore.mesh.reading import decode, encode, read
-from kvstore.mesh.routing import Destination, HttpMatch, Mirror, Retries, shares
-from kvstore.mesh.shapes import Match, Protocol, TextMatch
+from kvstore.mesh.routing import Destination, HttpMatch, Mirror, Retries, weighted_targets
+from kvstore.mesh.shapes import Match, Protocol, StringMatch
 from kvstore.mesh.traffic import Balance, ClientTlsMode
-from kvstore.model.names import Invalid, ServiceName
+from kvstore.model.names import ServiceName, ValidationError
 from tests.unit.mesh.texts import document, reading, route
 
 PAYMENT = ServiceName("shop", "payment")
@@ -72,9 +72,9 @@ http:
   mirror: {host: order, port: {number: 80}}
   mirrorPercentage: {value: 12.5}
 """)
-    assert [(target.destination.subset, weight) for target, weight in shares(found.route)] == [
-        ("v1", 100)
-    ]
+    assert [
+        (target.destination.subset, weight) for target, weight in weighted_targets(found.route)
+    ] == [("v1", 100)]
     assert found.route[0].destination.host.service == PAYMENT
     (mirror,) = found.mirrors
     assert (mirror.destination.host.service, mirror.destination.port) == (("shop", "order"), 80)
@@ -82,7 +82,7 @@ http:
     assert first(route("mirror: {host: order}, mirrorPercentage: {value: 0}")).mirrors == ()
     several = first(route("mirrors: [{destination: {host: order}}, {destination: {host: a}}]"))
     assert [each.per_million for each in several.mirrors] == [1_000_000] * 2
-    assert shares(first(route("name: x")).route)[0][1] == 1
+    assert weighted_targets(first(route("name: x")).route)[0][1] == 1
 
 
 def test_fault_injection() -> None:
@@ -115,13 +115,16 @@ http:
 """)
     first_match, second = found.match
     assert first_match == HttpMatch(
-        uri=TextMatch(Match.PREFIX, "/api"),
-        headers={"end-user": TextMatch(Match.EXACT, "jason"), "x-any": TextMatch(Match.PRESENT)},
-        without_headers={"x-no": TextMatch(Match.PRESENT)},
+        uri=StringMatch(Match.PREFIX, "/api"),
+        headers={
+            "end-user": StringMatch(Match.EXACT, "jason"),
+            "x-any": StringMatch(Match.PRESENT),
+        },
+        without_headers={"x-no": StringMatch(Match.PRESENT)},
         source_labels={"app": "order"},
     )
-    assert second.query_params == {"debug": TextMatch(Match.EXACT, "")}
-    assert second.claims == {("realm", "role"): TextMatch(Match.EXACT, "admin")}
+    assert second.query_params == {"debug": StringMatch(Match.EXACT, "")}
+    assert second.claims == {("realm", "role"): StringMatch(Match.EXACT, "admin")}
     assert second.gateways == (DocumentName("shop", "edge"),)
 
 
@@ -163,7 +166,9 @@ rules:
     ).spec
     (rule,) = policy.rules
     assert policy.action is Action.ALLOW
-    assert rule.sources[0].principals == (TextMatch(Match.EXACT, "cluster.local/ns/shop/sa/order"),)
+    assert rule.sources[0].principals == (
+        StringMatch(Match.EXACT, "cluster.local/ns/shop/sa/order"),
+    )
     assert rule.sources[0].not_ip_blocks == ("10.0.0.0/8",)
     assert [path.how for path in rule.operations[0].paths] == [Match.PREFIX, Match.TEMPLATE]
     assert rule.operations[0].ports == (8080,)
@@ -175,9 +180,9 @@ def test_no_rules_differs_from_an_empty_rule() -> None:
     for spec in ("", "spec:\n", "spec: {}\n"):
         (found,) = read(text + spec, "f").documents
         assert found.spec.rules == ()
-    everybody = document("ap", "rules: [{}]").spec.rules
-    assert len(everybody) == 1
-    assert not everybody[0].sources
+    match_all = document("ap", "rules: [{}]").spec.rules
+    assert len(match_all) == 1
+    assert not match_all[0].sources
     dry = text.replace("{name: a}", "{name: a, annotations: {istio.io/dry-run: 'true'}}")
     assert read(dry, "f").documents[0].spec.dry_run
 
@@ -298,11 +303,11 @@ def test_file_with_several_resources(content: bytes) -> None:
         "PeerAuthentication shop/default",
         "PeerAuthentication other/default",
     ]
-    skipped, mistake = found.problems
+    skipped, error = found.problems
     expected = "skipped Deployment (apps/v1): not a mesh resource"
     assert str(skipped) == f"all.yaml:12: {expected}"
-    assert (mistake.line, mistake.field) == (18, "metadata.name")
-    assert found.mistakes == (mistake,)
+    assert (error.line, error.field) == (18, "metadata.name")
+    assert found.errors == (error,)
 
 
 @pytest.mark.parametrize(
@@ -402,7 +407,7 @@ def test_json_with_tabs_and_snake_case_fields() -> None:
     ],
 )
 def test_invalid_manifests(text: str, expected: str) -> None:
-    assert expected in "\n".join(map(str, read(text, "f").mistakes))
+    assert expected in "\n".join(map(str, read(text, "f").errors))
 
 
 def test_yaml_alias_expansion_is_limited() -> None:
@@ -412,7 +417,7 @@ def test_yaml_alias_expansion_is_limited() -> None:
         f"spec: {{hosts: [a], http: [&r {{match: [&h {{headers: {{h: &m {{exact: x}}, {many}}}}}"
     )
     text += ", *h" * 300 + "], route: [{destination: {host: a}}]}" + ", *r" * 300 + "]}\n"
-    (problem,) = read(text, "f").mistakes
+    (problem,) = read(text, "f").errors
     assert "more than 50000 values" in str(problem)
 
 
@@ -443,15 +448,17 @@ def test_stored_form_round_trips() -> None:
     ],
 )
 def test_invalid_stored_values_are_rejected(value: bytes, expected: str) -> None:
-    with pytest.raises(Invalid, match=expected):
+    with pytest.raises(ValidationError, match=expected):
         decode(b"/kvstore/mesh/virtualservice/shop/a", value)
-    with pytest.raises(Invalid, match="expected <kind>/<namespace>/<name>"):
+    with pytest.raises(ValidationError, match="expected <kind>/<namespace>/<name>"):
         decode(b"/kvstore/mesh/a", value)
 
 
 def test_stored_resource_must_match_its_key() -> None:
     found = document("pa", "mtls: {mode: STRICT}")
-    with pytest.raises(Invalid, match="PeerAuthentication shop/a, which does not match its key"):
+    with pytest.raises(
+        ValidationError, match="PeerAuthentication shop/a, which does not match its key"
+    ):
         decode(b"/kvstore/mesh/peerauthentication/shop/b", encode(found))
 
 

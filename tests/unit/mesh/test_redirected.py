@@ -12,24 +12,24 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.config.listener.v3.listener_pb2 import Listener
 
-from kvstore.mesh.envoy.askers import calling_too
+from kvstore.mesh.envoy.askers import with_announced_upstreams
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain.explaining import explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
 from kvstore.mesh.shapes import Labels
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.doors.xds.client import Client, register, served
 from tests.unit.mesh.test_lint import SERVICES
 from tests.unit.mesh.texts import document
 from tests.unit.store.node.on_loop import on_loop
 
-TOLD = {
+INTERCEPTION = {
     "listen": ["0.0.0.0:15001", "[::]:15001"],
     "network": "/proc/7/fd/9",
     "virtual": ["240.240.0.0/16"],
@@ -56,17 +56,17 @@ spec:
     return found
 
 
-def ways(*documents: AnyDocument) -> dict[str, list[str]]:
+def chain_ranges(*documents: AnyDocument) -> dict[str, list[str]]:
     """Returns the address ranges of each filter chain. An empty list matches all other
     addresses."""
-    answer = Translation(Policies(documents), SHOP).answer(
-        ResourceType.LISTENER, "redirected", sidecar(redirected=TOLD)
+    answer = Translation(Policies(documents), SHOP).build(
+        ResourceType.LISTENER, "redirected", sidecar(redirected=INTERCEPTION)
     )
     assert answer.resource is not None
     listener = Listener.FromString(answer.resource.body)
     assert listener.use_original_dst.value
-    place = listener.address.socket_address
-    assert (place.port_value, place.network_namespace_filepath) == (15_001, "/proc/7/fd/9")
+    address = listener.address.socket_address
+    assert (address.port_value, address.network_namespace_filepath) == (15_001, "/proc/7/fd/9")
     return {
         chain.name: [
             f"{each.address_prefix}/{each.prefix_len.value}"
@@ -77,13 +77,13 @@ def ways(*documents: AnyDocument) -> dict[str, list[str]]:
 
 
 def test_other_hosts_go_to_their_original_destination() -> None:
-    assert ways() == {"nowhere": ["240.240.0.0/16"], "original": []}
+    assert chain_ranges() == {"nowhere": ["240.240.0.0/16"], "original": []}
 
 
 def test_registry_only_allows_declared_hosts() -> None:
     entry = document("se", "hosts: [db.example.com]\naddresses: [10.9.0.1]\nports: []")
     others = document("se", "hosts: [a.example.com]\naddresses: [10.9.0.2]\nexportTo: [cart]")
-    found = ways(entry, others, closed("a", "shop", "REGISTRY_ONLY"))
+    found = chain_ranges(entry, others, closed("a", "shop", "REGISTRY_ONLY"))
     own = ["127.0.0.0/8", "10.0.0.5/32", "10.9.0.1/32"]
     assert found == {"original": own, "nowhere": []}
 
@@ -94,7 +94,7 @@ def test_declared_addresses_are_restricted_to_their_ports() -> None:
         "hosts: [git.example.com]\naddresses: [192.30.252.0/22, 52.74.223.119/32]\n"
         "ports: [{number: 22, name: tcp, protocol: tcp}]",
     )
-    found = ways(entry, closed("a", "shop", "REGISTRY_ONLY"))
+    found = chain_ranges(entry, closed("a", "shop", "REGISTRY_ONLY"))
     own = ["127.0.0.0/8", "10.0.0.5/32"]
     assert found == {
         "original": own,
@@ -115,35 +115,35 @@ resolution: %s
     endpoints = "endpoints: [{address: 2.2.2.2}, {address: 3.3.3.3}]"
     entry = document("se", text % "STATIC" + endpoints)
     assert [each.field for each in entry.remarks] == ["spec.addresses"]
-    asker, name = sidecar(redirected=TOLD), "outbound|27018|192.192.192.192"
+    client, name = sidecar(redirected=INTERCEPTION), "outbound|27018|192.192.192.192"
     translation = Translation(Policies([entry]), SHOP)
-    listeners = [each.name for each in translation.own(asker)]
+    listeners = [each.name for each in translation.own(client)]
     assert listeners == ["redirected", name]
-    found = translation.answer(ResourceType.LISTENER, name, asker)
+    found = translation.build(ResourceType.LISTENER, name, client)
     assert [each.name for each in found.refers_to] == ["outbound|27018||mymongodb.somedomain"]
     assert found.resource
     listener = Listener.FromString(found.resource.body)
     assert listener.address.socket_address.address == "192.192.192.192"
     assert not listener.bind_to_port.value
     as_it_is = Translation(Policies([document("se", text % "NONE")]), SHOP)
-    assert [each.name for each in as_it_is.own(asker)] == ["redirected"]
+    assert [each.name for each in as_it_is.own(client)] == ["redirected"]
 
 
 def test_host_is_blocked_without_its_service_entry() -> None:
     call = "call|240.240.0.1:443|api.example.com"
-    asker = calling_too(sidecar(redirected=TOLD), (call,))
+    client = with_announced_upstreams(sidecar(redirected=INTERCEPTION), (call,))
     entry = document("se", "hosts: [api.example.com]\nports: [{number: 443, name: tls}]")
 
     def is_reached(*documents: AnyDocument) -> bool:
         name = "outbound|443|api.example.com"
-        found = Translation(Policies(documents), SHOP).answer(ResourceType.LISTENER, name, asker)
+        found = Translation(Policies(documents), SHOP).build(ResourceType.LISTENER, name, client)
         return found.resource is not None
 
     only = closed("a", "shop", "REGISTRY_ONLY")
     assert (is_reached(), is_reached(only), is_reached(only, entry)) == (True, False, True)
 
     def failing(*documents: AnyDocument) -> list[str]:
-        found = explain(World(Policies(documents), SHOP), "api.example.com", "shop")
+        found = explain(PushContext(Policies(documents), SHOP), "api.example.com", "shop")
         return [each.text for each in found.findings if not each.passes]
 
     assert failing() == failing(only, entry) == []
@@ -162,7 +162,7 @@ def test_host_is_blocked_without_its_service_entry() -> None:
 )
 def test_most_specific_sidecar_applies(documents: Any, is_closed: bool) -> None:
     found = [closed(f"d{at}", *each) for at, each in enumerate(documents)]
-    assert (ways(*found)["nowhere"] == []) is is_closed
+    assert (chain_ranges(*found)["nowhere"] == []) is is_closed
 
 
 def test_sidecar_that_selects_nothing_is_reported() -> None:
@@ -173,32 +173,34 @@ def test_sidecar_that_selects_nothing_is_reported() -> None:
 
 
 def test_inbound_cluster_uses_the_application_network_namespace() -> None:
-    def made(**told: Any) -> Cluster:
-        asker = sidecar(inbound=INBOUND, **told)
-        answer = Translation(Policies(()), SHOP).answer(
-            ResourceType.CLUSTER, "inbound|8080||", asker
+    def made(**metadata: Any) -> Cluster:
+        client = sidecar(inbound=INBOUND, **metadata)
+        answer = Translation(Policies(()), SHOP).build(
+            ResourceType.CLUSTER, "inbound|8080||", client
         )
         assert answer.resource is not None
         return Cluster.FromString(answer.resource.body)
 
-    place = made(redirected=TOLD).upstream_bind_config.source_address
-    assert (place.address, place.network_namespace_filepath) == ("127.0.0.1", "/proc/7/fd/9")
-    shared = {name: value for name, value in TOLD.items() if name != "network"}
+    address = made(redirected=INTERCEPTION).upstream_bind_config.source_address
+    assert (address.address, address.network_namespace_filepath) == ("127.0.0.1", "/proc/7/fd/9")
+    shared = {name: value for name, value in INTERCEPTION.items() if name != "network"}
     assert not made(redirected=shared).HasField("upstream_bind_config")
     assert not made().HasField("upstream_bind_config")
 
 
 def test_upstreams_are_derived_from_cluster_names() -> None:
-    asker = sidecar(redirected=TOLD)
-    (called,) = calling_too(asker, (CALL, "call|nonsense", "call|1.2.3.4:80|a b", "x")).calls
+    client = sidecar(redirected=INTERCEPTION)
+    (called,) = with_announced_upstreams(
+        client, (CALL, "call|nonsense", "call|1.2.3.4:80|a b", "x")
+    ).calls
     assert (called.host, called.port, called.listen[0].ip) == ("payment", 8080, "240.240.0.1")
-    assert calling_too(sidecar(), (CALL,)).calls == ()
+    assert with_announced_upstreams(sidecar(), (CALL,)).calls == ()
 
 
 @pytest.mark.parametrize("wrong", [{"listen": []}, {"virtual": ["x"]}, {"own": ["10.0.0.1/8"]}])
 def test_invalid_interception_metadata_is_rejected(wrong: Any) -> None:
-    with pytest.raises(Invalid, match="redirected"):
-        sidecar(redirected={**TOLD, **wrong})
+    with pytest.raises(ValidationError, match="redirected"):
+        sidecar(redirected={**INTERCEPTION, **wrong})
 
 
 @on_loop
@@ -206,18 +208,18 @@ async def test_member_sends_listeners_for_announced_upstreams(tmp_path: Path) ->
     async with served(tmp_path) as member:
         await register(member, "payment")
         client = Client(member.channel)
-        await client.say("Cluster", node="shop/order/1", redirected=TOLD)
+        await client.send("Cluster", node="shop/order/1", redirected=INTERCEPTION)
         assert await client.take("Cluster") == ["original"]
-        await client.say("Listener")
+        await client.send("Listener")
         assert await client.take("Listener") == ["redirected"]
-        await client.say("Cluster", CALL)
+        await client.send("Cluster", CALL)
         missing = {CALL, PAYMENT}
         while missing:  # `hear` times out eventually
-            response = await client.hear()
+            response = await client.receive()
             kind = response.type_url.rpartition(".")[2]
             names = [each.name for each in response.resources]
-            await client.say(kind, response_nonce=response.nonce)
+            await client.send(kind, response_nonce=response.nonce)
             if kind == "Cluster" and WHOLE in names:
-                await client.say("ClusterLoadAssignment", WHOLE)
+                await client.send("ClusterLoadAssignment", WHOLE)
             missing.difference_update(names)
-        client.leave()
+        client.cancel()

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 
-from kvstore.mesh.lint.advice import seen_values
-from kvstore.mesh.lint.selecting import Selectable
-from kvstore.mesh.policies import Selectors
-from kvstore.mesh.shapes import fits
+from kvstore.mesh.lint.advice import describe_label_values
+from kvstore.mesh.lint.selecting import WorkloadIndex
+from kvstore.mesh.policies import SelectorIndex
+from kvstore.mesh.shapes import matches_labels
 from kvstore.mesh.workloads import Workload
 from tests.unit.mesh.texts import document
 
@@ -24,20 +24,27 @@ ALL_LABELS = [
 
 
 def test_resources_are_found_by_instance_labels() -> None:
-    guard = document("ap", "{}")
-    guards = [replace(guard, spec=replace(guard.spec, selector=each)) for each in ALL_LABELS]
-    selectors = Selectors(guards)
+    policy = document("ap", "{}")
+    policies = [replace(policy, spec=replace(policy.spec, selector=each)) for each in ALL_LABELS]
+    selectors = SelectorIndex(policies)
     for labels in ALL_LABELS:
-        assert selectors.of(labels) == [it for it in guards if fits(it.spec.selector, labels)]
+        assert selectors.of(labels) == [
+            it for it in policies if matches_labels(it.spec.selector, labels)
+        ]
 
 
 def test_instances_are_found_by_a_selector() -> None:
     workloads = [Workload(str(at), labels, {}) for at, labels in enumerate(ALL_LABELS)]
-    among = Selectable(workloads)
-    for wanted in ALL_LABELS:
-        assert list(among.matching(wanted)) == [it for it in workloads if fits(wanted, it.labels)]
+    index = WorkloadIndex(workloads)
+    for selector in ALL_LABELS:
+        assert list(index.matching(selector)) == [
+            it for it in workloads if matches_labels(selector, it.labels)
+        ]
 
 
 def test_label_values_are_described_for_an_unindexed_list() -> None:
     workloads = [Workload("a", {"version": "v1"}, {})]
-    assert seen_values({"version": "v2"}, workloads=workloads) == "existing values of `version`: v1"
+    assert (
+        describe_label_values({"version": "v2"}, workloads=workloads)
+        == "existing values of `version`: v1"
+    )

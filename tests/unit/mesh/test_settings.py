@@ -15,19 +15,19 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 
 from kvstore.mesh.call_policy import call_policy
 from kvstore.mesh.envoy.resources import ResourceType
-from kvstore.mesh.envoy.world import World
+from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain import explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Caller, Policies
-from kvstore.mesh.reading import Reading, decode, encode, read
+from kvstore.mesh.reading import ParseResult, decode, encode, read
 from kvstore.model.names import ServiceName
 from tests.support import gateway_api
-from tests.support.sample_mesh import SHOP, grpc_program, sidecar
+from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
 from tests.unit.mesh import test_gateways
 from tests.unit.mesh.test_lint import SERVICES, service
-from tests.unit.mesh.test_translation import made
+from tests.unit.mesh.test_translation import built_message
 from tests.unit.mesh.texts import document, route
 
 MAP = """\
@@ -40,8 +40,8 @@ data:
 """
 BLOCK = "|-\n    # of the mesh\n    trustDomainAliases: [old.local]\n    connectTimeout: 5s"
 INBOUND = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080"}}
-ASKS = "action: CUSTOM\nprovider: {name: %s}\nrules: [{to: [{operation: {paths: [/a]}}]}]"
-JUDGES = """\
+CUSTOM_POLICY = "action: CUSTOM\nprovider: {name: %s}\nrules: [{to: [{operation: {paths: [/a]}}]}]"
+PROVIDERS = """\
 meshConfig:
   extensionProviders:
   - {name: http, envoyExtAuthzHttp: {service: order.shop, port: 8080}}
@@ -49,7 +49,7 @@ meshConfig:
   - {name: logs, envoyOtelAls: {service: a.b, port: 1}}"""
 
 
-def config_map(mesh: str, name: str = "istio", networks: str = "networks: {}") -> Reading:
+def config_map(mesh: str, name: str = "istio", networks: str = "networks: {}") -> ParseResult:
     return read(MAP.format(mesh=mesh, name=name, networks=networks), "f.yaml")
 
 
@@ -81,7 +81,7 @@ def test_istio_config_map_is_accepted() -> None:
     ],
 )
 def test_config_map_errors_have_line_numbers(mesh: str, line: int, text: str) -> None:
-    found = config_map(mesh).mistakes[0]
+    found = config_map(mesh).errors[0]
     assert (found.line, text in found.text) == (line, True), found
 
 
@@ -114,7 +114,7 @@ def test_route_retries_override_the_mesh_default() -> None:
     mesh = settings("defaultHttpRetryPolicy: {attempts: 5}")
 
     def attempts(*documents: AnyDocument) -> int:
-        table = made(ResourceType.ROUTES, "outbound|8080|payment", mesh, *documents)
+        table = built_message(ResourceType.ROUTES, "outbound|8080|payment", mesh, *documents)
         caller = Caller("shop", {})
         payment = Host("payment.shop.svc.cluster.local", ServiceName("shop", "payment"))
         policy = call_policy(Policies((mesh, *documents)), payment, 8080, caller)
@@ -129,11 +129,11 @@ def test_route_retries_override_the_mesh_default() -> None:
     assert attempts(document("vs", route("retries: {attempts: 0}"))) == 0
 
 
-@pytest.mark.parametrize(("told", "retries"), [("attempts: 5", 5), ("attempts: 0", None)])
-def test_gateways_use_the_mesh_retry_policy(told: str, retries: int | None) -> None:
-    mesh = settings(f"defaultHttpRetryPolicy: {{{told}}}")
-    usual = test_gateways.hosts()["payment.lb.kvstore.local"]
-    assert "x-envoy-retry-on" not in usual["request_headers_to_remove"]
+@pytest.mark.parametrize(("configured", "retries"), [("attempts: 5", 5), ("attempts: 0", None)])
+def test_gateways_use_the_mesh_retry_policy(configured: str, retries: int | None) -> None:
+    mesh = settings(f"defaultHttpRetryPolicy: {{{configured}}}")
+    default = test_gateways.hosts()["payment.lb.kvstore.local"]
+    assert "x-envoy-retry-on" not in default["request_headers_to_remove"]
     found = test_gateways.hosts(mesh)["payment.lb.kvstore.local"]
     assert found.get("retry_policy", {}).get("num_retries") == retries
     assert "x-envoy-retry-on" in found["request_headers_to_remove"]
@@ -145,8 +145,8 @@ def test_gateways_use_the_mesh_retry_policy(told: str, retries: int | None) -> N
 @pytest.mark.parametrize(("own", "hops"), [(None, 2), (0, 0), (1, 1)])
 def test_gateway_trusted_hops_override_the_mesh_default(own: int | None, hops: int) -> None:
     mesh = settings("defaultConfig: {gatewayTopology: {numTrustedProxies: 2}}")
-    told = {} if own is None else {"trusted_hops": own}
-    found = test_gateways.listener(mesh, asker=test_gateways.gateway(**told))
+    configured = {} if own is None else {"trusted_hops": own}
+    found = test_gateways.listener(mesh, client=test_gateways.gateway(**configured))
     (manager,) = found["default_filter_chain"]["filters"]
     assert manager["typed_config"].get("xff_num_trusted_hops", 0) == hops
 
@@ -171,12 +171,14 @@ def test_rules_match_trust_domain_aliases(principal: str, fits: bool, domain: st
         "ap", f"action: DENY\nrules: [{{from: [{{source: {{principals: [{principal}]}}}}]}}]"
     )
     mesh = settings("trustDomainAliases: [old.local]")
-    asker = sidecar("payment", inbound=INBOUND)
-    table = made(ResourceType.ROUTES, "inbound|8080", denied, mesh, asker=asker)
+    client = sidecar("payment", inbound=INBOUND)
+    table = built_message(ResourceType.ROUTES, "inbound|8080", denied, mesh, client=client)
     rules = RBACPerRoute.FromString(table.typed_per_filter_config["access.deny"].value).rbac.rules
     (policy,) = rules.policies.values()
-    (who,) = policy.principals
-    names = [each.authenticated.principal_name for each in who.or_ids.ids or [who]]
+    (any_principal,) = policy.principals
+    names = [
+        each.authenticated.principal_name for each in any_principal.or_ids.ids or [any_principal]
+    ]
     caller = f"spiffe://{domain}/ns/shop/sa/order"
     assert fits is any(
         each.exact == caller
@@ -188,12 +190,12 @@ def test_rules_match_trust_domain_aliases(principal: str, fits: bool, domain: st
 
 def test_clients_and_servers_accept_trust_domain_aliases() -> None:
     mesh = settings("trustDomain: prod, trustDomainAliases: [old.local]")
-    cluster = made(ResourceType.CLUSTER, "payment:8080", mesh)
+    cluster = built_message(ResourceType.CLUSTER, "payment:8080", mesh)
     for domain in ("cluster.local", "prod", "old.local"):
         name = f"spiffe://{domain}/ns/shop/sa/payment".encode()
         assert name in cluster.SerializeToString()
-    told = sidecar("payment", inbound=INBOUND)
-    listener = made(ResourceType.LISTENER, "inbound|8080", mesh, asker=told)
+    configured = sidecar("payment", inbound=INBOUND)
+    listener = built_message(ResourceType.LISTENER, "inbound|8080", mesh, client=configured)
     assert b"old\\046local" in listener.SerializeToString()
 
 
@@ -202,13 +204,13 @@ def test_clients_and_servers_accept_trust_domain_aliases() -> None:
 
 def test_authorizer_filters_are_disabled_without_custom_policies() -> None:
     """Envoy skips a disabled filter that no route configures."""
-    asker = sidecar("payment", inbound=INBOUND)
-    listener = made(ResourceType.LISTENER, "inbound|8080", asker=asker)
+    client = sidecar("payment", inbound=INBOUND)
+    listener = built_message(ResourceType.LISTENER, "inbound|8080", client=client)
     config = listener.filter_chains[0].filters[0].typed_config.value
     filters = http.HttpConnectionManager.FromString(config).http_filters
     slots = ["authorizers", "authorizers.1", "authorizers.2", "authorizers.3"]
     assert [each.name for each in filters if each.disabled] == slots
-    table = made(ResourceType.ROUTES, "inbound|8080", asker=asker)
+    table = built_message(ResourceType.ROUTES, "inbound|8080", client=client)
     assert not table.typed_per_filter_config
 
 
@@ -219,20 +221,22 @@ def test_a_udp_port_that_needs_a_provider_stays_closed(provider: str) -> None:
         gateway_api.route("a", gateway_api.rule("payment"), kind="UDPRoute"),
     )
     routes = read("\n---\n".join(map(json.dumps, udp)), "f.yaml").documents
-    resources = (*routes, document("iop", JUDGES))
+    resources = (*routes, document("iop", PROVIDERS))
     (name,) = set(test_gateways.own(*resources)) - set(test_gateways.own())
-    assert test_gateways.answer(ResourceType.LISTENER, name, *resources).resource
-    custom = document("ap", ASKS % provider)
-    assert test_gateways.answer(ResourceType.LISTENER, name, *resources, custom).resource is None
+    assert test_gateways.build_result(ResourceType.LISTENER, name, *resources).resource
+    custom = document("ap", CUSTOM_POLICY % provider)
+    assert (
+        test_gateways.build_result(ResourceType.LISTENER, name, *resources, custom).resource is None
+    )
 
 
 def test_grpc_servers_deny_requests_that_need_an_authorizer() -> None:
-    found = made(
+    found = built_message(
         ResourceType.LISTENER,
         "inbound|10.0.0.5:8080",
-        document("ap", ASKS % "http"),
-        document("iop", JUDGES),
-        asker=grpc_program("payment"),
+        document("ap", CUSTOM_POLICY % "http"),
+        document("iop", PROVIDERS),
+        client=proxyless_client("payment"),
     )
     assert b"ns[shop]-policy[a]-rule[0]" in found.SerializeToString()
 
@@ -249,11 +253,11 @@ def test_grpc_servers_deny_requests_that_need_an_authorizer() -> None:
     ],
 )
 def test_lint_reports_unusable_providers(asked: str, spec: str, texts: list[str]) -> None:
-    policy = document("ap", f"selector: {{matchLabels: {{app: {spec}}}}}\n{ASKS % asked}")
-    found = check([policy, document("iop", JUDGES)], SERVICES)
-    told = [each.text for each in found if each.field == "spec.provider.name"]
-    assert len(told) == bool(texts)
-    assert all(text in told[0] for text in texts)
+    policy = document("ap", f"selector: {{matchLabels: {{app: {spec}}}}}\n{CUSTOM_POLICY % asked}")
+    found = check([policy, document("iop", PROVIDERS)], SERVICES)
+    configured = [each.text for each in found if each.field == "spec.provider.name"]
+    assert len(configured) == bool(texts)
+    assert all(text in configured[0] for text in texts)
     unknown = [each.field for each in found if each.field.endswith(".service")]
     assert unknown == ["spec.meshConfig.extensionProviders[1].envoyExtAuthzGrpc.service"]
 
@@ -274,7 +278,7 @@ def test_lint_reports_a_greeting_that_precedes_the_provider(
 ) -> None:
     policy = document("ap", f"action: CUSTOM\nprovider: {{name: grpc}}\nrules: [{rule}]")
     mail = document("gw", "servers: [{port: {number: 25, name: in, protocol: TCP}, hosts: ['*']}]")
-    found = check([policy, mail, document("iop", JUDGES)], [service(app, "v1", port=port)])
+    found = check([policy, mail, document("iop", PROVIDERS)], [service(app, "v1", port=port)])
     assert any("the server speaks first" in each.text for each in found) is is_reported
 
 
@@ -292,8 +296,8 @@ def test_lint_reports_a_greeting_that_precedes_the_provider(
     ],
 )
 def test_explain_names_the_provider(asked: str, text: str) -> None:
-    documents = (document("ap", ASKS % asked), document("iop", JUDGES))
-    found = explain(World(Policies(documents), SHOP), "payment", "shop", "order")
+    documents = (document("ap", CUSTOM_POLICY % asked), document("iop", PROVIDERS))
+    found = explain(PushContext(Policies(documents), SHOP), "payment", "shop", "order")
     (access,) = (each for each in found.findings if each.topic == "access")
     assert access.text.startswith(text)
     assert ("provider other is unavailable" in access.text) is (asked == "other")

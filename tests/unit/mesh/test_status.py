@@ -36,7 +36,7 @@ def context_of(*manifests: dict[str, Any], **changes: Any) -> StatusContext:
     """Returns a context in which the manifests have revisions 1, 2, ... and one gateway has
     acknowledged all of them."""
     reading = read(yaml.dump_all(manifests), "a.yaml")
-    assert not reading.mistakes
+    assert not reading.errors
     resources = [replace(each, created=at) for at, each in enumerate(reading.documents, 1)]
     revisions = {each.key: each.created for each in resources}
     registered = {ServiceName("shop", "payment"), ServiceName("far", "payment")}

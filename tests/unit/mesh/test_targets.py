@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.mesh.call_policy import CallPolicy, Share, call_policy
-from kvstore.mesh.lint.targets import LOST, Target, unsupported
+from kvstore.mesh.lint.targets import UNSUPPORTED_FIELDS, ClientType, unsupported
 from kvstore.mesh.names import host_of_service
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.reading import SCHEMA
@@ -31,9 +31,9 @@ def paths(message: Message, before: str = "") -> Iterator[str]:
             yield from paths(inner, f"{before}{field.name}.")
 
 
-@pytest.mark.parametrize("target", Target)
-def test_tables_name_existing_fields(target: Target) -> None:
-    for kind, lost in LOST[target].items():
+@pytest.mark.parametrize("target", ClientType)
+def test_tables_name_existing_fields(target: ClientType) -> None:
+    for kind, lost in UNSUPPORTED_FIELDS[target].items():
         assert {*lost} - {*paths(SCHEMA[kind])} == set()
 
 
@@ -49,28 +49,28 @@ http:
   retries: {attempts: 2, perTryTimeout: 1s}
 """,
     )
-    assert unsupported(found, Target.ENVOY) == []
-    assert [str(each.field) for each in unsupported(found, Target.GRPC)] == [
+    assert unsupported(found, ClientType.ENVOY) == []
+    assert [str(each.field) for each in unsupported(found, ClientType.GRPC)] == [
         "spec.http[0].match[0].method",
         "spec.http[0].route[0].headers",
         "spec.http[0].mirror",
         "spec.http[0].retries.perTryTimeout",
     ]
-    assert unsupported(found, Target.GRPC)[2].text == "calls are not mirrored"
-    assert "spec.http[0].match" in [each.field for each in unsupported(found, Target.PYTHON)]
+    assert unsupported(found, ClientType.GRPC)[2].text == "calls are not mirrored"
+    assert "spec.http[0].match" in [each.field for each in unsupported(found, ClientType.PYTHON)]
 
 
 def test_unsupported_values_and_kinds() -> None:
     policy = "trafficPolicy: {loadBalancer: {simple: %s}}"
     for simple, lost in (("RANDOM", 1), ("ROUND_ROBIN", 0)):
         found = document("dr", "host: payment\n" + policy % simple)
-        assert len(unsupported(found, Target.GRPC)) == lost
+        assert len(unsupported(found, ClientType.GRPC)) == lost
     found = document("dr", "host: payment\nsubsets: [{name: v1, " + policy % "RANDOM" + "}]")
-    assert unsupported(found, Target.GRPC)[0].field == (
+    assert unsupported(found, ClientType.GRPC)[0].field == (
         "spec.subsets[0].trafficPolicy.loadBalancer.simple"
     )
     tokens = document("ra", "jwtRules: [{issuer: a, jwksUri: 'https://a/keys'}]")
-    assert [each.field for each in unsupported(tokens, Target.GRPC)] == [""]
+    assert [each.field for each in unsupported(tokens, ClientType.GRPC)] == [""]
 
 
 def test_python_client_call_policy() -> None:

@@ -20,16 +20,16 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.mesh.envoy.askers import Address, Asker, Inbound, asker_of_node
-from kvstore.mesh.envoy.resources import Answer, ResourceType
+from kvstore.mesh.envoy.askers import Address, Inbound, XdsClient, client_of_node
+from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.shapes import TLS_MODE, USUAL_PORTS
+from kvstore.mesh.shapes import APP_PORTS_KEY, TLS_MODE
 from kvstore.model.instances import Status
-from kvstore.model.names import Invalid, ServiceName
-from tests.support.sample_mesh import IN_MESH, SHOP, grpc_program, instance, services, sidecar
+from kvstore.model.names import ServiceName, ValidationError
+from tests.support.sample_mesh import IN_MESH, SHOP, instance, proxyless_client, services, sidecar
 from tests.unit.mesh.texts import document, route
 
 PAYMENT = "payment.shop.svc.cluster.local"
@@ -42,19 +42,19 @@ TYPES = {
 }
 
 
-def answer(
+def build_result(
     kind: ResourceType,
     name: str,
     *documents: AnyDocument,
     of: Any = SHOP,
-    asker: Asker | None = None,
-) -> Answer:
-    return Translation(Policies(documents), of).answer(kind, name, asker or sidecar())
+    client: XdsClient | None = None,
+) -> BuildResult:
+    return Translation(Policies(documents), of).build(kind, name, client or sidecar())
 
 
-def made(*arguments: Any, **more: Any) -> Any:
+def built_message(*arguments: Any, **more: Any) -> Any:
     """Returns the parsed message."""
-    found = answer(*arguments, **more).resource
+    found = build_result(*arguments, **more).resource
     assert found is not None
     return TYPES[found.type].FromString(found.body)
 
@@ -82,7 +82,7 @@ http:
   - {destination: {host: payment, subset: v2}, weight: 0}
 """,
     )
-    listener = made(ResourceType.LISTENER, "payment", found, asker=grpc_program())
+    listener = built_message(ResourceType.LISTENER, "payment", found, client=proxyless_client())
     manager = http.HttpConnectionManager.FromString(listener.api_listener.api_listener.value)
     (host,) = manager.route_config.virtual_hosts
     used, idle = host.routes
@@ -107,7 +107,7 @@ http:
 )
 def test_statuses(status: Status, weight: int, health: str) -> None:
     of = services(instance("payment", 1, "eu/a", reported=status, weight=weight))
-    (found,) = endpoints(made(ResourceType.ENDPOINTS, WHOLE, of=of)).values()
+    (found,) = endpoints(built_message(ResourceType.ENDPOINTS, WHOLE, of=of)).values()
     from envoy.config.core.v3.health_check_pb2 import HealthStatus
 
     assert HealthStatus.Name(found.health_status) == health
@@ -119,16 +119,16 @@ def test_missed_heartbeat_is_unhealthy_unless_self_preservation_holds_it() -> No
         instance("payment", 1, "eu/a", silent=True),
         instance("payment", 2, "eu/a", stale=True),
     )
-    found = endpoints(made(ResourceType.ENDPOINTS, WHOLE, of=of))
+    found = endpoints(built_message(ResourceType.ENDPOINTS, WHOLE, of=of))
     assert (found["1"].health_status, found["2"].health_status) == (2, 1)
 
 
 def test_grpc_uses_degraded_instances_if_there_are_no_others() -> None:
-    tired = instance("payment", 1, "eu/a", reported=Status.DEGRADED)
+    degraded = instance("payment", 1, "eu/a", reported=Status.DEGRADED)
     fine = instance("payment", 2, "eu/a")
-    for of, health in ((services(tired), 1), (services(tired, fine), 5)):
-        for asker, seen in ((grpc_program(), health), (sidecar(), 5)):
-            found = endpoints(made(ResourceType.ENDPOINTS, WHOLE, of=of, asker=asker))
+    for of, health in ((services(degraded), 1), (services(degraded, fine), 5)):
+        for client, seen in ((proxyless_client(), health), (sidecar(), 5)):
+            found = endpoints(built_message(ResourceType.ENDPOINTS, WHOLE, of=of, client=client))
             assert found["1"].health_status == seen
 
 
@@ -141,7 +141,9 @@ def test_grpc_uses_all_instances_with_host_names() -> None:
     )
 
     def leads_to(*documents: AnyDocument) -> dict[str, int]:
-        listener = made(ResourceType.LISTENER, "payment", *documents, of=of, asker=grpc_program())
+        listener = built_message(
+            ResourceType.LISTENER, "payment", *documents, of=of, client=proxyless_client()
+        )
         manager = http.HttpConnectionManager.FromString(listener.api_listener.api_listener.value)
         action = manager.route_config.virtual_hosts[0].routes[0].route
         weights = {each.name: each.weight.value for each in action.weighted_clusters.clusters}
@@ -149,7 +151,7 @@ def test_grpc_uses_all_instances_with_host_names() -> None:
         return weights or {action.cluster: 0}
 
     def looked_up(name: str, of: Any) -> str:
-        cluster = made(ResourceType.CLUSTER, name, of=of, asker=grpc_program())
+        cluster = built_message(ResourceType.CLUSTER, name, of=of, client=proxyless_client())
         assert cluster.type == Cluster.LOGICAL_DNS
         (endpoint,) = cluster.load_assignment.endpoints[0].lb_endpoints
         at = endpoint.endpoint.address.socket_address
@@ -163,7 +165,7 @@ def test_grpc_uses_all_instances_with_host_names() -> None:
     assert looked_up(WHOLE, of) == "two.office:8080"
 
 
-@pytest.mark.parametrize("dialect", [sidecar, grpc_program])
+@pytest.mark.parametrize("dialect", [sidecar, proxyless_client])
 def test_shared_address_is_sent_once_with_the_best_health(dialect: Any) -> None:
     address = {"address": "10.0.0.9"}
     of = services(
@@ -175,8 +177,8 @@ def test_shared_address_is_sent_once_with_the_best_health(dialect: Any) -> None:
         instance("payment", 6, "eu/a")._replace(address="2001:db8::1"),
         instance("payment", 7, "eu/a")._replace(address="2001:0DB8:0:0::1"),
     )
-    found = made(ResourceType.ENDPOINTS, WHOLE, of=of, asker=dialect())
-    told = {
+    found = built_message(ResourceType.ENDPOINTS, WHOLE, of=of, client=dialect())
+    config = {
         (
             group.locality.zone,
             at.address,
@@ -189,7 +191,7 @@ def test_shared_address_is_sent_once_with_the_best_health(dialect: Any) -> None:
         for at in (each.endpoint.address.socket_address,)
     }
     assert sum(len(group.lb_endpoints) for group in found.endpoints) == 3
-    assert told == {
+    assert config == {
         ("b", "10.0.0.9", 8080, 1, 7),
         ("a", "10.0.0.9", 8081, 1, 1),
         ("a", "2001:db8::1", 8080, 1, 1),
@@ -206,13 +208,13 @@ resolution: STATIC
 endpoints: [{address: 10.0.0.1, labels: {a: b}}, {address: 10.0.0.1}, {address: 10.0.0.2}]
 """,
     )
-    found = made(ResourceType.ENDPOINTS, "outbound|80||outside.example.com", entry)
+    found = built_message(ResourceType.ENDPOINTS, "outbound|80||outside.example.com", entry)
     assert [len(group.lb_endpoints) for group in found.endpoints] == [2]
 
 
 def test_locality_preference_requires_a_policy() -> None:
-    def priorities(asker: Asker, *documents: AnyDocument) -> dict[str, int]:
-        found = made(ResourceType.ENDPOINTS, WHOLE, *documents, asker=asker)
+    def priorities(client: XdsClient, *documents: AnyDocument) -> dict[str, int]:
+        found = built_message(ResourceType.ENDPOINTS, WHOLE, *documents, client=client)
         return {f"{g.locality.region}/{g.locality.zone}": g.priority for g in found.endpoints}
 
     assert set(priorities(sidecar()).values()) == {0}
@@ -256,7 +258,9 @@ def test_ports_resolve_by_number_then_name_then_main_port() -> None:
     )
 
     def ports(port: int) -> dict[str, int]:
-        found = endpoints(made(ResourceType.ENDPOINTS, f"outbound|{port}||{PAYMENT}", of=of))
+        found = endpoints(
+            built_message(ResourceType.ENDPOINTS, f"outbound|{port}||{PAYMENT}", of=of)
+        )
         return {key: each.endpoint.address.socket_address.port_value for key, each in found.items()}
 
     assert ports(8080) == ports(80) == {"1": 8080, "2": 8081, "3": 8082}
@@ -264,20 +268,22 @@ def test_ports_resolve_by_number_then_name_then_main_port() -> None:
 
 
 def test_application_ports_map_to_sidecar_ports() -> None:
-    told = {USUAL_PORTS: "main=8080 admin=9090"}
+    config = {APP_PORTS_KEY: "main=8080 admin=9090"}
     of = services(
-        instance("payment", 1, "eu/a", ports={"main": 18080, "admin": 19090}, metadata=told),
-        instance("payment", 2, "eu/a", ports={"main": 18081, "admin": 19091}, metadata=told),
+        instance("payment", 1, "eu/a", ports={"main": 18080, "admin": 19090}, metadata=config),
+        instance("payment", 2, "eu/a", ports={"main": 18081, "admin": 19091}, metadata=config),
         instance("payment", 3, "eu/a", ports={"http": 8080}),
     )
 
     def ports(called: int) -> dict[str, int]:
-        found = endpoints(made(ResourceType.ENDPOINTS, f"outbound|{called}||{PAYMENT}", of=of))
+        found = endpoints(
+            built_message(ResourceType.ENDPOINTS, f"outbound|{called}||{PAYMENT}", of=of)
+        )
         return {key: each.endpoint.address.socket_address.port_value for key, each in found.items()}
 
     assert ports(8080) == ports(80) == {"1": 18080, "2": 18081, "3": 8080}
     assert ports(9090) == {"1": 19090, "2": 19091}
-    cluster = made(ResourceType.CLUSTER, "payment", of=of)
+    cluster = built_message(ResourceType.CLUSTER, "payment", of=of)
     assert cluster.eds_cluster_config.service_name == f"outbound|8080||{PAYMENT}"
 
 
@@ -287,7 +293,7 @@ def test_kubernetes_names_and_ports() -> None:
         "selector: {app: payment, version: v2}\nports: [{port: 80, targetPort: 8080}]",
         "pay",
     )
-    found = answer(ResourceType.ENDPOINTS, "outbound|80||pay.shop.svc.cluster.local", named)
+    found = build_result(ResourceType.ENDPOINTS, "outbound|80||pay.shop.svc.cluster.local", named)
     assert found.basis.namespaces == {"shop"}
     assert found.resource
     assert set(endpoints(ClusterLoadAssignment.FromString(found.resource.body))) == {"3", "4"}
@@ -296,7 +302,7 @@ def test_kubernetes_names_and_ports() -> None:
 def test_instances_with_host_names_use_dns() -> None:
     of = services(instance("db", 1, "eu/a"), instance("db", 2, "eu/a")._replace(address="db.local"))
     name = "outbound|8080||db.shop.svc.cluster.local"
-    cluster = made(ResourceType.CLUSTER, name, of=of)
+    cluster = built_message(ResourceType.CLUSTER, name, of=of)
     assert cluster.cluster_type.name == "envoy.clusters.dns"
     found = {
         each.endpoint.address.socket_address.address
@@ -304,7 +310,7 @@ def test_instances_with_host_names_use_dns() -> None:
         for each in group.lb_endpoints
     }
     assert "db.local" in found and len(found) == 2
-    assert answer(ResourceType.ENDPOINTS, name, of=of).resource is None
+    assert build_result(ResourceType.ENDPOINTS, name, of=of).resource is None
 
 
 # ---- clusters -----------------------------------------------------------------------------------
@@ -314,43 +320,45 @@ def test_subset_exists_only_with_its_rule() -> None:
     name = f"outbound|8080|v2|{PAYMENT}"
     rule = document("dr", "host: payment\nsubsets: [{name: v2, labels: {version: v2}}]")
     for kind in (ResourceType.CLUSTER, ResourceType.ENDPOINTS):
-        assert answer(kind, name).resource is None
-        found = answer(kind, name, rule)
+        assert build_result(kind, name).resource is None
+        found = build_result(kind, name, rule)
         assert found.resource
         assert [each.name for each in found.documents] == [rule.name]
 
 
 def test_clusters_can_be_requested_by_authority() -> None:
     for name in ("payment", "payment:80", "payment.shop", f"{PAYMENT}:8080"):
-        found = answer(ResourceType.CLUSTER, name)
+        found = build_result(ResourceType.CLUSTER, name)
         assert found.resource
         assert found.resource.name == name
         assert [each.name for each in found.refers_to] == [WHOLE]
-    elsewhere = made(ResourceType.CLUSTER, "printer:631")
+    elsewhere = built_message(ResourceType.CLUSTER, "printer:631")
     (group,) = elsewhere.load_assignment.endpoints
     at = group.lb_endpoints[0].endpoint.address.socket_address
     assert (at.address, at.port_value) == ("printer", 631)
-    for told in (
+    for config in (
         document("pa", "mtls: {mode: STRICT}"),
         document("dr", "host: printer\nsubsets: []"),
     ):
-        assert made(ResourceType.CLUSTER, "printer:631", told).type == Cluster.EDS
+        assert built_message(ResourceType.CLUSTER, "printer:631", config).type == Cluster.EDS
 
 
 def test_only_callers_with_an_identity_use_mutual_tls() -> None:
-    def ways(*documents: AnyDocument, identity: str = "/id") -> list[str]:
-        found = made(ResourceType.CLUSTER, WHOLE, *documents, asker=sidecar(identity=identity))
+    def transports(*documents: AnyDocument, identity: str = "/id") -> list[str]:
+        found = built_message(
+            ResourceType.CLUSTER, WHOLE, *documents, client=sidecar(identity=identity)
+        )
         if found.type == found.STATIC:
             return ["no endpoints"]
         socket = ["always"] if found.HasField("transport_socket") else []
         return socket + [each.name for each in found.transport_socket_matches]
 
-    assert ways() == ["mutual-tls", "plain"]
-    assert ways(identity="") == []
+    assert transports() == ["mutual-tls", "plain"]
+    assert transports(identity="") == []
     off = document("pa", "mtls: {mode: DISABLE}")
-    assert ways(off) == []
+    assert transports(off) == []
     on = document("pa", "selector: {matchLabels: {version: v2}}\nmtls: {mode: STRICT}", "on")
-    assert ways(off, on) == ["mutual-tls", "plain"]
+    assert transports(off, on) == ["mutual-tls", "plain"]
     for tls, expected, without in (
         ("mode: DISABLE", [], []),
         ("mode: SIMPLE", ["always"], ["always"]),
@@ -358,8 +366,8 @@ def test_only_callers_with_an_identity_use_mutual_tls() -> None:
         ("mode: SIMPLE, credentialName: secret", ["no endpoints"], ["no endpoints"]),
     ):
         rule = document("dr", f"host: payment\ntrafficPolicy: {{tls: {{{tls}}}}}")
-        assert ways(rule) == expected
-        assert ways(rule, identity="") == without
+        assert transports(rule) == expected
+        assert transports(rule, identity="") == without
 
 
 @pytest.mark.parametrize(
@@ -385,64 +393,66 @@ def test_callers_do_not_encrypt_where_mutual_tls_is_turned_off(
     spec: str, encrypted: str, port: int
 ) -> None:
     """This also holds behind a sidecar, whose port is the registered one."""
-    told = {**IN_MESH, USUAL_PORTS: "main=8080"}
+    config = {**IN_MESH, APP_PORTS_KEY: "main=8080"}
     versions = enumerate(("v1", "v1", "v2", "v2"), 1)
     of = services(
         *(
-            instance("payment", at, "eu/a", version, ports={"main": port}, metadata=told)
+            instance("payment", at, "eu/a", version, ports={"main": port}, metadata=config)
             for at, version in versions
         )
     )
-    found = endpoints(made(ResourceType.ENDPOINTS, WHOLE, document("pa", spec), of=of))
+    found = endpoints(built_message(ResourceType.ENDPOINTS, WHOLE, document("pa", spec), of=of))
     marked = [key for key, each in sorted(found.items()) if each.HasField("metadata")]
     assert marked == encrypted.split()
-    plain = made(ResourceType.CLUSTER, WHOLE, document("pa", spec), of=of, asker=grpc_program())
+    plain = built_message(
+        ResourceType.CLUSTER, WHOLE, document("pa", spec), of=of, client=proxyless_client()
+    )
     assert plain.HasField("transport_socket") is bool(encrypted)
 
 
 def test_grpc_server_accepts_plaintext_if_mutual_tls_is_disabled() -> None:
-    server = replace(grpc_program(), labels=(("app", "order"), TLS_MODE))
+    server = replace(proxyless_client(), labels=(("app", "order"), TLS_MODE))
     for mode, is_encrypted in (("PERMISSIVE", True), ("STRICT", True), ("DISABLE", False)):
-        told = document("pa", f"mtls: {{mode: {mode}}}")
-        found = made(ResourceType.LISTENER, "inbound|10.0.0.5:8080", told, asker=server)
+        config = document("pa", f"mtls: {{mode: {mode}}}")
+        found = built_message(ResourceType.LISTENER, "inbound|10.0.0.5:8080", config, client=server)
         assert found.filter_chains[0].HasField("transport_socket") is is_encrypted
 
 
 def test_more_specific_policy_enables_mutual_tls_again() -> None:
     off = document("pa", "mtls: {mode: DISABLE}", "off")
     spec = "selector: {matchLabels: {version: v2}}\nmtls: {mode: STRICT}"
-    found = endpoints(made(ResourceType.ENDPOINTS, WHOLE, off, document("pa", spec, "on")))
+    found = endpoints(built_message(ResourceType.ENDPOINTS, WHOLE, off, document("pa", spec, "on")))
     assert sorted(key for key, each in found.items() if each.HasField("metadata")) == ["3", "4"]
 
 
 def test_circuit_breakers_are_unlimited_by_default() -> None:
-    (limits,) = made(ResourceType.CLUSTER, WHOLE).circuit_breakers.thresholds
+    (limits,) = built_message(ResourceType.CLUSTER, WHOLE).circuit_breakers.thresholds
     assert limits.max_requests.value == limits.max_retries.value == 2**32 - 1
-    for asker in (sidecar(), grpc_program()):
+    for client in (sidecar(), proxyless_client()):
         rule = "host: payment\ntrafficPolicy: {connectionPool: {http: {http2MaxRequests: 7}}}"
-        found = made(ResourceType.CLUSTER, WHOLE, document("dr", rule), asker=asker)
+        found = built_message(ResourceType.CLUSTER, WHOLE, document("dr", rule), client=client)
         assert found.circuit_breakers.thresholds[0].max_requests.value == 7
 
 
 def test_grpc_encrypts_when_all_instances_can() -> None:
-    def is_encrypted(asker: Asker, *documents: AnyDocument, of: Any = SHOP) -> bool:
-        found = made(ResourceType.CLUSTER, WHOLE, *documents, asker=asker, of=of)
+    def is_encrypted(client: XdsClient, *documents: AnyDocument, of: Any = SHOP) -> bool:
+        found = built_message(ResourceType.CLUSTER, WHOLE, *documents, client=client, of=of)
         return bool(found.HasField("transport_socket"))
 
     mixed = services(instance("payment", 1, "a/b"), instance("payment", 2, "a/b", metadata={}))
-    assert is_encrypted(grpc_program())
-    assert not is_encrypted(grpc_program(identity=""))
-    assert not is_encrypted(grpc_program(), of=mixed)
-    assert is_encrypted(grpc_program(), document("pa", "mtls: {mode: STRICT}"), of=mixed)
+    assert is_encrypted(proxyless_client())
+    assert not is_encrypted(proxyless_client(identity=""))
+    assert not is_encrypted(proxyless_client(), of=mixed)
+    assert is_encrypted(proxyless_client(), document("pa", "mtls: {mode: STRICT}"), of=mixed)
 
 
 # ---- routes -------------------------------------------------------------------------------------
 
 
-def routes(*documents: AnyDocument, asker: Asker | None = None, port: int = 8080) -> list[str]:
+def routes(*documents: AnyDocument, client: XdsClient | None = None, port: int = 8080) -> list[str]:
     """Returns the names of the routes."""
     name = f"outbound|{port}|{PAYMENT}"
-    (host,) = made(ResourceType.ROUTES, name, *documents, asker=asker).virtual_hosts
+    (host,) = built_message(ResourceType.ROUTES, name, *documents, client=client).virtual_hosts
     return [each.name for each in host.routes]
 
 
@@ -459,15 +469,17 @@ http:
 """,
     )
     assert routes(found) == ["labels", "both.a", "both.b"]
-    assert routes(found, asker=sidecar("cart")) == ["both.a", "both.b"]
+    assert routes(found, client=sidecar("cart")) == ["both.a", "both.b"]
     only_port = document("vs", f"hosts: [payment]\nhttp: [{{match: [{{port: 9999}}], {to}}}]")
     assert routes(only_port) == routes() == ["default"]
 
 
 def test_full_service_names_stay_in_the_mesh_for_any_domain() -> None:
-    told = document("vs", route("name: told"), domain="mesh.example")
-    translation = Translation(Policies([told], Scope(domain="mesh.example")), SHOP, "mesh.example")
-    found = translation.answer(ResourceType.ROUTES, "proxy", sidecar()).resource
+    config = document("vs", route("name: told"), domain="mesh.example")
+    translation = Translation(
+        Policies([config], Scope(domain="mesh.example")), SHOP, "mesh.example"
+    )
+    found = translation.build(ResourceType.ROUTES, "proxy", sidecar()).resource
     assert found
     first, others = RouteConfiguration.FromString(found.body).virtual_hosts
     by_name = next(each for each in others.routes if each.name == "service")
@@ -485,13 +497,13 @@ def test_full_service_names_stay_in_the_mesh_for_any_domain() -> None:
 def test_prefix_rewrite_preserves_slashes(prefix: str, uri: str, path: str) -> None:
     match = f"match: [{{uri: {{prefix: {prefix}}}}}], " if prefix else ""
     found = document("vs", route(f"{match}rewrite: {{uri: {uri}}}"))
-    (host,) = made(ResourceType.ROUTES, f"outbound|8080|{PAYMENT}", found).virtual_hosts
+    (host,) = built_message(ResourceType.ROUTES, f"outbound|8080|{PAYMENT}", found).virtual_hosts
     assert host.routes[0].route.prefix_rewrite == path
 
 
 def test_retries_can_be_turned_off() -> None:
     found = document("vs", route("retries: {attempts: 0}"))
-    (host,) = made(ResourceType.ROUTES, f"outbound|8080|{PAYMENT}", found).virtual_hosts
+    (host,) = built_message(ResourceType.ROUTES, f"outbound|8080|{PAYMENT}", found).virtual_hosts
     assert not host.routes[0].route.HasField("retry_policy")
 
 
@@ -509,15 +521,15 @@ http:
   - {destination: {host: cart}, weight: 1}
 """,
     )
-    (host,) = made(ResourceType.ROUTES, f"outbound|8080|{PAYMENT}", found).virtual_hosts
+    (host,) = built_message(ResourceType.ROUTES, f"outbound|8080|{PAYMENT}", found).virtual_hosts
     assert not host.routes[0].request_headers_to_add
     first, second = host.routes[0].route.weighted_clusters.clusters
     assert first.host_rewrite_literal == "pay.internal"
-    told = [
+    config = [
         {o.header.key: o.header.value for o in each.request_headers_to_add}
         for each in (first, second)
     ]
-    assert told == [
+    assert config == [
         {"x-a": "target", "x-c": "route"},
         {"x-a": "route", "x-b": "route", "x-c": "route"},
     ]
@@ -558,17 +570,17 @@ def test_shared_result_equals_the_individual_result(count: int) -> None:
         "inbound|8080",
         "inbound|10.0.0.5:8080",
     ]
-    for asker in (
+    for client in (
         sidecar(),
         sidecar("cart", "", inbound={"8080": {"listen": "10.0.0.5:80", "to": "127.0.0.1:80"}}),
-        grpc_program(),
+        proxyless_client(),
         replace(sidecar(), zone="b", id="2"),
     ):
         for kind in ResourceType:
             for name in names:
-                sharing = translation.sharing(kind, name, asker)
+                sharing = translation.sharing(kind, name, client)
                 assert translation.sharing(kind, name, sharing) == sharing
-                assert translation.answer(kind, name, asker) == translation.answer(
+                assert translation.build(kind, name, client) == translation.build(
                     kind, name, sharing
                 )
     one, other = (
@@ -581,15 +593,17 @@ def test_shared_result_equals_the_individual_result(count: int) -> None:
 def test_equal_input_gives_equal_bytes() -> None:
     again = {name: services(*reversed(found.all))[name] for name, found in reversed(SHOP.items())}
     for kind, name in ((ResourceType.CLUSTER, WHOLE), (ResourceType.ROUTES, "proxy")):
-        first, second = (answer(kind, name, *DOCUMENTS, of=of).resource for of in (SHOP, again))
+        first, second = (
+            build_result(kind, name, *DOCUMENTS, of=of).resource for of in (SHOP, again)
+        )
         assert first == second
 
 
 def test_result_lists_its_dependencies() -> None:
-    found = answer(ResourceType.ENDPOINTS, WHOLE, *DOCUMENTS)
+    found = build_result(ResourceType.ENDPOINTS, WHOLE, *DOCUMENTS)
     assert found.basis.services == {ServiceName("shop", "payment")}
     assert [str(each) for each in found.documents] == ["DestinationRule shop/a"]
-    missing = answer(ResourceType.ENDPOINTS, "outbound|80||later.shop.svc.cluster.local")
+    missing = build_result(ResourceType.ENDPOINTS, "outbound|80||later.shop.svc.cluster.local")
     assert missing.basis.services == {ServiceName("shop", "later")}
     assert missing.resource
 
@@ -599,15 +613,15 @@ def test_result_lists_its_dependencies() -> None:
     "name", ["", "|", "outbound|x||a", "inbound|1||", "a b", "*", "keys|x", "é"]
 )
 def test_invalid_names_have_no_resource(kind: ResourceType, name: str) -> None:
-    for asker in (sidecar(), grpc_program()):
-        assert answer(kind, name, asker=asker).resource is None
+    for client in (sidecar(), proxyless_client()):
+        assert build_result(kind, name, client=client).resource is None
 
 
 # ---- node metadata ------------------------------------------------------------------------------
 
 
 def test_node_metadata_is_parsed() -> None:
-    told = {
+    config = {
         "version": "v1",
         "tags": ["blue"],
         "metadata": {"team": "a"},
@@ -615,18 +629,18 @@ def test_node_metadata_is_parsed() -> None:
         "proxy": "[::1]:15001",
         "inbound": {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": "grpc"}},
     }
-    found = asker_of_node("shop/order/1", {"kvstore": told}, zone="a")
+    found = client_of_node("shop/order/1", {"kvstore": config}, zone="a")
     assert (found.namespace, found.service, found.id, found.zone) == ("shop", "order", "1", "a")
     assert found.caller.labels == {"app": "order", "version": "v1", "blue": "true", "team": "a"}
     assert found.proxy == Address("::1", 15001)
     assert found.inbound == (
         Inbound(8080, Address("10.0.0.5", 18080), Address("127.0.0.1", 8080), "grpc"),
     )
-    assert asker_of_node("anybody", {}).namespace == "default"
+    assert client_of_node("anybody", {}).namespace == "default"
 
 
 @pytest.mark.parametrize(
-    ("told", "text"),
+    ("config", "text"),
     [
         ({"calls": {"payment": "localhost:80"}}, "'localhost:80' is not an IP address with a port"),
         ({"calls": {"pay ment": "127.0.0.1:80"}}, "invalid host 'pay ment'"),
@@ -637,29 +651,31 @@ def test_node_metadata_is_parsed() -> None:
         ({"tags": [str(each) for each in range(2_000)]}, "too many labels: 2001 .maximum 1024"),
     ],
 )
-def test_invalid_node_metadata_is_rejected(told: Any, text: str) -> None:
-    with pytest.raises(Invalid, match=text):
-        asker_of_node("shop/order/1", {"kvstore": told})
+def test_invalid_node_metadata_is_rejected(config: Any, text: str) -> None:
+    with pytest.raises(ValidationError, match=text):
+        client_of_node("shop/order/1", {"kvstore": config})
 
 
 def test_listener_port_may_differ_from_the_upstream_port() -> None:
     at = {"port": 8080.0, "listen": ["127.1.2.3:18080", "127.1.2.1:18080"]}
-    asker = sidecar(calls={"payment": at})
-    (own,) = Translation(Policies(()), services()).own(asker)
+    client = sidecar(calls={"payment": at})
+    (own,) = Translation(Policies(()), services()).own(client)
     assert own.name == f"outbound|8080|{PAYMENT}"
-    listener = made(ResourceType.LISTENER, own.name, asker=asker)
+    listener = built_message(ResourceType.LISTENER, own.name, client=client)
     more = [each.address for each in listener.additional_addresses]
     found = [each.socket_address for each in (listener.address, *more)]
     assert [f"{each.address}:{each.port_value}" for each in found] == at["listen"]
 
 
 def test_port_rules_match_the_application_port() -> None:
-    told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080"}}
+    config = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080"}}
 
     def table(port: int) -> RouteConfiguration:
         rule = f'rules: [{{to: [{{operation: {{ports: ["{port}"]}}}}]}}]'
-        asker = sidecar("payment", inbound=told)
-        return made(ResourceType.ROUTES, "inbound|8080", document("ap", rule), asker=asker)
+        client = sidecar("payment", inbound=config)
+        return built_message(
+            ResourceType.ROUTES, "inbound|8080", document("ap", rule), client=client
+        )
 
     assert table(18080) == table(9999) != table(8080)
 
@@ -667,29 +683,29 @@ def test_port_rules_match_the_application_port() -> None:
 @pytest.mark.parametrize(("name", "suffix"), [("http", ""), ("main", "-http")])
 def test_policy_changes_do_not_drain_connections(name: str, suffix: str) -> None:
     """Envoy drains the connections of any filter chain that changes."""
-    told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": name}}
-    asker = sidecar("payment", "/id", inbound=told, reads_reports=True)
+    config = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": name}}
+    client = sidecar("payment", "/id", inbound=config, reads_reports=True)
 
-    def chains(*documents: AnyDocument, of: Asker = asker) -> dict[str, FilterChain]:
-        found = made(ResourceType.LISTENER, "inbound|8080", *documents, asker=of)
+    def chains(*documents: AnyDocument, of: XdsClient = client) -> dict[str, FilterChain]:
+        found = built_message(ResourceType.LISTENER, "inbound|8080", *documents, client=of)
         return {
             each.name.removesuffix(suffix): each
             for each in found.filter_chains
             if each.name.endswith(suffix)
         }
 
-    usual = chains()
+    default = chains()
     for each in (
         document("ap", "{}"),
         document("ap", "action: DENY\nrules: [{from: [{source: {ipBlocks: [10.0.0.1]}}]}]"),
         document("ra", "jwtRules: [{issuer: a, jwks: '{\"keys\": []}'}]"),
     ):
-        assert chains(each) == usual
-        table = made(ResourceType.ROUTES, "inbound|8080", each, asker=asker)
+        assert chains(each) == default
+        table = built_message(ResourceType.ROUTES, "inbound|8080", each, client=client)
         assert len(table.typed_per_filter_config) == 1
     strict = document("pa", "mtls: {mode: STRICT}")
-    assert chains(strict) == {"mutual-tls": usual["mutual-tls"]}
-    table = made(ResourceType.ROUTES, "inbound|8080", strict, asker=asker)
+    assert chains(strict) == {"mutual-tls": default["mutual-tls"]}
+    table = built_message(ResourceType.ROUTES, "inbound|8080", strict, client=client)
     denied = RBACPerRoute.FromString(table.typed_per_filter_config["access.deny"].value)
     assert list(denied.rbac.rules.policies) == ["plain"]
     # Thousands of instances may share the same rules.
@@ -697,24 +713,24 @@ def test_policy_changes_do_not_drain_connections(name: str, suffix: str) -> None
     elsewhere = {"8080": {"listen": "10.0.0.6:18080", "to": "127.0.0.1:8080", "name": name}}
     others = replace(sidecar("payment", "/other", inbound=elsewhere), id="2", zone="b")
     one, two = (
-        translation.sharing(ResourceType.ROUTES, "inbound|8080", each) for each in (asker, others)
+        translation.sharing(ResourceType.ROUTES, "inbound|8080", each) for each in (client, others)
     )
     assert one == two
     # An older agent does not close denied connections.
-    older = replace(asker, reads_reports=False)
+    older = replace(client, reads_reports=False)
     assert chains(document("ap", "{}"), of=older) != chains(of=older)
 
 
 def test_inbound_filter_chains_by_mutual_tls_mode() -> None:
-    told = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": "http"}}
+    config = {"8080": {"listen": "10.0.0.5:18080", "to": "127.0.0.1:8080", "name": "http"}}
 
     def chains(mode: str, identity: str) -> list[str]:
-        asker = sidecar("payment", identity, inbound=told)
-        found = made(
+        client = sidecar("payment", identity, inbound=config)
+        found = built_message(
             ResourceType.LISTENER,
             "inbound|8080",
             document("pa", f"mtls: {{mode: {mode}}}"),
-            asker=asker,
+            client=client,
         )
         return [each.name for each in found.filter_chains]
 

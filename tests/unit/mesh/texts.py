@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import DOMAIN, Scope
-from kvstore.mesh.reading import Reading, read
+from kvstore.mesh.reading import ParseResult, read
 
 GROUPS = {
     "PeerAuthentication": "security.istio.io/v1",
@@ -29,7 +29,7 @@ SHORT = {
 
 def reading(
     kind: str, spec: str, name: str = "a", namespace: str = "shop", domain: str = DOMAIN
-) -> Reading:
+) -> ParseResult:
     """Parses one resource. `kind` may be a short name, and `spec` contains the lines below
     `spec:`."""
     kind = SHORT[kind]
@@ -51,7 +51,7 @@ def document(
     from dataclasses import replace
 
     found = reading(kind, spec, name, namespace, domain)
-    assert not found.mistakes, "\n".join(map(str, found.mistakes))
+    assert not found.errors, "\n".join(map(str, found.errors))
     return replace(found.documents[0], created=created)
 
 

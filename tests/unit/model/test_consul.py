@@ -11,7 +11,7 @@ from kvstore.model.consul import (
     service_of,
     status_of,
 )
-from kvstore.model.instances import Instance, Invalid, Status, check, decode, encode
+from kvstore.model.instances import Instance, Status, ValidationError, check, decode, encode
 
 SHOWN = {
     "ID": "web-1",
@@ -87,7 +87,7 @@ def test_instances_from_other_apis() -> None:
 
 def test_invalid_services_are_rejected() -> None:
     for service in ({}, {"Service": "a", "Port": "80"}, {"Service": "a", "Meta": {"a": 1}}):
-        with pytest.raises(Invalid):
+        with pytest.raises(ValidationError):
             instance_of(service, "n1")
 
 

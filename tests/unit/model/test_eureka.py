@@ -6,14 +6,14 @@ import pytest
 
 from kvstore.model.eureka import (
     STATUSES,
-    Malformed,
-    Missing,
+    MalformedRecordError,
+    MissingFieldError,
     dirty_ms,
     from_eureka,
     records_in,
     to_eureka,
 )
-from kvstore.model.instances import Instance, Invalid, Status, check, decode, encode
+from kvstore.model.instances import Instance, Status, ValidationError, check, decode, encode
 
 MY_OWN = {
     "@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo",
@@ -106,7 +106,7 @@ def test_ttl_and_grace_period_follow_lease_info() -> None:
 
 
 def test_odd_values_that_clients_send() -> None:
-    told = {
+    data = {
         **SMALLEST,
         "status": "weird",
         "appGroupName": None,
@@ -119,7 +119,7 @@ def test_odd_values_that_clients_send() -> None:
         "metadata": {"@class": "java.util.Collections$EmptyMap", "n": 5, "yes": True, "no": None},
         "leaseInfo": {"durationInSecs": 0, "renewalIntervalInSecs": -1},
     }
-    instance = from_eureka(told)
+    instance = from_eureka(data)
     record = to_eureka(instance)
     assert record["status"] == record["overriddenStatus"] == "OUT_OF_SERVICE"
     assert instance.reported is Status.UNKNOWN
@@ -142,7 +142,7 @@ def test_statuses_are_case_insensitive(word: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "id_"),
+    ("data", "id_"),
     [
         ({"instanceId": "own"}, "own"),
         ({"instanceId": ""}, "i-0abc"),
@@ -152,37 +152,37 @@ def test_statuses_are_case_insensitive(word: str) -> None:
     ],
 )
 def test_an_instance_on_amazon_has_the_id_that_its_client_uses(
-    told: dict[str, object], id_: str
+    data: dict[str, object], id_: str
 ) -> None:
-    instance = stored(from_eureka({**SMALLEST, "dataCenterInfo": AMAZON, **told}))
+    instance = stored(from_eureka({**SMALLEST, "dataCenterInfo": AMAZON, **data}))
     assert instance.id == to_eureka(instance)["instanceId"] == id_
 
 
 @pytest.mark.parametrize(
-    ("change", "kind", "sentence"),
+    ("change", "kind", "message"),
     [
-        ({"app": None}, Malformed, "app: expected a string"),
-        ({"app": {}}, Malformed, "app: expected a string"),
-        ({"hostName": ""}, Missing, "Missing hostname"),
-        ({"ipAddr": None}, Missing, "Missing ip address"),
-        ({"dataCenterInfo": None}, Missing, "Missing dataCenterInfo"),
+        ({"app": None}, MalformedRecordError, "app: expected a string"),
+        ({"app": {}}, MalformedRecordError, "app: expected a string"),
+        ({"hostName": ""}, MissingFieldError, "Missing hostname"),
+        ({"ipAddr": None}, MissingFieldError, "Missing ip address"),
+        ({"dataCenterInfo": None}, MissingFieldError, "Missing dataCenterInfo"),
         (
             {"dataCenterInfo": {"name": "MyOwn"}},
-            Malformed,
+            MalformedRecordError,
             "dataCenterInfo: expected an @class and",
         ),
-        ({"port": 8080}, Malformed, "port: expected an object"),
-        ({"port": {"$": 70_000}}, Malformed, "port: port must be between 0 and 65535"),
-        ({"metadata": {"a": {}}}, Malformed, "metadata: expected a string"),
-        ({"countryId": "x"}, Malformed, "countryId: expected an integer"),
+        ({"port": 8080}, MalformedRecordError, "port: expected an object"),
+        ({"port": {"$": 70_000}}, MalformedRecordError, "port: port must be between 0 and 65535"),
+        ({"metadata": {"a": {}}}, MalformedRecordError, "metadata: expected a string"),
+        ({"countryId": "x"}, MalformedRecordError, "countryId: expected an integer"),
     ],
 )
 def test_invalid_records_are_rejected(
-    change: dict[str, object], kind: type[Invalid], sentence: str
+    change: dict[str, object], kind: type[ValidationError], message: str
 ) -> None:
-    with pytest.raises(kind) as refused:
+    with pytest.raises(kind) as rejected:
         from_eureka({**SMALLEST, **change})
-    assert str(refused.value).startswith(sentence)
+    assert str(rejected.value).startswith(message)
 
 
 def test_instance_from_another_api_has_a_record() -> None:
@@ -225,6 +225,6 @@ def test_records_in_apps_response() -> None:
     two = {"application": [{"instance": [{"app": "A"}, {"app": "B"}]}, {"instance": []}, {}]}
     assert [each["app"] for each in records_in({"applications": one})] == ["A"]
     assert [each["app"] for each in records_in({"applications": two})] == ["A", "B"]
-    for answer in ([], {}, {"applications": {"application": [1]}}):
-        with pytest.raises(Malformed):
-            list(records_in(answer))
+    for response in ([], {}, {"applications": {"application": [1]}}):
+        with pytest.raises(MalformedRecordError):
+            list(records_in(response))

@@ -17,9 +17,9 @@ from kvstore.model.instances import (
     EDS_HEALTH,
     TLS_CHECKS,
     Instance,
-    Invalid,
     Reason,
     Status,
+    ValidationError,
     check,
     consul_status,
     decode,
@@ -33,10 +33,10 @@ from tests.unit.model.checks.test_spec import CHECKS
 
 NAME = InstanceName("default", "payment", "payment-1")
 labels = st.from_regex(r"[a-z0-9]{1,8}", fullmatch=True)
-texts = st.text(max_size=12)
+short_strings = st.text(max_size=12)
 json_values = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**60), 2**60) | texts,
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(texts, inner, max_size=3),
+    st.none() | st.booleans() | st.integers(-(2**60), 2**60) | short_strings,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(short_strings, inner, max_size=3),
     max_leaves=6,
 )
 KNOWN = frozenset(
@@ -56,12 +56,12 @@ instances = st.builds(
     id=st.just(NAME.id),
     address=st.sampled_from(["10.0.0.1", "::1", "host.example"]),
     ports=st.dictionaries(labels, st.integers(1, 65_535), min_size=1, max_size=4),
-    zone=texts,
-    region=texts,
-    version=texts,
+    zone=short_strings,
+    region=short_strings,
+    version=short_strings,
     weight=st.integers(0, limits.WEIGHT_MAX),
-    tags=st.lists(texts, max_size=4).map(tuple),
-    metadata=st.dictionaries(texts, texts, max_size=4),
+    tags=st.lists(short_strings, max_size=4).map(tuple),
+    metadata=st.dictionaries(short_strings, short_strings, max_size=4),
     reported=st.sampled_from(Status),
     override=st.none() | st.sampled_from(Status),
     silent=st.booleans(),
@@ -72,10 +72,12 @@ instances = st.builds(
     lease=st.integers(0, 2**63 - 1),
     registered_ms=st.integers(0, 2**42),
     changed_ms=st.integers(0, 2**42),
-    reason=st.builds(Reason, labels, texts),
-    check=st.none() | st.dictionaries(texts, json_values, max_size=3),
+    reason=st.builds(Reason, labels, short_strings),
+    check=st.none() | st.dictionaries(short_strings, json_values, max_size=3),
     checks=st.lists(CHECKS, max_size=2).map(lambda checks: distinct(unnamed(checks))),
-    extra=st.dictionaries(texts.filter(lambda name: name not in KNOWN), json_values, max_size=3),
+    extra=st.dictionaries(
+        short_strings.filter(lambda name: name not in KNOWN), json_values, max_size=3
+    ),
 )
 
 
@@ -108,14 +110,14 @@ def test_value_is_sorted_compact_and_includes_status(given_: Instance) -> None:
     # Instances without rare fields use a different serialization path.
     for each in (given_._replace(check=None, checks=(), extra={}), given_):
         value = encode(each)
-        told = json.loads(value)
-        shown = json.loads(json.dumps(to_json(each)))
+        data = json.loads(value)
+        visible = json.loads(json.dumps(to_json(each)))
         if any(map(sets_tls, each.checks)):
-            shown[TLS_CHECKS] = shown.pop("checks")
-        assert told == shown
-        again = json.dumps(told, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+            visible[TLS_CHECKS] = visible.pop("checks")
+        assert data == visible
+        again = json.dumps(data, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         assert again.encode() == value
-    assert told["status"] == given_.status
+    assert data["status"] == given_.status
 
 
 @given(st.sampled_from(Status), st.none() | st.sampled_from(Status), st.booleans())
@@ -158,7 +160,7 @@ def test_a_value_written_by_hand_needs_an_address_and_a_port() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "sentence"),
+    ("value", "message"),
     [
         (b"", "not JSON"),
         (b"\xff", "not JSON"),
@@ -195,13 +197,13 @@ def test_a_value_written_by_hand_needs_an_address_and_a_port() -> None:
         (b'{"address":"a","port":80,"zone":"\\ud800"}', "invalid Unicode"),
     ],
 )
-def test_invalid_values_are_rejected(value: bytes, sentence: str) -> None:
-    with pytest.raises(Invalid, match=sentence):
+def test_invalid_values_are_rejected(value: bytes, message: str) -> None:
+    with pytest.raises(ValidationError, match=message):
         encode(decode(value, NAME))
 
 
 @pytest.mark.parametrize(
-    ("fields", "sentence"),
+    ("fields", "message"),
     [
         ({"metadata": {"a": "x" * 17_000}}, "metadata is too large: 17001 bytes .limit 16384"),
         ({"tags": ("x",) * 65}, "too many tags: 65"),
@@ -215,8 +217,8 @@ def test_invalid_values_are_rejected(value: bytes, sentence: str) -> None:
         ({"reason": Reason("x", "y" * 513)}, "reason is too long: 513"),
     ],
 )
-def test_limits(fields: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(Invalid, match=sentence):
+def test_limits(fields: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValidationError, match=message):
         check(instance(**fields))
 
 
@@ -239,22 +241,22 @@ def test_valid_addresses(address: str) -> None:
     ],
 )
 def test_invalid_address_is_rejected_but_still_decodes(address: str) -> None:
-    with pytest.raises(Invalid, match="neither an IP address nor a host name"):
+    with pytest.raises(ValidationError, match="neither an IP address nor a host name"):
         check(instance(address=address))
     if address.isprintable():
         assert decode(encode(instance(address=address)), NAME).address == address
 
 
 def test_a_value_is_at_most_64_kib() -> None:
-    with pytest.raises(Invalid, match="limit 65536"):
+    with pytest.raises(ValidationError, match="limit 65536"):
         encode(instance(extra={"x": "y" * 65_500}))
 
 
-@given(labels, texts)
+@given(labels, short_strings)
 def test_reason_line_round_trip(code: str, text: str) -> None:
     assert Reason.of_line(Reason(code, text).line) == Reason(code, text)
 
 
 def test_extra_fields_never_override_known_fields() -> None:
-    told = to_json(instance()._replace(extra={"id": "another", "theirs": 1}))
-    assert (told["id"], told["theirs"]) == (instance().id, 1)
+    data = to_json(instance()._replace(extra={"id": "another", "theirs": 1}))
+    assert (data["id"], data["theirs"]) == (instance().id, 1)

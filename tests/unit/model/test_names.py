@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.model import names
-from kvstore.model.names import InstanceName, Invalid, ServiceName
-from kvstore.store.machine import MachineConfig
+from kvstore.model.names import InstanceName, ServiceName, ValidationError
+from kvstore.store.machine import StateMachineConfig
 
 
 @pytest.mark.parametrize("name", ["a", "0", "payment", "a-b", "a" * 63, "x--y"])
@@ -15,7 +15,7 @@ def test_dns_labels(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "sentence"),
+    ("name", "message"),
     [
         ("", "service name is required"),
         ("a" * 64, "64 characters .limit 63"),
@@ -27,8 +27,8 @@ def test_dns_labels(name: str) -> None:
         ("ä", "not a DNS label"),
     ],
 )
-def test_invalid_dns_labels(name: str, sentence: str) -> None:
-    with pytest.raises(Invalid, match=sentence):
+def test_invalid_dns_labels(name: str, message: str) -> None:
+    with pytest.raises(ValidationError, match=message):
         names.check_label(name, "service")
 
 
@@ -39,7 +39,7 @@ def test_instance_ids(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["", "x" * 129, "a/b", "a b", "ä", "a\n"])
 def test_invalid_instance_ids(name: str) -> None:
-    with pytest.raises(Invalid, match="instance"):
+    with pytest.raises(ValidationError, match="instance"):
         names.check_instance_id(name)
 
 
@@ -55,7 +55,7 @@ def test_instance_key_round_trip() -> None:
 
 @pytest.mark.parametrize("key", [b"a/b", b"a/b/c/d", b"A/b/c", b"a/B/c", b"a/b/", b"a/b/\xff"])
 def test_invalid_instance_keys(key: bytes) -> None:
-    with pytest.raises(Invalid):
+    with pytest.raises(ValidationError):
         names.split_key(names.SERVICES_PREFIX + key)
 
 
@@ -67,20 +67,20 @@ def test_keys_of_services_and_namespaces() -> None:
     ):
         assert names.service_of_key(make(service), prefix) == service
         for wrong in (prefix + b"a", prefix + b"a/b/c", prefix + b"a/B"):
-            with pytest.raises(Invalid):
+            with pytest.raises(ValidationError):
                 names.service_of_key(wrong, prefix)
     assert names.namespace_of_key(names.namespace_key("team")) == "team"
-    with pytest.raises(Invalid):
+    with pytest.raises(ValidationError):
         names.namespace_of_key(names.NAMESPACES_PREFIX + b"a/b")
 
 
 def test_journal_covers_instance_keys() -> None:
-    assert MachineConfig().journal_prefix == names.SERVICES_PREFIX
+    assert StateMachineConfig().journal_prefix == names.SERVICES_PREFIX
 
 
 def test_checker_keys() -> None:
     assert names.checker_key(0xAB12) == b"/kvstore/checkers/ab12"
     assert names.checker_of_key(b"/kvstore/checkers/ab12") == 0xAB12
     for wrong in (b"", b"AB", b"ab/1", b"0123456789abcdef0", b"x", b"\xff"):
-        with pytest.raises(Invalid):
+        with pytest.raises(ValidationError):
             names.checker_of_key(names.CHECKERS_PREFIX + wrong)

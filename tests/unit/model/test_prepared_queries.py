@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from kvstore.model.prepared_queries import (
-    Malformed,
+    MalformedQueryError,
     Query,
-    Wanted,
-    chosen,
+    QuerySelector,
+    failover_order,
+    find_query,
     read_query,
-    successors,
     ttl_s_of,
 )
 
@@ -21,8 +21,8 @@ TEMPLATE = {"Type": "name_prefix_match"}
 
 def query(name: str, service: str = "web", **fields: Any) -> Query:
     more = {key: fields.pop(key) for key in ("Template", "DNS") if key in fields}
-    told = {"Name": name, "Service": {"Service": service, **fields}, **more}
-    return {"ID": f"id-of-{name}", **read_query(told)}
+    data = {"Name": name, "Service": {"Service": service, **fields}, **more}
+    return {"ID": f"id-of-{name}", **read_query(data)}
 
 
 def test_names_are_case_insensitive_and_exact_match_wins() -> None:
@@ -32,7 +32,7 @@ def test_names_are_case_insensitive_and_exact_match_wins() -> None:
         query("Geo-", "${name.suffix}", Template=TEMPLATE),
         query("", "${name.full}", Template=TEMPLATE),
     ]
-    for asked, service in (
+    for requested, service in (
         ("Readers", "a"),
         ("readers", "b"),
         ("READERS", "a"),
@@ -41,10 +41,10 @@ def test_names_are_case_insensitive_and_exact_match_wins() -> None:
         ("Geo-db", "db"),
         ("other", "other"),
     ):
-        found = chosen(queries, asked)
+        found = find_query(queries, requested)
         assert found is not None
-        assert found["Service"]["Service"] == service, asked
-    assert chosen(queries[:3], "other") is None
+        assert found["Service"]["Service"] == service, requested
+    assert find_query(queries[:3], "other") is None
 
 
 @pytest.mark.parametrize(
@@ -60,9 +60,9 @@ def test_failover_order() -> None:
         return ["dc3", "dc2", "dc4"]
 
     def found(**failover: Any) -> list[str]:
-        told = query("q", Failover=failover)["Service"]
-        known = {name: name for name in ("dc2", "dc3", "dc4")}
-        return successors(told, known, nearest)
+        data = query("q", Failover=failover)["Service"]
+        existing = {name: name for name in ("dc2", "dc3", "dc4")}
+        return failover_order(data, existing, nearest)
 
     assert found() == []
     assert found(NearestN=2) == ["dc3", "dc2"]
@@ -84,18 +84,18 @@ def test_failover_order() -> None:
     ],
 )
 def test_instance_selection(fields: dict[str, Any], taken: bool) -> None:
-    wanted = Wanted(query("q", **fields)["Service"])
+    requested = QuerySelector(query("q", **fields)["Service"])
     states = (("alive", "passing"), ("slow", "warning"))
     taken_by = (
-        all(wanted.takes_state(state, id_) for id_, state in states),
-        wanted.takes_tags(["v1"]),
-        wanted.takes_meta({"a": "1", "b": "2"}),
-        wanted.takes_node_meta({"rack": "r1"}),
+        all(requested.accepts_state(state, id_) for id_, state in states),
+        requested.accepts_tags(["v1"]),
+        requested.accepts_meta({"a": "1", "b": "2"}),
+        requested.accepts_node_meta({"rack": "r1"}),
     )
     assert all(taken_by) is taken
 
 
 @pytest.mark.parametrize("field", ["Tags", "IgnoreCheckIDs"])
 def test_lists_must_contain_strings(field: str) -> None:
-    with pytest.raises(Malformed, match=field):
+    with pytest.raises(MalformedQueryError, match=field):
         query("q", **{field: [5]})

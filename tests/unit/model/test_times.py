@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from kvstore.model.times import milliseconds, rfc3339
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -57,5 +57,5 @@ def test_other_spellings(text: str, same: str) -> None:
     ],
 )
 def test_invalid_timestamps(text: str) -> None:
-    with pytest.raises(Invalid):
+    with pytest.raises(ValidationError):
         milliseconds(text)

@@ -21,7 +21,7 @@ from kvstore.model.names import (
 )
 from kvstore.pb import rpc_pb2
 from kvstore.registry import limits
-from kvstore.registry.lookups import summarise
+from kvstore.registry.lookups import summarize
 from kvstore.registry.registry import Registry
 from kvstore.store.machine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from kvstore.store.node.member import MemberCore
@@ -36,8 +36,8 @@ VALUE = b'{"address":"10.0.0.1","port":80}'
 
 @on_leaping_loop
 async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        for registry in made.registries.values():
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        for registry in cluster.registries.values():
             revision = await put(registry.node, ONE, b'{"address":"h","port":%d}' % 80)
             entry = registry.catalog.entry(InstanceName(*PAYMENT, "one"))
             assert entry is not None
@@ -48,8 +48,8 @@ async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None
 
 @on_leaping_loop
 async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         seen = Observer(registry)
         for number in range(3):
             Observer(registry, ServiceName("default", f"gone-{number}")).subscription.close()
@@ -63,8 +63,8 @@ async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         catalog, node = registry.catalog, registry.node
         seen, all_seen = Observer(registry), Observer(registry, None)
         first = await put(node, ONE, VALUE)
@@ -89,12 +89,12 @@ async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> 
 
 @on_leaping_loop
 async def test_service_revision_does_not_decrease_when_emptied(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         await put(registry.node, ONE, VALUE)
         await deregister(registry.node, InstanceName(*PAYMENT, "one"))
-        gone = registry.node.revision
-        assert registry.catalog.service_revision(PAYMENT) == gone
+        removed = registry.node.revision
+        assert registry.catalog.service_revision(PAYMENT) == removed
         assert PAYMENT not in registry.catalog.services
         await put(registry.node, b"x")
         back = await put(registry.node, ONE, VALUE)
@@ -103,13 +103,13 @@ async def test_service_revision_does_not_decrease_when_emptied(tmp_path: Path) -
 
 async def revisions(registry: Registry) -> dict[ServiceName, int]:
     """Returns each service's revision in the service list."""
-    return {each.name: each.revision for each in await summarise(registry.catalog, "", "")}
+    return {each.name: each.revision for each in await summarize(registry.catalog, "", "")}
 
 
 @on_leaping_loop
 async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node = registry.node
         await register(node, payment(1, ttl_s=60))
         newest = node.revision
@@ -119,15 +119,15 @@ async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
         await put(node, ONE, VALUE)
         await deregister(node, InstanceName(*PAYMENT, "one"))
         await put(node, b"elsewhere", b"1")
-        told = {PAYMENT: newest, ServiceName("default", "other"): again}
-        assert await revisions(registry) == told
-        assert await revisions(await made.add("a")) == told
+        data = {PAYMENT: newest, ServiceName("default", "other"): again}
+        assert await revisions(registry) == data
+        assert await revisions(await cluster.add("a")) == data
 
 
 @on_leaping_loop
 async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         catalog = registry.catalog
         await put(registry.node, ONE, b"not JSON")
         entry = catalog.entry(InstanceName(*PAYMENT, "one"))
@@ -156,8 +156,8 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         catalog = registry.catalog
         assert catalog.namespaces == ["default"]
         assert not catalog.has_namespace("team")
@@ -172,8 +172,8 @@ async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_sidecar_addresses(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         key = address_key(PAYMENT)
         await put(registry.node, key, b"127.83.12.1")
         assert registry.catalog.addresses == {PAYMENT: "127.83.12.1"}
@@ -184,15 +184,15 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
 @pytest.mark.patches
 @on_leaping_loop
 async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         await register(registry.node, *(payment(n, ttl_s=60) for n in range(25)))
         await put(registry.node, namespace_key("team"), b"{}")
         await put(registry.node, GATEWAY_PREFIX + b"plans/gold", b"{}")
         for day in range(10):
             await put(registry.node, USAGE_PREFIX + b"2026-01-0%d/alice" % day, b"{}")
         with patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 4):
-            late = await made.add("a")
+            late = await cluster.add("a")
         assert list(late.catalog.gateway) == [GATEWAY_PREFIX + b"plans/gold"]
         assert late.catalog.instances == 25
         assert late.catalog.has_namespace("team")
@@ -202,8 +202,8 @@ async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
 @pytest.mark.patches
 @on_leaping_loop
 async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, seen = registry.node, Observer(registry)
         await register(node, *(payment(n, ttl_s=60) for n in range(30)))
         with (
@@ -221,7 +221,7 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
                 register(node, payment(100, ttl_s=60)),
                 deregister(node, InstanceName(*PAYMENT, "payment-3")),
             )
-            await until(lambda: seen.anew)
+            await until(lambda: seen.reloads)
         service = registry.catalog.service(PAYMENT)
         assert service is not None
         assert sorted(service.entries) == sorted(f"payment-{n}" for n in (0, 4, 5, 6, 7, 8, 9, 100))
@@ -250,8 +250,8 @@ async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         catalog, node = registry.catalog, registry.node
         for number in (1, 2):
             await register(node, payment(number, ttl_s=20))
@@ -260,7 +260,7 @@ async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
             assert before == node.revision
             registry.changed(None)
             assert catalog.revision == before
-            await catalog.wait_in_step()
+            await catalog.wait_in_sync()
             assert catalog.revision == before
         # Two consecutive reloads do not lower the revision either.
         registry.changed(None)
@@ -269,10 +269,10 @@ async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        left = await made.leader()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        left = await cluster.leader()
         await register(left.node, payment(1, ttl_s=1, grace_s=1))
-        for registry in list(made.registries.values()):
+        for registry in list(cluster.registries.values()):
             if registry is not left:
                 await registry.stop()
                 await registry.node.stop()
@@ -288,8 +288,8 @@ async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, seen = registry.node, Observer(registry)
         leases = await register(node, *(payment(n, ttl_s=60) for n in range(3)))
         revoke = rpc_pb2.LeaseRevokeRequest(ID=leases[0])
@@ -297,8 +297,8 @@ async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
         delete = rpc_pb2.DeleteRangeRequest(key=b"/kvstore/services/default/payment/payment-1")
         await node.submit(CommandKind.DELETE_RANGE, delete.SerializeToString())
         await deregister(node, InstanceName(*PAYMENT, "payment-2"), "SIGTERM")
-        told = [(d.event, d.reason.text) for _, d in seen.deltas if d.after is None]
-        assert told == [
+        data = [(d.event, d.reason.text) for _, d in seen.deltas if d.after is None]
+        assert data == [
             ("deregistered", "its lease was revoked"),
             ("deregistered", "deleted by a client"),
             ("deregistered", "SIGTERM"),
@@ -322,7 +322,7 @@ async def test_new_member_is_not_ready_until_caught_up(
             registry = Registry(joined)
             made.registries["b"] = registry
             registry.start()
-            await registry.catalog.wait_in_step()
+            await registry.catalog.wait_in_sync()
             assert not joined.joined
             assert not registry.catalog.ready
         await registry.catalog.wait_ready()

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.model.instances import Instance, Invalid, decode, encode
+from kvstore.model.instances import Instance, ValidationError, decode, encode
 from kvstore.model.names import InstanceName
 from kvstore.registry import catalog_entries, limits
 from tests.unit.model.test_instances import instance, instances
@@ -27,7 +27,7 @@ def read(value: bytes, name: InstanceName) -> Instance | str:
     for reader in (catalog_entries.read, decode):
         try:
             results.append(reader(value, name))
-        except Invalid as error:
+        except ValidationError as error:
             results.append(str(error))
     assert results[0] == results[1]
     return results[0]
@@ -80,6 +80,6 @@ def test_value_under_wrong_key_is_rejected() -> None:
 
 
 def test_template_cache_is_bounded() -> None:
-    for n in range(limits.ALIKE_MAX + 10):
+    for n in range(limits.TEMPLATES_MAX + 10):
         catalog_entries.read(encode(number(1, version=str(n))), number(1).name)
-    assert len(catalog_entries._known) <= limits.ALIKE_MAX
+    assert len(catalog_entries._templates) <= limits.TEMPLATES_MAX

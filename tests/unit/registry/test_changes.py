@@ -9,11 +9,11 @@ from typing import cast
 
 from kvstore.errors import NO_SPACE, REQUEST_TOO_LARGE
 from kvstore.model.instances import decode
-from kvstore.registry.changes import Joining
-from kvstore.registry.limits import JOINING_WAIT_S
+from kvstore.registry.changes import WriteBatcher
+from kvstore.registry.limits import BATCH_WAIT_S
 from kvstore.registry.service import RegistryService
 from kvstore.store.machine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
-from kvstore.store.node.answers import BatchAnswer
+from kvstore.store.node.answers import BatchResult
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.node import Node
 from tests.unit.store.node.nodes import get, put
@@ -30,73 +30,73 @@ def item(key: bytes, value: bytes = b"v", expected: int = ABSENT) -> BatchItem:
 async def test_concurrent_registrations_are_batched_with_separate_results(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         ports = {"main": 3, "z": 2, "a": 1}
-        wanted = [
+        instances = [
             payment(number, ttl_s=20, version=str(number))._replace(ports=ports)
             for number in range(150)
         ]
-        done = await asyncio.gather(*map(service.register, wanted))
+        done = await asyncio.gather(*map(service.register, instances))
         assert len({each.entry.revision for each in done}) == 2
-        for asked, (entry, created) in zip(wanted, done, strict=True):
+        for requested, (entry, created) in zip(instances, done, strict=True):
             assert created
-            assert (entry.name, entry.known.version) == (asked.name, asked.version)
+            assert (entry.name, entry.valid_instance.version) == (requested.name, requested.version)
             # The value has not been parsed yet; parsing it gives the same instance.
             read = decode(entry.value, entry.name)
-            assert read == entry.known
-            assert list(read.ports) == list(entry.known.ports) == ["main", "a", "z"]
+            assert read == entry.valid_instance
+            assert list(read.ports) == list(entry.valid_instance.ports) == ["main", "a", "z"]
         leases = [each.entry.lease for each in done]
         assert len(set(leases)) == 150
         assert await service.heartbeat(leases) == [20] * 150
 
 
-class Slow:
+class ManualNode:
     """A fake node whose proposals complete on demand."""
 
     def __init__(self) -> None:
-        self.entries: list[tuple[list[bytes], Done[BatchAnswer]]] = []
+        self.entries: list[tuple[list[bytes], Done[BatchResult]]] = []
 
     def batch(
-        self, items: Sequence[BatchItem], done: Done[BatchAnswer], *, asker: None = None
+        self, items: Sequence[BatchItem], done: Done[BatchResult], *, principal: None = None
     ) -> None:
         self.entries.append(([each.key for each in items], done))
 
-    def answer(self, place: int) -> None:
+    def register_rpc(self, place: int) -> None:
         keys, done = self.entries[place]
-        done(BatchAnswer(place, [BatchOutcome(BatchFailure.NONE, place)] * len(keys)), None)
+        done(BatchResult(place, [BatchOutcome(BatchFailure.NONE, place)] * len(keys)), None)
 
 
 @on_leaping_loop
 async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
-    node = Slow()
-    joining = Joining(cast("Node", node))
+    node = ManualNode()
+    batcher = WriteBatcher(cast("Node", node))
     tasks = []
     for key in (b"a", b"b", b"c"):
-        tasks.append(asyncio.create_task(joining.submit(item(key))))
+        tasks.append(asyncio.create_task(batcher.submit(item(key))))
         await asyncio.sleep(0.001)
     assert [keys for keys, _ in node.entries] == [[b"a"]]
-    node.answer(0)
+    node.register_rpc(0)
     await asyncio.sleep(0.001)
     assert [keys for keys, _ in node.entries] == [[b"a"], [b"b", b"c"]]
-    tasks.append(asyncio.create_task(joining.submit(item(b"d"))))
-    await asyncio.sleep(JOINING_WAIT_S * 1.1)
+    tasks.append(asyncio.create_task(batcher.submit(item(b"d"))))
+    await asyncio.sleep(BATCH_WAIT_S * 1.1)
     assert [keys for keys, _ in node.entries[2:]] == [[b"d"]], (
         "the batch must be sent after the maximum wait"
     )
     for place in (2, 1):
-        node.answer(place)
+        node.register_rpc(place)
     assert [revision for revision, _ in await asyncio.gather(*tasks)] == [0, 1, 1, 2]
 
 
 @on_leaping_loop
 async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        node = made.registries["a"].node
+    async with world(tmp_path, "a") as cluster:
+        node = cluster.registries["a"].node
         there = await put(node, b"there")
-        joining = Joining(node)
+        batcher = WriteBatcher(node)
         changes = [item(b"one"), item(b"there"), item(b"two"), item(b"two"), item(b"x", b"", there)]
-        answers = await asyncio.gather(*map(joining.submit, changes))
+        answers = await asyncio.gather(*map(batcher.submit, changes))
         assert len({revision for revision, _ in answers}) == 1
         none, conflict = BatchFailure.NONE, BatchFailure.CONFLICT
         failures = [outcome.failure for _, outcome in answers]
@@ -105,22 +105,22 @@ async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", max_request_bytes=4_000) as made:
-        node = made.registries["a"].node
-        joining = Joining(node)
+    async with world(tmp_path, "a", max_request_bytes=4_000) as cluster:
+        node = cluster.registries["a"].node
+        batcher = WriteBatcher(node)
         keys = [b"key-%d" % number for number in range(10)]
         changes = [item(key, b"v" * 1_000) for key in keys]
         changes.insert(5, item(b"large", b"v" * 5_000))
-        answers = await asyncio.gather(*map(joining.submit, changes), return_exceptions=True)
+        answers = await asyncio.gather(*map(batcher.submit, changes), return_exceptions=True)
         assert answers.pop(5) == REQUEST_TOO_LARGE
-        assert all(not isinstance(answer, BaseException) for answer in answers)
+        assert all(not isinstance(response, BaseException) for response in answers)
         for key in keys:
             assert (await get(node, key)).count == 1
-    async with world(tmp_path / "full", "b", quota_bytes=1) as made:
-        node = made.registries["b"].node
-        gone = BatchItem(b"nothing", ABSENT, BatchAction.DELETE)
+    async with world(tmp_path / "full", "b", quota_bytes=1) as cluster:
+        node = cluster.registries["b"].node
+        removed = BatchItem(b"nothing", ABSENT, BatchAction.DELETE)
         answers = await asyncio.gather(
-            *map(Joining(node).submit, [item(b"one"), gone]), return_exceptions=True
+            *map(WriteBatcher(node).submit, [item(b"one"), removed]), return_exceptions=True
         )
         assert answers[0] == NO_SPACE
         assert not isinstance(answers[1], BaseException)
@@ -129,9 +129,9 @@ async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> Non
 @on_leaping_loop
 async def test_heartbeats_are_not_lost_during_mass_registration(tmp_path: Path) -> None:
     ttl_s, hosts, each = 3, 15, 40
-    async with world(tmp_path, "a", "b", "c") as made:
-        services = [registry.service for registry in made.registries.values()]
-        observer = Observer(await made.leader())
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        services = [registry.service for registry in cluster.registries.values()]
+        observer = Observer(await cluster.leader())
         loop = asyncio.get_running_loop()
         registering = hosts
         over = float("inf")

@@ -35,7 +35,7 @@ PROBES: tuple[tuple[Probe, int], ...] = (
 
 
 def test_older_member_preserves_but_does_not_run_tls_checks(tmp_path: Path) -> None:
-    old = commits.require(commits.BEFORE_FOUNDERS_ASK, tmp_path / "old")
+    old = commits.require(commits.BEFORE_BOOTSTRAP_CHECK, tmp_path / "old")
     plain = Instance("default", "web", "w", "10.0.0.1", {"main": 80}, ttl_s=9, lease=7)
     written = [plain._replace(checks=(Check(probe, "c"),)) for probe, _ in PROBES]
     answers = subprocess.run(

@@ -49,17 +49,17 @@ def statuses(catalog: Catalog) -> dict[str, Status]:
 
 @on_leaping_loop
 async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        leader, follower = await made.leader(), await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        leader, follower = await cluster.leader(), await cluster.follower()
         seen = Observer(follower)
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started = loop.time()
         [lease] = await register(follower.node, payment(1, ttl_s=1, grace_s=2))
         # The member that served the write already has it in its catalog.
         assert statuses(follower.catalog) == {"payment-1": Status.UP}
         answered = loop.time()
         await until(lambda: seen.when("unhealthy", "payment-1"))
-        assert began + 1 <= seen.when("unhealthy", "payment-1") <= answered + 1 + SLACK_S
+        assert started + 1 <= seen.when("unhealthy", "payment-1") <= answered + 1 + SLACK_S
         down = instance(follower.catalog, "payment-1")
         assert (down.status, down.reason.code) == (Status.DOWN, "missed_heartbeat")
         assert down.reason.text == "no heartbeat for 1 s"
@@ -68,10 +68,10 @@ async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) 
         await until(lambda: seen.when("recovered", "payment-1"))
         last = loop.time()
         assert await beat(leader.node, [lease]) == [3]
-        heard = loop.time()
+        heartbeat_at = loop.time()
         await until(lambda: seen.when("expired", "payment-1"))
-        assert last + 1 <= seen.when("unhealthy", "payment-1") <= heard + 1 + SLACK_S
-        assert last + 3 <= seen.when("expired", "payment-1") <= heard + 3 + SLACK_S
+        assert last + 1 <= seen.when("unhealthy", "payment-1") <= heartbeat_at + 1 + SLACK_S
+        assert last + 3 <= seen.when("expired", "payment-1") <= heartbeat_at + 3 + SLACK_S
         assert seen.events() == ["registered", "unhealthy", "recovered", "unhealthy", "expired"]
         assert await beat(leader.node, [lease]) == [0]
         assert lease not in leader.node.machine.leases
@@ -80,8 +80,8 @@ async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) 
 
 @on_leaping_loop
 async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         small = payment(2, grace_s=20)._replace(service="web")
         large = payment(1, grace_s=20, extra={"x": ""})
         stored = (await registry.service.register(large)).entry.value
@@ -92,15 +92,15 @@ async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
         for name in (large.name, small.name):
             entry = registry.catalog.entry(name)
             assert entry is not None
-            assert entry.known.status is Status.DOWN, name
+            assert entry.valid_instance.status is Status.DOWN, name
         assert await registry.service.heartbeat((), (large.name,)) != [0]
         await until(lambda: statuses(registry.catalog) == {"payment-1": Status.UP})
 
 
 @on_leaping_loop
 async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", max_request_bytes=500) as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a", max_request_bytes=500) as cluster:
+        registry = cluster.registries["a"]
         off = {"guard": {"enabled": False}}
         await put(registry.node, settings_key(PAYMENT), json.dumps(off).encode())
         # One instance was registered through a member with a higher limit.
@@ -110,15 +110,15 @@ async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
         assert set(statuses(registry.catalog).values()) == {Status.DOWN}
         entry = registry.catalog.entry(large.name)
         assert entry is not None
-        assert entry.known.status is Status.DOWN
+        assert entry.valid_instance.status is Status.DOWN
         assert len((await registry.service.drain(PAYMENT)).entries) == 9
 
 
 @on_leaping_loop
 async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
     """A heartbeat received while DOWN is being committed succeeds, and UP follows immediately."""
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         node, seen = registry.node, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
         submit, proposed, go_on = node.submit_batch, asyncio.Event(), asyncio.Event()
@@ -145,8 +145,8 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         node, seen = registry.node, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
         for _ in range(3):
@@ -157,8 +157,8 @@ async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        follower = await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        follower = await cluster.follower()
         seen = Observer(follower)
         leases = await register(follower.node, payment(1), payment(2))
         revision = follower.node.revision
@@ -170,44 +170,44 @@ async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path)
 
 @on_leaping_loop
 async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        old = await made.leader()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        old = await cluster.leader()
         loop = asyncio.get_running_loop()
         await register(old.node, payment(1, ttl_s=2, grace_s=1))
         await asyncio.sleep(1.0)
-        heir = await made.follower()
+        heir = await cluster.follower()
         seen = Observer(heir)
-        asked = loop.time()
+        requested = loop.time()
         await old.node.move_leader(heir.node.member_id, 5.0)
         await put(heir.node, b"committed")
         led = loop.time()
         await until(lambda: seen.when("expired", "payment-1"))
-        assert asked + 2 <= seen.when("unhealthy", "payment-1") <= led + 2 + SLACK_S
-        assert asked + 3 <= seen.when("expired", "payment-1") <= led + 3 + SLACK_S
+        assert requested + 2 <= seen.when("unhealthy", "payment-1") <= led + 2 + SLACK_S
+        assert requested + 3 <= seen.when("expired", "payment-1") <= led + 3 + SLACK_S
 
 
 @on_leaping_loop
 async def test_new_leader_first_applies_previous_decisions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        old = await made.leader()
-        others = [each for each in made.registries.values() if each is not old]
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        old = await cluster.leader()
+        others = [each for each in cluster.registries.values() if each is not old]
         seen = Observer(others[0])
         await register(old.node, payment(1, ttl_s=1, grace_s=3))
         await until(lambda: seen.when("registered", "payment-1"))
-        network = made.nodes.network
+        network = cluster.nodes.network
         submit = old.node.submit_batch
 
-        async def unheard(items: Any, **more: Any) -> Any:
+        async def submit_and_isolate(items: Any, **more: Any) -> Any:
             if items:  # The followers store the entry but do not learn that it is committed.
-                network.untold |= {each.node.member_id for each in others}
+                network.without_commit_updates |= {each.node.member_id for each in others}
                 old.catalog.subscribe(lambda _: network.isolate(old.node.member_id))
             return await submit(items, **more)
 
-        monkeypatch.setattr(old.node, "submit_batch", unheard)
+        monkeypatch.setattr(old.node, "submit_batch", submit_and_isolate)
         await until(lambda: network.cuts)
-        network.untold.clear()
+        network.without_commit_updates.clear()
         assert seen.events() == ["registered"]
         await until(lambda: seen.when("expired", "payment-1"))
         assert seen.events() == ["registered", "unhealthy", "expired"]
@@ -215,9 +215,9 @@ async def test_new_leader_first_applies_previous_decisions(
 
 @on_leaping_loop
 async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        old = await made.leader()
-        other = await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        old = await cluster.leader()
+        other = await cluster.follower()
         seen = Observer(other)
         await register(old.node, payment(1, ttl_s=1, grace_s=3))
         await until(lambda: seen.when("unhealthy", "payment-1"))
@@ -235,8 +235,8 @@ async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         seen = Observer(registry)
         leases = await register(registry.node, payment(1), payment(2))
         await deregister(registry.node, InstanceName(*PAYMENT, "payment-1"), "SIGTERM")
@@ -248,8 +248,8 @@ async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> N
 
 @on_leaping_loop
 async def test_client_leases_expire_as_in_etcd(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         seen = Observer(registry)
         lease = await grant(registry.node, 1)
         value = b'{"address":"10.0.0.9","port":80,"ttl_s":1,"grace_s":60}'
@@ -268,12 +268,12 @@ def _all_stale(catalog: Catalog, count: int) -> bool:
 
 @on_leaping_loop
 async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        leader, follower = await made.leader(), await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        leader, follower = await cluster.leader(), await cluster.follower()
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
         async with beating(follower.node, leases[5:]):
             await until(lambda: _all_stale(follower.catalog, 5))
-            note = follower.catalog.guards[PAYMENT].told
+            note = follower.catalog.guards[PAYMENT].fields
             assert (note["silent"], note["of"], note["state"]) == (5, 10, "holding")
             assert (await get(follower.node, guard_key(PAYMENT))).count == 1
             # Neither grace periods nor leases expire during the hold, and heartbeats still work.
@@ -281,10 +281,10 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
             assert _all_stale(follower.catalog, 5)
             async with beating(leader.node, leases[:1]):
                 await until(lambda: _all_stale(follower.catalog, 4))
-                told = json.dumps({**follower.catalog.guards[PAYMENT].told, "state": "confirmed"})
+                data = json.dumps({**follower.catalog.guards[PAYMENT].fields, "state": "confirmed"})
                 seen = Observer(follower)
                 confirm = BatchItem(
-                    guard_key(PAYMENT), ANY_REVISION, BatchAction.PUT_KEEP, told.encode()
+                    guard_key(PAYMENT), ANY_REVISION, BatchAction.PUT_KEEP, data.encode()
                 )
                 await follower.node.submit_batch([confirm])
                 await until(lambda: PAYMENT not in follower.catalog.guards)
@@ -296,27 +296,29 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
 async def test_confirmed_instances_are_removed_despite_grace_period(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
         await until(lambda: _all_stale(registry.catalog, 3))
         await until(lambda: PAYMENT in registry.catalog.guards)
-        told = json.dumps({**registry.catalog.guards[PAYMENT].told, "state": "confirmed"})
+        data = json.dumps({**registry.catalog.guards[PAYMENT].fields, "state": "confirmed"})
         await registry.node.submit_batch(
-            [BatchItem(guard_key(PAYMENT), ANY_REVISION, BatchAction.PUT_KEEP, told.encode())]
+            [BatchItem(guard_key(PAYMENT), ANY_REVISION, BatchAction.PUT_KEEP, data.encode())]
         )
         await until(lambda: not statuses(registry.catalog))
         for number in range(3):
             assert seen.events(f"payment-{number}")[-2:] == ["unhealthy", "expired"]
-            down, gone = (seen.when(word, f"payment-{number}") for word in ("unhealthy", "expired"))
-            assert gone - down >= 1.0, "watchers must see DOWN first"
+            down, removed = (
+                seen.when(word, f"payment-{number}") for word in ("unhealthy", "expired")
+            )
+            assert removed - down >= 1.0, "watchers must see DOWN first"
 
 
 @on_leaping_loop
 async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         seen = Observer(registry)
         leases = await register(registry.node, *(payment(n, grace_s=5) for n in range(4)))
         await until(lambda: _all_stale(registry.catalog, 4))
@@ -331,8 +333,8 @@ async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> 
 async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=1) for n in range(3)))
         await until(lambda: _all_stale(registry.catalog, 3))
@@ -349,25 +351,25 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
 
 @on_leaping_loop
 async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        old, heir = await made.leader(), await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        old, heir = await cluster.leader(), await cluster.follower()
         await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
         await until(lambda: _all_stale(heir.catalog, 3))
-        since = heir.catalog.guards[PAYMENT].told["since"]
+        since = heir.catalog.guards[PAYMENT].fields["since"]
         ahead_ms = heir.node.wall_ms() + 3_600_000
         with patch.object(heir.node, "wall_ms", lambda: ahead_ms):
             await old.node.move_leader(heir.node.member_id, 5.0)
             await asyncio.sleep(2.5)
         assert _all_stale(heir.catalog, 3)
-        note = heir.catalog.guards[PAYMENT].told
+        note = heir.catalog.guards[PAYMENT].fields
         assert (note["since"], note["held_by"]) == (since, heir.node.config.name)
 
 
 @on_leaping_loop
 async def test_stale_self_preservation_record_is_deleted(tmp_path: Path) -> None:
     """The record's write timed out, self-preservation ended, and then the write was committed."""
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         [lease] = await register(registry.node, payment(1, ttl_s=20))
         assert await beat(registry.node, [lease])
         await put(registry.node, guard_key(PAYMENT), b'{"state":"holding","silent":3}')
@@ -381,20 +383,20 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
     tmp_path: Path,
 ) -> None:
     """No write succeeded in between, so readers see one uninterrupted hold."""
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, seen = registry.node, Observer(registry)
         leases = await register(node, *(payment(n, grace_s=1) for n in range(6)))
         with ExitStack() as meanwhile:
             async with beating(node, leases[3:]):
                 await until(lambda: _all_stale(registry.catalog, 3))
                 await until(lambda: PAYMENT in registry.catalog.guards)
-                guard = registry._keeper._services[PAYMENT].guard
+                guard = registry._expiry._services[PAYMENT].guard
 
-                async def refused(*_: Any, **__: Any) -> Any:
+                async def rejected(*_: Any, **__: Any) -> Any:
                     raise TIMEOUT
 
-                meanwhile.enter_context(patch.object(node, "submit_batch", refused))
+                meanwhile.enter_context(patch.object(node, "submit_batch", rejected))
                 async with beating(node, leases[2:3]):
                     await until(lambda: not guard.engaged)
                     await asyncio.sleep(1.5)  # The other two instances' grace period elapses.
@@ -408,14 +410,16 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
 @on_leaping_loop
 async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
     """The heartbeat went to the previous leader, but this one commits the write."""
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, payment(1, ttl_s=1, grace_s=20))
         await until(lambda: seen.when("unhealthy", "payment-1"))
         entry = registry.catalog.entry(InstanceName(*PAYMENT, "payment-1"))
         assert entry is not None
-        again = entry.known.changed(Reason("recovered"), registry.node.wall_ms(), silent=False)
+        again = entry.valid_instance.changed(
+            Reason("recovered"), registry.node.wall_ms(), silent=False
+        )
         item = BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.PUT_KEEP, encode(again)
         )
@@ -429,8 +433,8 @@ async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
 @on_leaping_loop
 async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
     """Simulates SIGSTOP and SIGCONT: heartbeats sent during the pause arrive just after it."""
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         seen = Observer(registry)
         leases = await register(registry.node, payment(1, ttl_s=2, grace_s=1))
         await asyncio.sleep(1)
@@ -439,16 +443,16 @@ async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
         loop.leaps.leapt_s += 60
         await asyncio.sleep(0.5)
         assert await beat(registry.node, leases) == [3]
-        heard = loop.time()
+        heartbeat_at = loop.time()
         await until(lambda: seen.when("expired", "payment-1"))
         assert seen.events() == ["registered", "unhealthy", "expired"]
-        assert heard + 2 <= seen.when("unhealthy", "payment-1") <= heard + 2 + SLACK_S
+        assert heartbeat_at + 2 <= seen.when("unhealthy", "payment-1") <= heartbeat_at + 2 + SLACK_S
 
 
 @on_leaping_loop
 async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         [lease] = await register(registry.node, payment(1, ttl_s=1, grace_s=2))
         await asyncio.sleep(0.3)
         await put(registry.node, instance_key(payment(1).name), b"no instance", lease)
@@ -459,8 +463,8 @@ async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         await put(registry.node, settings_key(PAYMENT), b'{"guard":{"enabled":false}}')
         await register(registry.node, *(payment(n, grace_s=1) for n in range(5)))
         await until(lambda: set(statuses(registry.catalog).values()) == {Status.DOWN})
@@ -469,8 +473,8 @@ async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         leases = await register(registry.node, *(payment(n, grace_s=1) for n in range(10)))
         async with beating(registry.node, leases[2:]):
             await until(lambda: registry.catalog.instances == 8)
@@ -480,8 +484,8 @@ async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: 
 @pytest.mark.patches
 @on_leaping_loop
 async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         with patch.object(limits, "CLOCK_STEP_S", 0.2):
             await register(registry.node, payment(1, ttl_s=600))
             first, revision = registry.node.machine.clock_ms, registry.node.revision
@@ -492,31 +496,31 @@ async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         service = ServiceName("default", "many")
         await put(registry.node, settings_key(service), b'{"guard":{"enabled":false}}')
         many = [payment(n, ttl_s=2, grace_s=1, service="many") for n in range(3_000)]
         for at in range(0, 3_000, 1_000):
             await register(registry.node, *many[at : at + 1_000])
         first = registry.node.revision
-        await until(lambda: registry.catalog.instances == 0, patience_s=20.0)
+        await until(lambda: registry.catalog.instances == 0, timeout_s=20.0)
         assert len(registry.node.machine.leases) == 0
         # Two changes per instance, almost all in full entries.
-        full = 2 * 3_000 // limits.KEEPER_BATCH_ITEMS
+        full = 2 * 3_000 // limits.WRITE_BATCH_ITEMS
         assert full <= registry.node.revision - first <= full + 20
 
 
 @pytest.mark.patches
 @on_leaping_loop
 async def test_self_preservation_counts_all_due_instances_before_writing(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         seen = Observer(registry)
         # Evaluating 1% of them at a time would never reach the threshold.
-        with patch.object(limits, "LIVENESS_TURN_MAX", 2):
+        with patch.object(limits, "DEADLINES_PER_ITERATION", 2):
             lately = [payment(n, ttl_s=1, grace_s=60) for n in range(200)]
             leases = await register(registry.node, *lately)
             await beat(registry.node, leases)  # gives all of them the same deadline
-            await until(lambda: _all_stale(registry.catalog, 200), patience_s=20.0)
+            await until(lambda: _all_stale(registry.catalog, 200), timeout_s=20.0)
         assert not any("unhealthy" in seen.events(f"payment-{n}") for n in range(200))

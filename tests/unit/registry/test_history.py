@@ -11,7 +11,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.model.instances import Status, encode
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from kvstore.pb import rpc_pb2
-from kvstore.registry.history import Past
+from kvstore.registry.history import PastService
 from kvstore.store.machine import CommandKind
 from kvstore.store.node.node import Node
 from tests.unit.store.node.nodes import put, until
@@ -20,7 +20,7 @@ from tests.unit.store.node.on_loop import on_leaping_loop
 from .world import PAYMENT, Observer, beat, deregister, payment, register, world
 
 
-def told(past: Past) -> dict[str, Status | None]:
+def statuses(past: PastService) -> dict[str, Status | None]:
     return {
         then.name.id: None if then.instance is None else then.instance.status
         for then in past.instances
@@ -35,8 +35,8 @@ async def compact(node: Node) -> None:
 
 @on_leaping_loop
 async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, history, seen = registry.node, registry.history, Observer(registry)
         marks: dict[str, int] = {}
         [lease, _] = await register(node, payment(1, grace_s=60), payment(2, ttl_s=60))
@@ -70,18 +70,20 @@ async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
             if compacted:
                 await compact(node)
             for mark, revision in marks.items():
-                assert told(await history.at(PAYMENT, revision=revision)) == expected[mark], mark
+                assert statuses(await history.at(PAYMENT, revision=revision)) == expected[mark], (
+                    mark
+                )
             for what, mark in zip(events, marks, strict=True):
                 past = await history.at(PAYMENT, time_ms=what.time_ms)
-                assert told(past) == expected[mark], mark
+                assert statuses(past) == expected[mark], mark
                 assert past.time_ms == what.time_ms
         assert await history.since(InstanceName(*PAYMENT, "payment-1")) == events
 
 
 @on_leaping_loop
 async def test_event_filters_and_limits(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         history = registry.history
         await register(registry.node, *(payment(n, ttl_s=60) for n in range(3)))
         await register(registry.node, payment(1, ttl_s=60, service="other"))
@@ -102,41 +104,41 @@ async def test_event_filters_and_limits(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, history = registry.node, registry.history
         await put(node, b"first")
         await register(node, payment(1, ttl_s=60))
         begun = (await history.since(None))[0]
-        with pytest.raises(EtcdError, match="available only since 20") as refused:
+        with pytest.raises(EtcdError, match="available only since 20") as rejected:
             await history.at(PAYMENT, time_ms=begun.time_ms - 1)
-        assert refused.value.code == Code.OUT_OF_RANGE
-        assert f"(revision {begun.revision})" in refused.value.message
+        assert rejected.value.code == Code.OUT_OF_RANGE
+        assert f"(revision {begun.revision})" in rejected.value.message
         with pytest.raises(EtcdError, match="available only since"):
             await history.since(PAYMENT, revision=begun.revision - 1)
         with pytest.raises(EtcdError, match="in the future"):
             await history.at(PAYMENT, revision=node.revision + 1)
         with pytest.raises(EtcdError, match="start at 1"):
             await history.at(PAYMENT, revision=0)
-        assert told(await history.at(PAYMENT, revision=begun.revision - 1)) == {}
+        assert statuses(await history.at(PAYMENT, revision=begun.revision - 1)) == {}
         await compact(node)
         with pytest.raises(EtcdError, match="available only since"):
             await history.at(PAYMENT, revision=begun.revision - 1)
         late = await history.at(PAYMENT, time_ms=begun.time_ms + 10**9)
-        assert told(late) == {"payment-1": Status.UP}
+        assert statuses(late) == {"payment-1": Status.UP}
 
 
 @on_leaping_loop
 async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, history = registry.node, registry.history
         await register(node, *(payment(n, ttl_s=60) for n in (1, 2, 3, 4)))
         node.machine.config = replace(node.machine.config, journal_max_records=3)
         for number, service in ((1, PAYMENT.service), (2, PAYMENT.service), (1, "other")):
-            wanted = payment(number, ttl_s=60, service=service, version="2")
-            value = encode(wanted.changed(wanted.reason, 0, registered_ms=node.wall_ms()))
-            await put(node, instance_key(wanted.name), value)
+            requested = payment(number, ttl_s=60, service=service, version="2")
+            value = encode(requested.changed(requested.reason, 0, registered_ms=node.wall_ms()))
+            await put(node, instance_key(requested.name), value)
         await deregister(node, InstanceName(*PAYMENT, "payment-3"))
         for number in range(2):
             odd_key = b"/kvstore/services/default/payment/odd"
@@ -146,7 +148,7 @@ async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None
         begins = (await history.since(None))[0]
         assert (begins.event, begins.name.id) == ("deregistered", "payment-3")
         past = await history.at(PAYMENT, revision=begins.revision)
-        assert told(past) == {
+        assert statuses(past) == {
             "payment-1": Status.UP,
             "payment-2": Status.UP,
             "payment-4": Status.UP,
@@ -159,8 +161,8 @@ async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None
 
 @on_leaping_loop
 async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, history = registry.node, registry.history
         await register(node, payment(1, ttl_s=60), payment(2, ttl_s=60))
         node.machine.config = replace(node.machine.config, journal_max_records=3)

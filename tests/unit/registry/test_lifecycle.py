@@ -10,7 +10,7 @@ from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.instances import ISSUERS, Instance, Reason, Status
 from kvstore.model.registration import after_register
 from kvstore.registry import lifecycle
-from kvstore.registry.lifecycle import Pulse, event_of
+from kvstore.registry.lifecycle import HeartbeatState, event_of
 from tests.unit.model.test_instances import instance, instances
 
 
@@ -40,7 +40,7 @@ def test_registering_again_keeps_the_override_and_the_first_time() -> None:
 
 
 def test_registering_again_counts_as_heartbeat() -> None:
-    down = lifecycle.after_pulse(instance(lease=7), Pulse.SILENT, 6000)
+    down = lifecycle.after_heartbeat_state(instance(lease=7), HeartbeatState.SILENT, 6000)
     after = after_register(instance(lease=8), down, 7000)
     assert (after.status, event_of(after.reason)) == (Status.UP, "recovered")
 
@@ -48,38 +48,40 @@ def test_registering_again_counts_as_heartbeat() -> None:
 @pytest.mark.parametrize(
     ("pulse", "status", "stale", "code", "event"),
     [
-        (Pulse.SILENT, Status.DOWN, False, "missed_heartbeat", "unhealthy"),
-        (Pulse.CONFIRMED, Status.DOWN, False, "confirmed", "unhealthy"),
-        (Pulse.HELD, Status.DEGRADED, True, "stale", "updated"),
+        (HeartbeatState.SILENT, Status.DOWN, False, "missed_heartbeat", "unhealthy"),
+        (HeartbeatState.CONFIRMED, Status.DOWN, False, "confirmed", "unhealthy"),
+        (HeartbeatState.HELD, Status.DEGRADED, True, "stale", "updated"),
     ],
 )
 def test_missed_heartbeat_and_recovery(
-    pulse: Pulse, status: Status, stale: bool, code: str, event: str
+    pulse: HeartbeatState, status: Status, stale: bool, code: str, event: str
 ) -> None:
     before = instance(reported=Status.DEGRADED)
-    silent = lifecycle.after_pulse(before, pulse, 9000)
+    silent = lifecycle.after_heartbeat_state(before, pulse, 9000)
     assert (silent.status, silent.stale, silent.changed_ms) == (status, stale, 9000)
     assert (silent.reason.code, event_of(silent.reason)) == (code, event)
-    assert lifecycle.after_pulse(silent, pulse, 9500) is silent
-    back = lifecycle.after_pulse(silent, Pulse.BEATING, 9900)
+    assert lifecycle.after_heartbeat_state(silent, pulse, 9500) is silent
+    back = lifecycle.after_heartbeat_state(silent, HeartbeatState.BEATING, 9900)
     assert (back.status, back.silent, back.stale) == (Status.DEGRADED, False, False)
     assert event_of(back.reason) == "recovered"
-    assert lifecycle.after_pulse(back, Pulse.BEATING, 9999) is back
+    assert lifecycle.after_heartbeat_state(back, HeartbeatState.BEATING, 9999) is back
 
 
-@given(instances, st.lists(st.sampled_from(Pulse), max_size=5))
-def test_heartbeat_state_changes_no_other_fields(before: Instance, pulses: list[Pulse]) -> None:
+@given(instances, st.lists(st.sampled_from(HeartbeatState), max_size=5))
+def test_heartbeat_state_changes_no_other_fields(
+    before: Instance, pulses: list[HeartbeatState]
+) -> None:
     after = before
     for at, pulse in enumerate(pulses):
-        after = lifecycle.after_pulse(after, pulse, at)
+        after = lifecycle.after_heartbeat_state(after, pulse, at)
         assert not (after.silent and after.stale) or after is before
-    kept = after._replace(
+    retained = after._replace(
         silent=before.silent,
         stale=before.stale,
         reason=before.reason,
         changed_ms=before.changed_ms,
     )
-    assert kept == before
+    assert retained == before
 
 
 def test_an_override_survives_heartbeats_and_reports_until_it_is_released() -> None:
@@ -150,10 +152,10 @@ def test_check_that_never_passed_reports_its_output() -> None:
         result = {"name": "http", "output": output}
         return lifecycle.after_result(before, status, result, f"http: {output}", 1)
 
-    refused = after(instance(reported=Status.STARTING), "connection refused")
-    assert (refused.status, refused.reason.text) == (Status.STARTING, "http: connection refused")
-    assert after(refused, "connection refused\nwith more below it") is refused
-    missing = after(refused, "HTTP 404")
+    rejected = after(instance(reported=Status.STARTING), "connection refused")
+    assert (rejected.status, rejected.reason.text) == (Status.STARTING, "http: connection refused")
+    assert after(rejected, "connection refused\nwith more below it") is rejected
+    missing = after(rejected, "HTTP 404")
     assert (missing.status, missing.reason.text) == (Status.STARTING, "http: HTTP 404")
     again = after_register(instance(reported=Status.STARTING), missing, 2)
     assert again.check is None, "a restarted process may have different checks and failures"
@@ -171,11 +173,11 @@ def test_issuer_result_is_stored_without_status_change() -> None:
         return lifecycle.after_result(before, Status.UP, result, f"{ISSUERS}: {output}", 1)
 
     lost = after(instance(), "https://a.b: it has not answered")
-    known = after(lost, "https://a.b: its keys are known")
-    assert known.check == {
+    existing = after(lost, "https://a.b: its keys are known")
+    assert existing.check == {
         "results": {
             ISSUERS: {"name": ISSUERS, "output": "https://a.b: its keys are known", "status": "UP"}
         }
     }
-    assert known.status is lost.status is Status.UP
-    assert after(known, "https://a.b: its keys are known") is known
+    assert existing.status is lost.status is Status.UP
+    assert after(existing, "https://a.b: its keys are known") is existing

@@ -7,20 +7,20 @@ from dataclasses import dataclass, field
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.registry.limits import CONFIRMED_PAUSE_S, REMOVAL_RETRY_S
-from kvstore.registry.liveness import Liveness, Tracked
+from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
+from kvstore.registry.liveness import Liveness, TrackedLease
 
 ALL = 1 << 30
 
 
-def table(*tracked: Tracked, now: float = 0.0) -> Liveness:
+def table(*tracked: TrackedLease, now: float = 0.0) -> Liveness:
     liveness = Liveness()
     liveness.promote(tracked, now)
     return liveness
 
 
 def test_missed_heartbeat_is_reported_once_until_renewal() -> None:
-    liveness = table(Tracked(1, 10, 30, False))
+    liveness = table(TrackedLease(1, 10, 30, False))
     assert liveness.due(9.9, ALL) == ([], [])
     assert liveness.due(10.0, ALL) == ([1], [])
     assert liveness.is_silent(1)
@@ -32,18 +32,18 @@ def test_missed_heartbeat_is_reported_once_until_renewal() -> None:
 
 
 def test_grace_counts_from_the_last_heartbeat() -> None:
-    liveness = table(Tracked(1, 10, 30, False))
+    liveness = table(TrackedLease(1, 10, 30, False))
     assert liveness.due(15.0, ALL) == ([1], [])
     assert liveness.due(39.9, ALL) == ([], [])
     assert liveness.due(40.0, ALL) == ([], [1])
     assert liveness.due(40.1, ALL) == ([], [])
     assert liveness.due(40.0 + REMOVAL_RETRY_S, ALL) == ([], [1])
-    liveness.forget(1)
+    liveness.untrack(1)
     assert liveness.due(1000.0, ALL) == ([], [])
 
 
 def test_new_leader_grants_full_ttl() -> None:
-    liveness = table(Tracked(1, 10, 30, False), Tracked(2, 10, 30, True), now=100.0)
+    liveness = table(TrackedLease(1, 10, 30, False), TrackedLease(2, 10, 30, True), now=100.0)
     assert liveness.due(109.9, ALL) == ([], [])
     assert liveness.due(110.0, ALL) == ([1], [])
     assert liveness.renewed([2], 111.0) == [2]
@@ -51,18 +51,18 @@ def test_new_leader_grants_full_ttl() -> None:
 
 
 def test_previously_missed_instance_is_removed_without_second_report() -> None:
-    liveness = table(Tracked(2, 10, 30, True), now=100.0)
+    liveness = table(TrackedLease(2, 10, 30, True), now=100.0)
     assert liveness.due(139.9, ALL) == ([], [])
     assert liveness.due(140.0, ALL) == ([], [2])
 
 
 def test_held_lease_is_not_overdue_until_released() -> None:
-    liveness = table(Tracked(1, 10, 30, False), Tracked(2, 10, 30, False))
+    liveness = table(TrackedLease(1, 10, 30, False), TrackedLease(2, 10, 30, False))
     liveness.due(10.0, ALL)
     liveness.hold([1, 2, 404])
     assert liveness.due(100.0, ALL) == ([], [])
-    liveness.let_go([1], 100.0, gone=False)
-    liveness.let_go([2, 404], 100.0, gone=True)
+    liveness.release([1], 100.0, removed=False)
+    liveness.release([2, 404], 100.0, removed=True)
     assert liveness.due(101.9, ALL) == ([], [])
     assert liveness.due(102.0, ALL) == ([], [2])
     assert liveness.due(129.9, ALL).overdue == [2]
@@ -70,15 +70,15 @@ def test_held_lease_is_not_overdue_until_released() -> None:
 
 
 def test_confirmed_lease_skips_grace_period() -> None:
-    liveness = table(Tracked(1, 10, 3600, False))
+    liveness = table(TrackedLease(1, 10, 3600, False))
     liveness.due(10.0, ALL)
     liveness.hold([1])
-    liveness.let_go([1], 20.0, gone=True)
-    assert liveness.due(20.0 + CONFIRMED_PAUSE_S, ALL) == ([], [1])
+    liveness.release([1], 20.0, removed=True)
+    assert liveness.due(20.0 + CONFIRMED_REMOVAL_DELAY_S, ALL) == ([], [1])
 
 
 def test_a_heartbeat_ends_a_hold() -> None:
-    liveness = table(Tracked(1, 10, 30, False))
+    liveness = table(TrackedLease(1, 10, 30, False))
     liveness.due(10.0, ALL)
     liveness.hold([1])
     assert liveness.renewed([1], 50.0) == [1]
@@ -87,15 +87,15 @@ def test_a_heartbeat_ends_a_hold() -> None:
 
 
 def test_changed_ttl_counts_from_last_heartbeat() -> None:
-    liveness = table(Tracked(1, 10, 30, False))
+    liveness = table(TrackedLease(1, 10, 30, False))
     liveness.renewed([1], 5.0)
-    liveness.track(Tracked(1, 2, 3, False), 6.0)
+    liveness.track(TrackedLease(1, 2, 3, False), 6.0)
     assert liveness.due(7.0, ALL) == ([1], [])
     assert liveness.due(10.0, ALL) == ([], [1])
 
 
 def test_due_is_bounded_and_loses_nothing() -> None:
-    liveness = table(*(Tracked(n, 10, 30, False) for n in range(100)))
+    liveness = table(*(TrackedLease(n, 10, 30, False) for n in range(100)))
     found: list[int] = []
     for _ in range(10):
         part = liveness.due(10.0, 10).silent
@@ -107,8 +107,8 @@ def test_due_is_bounded_and_loses_nothing() -> None:
 def test_churn_keeps_heap_small() -> None:
     liveness = table()
     for number in range(10_000):
-        liveness.track(Tracked(number, 10, 30, False), 0.0)
-        liveness.forget(number)
+        liveness.track(TrackedLease(number, 10, 30, False), 0.0)
+        liveness.untrack(number)
     assert len(liveness._heap) <= 1_100
     assert len(liveness) == 0
 
@@ -173,31 +173,31 @@ def test_table_agrees_with_reference_model(
                 if each is not None:
                     each.last, each.silent, each.held = now, False, False
             case "track":
-                liveness.track(Tracked(lease, one, two, flag), now)
+                liveness.track(TrackedLease(lease, one, two, flag), now)
                 if each is None:
                     brute.all[lease] = Plain(one, two, now, flag, now + one + two)
                 else:
                     each.remove_at += one + two - each.ttl - each.grace
                     each.ttl, each.grace = one, two
             case "forget":
-                liveness.forget(lease)
+                liveness.untrack(lease)
                 brute.all.pop(lease, None)
             case "hold":
                 liveness.hold([lease])
                 if each is not None and each.silent:
                     each.held = True
             case "let_go":
-                liveness.let_go([lease], now, gone=flag)
+                liveness.release([lease], now, removed=flag)
                 if each is not None and each.held:
                     each.held = False
                     if flag:
-                        each.remove_at = now + CONFIRMED_PAUSE_S
+                        each.remove_at = now + CONFIRMED_REMOVAL_DELAY_S
                     else:
                         each.remove_at = max(each.remove_at, now + each.grace)
             case "promote":
                 now += 1
                 liveness.promote(
-                    [Tracked(n, p.ttl, p.grace, p.silent) for n, p in brute.all.items()], now
+                    [TrackedLease(n, p.ttl, p.grace, p.silent) for n, p in brute.all.items()], now
                 )
                 for p in brute.all.values():
                     p.last, p.held, p.remove_at = now, False, now + p.ttl + p.grace

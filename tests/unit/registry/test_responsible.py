@@ -26,10 +26,10 @@ def test_member_order_does_not_matter(members: frozenset[int], r) -> None:  # ty
 
 @given(MEMBERS.filter(lambda members: len(members) >= 2))
 def test_only_the_leaving_members_instances_move(members: frozenset[int]) -> None:
-    gone = min(members)
+    removed = min(members)
     for name in NAMES[:50]:
-        before, after = responsible(name, members), responsible(name, members - {gone})
-        assert after == before or before == gone
+        before, after = responsible(name, members), responsible(name, members - {removed})
+        assert after == before or before == removed
 
 
 def test_the_work_is_spread() -> None:

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.errors import Code, EtcdError
 from kvstore.model.checks.spec import Check, TcpProbe
-from kvstore.model.instances import Instance, Invalid, Status, decode
+from kvstore.model.instances import Instance, Status, ValidationError, decode
 from kvstore.model.names import InstanceName, ServiceName, guard_key, instance_key
-from kvstore.registry.selection import EVERYTHING, HEALTHY, Health, Selection
+from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
 from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
@@ -29,14 +29,14 @@ def slow(number: int = 1, **fields: Any) -> Instance:
 
 
 async def names(service: RegistryService, selection: Selection = HEALTHY) -> list[str]:
-    answer = await service.instances(PAYMENT, selection)
-    return [entry.name.id for entry in answer.entries]
+    response = await service.instances(PAYMENT, selection)
+    return [entry.name.id for entry in response.entries]
 
 
 @on_leaping_loop
 async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         first = await service.register(slow())
         assert first.created
         again = await service.register(slow())
@@ -46,7 +46,7 @@ async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: 
         assert not moved.created
         assert (moved.entry.lease, moved.entry.created) == (first.entry.lease, first.entry.created)
         assert moved.entry.revision == first.entry.revision + 1
-        assert moved.entry.known.registered_ms == first.entry.known.registered_ms
+        assert moved.entry.valid_instance.registered_ms == first.entry.valid_instance.registered_ms
         # A different total TTL needs a new lease, and the old one is revoked.
         other = await service.register(slow(version="2")._replace(grace_s=40))
         assert other.entry.lease != first.entry.lease
@@ -60,8 +60,8 @@ async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: 
 
 @on_leaping_loop
 async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         first = (await service.register(slow())).entry
         other = (await service.register(slow()._replace(address="10.0.9.9"))).entry
         assert await service.heartbeat([first.lease, other.lease]) == [0, 20], (
@@ -74,60 +74,64 @@ async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path
 
 @on_leaping_loop
 async def test_default_id_identifies_instance_by_address_and_port(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
-        wanted = slow()._replace(id="", ttl_s=0)
-        first, second = [await service.register(wanted) for _ in range(2)]
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
+        requested = slow()._replace(id="", ttl_s=0)
+        first, second = [await service.register(requested) for _ in range(2)]
         assert first.entry.name == second.entry.name
         assert (first.created, second.created) == (True, False)
-        elsewhere = wanted._replace(ports={"main": wanted.port + 1})
+        elsewhere = requested._replace(ports={"main": requested.port + 1})
         assert (await service.register(elsewhere)).created
         assert len(await names(service)) == 2
         prefix, _, digits = first.entry.name.id.rpartition("-")
         assert (prefix, len(digits), int(digits, 16) > 0) == ("payment", 16, True)
-        assert first.entry.known.ttl_s == 10
+        assert first.entry.valid_instance.ttl_s == 10
 
 
 @on_leaping_loop
 async def test_port_in_address_is_the_main_port(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         for address, ports in (
             ("10.0.0.1:80", {}),
             ("10.0.0.1:80", {"http": 80}),
             ("[::1]:80", {}),
         ):
-            wanted = slow()._replace(address=address, ports=ports)
-            stored = (await service.register(wanted)).entry.known
+            requested = slow()._replace(address=address, ports=ports)
+            stored = (await service.register(requested)).entry.valid_instance
             assert (stored.address, stored.port) == (address[:-3].strip("[]"), 80)
 
 
 @on_leaping_loop
 async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         first = (await service.register(slow())).entry
         assert first.owned
-        observer = Observer(made.registries["a"])
+        observer = Observer(cluster.registries["a"])
         await asyncio.sleep(1)
-        lasting = (await service.register(slow(), lasting=True)).entry
-        assert (lasting.lease, lasting.known.ttl_s, lasting.owned) == (0, 0, False)
+        persistent = (await service.register(slow(), persistent=True)).entry
+        assert (persistent.lease, persistent.valid_instance.ttl_s, persistent.owned) == (
+            0,
+            0,
+            False,
+        )
         assert service.node.lease_list() == [], "its former lease must be revoked"
         assert observer.wakes == 1, "no subscriber may see it missing"
-        again = await service.register(slow(), lasting=True)
-        assert (again.created, again.entry.revision) == (False, lasting.revision)
+        again = await service.register(slow(), persistent=True)
+        assert (again.created, again.entry.revision) == (False, persistent.revision)
         await asyncio.sleep(200)
         assert service.catalog.entry(ONE) is not None
         await service.override(ONE, Status.OUT_OF_SERVICE)
         watched = (await service.register(slow())).entry
         assert watched.owned
-        assert watched.known.override is Status.OUT_OF_SERVICE
+        assert watched.valid_instance.override is Status.OUT_OF_SERVICE
         without_port = slow()._replace(id="db", ports={"main": 0})
         assert (
-            await service.register(without_port, lasting=True, portless=True)
-        ).entry.known.port == 0
-        with pytest.raises(Invalid, match="cannot be persistent"):
-            await service.register(slow()._replace(checks=(Check(TcpProbe()),)), lasting=True)
+            await service.register(without_port, persistent=True, portless=True)
+        ).entry.valid_instance.port == 0
+        with pytest.raises(ValidationError, match="cannot be persistent"):
+            await service.register(slow()._replace(checks=(Check(TcpProbe()),)), persistent=True)
 
 
 BAD: dict[str, tuple[dict[str, Any], str]] = {
@@ -155,17 +159,17 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
 
 @on_leaping_loop
 async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         before = service.node.revision
-        for what, (fields, sentence) in BAD.items():
-            with pytest.raises(Invalid, match=sentence):
+        for what, (fields, message) in BAD.items():
+            with pytest.raises(ValidationError, match=message):
                 await service.register(slow()._replace(**fields))
             assert service.node.revision == before, what
         with pytest.raises(EtcdError, match="there is no namespace 'nowhere'") as raised:
             await service.register(slow()._replace(namespace="nowhere"))
         assert raised.value.code is Code.NOT_FOUND
-        with pytest.raises(Invalid, match="limit 512"):
+        with pytest.raises(ValidationError, match="limit 512"):
             await service.deregister(ONE, "x" * 513)
         assert service.node.revision == before
         assert service.node.lease_list() == []
@@ -173,8 +177,8 @@ async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> N
 
 @on_leaping_loop
 async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         outcomes = await asyncio.gather(*(service.register(slow()) for _ in range(20)))
         assert sum(each.created for each in outcomes) == 1
         assert len({each.entry.lease for each in outcomes}) == 1
@@ -190,8 +194,8 @@ async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
 async def test_heartbeats_return_ttls_and_ignore_other_leases(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         one = (await service.register(slow())).entry
         two = (await service.register(slow(2))).entry
         foreign = await grant(service.node, 60)
@@ -208,28 +212,30 @@ async def test_heartbeats_return_ttls_and_ignore_other_leases(
 
 @on_leaping_loop
 async def test_status_override_release_and_drain(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         await service.register(slow())
         await service.register(slow(2))
         out = await service.override(ONE, Status.OUT_OF_SERVICE, "a new disk")
-        assert (out.known.status, out.known.reason) == (
+        assert (out.valid_instance.status, out.valid_instance.reason) == (
             Status.OUT_OF_SERVICE,
             ("overridden", "a new disk"),
         )
         # The override survives heartbeats, reports and re-registration.
         await service.heartbeat([out.lease])
-        assert (await service.report(ONE, Status.DEGRADED)).known.status is Status.OUT_OF_SERVICE
-        assert (await service.register(slow())).entry.known.status is Status.OUT_OF_SERVICE
+        assert (
+            await service.report(ONE, Status.DEGRADED)
+        ).valid_instance.status is Status.OUT_OF_SERVICE
+        assert (await service.register(slow())).entry.valid_instance.status is Status.OUT_OF_SERVICE
         assert await names(service) == ["payment-2"]
-        assert (await service.override(ONE, None)).known.status is Status.UP
+        assert (await service.override(ONE, None)).valid_instance.status is Status.UP
         drained = await service.drain(PAYMENT, text="maintenance")
-        assert [each.known.status for each in drained.entries] == [Status.DRAINING] * 2
+        assert [each.valid_instance.status for each in drained.entries] == [Status.DRAINING] * 2
         assert len({each.revision for each in drained.entries}) == 1, "one change"
         assert await names(service) == []
         assert (await service.drain(PAYMENT)).entries[0].revision == drained.entries[0].revision
         back = await service.drain(PAYMENT, undo=True)
-        assert [each.known.status for each in back.entries] == [Status.UP] * 2
+        assert [each.valid_instance.status for each in back.entries] == [Status.UP] * 2
         # Undoing a drain does not clear other overrides.
         await service.override(ONE, Status.OUT_OF_SERVICE)
         await service.drain(PAYMENT, undo=True)
@@ -246,13 +252,13 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         await service.register(slow(reported=Status.STARTING))
 
         async def found(name: str, status: Status) -> Instance:
             entry = await service.check_result(ONE, status, {"name": name, "output": "…"})
-            return entry.known
+            return entry.valid_instance
 
         assert (await found("http", Status.UP)).status is Status.UP
         assert (await found("disk", Status.DOWN)).status is Status.DOWN
@@ -270,20 +276,20 @@ async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
         assert service.node.revision == revision, "new output alone must not be written"
         await service.report(ONE, Status.DRAINING)
         assert (await found("http", Status.UP)).status is Status.DRAINING
-        with pytest.raises(Invalid, match="invalid check status"):
+        with pytest.raises(ValidationError, match="invalid check status"):
             await found("http", Status.OUT_OF_SERVICE)
 
 
 @on_leaping_loop
 async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         old = (await service.register(slow())).entry
         entry = (await service.register(slow(version="2"))).entry
         assert (await service.deregister(ONE, only_at=old.revision)).last is None
-        gone = await service.deregister(ONE, "moved", only_at=entry.revision)
-        assert gone.last is not None
-        assert (gone.last.value, gone.acknowledged) == (entry.value, None)
+        removed = await service.deregister(ONE, "moved", only_at=entry.revision)
+        assert removed.last is not None
+        assert (removed.last.value, removed.acknowledged) == (entry.value, None)
         assert (await service.deregister(ONE)).last is None
         assert service.node.lease_list() == []
         (*_, last) = await service.history.since(ONE)
@@ -292,8 +298,8 @@ async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_selections(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         await service.register(slow(1, zone="west", tags=("a", "b"), version="1"))
         await service.register(slow(2, zone="east", tags=("a",), version="2"))
         await service.register(slow(3, zone="east", reported=Status.STARTING, version="2"))
@@ -309,17 +315,17 @@ async def test_selections(tmp_path: Path) -> None:
         assert await names(service, far) == ["payment-1", "payment-2"]
         unknown = Selection(unknown_is_healthy=True)
         assert await names(service, unknown) == ["payment-1", "payment-2", "payment-4"]
-        fall_back = Selection(Health.HEALTHY_OR_ELSE_ALL)
+        fall_back = Selection(HealthFilter.HEALTHY_OR_ELSE_ALL)
         assert not (await service.instances(PAYMENT, fall_back)).fell_back
         await service.drain(PAYMENT)
-        answer = await service.instances(PAYMENT, fall_back)
-        assert (answer.fell_back, len(answer.entries)) == (True, 4)
+        response = await service.instances(PAYMENT, fall_back)
+        assert (response.fell_back, len(response.entries)) == (True, 4)
 
 
 @on_leaping_loop
 async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         assert await service.create_namespace("team")
         assert not await service.create_namespace("team")
         assert not await service.create_namespace("default")
@@ -337,12 +343,12 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
         await put(service.node, b"/kvstore/services/default/team/odd/key", b"{}")
         assert (len(service.strays()), service.strays("team")) == (2, {})
         assert len(service.strays("default")) == 2
-        answer = await service.instances(PAYMENT)
-        assert [key.rpartition(b"payment/")[2] for key in sorted(answer.strays)] == [
+        response = await service.instances(PAYMENT)
+        assert [key.rpartition(b"payment/")[2] for key in sorted(response.strays)] == [
             b"odd",
             b"too/deep",
         ]
-        assert "not JSON" in answer.strays[b"/kvstore/services/default/payment/odd"]
+        assert "not JSON" in response.strays[b"/kvstore/services/default/payment/odd"]
         with pytest.raises(EtcdError, match="is not empty: it has instances of team/payment"):
             await service.delete_namespace("team")
         await service.deregister(InstanceName("team", "payment", "payment-1"))
@@ -354,7 +360,7 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
         assert (settings.percent, settings.enabled) == (80, True)
         assert service.catalog.settings(PAYMENT).percent == 80
         assert service.catalog.has_settings(PAYMENT)
-        with pytest.raises(Invalid, match="percent must be between 0 and 100"):
+        with pytest.raises(ValidationError, match="percent must be between 0 and 100"):
             await service.set_settings(PAYMENT, {"percent": 180})
         await service.set_settings(PAYMENT, {})
         assert not service.catalog.has_settings(PAYMENT)
@@ -362,11 +368,11 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
 
 @on_leaping_loop
 async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         service = registry.service
         # Stop the expiry manager, which would delete this stale record.
-        await registry._keeper.stop()
+        await registry._expiry.stop()
         assert await service.end_guard(PAYMENT, confirm=True) == 0
         note = {"silent": 4, "of": 5, "state": "holding"}
         await put(service.node, guard_key(PAYMENT), json.dumps(note).encode())
@@ -379,8 +385,8 @@ async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_explanations(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = made.registries["a"].service
+    async with world(tmp_path, "a") as cluster:
+        service = cluster.registries["a"].service
         await service.register(slow(tags=("x",)))
         well = await service.explain(ONE)
         assert well.routable
@@ -410,10 +416,10 @@ async def test_explanations(tmp_path: Path) -> None:
         assert "override: an operator set OUT_OF_SERVICE" in out.verdict
         assert [what.event for what in out.recent][::3] == ["updated", "registered"]
         await service.deregister(ONE, "moved")
-        gone = await service.explain(ONE)
-        assert gone.entry is None
-        assert "removed at" in gone.verdict
-        assert "deregistered: moved" in gone.verdict
+        removed = await service.explain(ONE)
+        assert removed.entry is None
+        assert "removed at" in removed.verdict
+        assert "deregistered: moved" in removed.verdict
         await put(service.node, instance_key(ONE), b"[]")
         assert "stored value is invalid" in (await service.explain(ONE)).verdict
         with pytest.raises(EtcdError) as raised:
@@ -423,14 +429,14 @@ async def test_explanations(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        follower = await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        follower = await cluster.follower()
         entry = (await follower.service.register(slow())).entry
         # The member that served the write has it; the others need a linearizable read.
         assert await names(follower.service) == ["payment-1"]
-        for registry in made.registries.values():
-            answer = await registry.service.instances(PAYMENT, linearizable=True)
-            (found,) = answer.entries
+        for registry in cluster.registries.values():
+            response = await registry.service.instances(PAYMENT, linearizable=True)
+            (found,) = response.entries
             assert (found.value, found.revision, found.lease, found.created) == (
                 entry.value,
                 entry.revision,
@@ -442,10 +448,10 @@ async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> 
 
 @on_leaping_loop
 async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        follower = await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        follower = await cluster.follower()
         entry = (await follower.service.register(slow())).entry
-        for registry in made.registries.values():
+        for registry in cluster.registries.values():
             if registry is not follower:
                 await registry.stop()
                 await registry.node.stop()

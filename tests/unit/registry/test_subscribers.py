@@ -43,9 +43,9 @@ class Client:
 
     async def _go_on(self, subscriber: Subscriber) -> None:
         while True:
-            told = await subscriber.next()
-            if isinstance(told, Batch):
-                self._ack(told.revision)
+            result = await subscriber.next()
+            if isinstance(result, Batch):
+                self._ack(result.revision)
 
     def _ack(self, revision: int, *, always: bool = False) -> None:
         if self.id and (self._acks or always):
@@ -81,8 +81,8 @@ async def leave(*clients: Client) -> None:
 
 @on_leaping_loop
 async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        a, b, c = made.registries.values()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        a, b, c = cluster.registries.values()
         await a.service.register(slow())
         for registry in (b, c):
             await registry.service.instances(PAYMENT, linearizable=True)
@@ -93,48 +93,48 @@ async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_pa
             await client(b, ""),
             await client(c, "other", ServiceName("default", "search"), acks=False),
         ]
-        c.service.subscribers.deaf["dns"] = lambda service: int(service == PAYMENT)
+        c.service.subscribers.non_acking["dns"] = lambda service: int(service == PAYMENT)
         stream = b.node.watches.open(lambda: None)
         create = rpc_pb2.WatchCreateRequest(
             key=b"/kvstore/services/", range_end=b"/kvstore/services0"
         )
         stream.request(rpc_pb2.WatchRequest(create_request=create))
-        gone = await b.service.deregister(ONE, wait_s=5)
-        told = gone.acknowledged
-        assert told is not None
-        assert told.complete
-        assert told.acknowledged == 3
-        assert told.waited_ms < 2_000
-        assert told.cannot_acknowledge == {"watch without id": 1, "etcd watch": 1, "dns": 1}
+        removed = await b.service.deregister(ONE, wait_s=5)
+        result = removed.acknowledged
+        assert result is not None
+        assert result.complete
+        assert result.acknowledged == 3
+        assert result.waited_ms < 2_000
+        assert result.cannot_acknowledge == {"watch without id": 1, "etcd watch": 1, "dns": 1}
         await leave(*clients)
         stream.close()
 
 
 @on_leaping_loop
 async def test_laggards_are_named_with_their_member(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b") as made:
-        a, b = made.registries.values()
+    async with world(tmp_path, "a", "b") as cluster:
+        a, b = cluster.registries.values()
         registered = (await a.service.register(slow())).entry.revision
         await b.service.instances(PAYMENT, linearizable=True)
         clients = [await client(a, "good"), await client(b, "lazy", acks=False)]
-        told = (await a.service.deregister(ONE, wait_s=0.3)).acknowledged
-        assert told is not None
-        assert (told.complete, told.acknowledged) == (False, 1)
-        (laggard,) = told.laggards
+        result = (await a.service.deregister(ONE, wait_s=0.3)).acknowledged
+        assert result is not None
+        assert (result.complete, result.acknowledged) == (False, 1)
+        (laggard,) = result.laggards
         assert (laggard.id, laggard.member_id, laggard.member_name) == (
             "lazy",
             b.node.member_id,
             "b",
         )
         assert laggard.acked_revision == registered
-        assert 250 <= told.waited_ms < 1_500
+        assert 250 <= result.waited_ms < 1_500
         await leave(*clients)
 
 
 @on_leaping_loop
 async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         service = registry.service
         await service.register(slow())
         tagged = await client(registry, "tagged", acks=False, selection=Selection(tags=("x",)))
@@ -142,32 +142,32 @@ async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: 
         waiting = asyncio.create_task(service.drain(PAYMENT, wait_s=5))
         await until(lambda: service.subscribers._waiting)
         await leaves.leave()
-        told = (await waiting).acknowledged
-        assert told is not None
-        assert (told.complete, told.acknowledged) == (True, 1)
-        assert told.waited_ms < 2_000
+        result = (await waiting).acknowledged
+        assert result is not None
+        assert (result.complete, result.acknowledged) == (True, 1)
+        assert result.waited_ms < 2_000
         # Draining a drained instance waits for the original change.
         late = await client(registry, "late")
-        told = (await service.drain(PAYMENT, "payment-1", wait_s=1)).acknowledged
-        assert told is not None
-        assert told.acknowledged == 2
+        result = (await service.drain(PAYMENT, "payment-1", wait_s=1)).acknowledged
+        assert result is not None
+        assert result.acknowledged == 2
         await leave(tagged, late)
 
 
 @on_leaping_loop
 async def test_unreachable_member_is_reported(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        follower = await made.follower()
+    async with world(tmp_path, "a", "b", "c") as cluster:
+        follower = await cluster.follower()
         await follower.service.register(slow())
-        leader = await made.leader()
-        others = [each for each in made.registries.values() if each not in (follower, leader)]
+        leader = await cluster.leader()
+        others = [each for each in cluster.registries.values() if each not in (follower, leader)]
         (away,) = others
         await away.stop()
         await away.node.stop()
-        told = (await follower.service.deregister(ONE, wait_s=0.5)).acknowledged
-        assert told is not None
-        assert not told.complete
-        assert told.silent_members == [away.node.member_id]
+        result = (await follower.service.deregister(ONE, wait_s=0.5)).acknowledged
+        assert result is not None
+        assert not result.complete
+        assert result.silent_members == [away.node.member_id]
 
 
 @on_leaping_loop
@@ -177,28 +177,28 @@ async def test_restarted_member_waits_for_subscribers_to_reconnect(
     async with running(tmp_path, "a") as nodes:
         await put(nodes.by_name["a"], b"from", b"before")
     async with running(tmp_path, "a") as nodes:
-        made = World(nodes)
-        registry = await made.add("a")
+        cluster = World(nodes)
+        registry = await cluster.add("a")
         await registry.service.register(slow())
-        told = (await registry.service.drain(PAYMENT, "payment-1", wait_s=1)).acknowledged
-        assert told is not None
-        assert told.silent_members == [registry.node.member_id]
+        result = (await registry.service.drain(PAYMENT, "payment-1", wait_s=1)).acknowledged
+        assert result is not None
+        assert result.silent_members == [registry.node.member_id]
         draining = asyncio.ensure_future(
             registry.service.drain(PAYMENT, "payment-1", undo=True, wait_s=10)
         )
         await asyncio.sleep(2)
         late = await client(registry, "late")
-        told = (await draining).acknowledged
-        assert told is not None
-        assert (told.acknowledged, told.complete) == (1, True)
+        result = (await draining).acknowledged
+        assert result is not None
+        assert (result.acknowledged, result.complete) == (1, True)
         await leave(late)
         await registry.stop()
 
 
 @on_leaping_loop
 async def test_invalid_acknowledgments(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         subscribers = registry.service.subscribers
         one = await client(registry, "one")
         assert not subscribers.ack("missing", PAYMENT, 1)
@@ -206,22 +206,22 @@ async def test_invalid_acknowledgments(tmp_path: Path) -> None:
         with pytest.raises(EtcdError, match="is in the future") as raised:
             subscribers.ack("one", PAYMENT, 10**6)
         assert raised.value.code is Code.OUT_OF_RANGE
-        for question in (None, [], ["a", "b", b"k", 1, "x"]):
+        for request in (None, [], ["a", "b", b"k", 1, "x"]):
             with pytest.raises(EtcdError):
-                await subscribers._answer(question)
+                await subscribers._wait_locally(request)
         await one.leave()
 
 
 @on_leaping_loop
 async def test_unacknowledged_batches_are_bounded(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        registry = made.registries["a"]
+    async with world(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
         lazy = await client(registry, "lazy", acks=False)
         subscriber = lazy.subscriber
         assert subscriber is not None
         for revision in range(10, 2_000):
-            subscriber.owe(Batch(revision, revision, None))
-        assert len(subscriber._owed) <= 256
+            subscriber.expect_ack(Batch(revision, revision, None))
+        assert len(subscriber._unacked) <= 256
         assert subscriber.has_acked(9)
         assert not subscriber.has_acked(10)
         subscriber.ack(1_000)

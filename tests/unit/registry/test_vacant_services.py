@@ -21,8 +21,8 @@ async def test_a_running_and_a_restarted_member_agree(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(vacant_services, "_PAGE_RECORDS", 1)
-    async with world(tmp_path, "a") as made:
-        registry = await made.leader()
+    async with world(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
         node, running = registry.node, registry.catalog.vacant
         await running.load()
         for instance in (payment(1), payment(2, service="order"), payment(3, service="cart")):

@@ -16,7 +16,7 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from kvstore.registry import limits
 from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress, Scope, Subscriber
-from kvstore.registry.selection import EVERYTHING, HEALTHY, Health, Selection
+from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
 from tests.unit.store.node.nodes import put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
@@ -37,20 +37,20 @@ async def soon(work: Awaitable[T]) -> T:
 
 
 async def batch(subscriber: Subscriber) -> Batch:
-    told = await soon(subscriber.next())
-    assert isinstance(told, Batch), told
-    return told
+    message = await soon(subscriber.next())
+    assert isinstance(message, Batch), message
+    return message
 
 
-def events(told: Batch) -> list[tuple[str, str, bool]]:
-    return [(each.event, each.entry.name.id, each.left) for each in told.events]
+def events(message: Batch) -> list[tuple[str, str, bool]]:
+    return [(each.event, each.entry.name.id, each.left) for each in message.events]
 
 
 async def quiet(subscriber: Subscriber) -> bool:
     """Returns whether the subscriber has no pending message once scheduled callbacks have run."""
     for _ in range(5):
         await asyncio.sleep(0)
-    return subscriber.place == subscriber.feed.end and not subscriber.anew
+    return subscriber.position == subscriber.feed.end and not subscriber.needs_snapshot
 
 
 async def subscribe(
@@ -66,33 +66,33 @@ async def subscribe(
     return subscriber, [entry.name.id for entry in first.entries]
 
 
-def single(made: World) -> RegistryService:
-    return made.registries["a"].service
+def single(cluster: World) -> RegistryService:
+    return cluster.registries["a"].service
 
 
 @on_leaping_loop
 async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         await service.register(slow())
         subscriber, first = await subscribe(service)
         assert first == ["payment-1"]
         registered = await service.register(slow(2))
-        told = await batch(subscriber)
-        assert events(told) == [("registered", "payment-2", False)]
-        assert told.revision == told.events[0].revision == registered.entry.revision
+        message = await batch(subscriber)
+        assert events(message) == [("registered", "payment-2", False)]
+        assert message.revision == message.events[0].revision == registered.entry.revision
         await service.override(ONE, Status.DRAINING, "an upgrade")
-        told = await batch(subscriber)
-        assert events(told) == [("drained", "payment-1", True)]
-        assert told.events[0].reason == ("drained", "an upgrade")
+        message = await batch(subscriber)
+        assert events(message) == [("drained", "payment-1", True)]
+        assert message.events[0].reason == ("drained", "an upgrade")
         # Changes to unselected instances produce no events.
         await service.report(ONE, Status.DEGRADED)
         await service.deregister(ONE)
         assert await quiet(subscriber)
         await service.deregister(InstanceName(*PAYMENT, "payment-2"), "done")
-        told = await batch(subscriber)
-        assert events(told) == [("deregistered", "payment-2", True)]
-        assert told.events[0].reason == ("deregistered", "done")
+        message = await batch(subscriber)
+        assert events(message) == [("deregistered", "payment-2", True)]
+        assert message.events[0].reason == ("deregistered", "done")
         subscriber.close()
         with pytest.raises(EtcdError):
             await subscriber.next()
@@ -101,8 +101,8 @@ async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         await service.register(slow(tags=("x",)))
         entry = (await service.register(slow(2))).entry
         tagged, first = await subscribe(service, PAYMENT, Selection(tags=("x",)))
@@ -120,30 +120,30 @@ async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
         assert tagged.feed.flushes > 0
         # An instance overwritten with an invalid value leaves the selection.
         await put(service.node, instance_key(ONE), b"oops")
-        told = await batch(tagged)
-        assert events(told) == [("updated", "payment-1", True)]
-        assert "not JSON" in told.events[0].reason.text
+        message = await batch(tagged)
+        assert events(message) == [("updated", "payment-1", True)]
+        assert "not JSON" in message.events[0].reason.text
 
 
 @on_leaping_loop
 async def test_changes_in_one_log_entry_form_one_batch(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         for number in range(50):
             await service.register(slow(number))
         one, _ = await subscribe(service)
         two, _ = await subscribe(service)
         assert one.feed is two.feed
         await service.drain(PAYMENT)
-        told = await batch(one)
-        assert len(told.events) == 50
-        assert await batch(two) is told, "the same object, so it is encoded once"
+        message = await batch(one)
+        assert len(message.events) == 50
+        assert await batch(two) is message, "the same object, so it is encoded once"
 
 
 @on_leaping_loop
 async def test_namespace_and_global_scopes(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         await service.create_namespace("team")
         default, _ = await subscribe(service, "default")
         everything, _ = await subscribe(service, ALL_NAMESPACES, EVERYTHING)
@@ -151,18 +151,20 @@ async def test_namespace_and_global_scopes(tmp_path: Path) -> None:
         assert events(await batch(default)) == [("registered", "payment-1", False)]
         await batch(everything)
         await service.register(slow()._replace(namespace="team"))
-        told = await batch(everything)
-        assert told.events[0].entry.name.namespace == "team"
+        message = await batch(everything)
+        assert message.events[0].entry.name.namespace == "team"
         assert await quiet(default)
 
 
 @on_leaping_loop
 async def test_selections_that_depend_on_the_whole_service(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         await service.register(slow(1, zone="west"))
         await service.register(slow(2, zone="east", reported=Status.STARTING))
-        fall_back, first = await subscribe(service, PAYMENT, Selection(Health.HEALTHY_OR_ELSE_ALL))
+        fall_back, first = await subscribe(
+            service, PAYMENT, Selection(HealthFilter.HEALTHY_OR_ELSE_ALL)
+        )
         assert first == ["payment-1"]
         near = Selection(prefer_zone="east", only_preferred=True)
         nearest, first = await subscribe(service, PAYMENT, near)
@@ -188,20 +190,20 @@ async def test_selections_that_depend_on_the_whole_service(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_resume_after_revision(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         start = (await service.register(slow())).entry.revision
         await service.register(slow(2))
         await service.override(ONE, Status.DRAINING)
         watching = service.watching
         back = await watching.subscribe(PAYMENT, HEALTHY, after_revision=start)
-        told = await batch(back)
-        assert not told.is_snapshot
-        assert events(told) == [
+        message = await batch(back)
+        assert not message.is_snapshot
+        assert events(message) == [
             ("registered", "payment-2", False),
             ("drained", "payment-1", True),
         ]
-        newest = await watching.subscribe(PAYMENT, HEALTHY, after_revision=told.revision)
+        newest = await watching.subscribe(PAYMENT, HEALTHY, after_revision=message.revision)
         assert isinstance(await soon(newest.next()), Progress)
         await service.deregister(InstanceName(*PAYMENT, "payment-2"))
         assert events(await batch(newest)) == [("deregistered", "payment-2", True)]
@@ -213,26 +215,26 @@ async def test_resume_after_revision(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_resume_waits_only_for_unrelated_writes_to_apply(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
-        told = (await service.register(slow())).entry.revision + 1
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
+        message = (await service.register(slow())).entry.revision + 1
         clock = asyncio.get_running_loop().time
-        began = clock()
+        started = clock()
         back = asyncio.create_task(
-            service.watching.subscribe(PAYMENT, HEALTHY, after_revision=told)
+            service.watching.subscribe(PAYMENT, HEALTHY, after_revision=message)
         )
         await asyncio.sleep(0.1)
         assert not back.done()
-        assert await put(service.node, b"elsewhere") == told
+        assert await put(service.node, b"elsewhere") == message
         assert isinstance(await soon((await back).next()), Progress)
-        assert clock() - began < 1
+        assert clock() - started < 1
 
 
 @on_leaping_loop
 async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
-        told = (await service.register(slow())).entry.revision
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
+        message = (await service.register(slow())).entry.revision
 
         async def cut_off() -> None:
             raise EtcdError(NO_LEADER.code, NO_LEADER.message)
@@ -240,7 +242,7 @@ async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None
         with (
             patch.object(limits, "RESUME_WAIT_S", 0.05),
             patch.object(service.node, "linearize", cut_off),
-            pytest.raises(EtcdError, match=f"after revision 1000: .* at revision {told} "),
+            pytest.raises(EtcdError, match=f"after revision 1000: .* at revision {message} "),
         ):
             await service.watching.subscribe(PAYMENT, HEALTHY, after_revision=1000)
 
@@ -248,8 +250,8 @@ async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None
 @on_leaping_loop
 async def test_resume_from_too_old_revision_yields_snapshot(tmp_path: Path) -> None:
     with patch.object(limits, "RECENT_DELTAS", 3):
-        async with world(tmp_path, "a") as made:
-            service = single(made)
+        async with world(tmp_path, "a") as cluster:
+            service = single(cluster)
             start = (await service.register(slow())).entry.revision
             for number in range(2, 5):
                 await service.register(slow(number))
@@ -266,8 +268,8 @@ async def test_slow_subscriber_gets_snapshot_and_backlog_is_bounded(
     tmp_path: Path,
 ) -> None:
     with patch.object(limits, "SUBSCRIBER_EVENTS_MAX", 5):
-        async with world(tmp_path, "a") as made:
-            service = single(made)
+        async with world(tmp_path, "a") as cluster:
+            service = single(cluster)
             quick, _ = await subscribe(service)
             stalled, _ = await subscribe(service)
             for number in range(20):
@@ -275,18 +277,18 @@ async def test_slow_subscriber_gets_snapshot_and_backlog_is_bounded(
                 await batch(quick)
             feed = stalled.feed
             assert feed.end - feed.oldest <= 5
-            told = await batch(stalled)
-            assert told.is_snapshot
-            assert len(told.entries) == 20
+            message = await batch(stalled)
+            assert message.is_snapshot
+            assert len(message.entries) == 20
             assert await quiet(stalled)
-            feed.tidy()
+            feed.trim()
             assert feed.oldest == feed.end, "batches that all subscribers have read must be dropped"
 
 
 @on_leaping_loop
 async def test_thousand_subscribers_are_notified_quickly(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         await service.register(slow())
         many = [(await subscribe(service))[0] for _ in range(1_000)]
         others = [(await subscribe(service, OTHER))[0] for _ in range(1_000)]
@@ -297,10 +299,10 @@ async def test_thousand_subscribers_are_notified_quickly(tmp_path: Path) -> None
 
         tasks = [asyncio.ensure_future(listen(each)) for each in many]
         await asyncio.sleep(0)
-        began = time.process_time()
+        started = time.process_time()
         await service.drain(PAYMENT, "payment-1")
         await soon(asyncio.gather(*tasks))
-        assert time.process_time() - began < 1.0
+        assert time.process_time() - started < 1.0
         assert many[0].feed.flushes == 1, "one flush must serve all subscribers"
         assert all([await quiet(each) for each in others[:5]])
         assert others[0].feed.flushes == 0
@@ -314,15 +316,15 @@ async def test_idle_stream_gets_progress_and_leader_loss_notifications(
     tmp_path: Path,
 ) -> None:
     with patch.object(limits, "WATCH_TICK_S", 0.02), patch.object(limits, "WATCH_PROGRESS_S", 0.1):
-        async with world(tmp_path, "a", "b") as made:
-            follower = await made.follower()
+        async with world(tmp_path, "a", "b") as cluster:
+            follower = await cluster.follower()
             service = follower.service
             subscriber, _ = await subscribe(service)
             await service.register(slow()._replace(service=OTHER.service))
-            told = await soon(subscriber.next())
-            assert isinstance(told, Progress)
-            assert told.revision == service.node.revision
-            leader = await made.leader()
+            message = await soon(subscriber.next())
+            assert isinstance(message, Progress)
+            assert message.revision == service.node.revision
+            leader = await cluster.leader()
             await leader.stop()
             await leader.node.stop()
             with patch.object(limits, "WATCH_PROGRESS_S", 60.0):
@@ -333,17 +335,17 @@ async def test_idle_stream_gets_progress_and_leader_loss_notifications(
 
 @on_leaping_loop
 async def test_catalog_reload_sends_snapshots(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        service = single(made)
+    async with world(tmp_path, "a") as cluster:
+        service = single(cluster)
         await service.register(slow())
         plain, _ = await subscribe(service)
-        whole, _ = await subscribe(service, PAYMENT, Selection(Health.HEALTHY_OR_ELSE_ALL))
+        whole, _ = await subscribe(service, PAYMENT, Selection(HealthFilter.HEALTHY_OR_ELSE_ALL))
         revision = service.catalog.revision
         service.catalog.changed(None)
         for subscriber in (plain, whole):
-            told = await batch(subscriber)
-            assert told.is_snapshot
-            assert [entry.name for entry in told.entries] == [ONE]
+            message = await batch(subscriber)
+            assert message.is_snapshot
+            assert [entry.name for entry in message.entries] == [ONE]
         await service.deregister(ONE)
         for subscriber in (plain, whole):
             assert events(await batch(subscriber)) == [("deregistered", "payment-1", True)]

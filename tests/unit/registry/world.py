@@ -20,7 +20,7 @@ from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 from tests.unit.store.node.nodes import Nodes, running
 
-__all__ = ("PAYMENT", "Observer", "World", "world")
+__all__ = ("PAYMENT", "Observer", "RegistryCluster", "registry_cluster")
 
 PAYMENT = ServiceName("default", "payment")
 
@@ -31,13 +31,13 @@ class Observer:
     def __init__(self, registry: Registry, service: ServiceName | None = PAYMENT) -> None:
         self.deltas: list[tuple[float, Delta]] = []
         self.wakes = 0
-        self.anew = 0
-        self.subscription = registry.catalog.subscribe(self._told, service)
+        self.reloads = 0
+        self.subscription = registry.catalog.subscribe(self._on_change, service)
 
-    def _told(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_change(self, deltas: Sequence[Delta] | None) -> None:
         self.wakes += 1
         if deltas is None:
-            self.anew += 1
+            self.reloads += 1
             return
         now = asyncio.get_running_loop().time()
         self.deltas += [(now, delta) for delta in deltas]
@@ -51,7 +51,7 @@ class Observer:
         return times[-1] if times else 0.0
 
 
-class World:
+class RegistryCluster:
     """Nodes and their registries, by name."""
 
     def __init__(self, nodes: Nodes, check_networks: Sequence[Network] | None = None) -> None:
@@ -77,20 +77,20 @@ class World:
 
 
 @asynccontextmanager
-async def world(
+async def registry_cluster(
     directory: Path,
     *names: str,
     check_networks: Sequence[Network] | None = None,
     **settings: Any,
-) -> AsyncIterator[World]:
+) -> AsyncIterator[RegistryCluster]:
     async with running(directory, *names, **settings) as nodes:
-        made = World(nodes, check_networks)
+        cluster = RegistryCluster(nodes, check_networks)
         try:
             for name in names:
-                await made.add(name)
-            yield made
+                await cluster.add(name)
+            yield cluster
         finally:
-            for registry in made.registries.values():
+            for registry in cluster.registries.values():
                 await registry.stop()
 
 
@@ -107,10 +107,10 @@ def payment(number: int, *, ttl_s: int = 1, grace_s: int = 1, **fields: Any) -> 
     )
 
 
-async def register(node: Node, *wanted: Instance) -> list[int]:
+async def register(node: Node, *requested: Instance) -> list[int]:
     """Registers new instances and returns their leases."""
     items, leases = [], []
-    for instance in wanted:
+    for instance in requested:
         lease = node.new_lease_id()
         leased = instance.changed(Reason("registered"), 0, lease=lease)
         new = after_register(leased, None, node.wall_ms())
@@ -126,8 +126,8 @@ async def register(node: Node, *wanted: Instance) -> list[int]:
             )
         )
         leases.append(lease)
-    answer = await node.submit_batch(items)
-    assert all(outcome.failure is BatchFailure.NONE for outcome in answer.outcomes)
+    response = await node.submit_batch(items)
+    assert all(outcome.failure is BatchFailure.NONE for outcome in response.outcomes)
     return leases
 
 
@@ -135,8 +135,8 @@ async def deregister(node: Node, name: InstanceName, text: str = "") -> None:
     item = BatchItem(
         instance_key(name), ANY_REVISION, BatchAction.DELETE, reason=deregistered(text).line
     )
-    answer = await node.submit_batch([item])
-    assert answer.outcomes[0].failure is BatchFailure.NONE
+    response = await node.submit_batch([item])
+    assert response.outcomes[0].failure is BatchFailure.NONE
 
 
 async def beat(node: Node, leases: Sequence[int]) -> list[int]:

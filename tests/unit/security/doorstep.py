@@ -13,15 +13,17 @@ from typing import Any, cast
 
 from kvstore.base.tls_contexts import web_context
 from kvstore.security.credentials import Credentials
-from kvstore.security.door import Door, Hall
-from kvstore.security.server_tls import Caller
+from kvstore.security.door import TlsAcceptor, TlsAcceptorShared
+from kvstore.security.server_tls import TlsDialer
 from kvstore.security.settings import TlsSettings, certificate_user
-from tests.support.certificates import Authority, Issued
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 
-__all__ = ("Doorstep", "settings_of")
+__all__ = ("TlsHarness", "settings_of")
 
 
-def settings_of(authority: Authority, own: Issued, **more: Any) -> TlsSettings:
+def settings_of(
+    authority: CertificateAuthority, own: IssuedCertificate, **more: Any
+) -> TlsSettings:
     """Returns the settings of a listener that requires client certificates."""
     return TlsSettings(
         **{
@@ -47,14 +49,14 @@ class Echo(asyncio.Protocol):
         self.transport.write(data)
 
 
-class Doorstep:
+class TlsHarness:
     """Runs `Echo` servers behind a TLS acceptor."""
 
     def __init__(self, make_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
         self.loop = make_loop()
         self._thread = threading.Thread(target=self.loop.run_forever)
         self._thread.start()
-        self.hall = Hall(quiet_s=0.01)
+        self.shared = TlsAcceptorShared(log_interval_s=0.01)
 
     def run(self, work: Any) -> Any:
         """Runs a coroutine on the server's event loop and returns its result."""
@@ -65,8 +67,8 @@ class Doorstep:
         """Yields the port of a new listener and closes it afterward."""
         credentials = Credentials(settings)
         self.run(credentials.open())
-        door = Door(self.hall, credentials, kind, more.pop("plain_answer", b""))
-        server = self.run(self._listen(door.before(Echo, **more)))
+        acceptor = TlsAcceptor(self.shared, credentials, kind, more.pop("plain_answer", b""))
+        server = self.run(self._listen(acceptor.wrap(Echo, **more)))
         try:
             yield server.sockets[0].getsockname()[1]
         finally:
@@ -75,31 +77,33 @@ class Doorstep:
     async def _listen(self, make: Callable[[], asyncio.Protocol]) -> asyncio.Server:
         return await self.loop.create_server(make, "127.0.0.1", 0)
 
-    def caller(self, settings: TlsSettings) -> Caller:
+    def dialer(self, settings: TlsSettings) -> TlsDialer:
         credentials = Credentials(settings)
         self.run(credentials.open())
-        return Caller(self.hall.workers, credentials)
+        return TlsDialer(self.shared.workers, credentials)
 
     def close(self) -> None:
-        self.loop.call_soon_threadsafe(self.hall.close)
+        self.loop.call_soon_threadsafe(self.shared.close)
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.close()
 
 
 def client_context(
-    trusted: Path, shown: Issued | None = None, alpn: tuple[str, ...] = ()
+    trusted: Path, certificate: IssuedCertificate | None = None, alpn: tuple[str, ...] = ()
 ) -> ssl.SSLContext:
     """Returns a client context that trusts the given CA."""
     context = web_context(str(trusted))
-    if shown is not None:
-        context.load_cert_chain(shown.cert, shown.key)
+    if certificate is not None:
+        context.load_cert_chain(certificate.cert, certificate.key)
     if alpn:
         context.set_alpn_protocols(list(alpn))
     return context
 
 
-def knock(port: int, context: ssl.SSLContext, say: bytes = b"") -> tuple[bytes, str | None, bytes]:
+def connect(
+    port: int, context: ssl.SSLContext, payload: bytes = b""
+) -> tuple[bytes, str | None, bytes]:
     """Connects and returns the greeting, the ALPN protocol and the server's DER certificate."""
     with (
         socket.create_connection(("127.0.0.1", port), timeout=20) as raw,
@@ -107,10 +111,10 @@ def knock(port: int, context: ssl.SSLContext, say: bytes = b"") -> tuple[bytes, 
     ):
         certificate = tls.getpeercert(binary_form=True) or b""
         greeting = tls.recv(100)
-        if say:
-            tls.sendall(say)
-            heard = b""
-            while len(heard) < len(say):
-                heard += tls.recv(1 << 20)
-            assert heard == say
+        if payload:
+            tls.sendall(payload)
+            echoed = b""
+            while len(echoed) < len(payload):
+                echoed += tls.recv(1 << 20)
+            assert echoed == payload
         return greeting, tls.selected_alpn_protocol(), certificate

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvstore.security.certificate_facts import explain
 from kvstore.security.files import BadFileError
 from tests.support.builds import on_path
-from tests.support.certificates import SERVERS_ONLY, Authority
+from tests.support.certificates import SERVERS_ONLY, CertificateAuthority
 
 OF_THE_USA = """\
 -----BEGIN CERTIFICATE-----
@@ -29,13 +29,13 @@ EwP/
 
 
 def test_certificate_is_linked_to_its_ca_and_key(tmp_path: Path) -> None:
-    ca = Authority(tmp_path, "ca")
+    ca = CertificateAuthority(tmp_path, "ca")
     own = ca.issue("alice", ["n1", "10.0.0.1"], days=10, uses=SERVERS_ONLY)
-    (facts,) = explain([own.cert])
-    assert (facts["kind"], facts["name"], facts["uses"]) == ("certificate", "alice", ["servers"])
-    assert facts["hosts"] == ["n1", "10.0.0.1"]
-    assert (facts["signedBy"], facts["signerFile"]) == ("ca", str(ca.file))
-    assert (facts["keyFile"], facts["daysLeft"]) == (str(own.key), 9)
+    (info,) = explain([own.cert])
+    assert (info["kind"], info["name"], info["uses"]) == ("certificate", "alice", ["servers"])
+    assert info["hosts"] == ["n1", "10.0.0.1"]
+    assert (info["signedBy"], info["signerFile"]) == ("ca", str(ca.file))
+    assert (info["keyFile"], info["daysLeft"]) == (str(own.key), 9)
     (key,) = explain([own.key])
     assert (key["kind"], key["certificateFile"]) == ("key", str(own.cert))
     (authority,) = explain([ca.file])
@@ -47,27 +47,27 @@ def test_certificate_is_linked_to_its_ca_and_key(tmp_path: Path) -> None:
 
 
 def test_files_in_other_directories_are_used_if_listed(tmp_path: Path) -> None:
-    ca = Authority(tmp_path / "ca", "ca")
+    ca = CertificateAuthority(tmp_path / "ca", "ca")
     own = ca.issue("alice", days=-1)
     alone = tmp_path / "alone.der"
     alone.write_bytes(own.certificate.public_bytes(Encoding.DER))
-    (facts,) = explain([alone])
-    assert (facts["signerFile"], facts["keyFile"], facts["daysLeft"]) == ("", "", -2)
+    (info,) = explain([alone])
+    assert (info["signerFile"], info["keyFile"], info["daysLeft"]) == ("", "", -2)
     # Another CA with the same name is not its issuer.
-    impostor = Authority(tmp_path / "other", "ca")
+    impostor = CertificateAuthority(tmp_path / "other", "ca")
     assert explain([alone, impostor.file])[0]["signerFile"] == ""
-    facts, *_ = explain([alone, ca.file, own.key])
-    assert (facts["signerFile"], facts["keyFile"]) == (str(ca.file), str(own.key))
+    info, *_ = explain([alone, ca.file, own.key])
+    assert (info["signerFile"], info["keyFile"]) == (str(ca.file), str(own.key))
 
 
 def test_crl_is_described(tmp_path: Path) -> None:
-    ca = Authority(tmp_path, "ca")
+    ca = CertificateAuthority(tmp_path, "ca")
     bob = ca.issue("bob")
     for form in ("PEM", "DER"):
         (tmp_path / "revoked").write_bytes(ca.revoke(bob, form=form))
-        (facts,) = explain([tmp_path / "revoked"])
-        assert facts["serials"] == [f"{bob.certificate.serial_number:x}"]
-        assert facts["signerFile"] == str(ca.file)
+        (info,) = explain([tmp_path / "revoked"])
+        assert info["serials"] == [f"{bob.certificate.serial_number:x}"]
+        assert info["signerFile"] == str(ca.file)
 
 
 def test_file_without_readable_objects_is_rejected(tmp_path: Path) -> None:

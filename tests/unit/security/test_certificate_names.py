@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.security.certificate_names import address_problem
+from kvstore.security.certificate_names import address_mismatch
 
 HERE = "127.0.0.1"
 NAMES = {HERE: ["n1.Example.", "localhost"]}
@@ -34,12 +34,12 @@ def test_certificate_hosts_are_matched_against_source_address(hosts: str, proble
         (kinds[kind], host) for kind, _, host in (each.partition(":") for each in hosts.split())
     ]
 
-    async def ask() -> str:
-        return await address_problem(
+    async def check() -> str:
+        return await address_mismatch(
             {"subjectAltName": found},
             HERE,
             names_of=lambda address: NAMES.get(address, ()),
             addresses_of=lambda name: ADDRESSES.get(name, ()),
         )
 
-    assert asyncio.run(ask()) == problem
+    assert asyncio.run(check()) == problem

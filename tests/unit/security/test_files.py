@@ -9,51 +9,55 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from kvstore.security.credentials import Credentials, self_made_pair
+from kvstore.security.credentials import Credentials, self_signed_pair
 from kvstore.security.files import (
     BadFileError,
-    Pair,
+    LoadedKeyPair,
     key_warning,
     read_authorities,
     read_pair,
     read_revoked,
 )
-from kvstore.security.settings import SelfMade, TlsSettings
-from tests.support.certificates import SERVERS_ONLY, Authority, Issued
+from kvstore.security.settings import SelfSignedSettings, TlsSettings
+from tests.support.certificates import SERVERS_ONLY, CertificateAuthority, IssuedCertificate
 from tests.unit.store.node.on_loop import on_loop
 
 
 @pytest.fixture(scope="module")
-def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("ca"))
+def ca(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path_factory.mktemp("ca"))
 
 
 @pytest.fixture(scope="module")
-def own(ca: Authority) -> Issued:
+def own(ca: CertificateAuthority) -> IssuedCertificate:
     return ca.issue("server")
 
 
-def refusal(cert: Path, key: Path) -> str:
+def pair_error(cert: Path, key: Path) -> str:
     with pytest.raises(BadFileError) as caught:
         read_pair(str(cert), str(key), "cert-file", "key-file")
     return str(caught.value)
 
 
-def test_invalid_key_pair_is_rejected(ca: Authority, own: Issued, tmp_path: Path) -> None:
+def test_invalid_key_pair_is_rejected(
+    ca: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+) -> None:
     nowhere, other = tmp_path / "nowhere", ca.issue("other").key
-    assert refusal(own.cert, other) == (
+    assert pair_error(own.cert, other) == (
         f"key {other} does not match certificate {own.cert}; pass a matching pair to --key-file "
         "and --cert-file"
     )
-    assert f"--cert-file: {tmp_path} is a directory" in refusal(tmp_path, own.key)
-    assert f"--key-file: file {nowhere} does not exist" in refusal(own.cert, nowhere)
+    assert f"--cert-file: {tmp_path} is a directory" in pair_error(tmp_path, own.key)
+    assert f"--key-file: file {nowhere} does not exist" in pair_error(own.cert, nowhere)
     os.mkfifo(tmp_path / "pipe")
-    assert f"{tmp_path}/pipe is not a regular file" in refusal(tmp_path / "pipe", own.key)
-    assert f"{own.key} contains no valid PEM certificate" in refusal(own.key, own.key)
-    assert f"{own.cert} contains no PEM private key" in refusal(own.cert, own.cert)
+    assert f"{tmp_path}/pipe is not a regular file" in pair_error(tmp_path / "pipe", own.key)
+    assert f"{own.key} contains no valid PEM certificate" in pair_error(own.key, own.key)
+    assert f"{own.cert} contains no PEM private key" in pair_error(own.cert, own.cert)
 
 
-def test_password_protected_key_error_suggests_remedy(own: Issued, tmp_path: Path) -> None:
+def test_password_protected_key_error_suggests_remedy(
+    own: IssuedCertificate, tmp_path: Path
+) -> None:
     locked = tmp_path / "locked.key"
     key = serialization.load_pem_private_key(own.key.read_bytes(), None)
     locked.write_bytes(
@@ -63,31 +67,36 @@ def test_password_protected_key_error_suggests_remedy(own: Issued, tmp_path: Pat
             serialization.BestAvailableEncryption(b"secret"),
         )
     )
-    assert f"openssl pkey -in {locked}" in refusal(own.cert, locked)
+    assert f"openssl pkey -in {locked}" in pair_error(own.cert, locked)
 
 
-def test_key_file_permissions_are_checked(own: Issued, tmp_path: Path) -> None:
+def test_key_file_permissions_are_checked(own: IssuedCertificate, tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_bytes(own.key.read_bytes())
-    for mode, said in ((0o600, ""), (0o400, ""), (0o644, "restrict it with chmod 600")):
+    for mode, suffix in ((0o600, ""), (0o400, ""), (0o644, "restrict it with chmod 600")):
         key.chmod(mode)
-        assert key_warning(str(key), "key-file").endswith(said)
-        assert bool(key_warning(str(key), "key-file")) is bool(said)
+        assert key_warning(str(key), "key-file").endswith(suffix)
+        assert bool(key_warning(str(key), "key-file")) is bool(suffix)
     key.chmod(0o666)
     with pytest.raises(BadFileError, match=f"chmod 600 {key}"):
         key_warning(str(key), "key-file")
 
 
-def test_crls_are_loaded_and_verified(ca: Authority, own: Issued, tmp_path: Path) -> None:
+def test_crls_are_loaded_and_verified(
+    ca: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+) -> None:
     _, authorities = read_authorities(str(ca.file), "trusted-ca-file")
-    impostor, other = Authority(tmp_path / "a"), Authority(tmp_path / "b", "other")
+    impostor, other = (
+        CertificateAuthority(tmp_path / "a"),
+        CertificateAuthority(tmp_path / "b", "other"),
+    )
     file = tmp_path / "revoked"
-    shown = [own.certificate.public_bytes(serialization.Encoding.DER)]
+    chain = [own.certificate.public_bytes(serialization.Encoding.DER)]
 
     def read(data: bytes) -> tuple[str, tuple[str, ...]]:
         file.write_bytes(data)
         revoked = read_revoked(str(file), "client-crl-file", authorities)
-        return revoked.find(shown), revoked.notes
+        return revoked.find(chain), revoked.warnings
 
     serial = f"{own.certificate.serial_number:x}"
     assert read(ca.revoke(own)) == (serial, ())
@@ -105,37 +114,41 @@ def test_crls_are_loaded_and_verified(ca: Authority, own: Issued, tmp_path: Path
         read(b"")
 
 
-def test_key_pair_reports_usage_and_expiry(ca: Authority) -> None:
-    def pair(issued: Issued) -> Pair:
+def test_key_pair_reports_usage_and_expiry(ca: CertificateAuthority) -> None:
+    def pair(issued: IssuedCertificate) -> LoadedKeyPair:
         return read_pair(str(issued.cert), str(issued.key), "a", "b")
 
-    assert pair(ca.issue("member")).calls
-    assert not pair(ca.issue("server", uses=SERVERS_ONLY)).calls
+    assert pair(ca.issue("member")).allows_client_auth
+    assert not pair(ca.issue("server", uses=SERVERS_ONLY)).allows_client_auth
     # Its CA expires after two days.
-    ends = pair(ca.issue("member", days=300)).ends([ca.certificate])
+    ends = pair(ca.issue("member", days=300)).expires_at([ca.certificate])
     assert ends == ca.certificate.not_valid_after_utc
 
 
 def test_self_signed_certificate_is_reused_while_valid(tmp_path: Path) -> None:
-    wanted = SelfMade(tmp_path / "made", ("localhost", "::1"), 2)
-    first = self_made_pair(wanted)
-    assert first.ends(()) - datetime.now(UTC) > timedelta(days=729)
-    assert self_made_pair(wanted).pem == first.pem
+    settings = SelfSignedSettings(tmp_path / "made", ("localhost", "::1"), 2)
+    first = self_signed_pair(settings)
+    assert first.expires_at(()) - datetime.now(UTC) > timedelta(days=729)
+    assert self_signed_pair(settings).pem == first.pem
     (tmp_path / "made/key.pem").write_bytes(b"torn")
-    assert self_made_pair(wanted).pem != first.pem
+    assert self_signed_pair(settings).pem != first.pem
 
 
 @on_loop
 async def test_self_signed_certificate_is_regenerated_at_runtime(tmp_path: Path) -> None:
-    lasting = Credentials(TlsSettings("", self_made=SelfMade(tmp_path / "a", ("localhost",), 1)))
-    await lasting.open()
-    first = (await lasting.newest()).pair
-    assert (await lasting.newest()).pair is first
+    valid = Credentials(
+        TlsSettings("", self_signed=SelfSignedSettings(tmp_path / "a", ("localhost",), 1))
+    )
+    await valid.open()
+    first = (await valid.current()).pair
+    assert (await valid.current()).pair is first
     (tmp_path / "a/cert.pem").unlink()
-    second = (await lasting.newest()).pair
+    second = (await valid.current()).pair
     assert second.certificates != first.certificates
-    ended = Credentials(TlsSettings("", self_made=SelfMade(tmp_path / "b", ("localhost",), 0)))
-    await ended.open()
-    assert ended.terms is not None
-    first = ended.terms.pair
-    assert (await ended.newest()).pair.certificates != first.certificates
+    expired = Credentials(
+        TlsSettings("", self_signed=SelfSignedSettings(tmp_path / "b", ("localhost",), 0))
+    )
+    await expired.open()
+    assert expired.snapshot is not None
+    first = expired.snapshot.pair
+    assert (await expired.current()).pair.certificates != first.certificates

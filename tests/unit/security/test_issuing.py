@@ -18,14 +18,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvstore.security.authorities import (
     Authorities,
     BadAuthorityError,
-    keep_apart,
+    check_dedicated,
     new_authority,
     read_authority,
     unpack,
 )
 from kvstore.security.certificates import make_authority, make_request, new_key, private_pem
 from kvstore.security.issuing import BadRequestError, issue, read_request
-from tests.support.certificates import Authority as Foreign
+from tests.support.certificates import CertificateAuthority as Foreign
 from tests.support.tools import require
 
 ORDER = "spiffe://cluster.local/ns/shop/sa/order"
@@ -46,12 +46,12 @@ def request(
     key = key or new_key()
     subject = [x509.NameAttribute(NameOID.COMMON_NAME, common_name)] if common_name else []
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name(subject))
-    wanted = [
+    alt_names = [
         *map(x509.UniformResourceIdentifier, names),
         *map(x509.DNSName, hosts),
     ]
-    if wanted:
-        builder = builder.add_extension(x509.SubjectAlternativeName(wanted), critical=False)
+    if alt_names:
+        builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
     algorithm = None if isinstance(key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
     return builder.sign(key, algorithm).public_bytes(form)
 
@@ -65,13 +65,15 @@ def test_certificate_has_one_name_and_both_usages(known: Authorities) -> None:
     key = new_key()
     csr = request(key, common_name="admin", form=Encoding.DER)
     issued = issue(known, ORDER, csr, NOW, DAY)
-    (made,) = x509.load_pem_x509_certificates(issued.certificates.encode())
-    assert made.public_key() == key.public_key()
-    assert made.not_valid_after_utc == issued.ends == NOW + DAY
-    assert [each.oid for each in made.subject] == [NameOID.ORGANIZATION_NAME], "and no other name"
+    (certificate,) = x509.load_pem_x509_certificates(issued.certificates.encode())
+    assert certificate.public_key() == key.public_key()
+    assert certificate.not_valid_after_utc == issued.expires_at == NOW + DAY
+    assert [each.oid for each in certificate.subject] == [NameOID.ORGANIZATION_NAME], (
+        "and no other name"
+    )
 
     def of(kind: Any) -> Any:
-        return made.extensions.get_extension_for_class(kind).value
+        return certificate.extensions.get_extension_for_class(kind).value
 
     assert list(of(x509.SubjectAlternativeName)) == [x509.UniformResourceIdentifier(ORDER)]
     uses = {ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH}
@@ -107,7 +109,10 @@ def test_only_public_key_is_taken_from_request() -> None:
         (lambda: request(None, *(f"x:{n}" for n in range(9))), "'x:2' and 6 more, but a service"),
         (lambda: request(rsa.generate_private_key(65537, 1024)), "RSA \\(1024 bits\\); use ECDSA"),
         (lambda: request(ed25519.Ed25519PrivateKey.generate()), "Ed25519; use ECDSA"),
-        (lambda: request(ec.generate_private_key(ec.SECP256K1())), r"elliptic \(secp256k1\); use ECDSA"),
+        (
+            lambda: request(ec.generate_private_key(ec.SECP256K1())),
+            r"elliptic \(secp256k1\); use ECDSA",
+        ),
         (lambda: b"", "not a certificate request"),
         (lambda: b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n", "not a certificate request"),
         (lambda: private_pem(new_key()), "not a certificate request"),
@@ -133,9 +138,9 @@ def test_request_must_prove_possession_of_key() -> None:
 def test_ca_rotation_schedule(known: Authorities) -> None:
     """Checks every phase of a rotation with a one-day overlap."""
     now_s = NOW.timestamp()
-    (old,) = known.known
+    (old,) = known.cas
     new = new_authority()
-    after = known.followed_by(new, "cluster.local", now_s, 24 * HOUR)
+    after = known.rotate_to(new, "cluster.local", now_s, 24 * HOUR)
 
     def at(hours: float) -> tuple[str, set[str]]:
         moment_s = now_s + hours * HOUR
@@ -147,14 +152,14 @@ def test_ca_rotation_schedule(known: Authorities) -> None:
     assert at(48) == at(1e6) == (new.id, {new.id})
 
     with pytest.raises(BadAuthorityError, match="already"):
-        after.followed_by(new, "cluster.local", now_s, HOUR)
+        after.rotate_to(new, "cluster.local", now_s, HOUR)
     third = new_authority()
-    sooner = after.followed_by(third, "b.example", now_s + HOUR, HOUR)
-    assert [each.id for each in sooner.known] == [old.id, third.id], "the second never signed"
+    sooner = after.rotate_to(third, "b.example", now_s + HOUR, HOUR)
+    assert [each.id for each in sooner.cas] == [old.id, third.id], "the second never signed"
     assert sooner.signer(now_s + 2 * HOUR).id == third.id
-    assert sooner.known[0].trusted_until_s == now_s + 3 * HOUR
-    fourth = after.followed_by(third, "cluster.local", now_s + 30 * HOUR, HOUR)
-    assert [each.trusted_until_s for each in fourth.known] == [
+    assert sooner.cas[0].trusted_until_s == now_s + 3 * HOUR
+    fourth = after.rotate_to(third, "cluster.local", now_s + 30 * HOUR, HOUR)
+    assert [each.trusted_until_s for each in fourth.cas] == [
         now_s + 48 * HOUR,
         now_s + 32 * HOUR,
         math.inf,
@@ -163,11 +168,11 @@ def test_ca_rotation_schedule(known: Authorities) -> None:
 
 
 def test_new_ca_signs_as_soon_as_old_one_expires(known: Authorities) -> None:
-    ends_s = known.known[0].ends.timestamp()
+    ends_s = known.cas[0].expires_at.timestamp()
     for now_s, from_s in ((ends_s - HOUR, ends_s), (ends_s + HOUR, ends_s + HOUR)):
         new = new_authority()
-        after = known.followed_by(new, "cluster.local", now_s, 24 * HOUR)
-        assert after.known[-1].signs_from_s == from_s
+        after = known.rotate_to(new, "cluster.local", now_s, 24 * HOUR)
+        assert after.cas[-1].signs_from_s == from_s
         assert after.signer(from_s).id == new.id
 
 
@@ -188,26 +193,26 @@ def test_issued_certificates_pass_strict_verification(known: Authorities, tmp_pa
 
 def test_operator_supplied_ca(tmp_path: Path) -> None:
     root = Foreign(tmp_path / "root", "company root")
-    own = Foreign(tmp_path / "own", "services", above=root)
+    own = Foreign(tmp_path / "own", "services", parent=root)
     chain = own.file.read_text() + root.file.read_text()
     key = private_pem(own._key)
     authority = read_authority(chain, key, NOW.timestamp())
     known = Authorities("cluster.local", (authority,))
     issued = issue(known, ORDER, request(), NOW, timedelta(days=30))
-    assert issued.ends == authority.ends, "a certificate must not outlive its CA"
+    assert issued.expires_at == authority.expires_at, "a certificate must not outlive its CA"
     assert known.anchors(NOW.timestamp()) == root.file.read_text()
     verified(tmp_path, issued.certificates, root.file.read_text())
 
     with pytest.raises(BadAuthorityError, match="CN=company root already signs user"):
-        keep_apart(authority, [str(tmp_path / "missing"), str(root.file)])
-    keep_apart(authority, [str(Foreign(tmp_path / "users").file)])
+        check_dedicated(authority, [str(tmp_path / "missing"), str(root.file)])
+    check_dedicated(authority, [str(Foreign(tmp_path / "users").file)])
     with pytest.raises(BadAuthorityError, match="expired on"):
-        issue(known, ORDER, request(), issued.ends, DAY)
+        issue(known, ORDER, request(), issued.expires_at, DAY)
 
 
 def test_invalid_ca_is_rejected(tmp_path: Path) -> None:
     root = Foreign(tmp_path / "root")
-    own = Foreign(tmp_path / "own", "services", above=root)
+    own = Foreign(tmp_path / "own", "services", parent=root)
     leaf = root.issue("server")
     key = private_pem(own._key)
     locked = b"-----BEGIN ENCRYPTED PRIVATE KEY-----\n"
@@ -231,6 +236,6 @@ def test_invalid_ca_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(BadAuthorityError, match="expired on"):
         read_authority(text["own"] + text["root"], key, NOW.timestamp() + 72 * HOUR)
     pem = ours.certificate.public_bytes(Encoding.PEM).decode()
-    assert read_authority(pem, private_pem(ours.key), NOW.timestamp()).made.certificate == (
+    assert read_authority(pem, private_pem(ours.key), NOW.timestamp()).key_pair.certificate == (
         ours.certificate
     )

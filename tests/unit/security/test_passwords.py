@@ -28,9 +28,9 @@ async def test_only_correct_password_matches() -> None:
         assert not await passwords.matches("al", "x", no_hash, "a")
     nul = base64.b64decode(await passwords.hash("", "a"))
     assert await passwords.matches("al", "", nul, "a")
-    with pytest.raises(EtcdError) as refused:
+    with pytest.raises(EtcdError) as raised:
         await passwords.hash("x" * 73, "a")
-    assert refused.value == PASSWORD_TOO_LONG
+    assert raised.value == PASSWORD_TOO_LONG
 
 
 @on_loop
@@ -74,7 +74,7 @@ async def test_canceled_requests_do_not_exceed_thread_limit(
     async def library() -> type[Slow]:
         return Slow
 
-    monkeypatch.setattr(module, "_library", library)
+    monkeypatch.setattr(module, "_load_bcrypt", library)
     passwords = Passwords(4)
     left = [asyncio.create_task(passwords.hash(word, "a")) for word in "12"]
     while len(begun) < 2:  # noqa: ASYNC110
@@ -84,9 +84,9 @@ async def test_canceled_requests_do_not_exceed_thread_limit(
     await asyncio.gather(*left, return_exceptions=True)
     third = asyncio.create_task(passwords.hash("3", "a"))
     await asyncio.sleep(0.05)
-    at_once = len(begun)
+    concurrent = len(begun)
     go_on.set()
-    assert at_once == 2
+    assert concurrent == 2
     assert base64.b64decode(await third) == b"3"
 
 
@@ -152,9 +152,9 @@ async def test_unknown_user_names_are_not_retained() -> None:
         """Stands in for a name that may be as long as a request."""
 
     name = Name("al")
-    kept = weakref.ref(name)
+    reference = weakref.ref(name)
     passwords = Passwords(4)
     assert not await passwords.matches(name, "wrong", None, "a")
     del name
     gc.collect()
-    assert kept() is None
+    assert reference() is None

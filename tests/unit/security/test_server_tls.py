@@ -11,12 +11,12 @@ from prometheus_client import CollectorRegistry
 from kvstore.doors.grpc.call import MethodTable
 from kvstore.doors.grpc.http2.transport import Http2Transport
 from kvstore.security.server_tls import Security
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.unit.security.doorstep import settings_of
 
 
 def test_calls_see_certificate_user(tmp_path: Path) -> None:
-    ca = Authority(tmp_path)
+    ca = CertificateAuthority(tmp_path)
     alice = ca.issue("alice")
     table = MethodTable()
     table.unary("/t.T/User", lambda call: str(call.certificate_user).encode())
@@ -27,7 +27,7 @@ def test_calls_see_certificate_user(tmp_path: Path) -> None:
         registry.register(security)
         await security.open()
         transport = Http2Transport(table, max_request_bytes=1000)
-        (secure,) = await transport.listen("127.0.0.1:0", security.clients("grpc").before)
+        (secure,) = await transport.listen("127.0.0.1:0", security.clients("grpc").wrap)
         (plain,) = await transport.listen("127.0.0.1:0")
         await transport.start()
         credentials = grpc.ssl_channel_credentials(

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from kvstore.errors import INVALID_AUTH_TOKEN, VERIFY_ONLY_KEY, EtcdError
-from kvstore.security.signed_tokens import BadKey, SignedTokens
-from tests.support.certificates import Authority
+from kvstore.security.signed_tokens import BadKeyError, SignedTokens
+from tests.support.certificates import CertificateAuthority
 
 
 def write_keys(directory: Path, name: str, key: Any) -> dict[str, str]:
@@ -28,7 +28,7 @@ def write_keys(directory: Path, name: str, key: Any) -> dict[str, str]:
     return {"priv_key": str(private), "pub_key": str(public)}
 
 
-def refused(tokens: SignedTokens, token: str) -> bool:
+def is_rejected(tokens: SignedTokens, token: str) -> bool:
     with pytest.raises(EtcdError) as raised:
         tokens.read(token)
     return raised.value == INVALID_AUTH_TOKEN
@@ -40,7 +40,7 @@ def test_token_is_verified_only_with_matching_key(tmp_path: Path) -> None:
         "ES256": ec.generate_private_key(ec.SECP256R1()),
         "EdDSA": ed25519.Ed25519PrivateKey.generate(),
     }
-    made = {}
+    issued = {}
     for method, key in keys.items():
         files = write_keys(tmp_path, method, key)
         token = SignedTokens(method, 60, **files).sign("al", 7)
@@ -51,24 +51,24 @@ def test_token_is_verified_only_with_matching_key(tmp_path: Path) -> None:
         with pytest.raises(EtcdError) as raised:
             reader.sign("al", 7)
         assert raised.value == VERIFY_ONLY_KEY
-        made[method] = reader, token, files
-    assert refused(made["RS256"][0], made["ES256"][1])
+        issued[method] = reader, token, files
+    assert is_rejected(issued["RS256"][0], issued["ES256"][1])
     other = write_keys(tmp_path, "other", rsa.generate_private_key(65537, 2048))
-    pair = {"priv_key": other["priv_key"], "pub_key": made["RS256"][2]["pub_key"]}
-    with pytest.raises(BadKey, match="keys don't match"):
+    pair = {"priv_key": other["priv_key"], "pub_key": issued["RS256"][2]["pub_key"]}
+    with pytest.raises(BadKeyError, match="keys don't match"):
         SignedTokens("RS256", 60, **pair)
 
 
 def test_certificate_can_be_used_as_public_key(tmp_path: Path) -> None:
     """etcd's documentation uses a certificate in its example."""
-    issued = Authority(tmp_path).issue("tokens")
+    issued = CertificateAuthority(tmp_path).issue("tokens")
     both = {"priv_key": str(issued.key), "pub_key": str(issued.cert)}
     token = SignedTokens("ES256", 60, **both).sign("al", 7)
     reader = SignedTokens("ES256", 60, pub_key=str(issued.cert))
     assert reader.read(token)[:2] == ("al", 7)
-    with pytest.raises(BadKey, match="invalid key file"):
+    with pytest.raises(BadKeyError, match="invalid key file"):
         SignedTokens("RS256", 60, pub_key=str(issued.cert))
-    with pytest.raises(BadKey, match="found no PUBLIC KEY or CERTIFICATE"):
+    with pytest.raises(BadKeyError, match="found no PUBLIC KEY or CERTIFICATE"):
         SignedTokens("ES256", 60, pub_key=str(issued.key))
 
 
@@ -96,16 +96,16 @@ def test_required_claims_are_validated(tmp_path: Path) -> None:
         "a.b.c",
         "",
     ):
-        assert refused(tokens, wrong)
+        assert is_rejected(tokens, wrong)
 
 
 def test_unusable_key_error_names_file(tmp_path: Path) -> None:
     empty = tmp_path / "empty"
     empty.write_bytes(b"")
-    with pytest.raises(BadKey, match="gone: No such file"):
+    with pytest.raises(BadKeyError, match="gone: No such file"):
         SignedTokens("RS256", 60, priv_key=str(tmp_path / "gone"))
-    with pytest.raises(BadKey, match="empty: found no PRIVATE KEY"):
+    with pytest.raises(BadKeyError, match="empty: found no PRIVATE KEY"):
         SignedTokens("RS256", 60, priv_key=str(empty))
     files = write_keys(tmp_path, "ec", ec.generate_private_key(ec.SECP256R1()))
-    with pytest.raises(BadKey, match=r"invalid key file .*ec\.key"):
+    with pytest.raises(BadKeyError, match=r"invalid key file .*ec\.key"):
         SignedTokens("RS256", 60, priv_key=files["priv_key"])

@@ -9,59 +9,59 @@ from pathlib import Path
 import pytest
 
 from kvstore.security.files import BadFileError
-from kvstore.security.vault import SealError, Vault, key_of
+from kvstore.security.vault import DecryptionError, SecretCipher, key_id_of
 from tests.unit.store.node.on_loop import on_loop
 
 OLD, NEW = (base64.b64encode(bytes([number]) * 32).decode() for number in (1, 2))
 
 
-def opened(path: Path, *lines: str) -> Vault:
+def opened(path: Path, *lines: str) -> SecretCipher:
     path.write_text("".join(f"{line}\n" for line in lines))
     path.chmod(0o600)
-    vault = Vault(str(path))
-    asyncio.run(vault.open())
-    return vault
+    cipher = SecretCipher(str(path))
+    asyncio.run(cipher.open())
+    return cipher
 
 
 def test_secret_decrypts_only_under_its_own_name(tmp_path: Path) -> None:
-    vault = opened(tmp_path / "keys", OLD)
-    sealed = vault.seal(b"a", b"the text")
-    assert vault.unseal(b"a", sealed) == b"the text"
-    assert b"the text" not in sealed
-    assert sealed != vault.seal(b"a", b"the text"), (
+    cipher = opened(tmp_path / "keys", OLD)
+    ciphertext = cipher.encrypt(b"a", b"the text")
+    assert cipher.decrypt(b"a", ciphertext) == b"the text"
+    assert b"the text" not in ciphertext
+    assert ciphertext != cipher.encrypt(b"a", b"the text"), (
         "equal plaintexts must have different ciphertexts"
     )
-    with pytest.raises(SealError, match="under another name"):
-        vault.unseal(b"b", sealed)
-    for place in (15, len(sealed) - 1):
-        changed = bytearray(sealed)
-        changed[place] ^= 1
-        with pytest.raises(SealError, match="was modified"):
-            vault.unseal(b"a", bytes(changed))
-    for plain in (b"", b"the text", sealed[:20]):
-        with pytest.raises(SealError, match="not an encrypted secret"):
-            vault.unseal(b"a", plain)
+    with pytest.raises(DecryptionError, match="under another name"):
+        cipher.decrypt(b"b", ciphertext)
+    for offset in (15, len(ciphertext) - 1):
+        changed = bytearray(ciphertext)
+        changed[offset] ^= 1
+        with pytest.raises(DecryptionError, match="was modified"):
+            cipher.decrypt(b"a", bytes(changed))
+    for plain in (b"", b"the text", ciphertext[:20]):
+        with pytest.raises(DecryptionError, match="not an encrypted secret"):
+            cipher.decrypt(b"a", plain)
 
 
 def test_first_key_encrypts_and_all_keys_decrypt(tmp_path: Path) -> None:
     path = tmp_path / "keys"
-    vault = opened(path, "# made in spring", OLD, "")
-    before = vault.seal(b"a", b"text")
+    cipher = opened(path, "# made in spring", OLD, "")
+    before = cipher.encrypt(b"a", b"text")
 
     def change(*lines: str) -> None:
         path.with_suffix(".new").write_text("\n".join(lines))
         path.with_suffix(".new").replace(path)
-        asyncio.run(vault.renew())
+        asyncio.run(cipher.reload())
 
     change(NEW, OLD)
-    after = vault.seal(b"a", b"text")
-    assert key_of(after) == vault.newest != key_of(before)
-    assert vault.unseal(b"a", before) == vault.unseal(b"a", after) == b"text"
+    after = cipher.encrypt(b"a", b"text")
+    assert key_id_of(after) == cipher.active_key_id != key_id_of(before)
+    assert cipher.decrypt(b"a", before) == cipher.decrypt(b"a", after) == b"text"
     change(NEW)
-    with pytest.raises(SealError, match=f"key {key_of(before)} is not in"):
-        vault.unseal(b"a", before)
+    with pytest.raises(DecryptionError, match=f"key {key_id_of(before)} is not in"):
+        cipher.decrypt(b"a", before)
     change("no key")
-    assert vault.unseal(b"a", after) == b"text", "an invalid file must not remove any key"
+    assert cipher.decrypt(b"a", after) == b"text", "an invalid file must not remove any key"
 
 
 @on_loop
@@ -69,14 +69,14 @@ async def test_concurrent_callers_see_reloaded_keys(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     path.write_text(OLD)
     path.chmod(0o600)
-    vault = Vault(str(path))
-    await vault.open()
-    before = vault.newest
+    cipher = SecretCipher(str(path))
+    await cipher.open()
+    before = cipher.active_key_id
     path.write_text(f"{NEW}\n{OLD}")
 
     async def newest() -> str:
-        await vault.renew()
-        return vault.newest
+        await cipher.reload()
+        return cipher.active_key_id
 
     assert before not in await asyncio.gather(newest(), newest())
 
@@ -93,9 +93,9 @@ async def test_concurrent_callers_see_reloaded_keys(tmp_path: Path) -> None:
 def test_file_without_valid_keys_is_rejected(
     tmp_path: Path, lines: tuple[str, ...], message: str
 ) -> None:
-    with pytest.raises(BadFileError, match=message) as refused:
+    with pytest.raises(BadFileError, match=message) as raised:
         opened(tmp_path / "keys", *lines)
-    assert OLD not in str(refused.value)
+    assert OLD not in str(raised.value)
 
 
 def test_world_writable_or_missing_file_is_rejected(tmp_path: Path) -> None:
@@ -103,6 +103,6 @@ def test_world_writable_or_missing_file_is_rejected(tmp_path: Path) -> None:
     opened(path, OLD)
     path.chmod(0o666)
     with pytest.raises(BadFileError, match="chmod 600"):
-        asyncio.run(Vault(str(path)).open())
+        asyncio.run(SecretCipher(str(path)).open())
     with pytest.raises(BadFileError, match="does not exist"):
-        asyncio.run(Vault(str(tmp_path / "nothing")).open())
+        asyncio.run(SecretCipher(str(tmp_path / "nothing")).open())

@@ -49,10 +49,10 @@ def run(
     visit: Visit | None = None,
     make_node: daemon.MakeNode = lonely_node,
     uvloop: bool = False,
-    at_once: bool = False,
+    visit_immediately: bool = False,
 ) -> int:
     """Runs a server until it exits. `visit` is called when it is ready, or earlier with
-    `at_once`."""
+    `visit_immediately`."""
     argv = [
         f"--data-dir={data_dir}",
         "--listen-client-urls=http://127.0.0.1:0",
@@ -65,7 +65,7 @@ def run(
 
     async def main() -> int:
         async def visiting() -> None:
-            if not at_once:
+            if not visit_immediately:
                 await log.ready.wait()
             try:
                 if visit is not None:

@@ -9,7 +9,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
-from kvstore.store.node.transport import ANYBODY, Cluster, LocalMember
+from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember
 from raft.messages import InstallSnapshot, Message
 
 
@@ -32,10 +32,10 @@ class NoPeers:
 
 
 class NoNetwork:
-    async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
+    async def fetch_cluster(self, url: str, requester_id: int = MEMBERS_QUERY) -> Cluster:
         raise OSError("no peers")
 
-    async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> NoPeers:
+    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> NoPeers:
         return NoPeers()
 
     def connect(self, local: LocalMember) -> NoPeers:

@@ -16,7 +16,7 @@ def config(*argv: str) -> ServerConfig:
     return build_config(read_settings(argv, {}))
 
 
-def refusal(*argv: str) -> str:
+def error_message(*argv: str) -> str:
     with pytest.raises(UsageError) as caught:
         config(*argv)
     return str(caught.value)
@@ -122,7 +122,7 @@ def test_full_member_configuration_is_parsed() -> None:
     ],
 )
 def test_invalid_settings_are_rejected(argv: list[str], said: str) -> None:
-    assert said in refusal(*argv)
+    assert said in error_message(*argv)
 
 
 CLIENTS = ("--listen-client-urls=http://127.0.0.1:2379", "--advertise-client-urls=http://h:1")
@@ -181,7 +181,7 @@ def test_empty_list_items_and_port_zero_are_accepted() -> None:
         "default": ("http://localhost:2380",),
         "b": ("http://h:1",),
     }
-    assert "'' is not name=url" in refusal("--initial-cluster=,")
+    assert "'' is not name=url" in error_message("--initial-cluster=,")
     made = config("--advertise-client-urls=http://a:0", "--initial-advertise-peer-urls=http://a:0")
     assert made.node.advertise_client_urls == ("http://a:0",)
     assert [note.count("has port 0") for note in made.notes] == [1, 1]
@@ -192,7 +192,7 @@ def test_initial_cluster_need_not_match_an_existing_member(tmp_path: Path) -> No
     made = config(f"--data-dir={tmp_path}", "--initial-cluster=other=http://h:1")
     assert made.node.initial_cluster == {"other": ("http://h:1",)}
     assert config(f"--data-dir={tmp_path}", "--initial-cluster=").node.initial_cluster == {}
-    assert "is not name=url" in refusal(f"--data-dir={tmp_path}/new", "--initial-cluster=")
+    assert "is not name=url" in error_message(f"--data-dir={tmp_path}/new", "--initial-cluster=")
 
 
 def test_default_data_dir_includes_the_name() -> None:
@@ -264,7 +264,7 @@ def test_dns_is_disabled_without_listen_dns() -> None:
     made = config().dns
     assert made.addresses == ()
     assert made.settings.main.wire == b"\2kv\5local\0"
-    assert made.settings.marks_cut
+    assert made.settings.sets_tc
     made = config(
         "--listen-dns=127.0.0.1:8600,[::1]:8600,0.0.0.0:53",
         "--dns-zone=Corp.Example",
@@ -281,7 +281,7 @@ def test_dns_is_disabled_without_listen_dns() -> None:
     settings = made.settings
     assert settings.main.wire == b"\4corp\7example\0"
     assert (settings.ttl_s, settings.own_zone, len(settings.zones)) == (30, "north", 3)
-    assert not settings.marks_cut
+    assert not settings.sets_tc
     assert settings.own_addresses == (b"\x7f\0\0\1", bytes(15) + b"\1"), (
         "wildcard addresses are excluded"
     )
@@ -303,7 +303,7 @@ def test_dns_is_disabled_without_listen_dns() -> None:
     ],
 )
 def test_invalid_dns_flags_are_rejected(flag: str, message: str) -> None:
-    assert re.search(message, refusal(flag)), refusal(flag)
+    assert re.search(message, error_message(flag)), error_message(flag)
 
 
 def test_tls_settings_without_tls_are_accepted_with_a_warning(tmp_path: Path) -> None:
@@ -315,9 +315,9 @@ def test_tls_settings_without_tls_are_accepted_with_a_warning(tmp_path: Path) ->
     )
     built = build_config(read_settings([f"--config-file={path}"], {}))
     assert built.node.advertise_client_urls == ("http://0.0.0.0:2379",)
-    told = "\n".join(built.notes)
+    notes_text = "\n".join(built.notes)
     for word in ("0.0.0.0:2379 has a wildcard address", "cipher-suites has no effect"):
-        assert word in told
+        assert word in notes_text
 
 
 @pytest.mark.parametrize("level", ["WARN", "Warn", "warn"])
@@ -339,17 +339,22 @@ def test_initial_corrupt_check_accepts_flag_and_gate() -> None:
 
 
 def test_consul_and_eureka_flags_are_validated() -> None:
-    doors = config("--listen-consul=127.0.0.1:8500,[::1]:8500", "--datacenter=west").doors
-    assert [(url.host, url.port) for url in doors.consul] == [("127.0.0.1", 8500), ("::1", 8500)]
-    assert (doors.eureka, doors.datacenter) == ((), "west")
-    assert "an IP address" in refusal("--listen-eureka=example.org:8761")
-    assert "twice" in refusal("--listen-eureka=127.0.0.1:1,127.0.0.1:1")
-    assert "both use" in refusal("--listen-eureka=127.0.0.1:1", "--listen-consul=127.0.0.1:1")
-    assert "requires a certificate" in refusal("--listen-consul=https://127.0.0.1:8501")
-    assert doors.consul_kv_prefix == "/consul/kv/"
+    frontends = config(
+        "--listen-consul=127.0.0.1:8500,[::1]:8500", "--datacenter=west"
+    ).registry_apis
+    assert [(url.host, url.port) for url in frontends.consul] == [
+        ("127.0.0.1", 8500),
+        ("::1", 8500),
+    ]
+    assert (frontends.eureka, frontends.datacenter) == ((), "west")
+    assert "an IP address" in error_message("--listen-eureka=example.org:8761")
+    assert "twice" in error_message("--listen-eureka=127.0.0.1:1,127.0.0.1:1")
+    assert "both use" in error_message("--listen-eureka=127.0.0.1:1", "--listen-consul=127.0.0.1:1")
+    assert "requires a certificate" in error_message("--listen-consul=https://127.0.0.1:8501")
+    assert frontends.consul_kv_prefix == "/consul/kv/"
     for prefix in ("", "/", "/kvstore/x/"):
-        assert "reserved prefix" in refusal(f"--consul-kv-prefix={prefix}")
-    assert "must be a DNS label" in refusal("--datacenter=")
+        assert "reserved prefix" in error_message(f"--consul-kv-prefix={prefix}")
+    assert "must be a DNS label" in error_message("--datacenter=")
 
 
 def test_workload_identity_flags_are_validated() -> None:
@@ -361,5 +366,5 @@ def test_workload_identity_flags_are_validated() -> None:
     )
     shop = config("--mesh-domain=mesh.example", "--mesh-certificate-ttl=90m").identities
     assert (shop.domain, shop.certificate_ttl_s) == ("mesh.example", 5_400.0)
-    assert "lowercase domain name" in refusal("--mesh-domain=spiffe://x")
-    assert "--mesh-certificate-ttl must be from 1m" in refusal("--mesh-certificate-ttl=10s")
+    assert "lowercase domain name" in error_message("--mesh-domain=spiffe://x")
+    assert "--mesh-certificate-ttl must be from 1m" in error_message("--mesh-certificate-ttl=10s")

@@ -18,7 +18,7 @@ import grpc
 import pytest
 
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.identities import Identities
+from kvstore.doors.grpc.identities import Authenticator
 from kvstore.errors import TIMEOUT, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.server import daemon
@@ -26,12 +26,12 @@ from kvstore.server.config import build_config
 from kvstore.server.exits import ExitCode
 from kvstore.server.settings import read_settings
 from kvstore.server.stopping import startup_code
-from kvstore.store.node.comparing import Comparison
+from kvstore.store.node.comparing import CorruptionChecker
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 from tests.support.builds import environment, on_path
 from tests.support.quiet import within_s
 from tests.support.servers import free_ports
@@ -111,8 +111,8 @@ def test_busy_default_http_port_is_skipped(log: Log, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", client + 2)):
         assert run(log, tmp_path / "d", f"--listen-client-urls={url}", visit=visit) == 0
         assert "HTTP is served on the client URLs only" in log.text
-        asked = f"--listen-client-http-urls=http://127.0.0.1:{client + 2}"
-        assert run(log, tmp_path / "d", asked) == ExitCode.FAILED
+        fetch = f"--listen-client-http-urls=http://127.0.0.1:{client + 2}"
+        assert run(log, tmp_path / "d", fetch) == ExitCode.FAILED
 
 
 def test_world_readable_data_directory_logs_a_warning(log: Log, tmp_path: Path) -> None:
@@ -142,23 +142,23 @@ def test_ready_waits_for_http_and_early_connections_are_served(
             call = channel.unary_unary("/etcdserverpb.KV/Put")
             await call(rpc_pb2.PutRequest(key=b"k").SerializeToString(), wait_for_ready=True)
         async with aiohttp.ClientSession() as session:
-            asked = [
+            fetch = [
                 asyncio.create_task(session.get(f"http://{where}/health"))
                 for where in (http, grpc_port, grpc_port)
             ]
             await asyncio.sleep(0.2)
-            assert not any(each.done() for each in asked)
+            assert not any(each.done() for each in fetch)
             assert not log.ready.is_set()
-            asked.pop().cancel()
+            fetch.pop().cancel()
             loaded.set()
-            assert [(await each).status for each in asked] == [200, 200]
+            assert [(await each).status for each in fetch] == [200, 200]
             async with session.post(f"http://{http}/v3/kv/range") as json:
                 assert json.status == 404
             await log.ready.wait()
 
     monkeypatch.setattr("kvstore.server.http.load", load)
     flags = ("--enable-grpc-gateway=false", f"--listen-client-urls=http://{grpc_port}")
-    assert run(log, tmp_path, *flags, visit=visit, uvloop=has_uvloop(), at_once=True) == 0
+    assert run(log, tmp_path, *flags, visit=visit, uvloop=has_uvloop(), visit_immediately=True) == 0
 
 
 def test_member_with_mismatched_data_does_not_serve(
@@ -167,10 +167,10 @@ def test_member_with_mismatched_data_does_not_serve(
     flag = "--experimental-initial-corrupt-check"
     assert run(log, tmp_path, flag) == 0
 
-    async def differing(_comparison: Comparison) -> list[int]:
+    async def differing(_comparison: CorruptionChecker) -> list[int]:
         return [0xABC]
 
-    monkeypatch.setattr(Comparison, "differing", differing)
+    monkeypatch.setattr(CorruptionChecker, "differing", differing)
     log.records.clear()
     assert run(log, tmp_path, flag) == ExitCode.CORRUPT
     assert "differs from that of abc" in log.text
@@ -238,7 +238,7 @@ def test_unusable_data_directory_contents_are_rejected(log: Log, tmp_path: Path)
     assert run(log, tmp_path) == ExitCode.DATA_DIR
     assert str(tmp_path / "member") in log.text
     # As after the server was once started manually as root.
-    denied = DiskFailed("opening the lock file", "member/lock", "denied", errno=errno.EACCES)
+    denied = DiskError("opening the lock file", "member/lock", "denied", errno=errno.EACCES)
     assert startup_code(denied) is ExitCode.DATA_DIR
 
 
@@ -282,7 +282,7 @@ def test_data_directory_of_another_cluster_is_rejected(log: Log, tmp_path: Path)
 class Ends(Node):
     """A member that stops by itself shortly after startup."""
 
-    reason = StopReason(StopKind.ASKED, "")
+    reason = StopReason(StopKind.REQUESTED, "")
 
     async def start(self) -> None:
         await super().start()
@@ -320,11 +320,11 @@ def test_stop_reason_is_logged_and_sets_the_exit_code(
 def test_member_failure_aborts_the_startup(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def read_while_the_disk_fails(identities: Identities) -> None:
-        identities._node.running.loop.broken(DiskFailed("write", tmp_path, "it is gone"))
+    async def read_while_the_disk_fails(identities: Authenticator) -> None:
+        identities._node.running.loop.fail(DiskError("write", tmp_path, "it is gone"))
         await identities._node.linearize()
 
-    monkeypatch.setattr(Identities, "begin", read_while_the_disk_fails)
+    monkeypatch.setattr(Authenticator, "start", read_while_the_disk_fails)
     assert run(log, tmp_path) == ExitCode.DISK_FAILED
     assert "it is gone" in log.text
     assert daemon.READY_LINE not in log.text
@@ -362,24 +362,24 @@ def test_waiting_initial_member_serves_probes_and_stops_promptly(log: Log, tmp_p
     async def probe() -> None:
         async with aiohttp.ClientSession(f"http://127.0.0.1:{http}") as session:
 
-            async def asked(page: str) -> tuple[int, str]:
+            async def fetch(page: str) -> tuple[int, str]:
                 async with session.get(page) as answer:
                     return answer.status, await answer.text()
 
             while True:
                 try:
-                    assert await asked("/livez") == (200, "ok\n")
+                    assert await fetch("/livez") == (200, "ok\n")
                     break
                 except aiohttp.ClientConnectionError:
                     await asyncio.sleep(0.05)
-            whom = "waiting for other (http://127.0.0.1:9998)"
-            while whom not in (await asked("/readyz"))[1]:  # noqa: ASYNC110 - it has no event
+            expected_reason = "waiting for other (http://127.0.0.1:9998)"
+            while expected_reason not in (await fetch("/readyz"))[1]:  # noqa: ASYNC110 - it has no event
                 await asyncio.sleep(0.05)
-            assert (await asked("/readyz"))[0] == 503
-            assert (await asked("/health"))[1].startswith(
+            assert (await fetch("/readyz"))[0] == 503
+            assert (await fetch("/health"))[1].startswith(
                 '{"health":"false","reason":"bootstrapping'
             )
-            assert (await asked("/v3/kv/range"))[0] == 503
+            assert (await fetch("/v3/kv/range"))[0] == 503
         with pytest.raises(ConnectionError):  # it listens, but has no cluster to report
             await TcpNetwork().fetch_cluster(url)
 
@@ -392,21 +392,24 @@ def test_waiting_initial_member_serves_probes_and_stops_promptly(log: Log, tmp_p
         f"--initial-advertise-peer-urls={url}",
         f"--initial-cluster=default={url},other=http://127.0.0.1:9998",
     )
-    assert run(log, tmp_path, *flags, visit=visit, make_node=daemon.over_tcp, at_once=True) == 0
+    assert (
+        run(log, tmp_path, *flags, visit=visit, make_node=daemon.over_tcp, visit_immediately=True)
+        == 0
+    )
     assert daemon.READY_LINE not in log.text
     assert not (tmp_path / "member" / "wal").exists()
 
 
 def test_learner_is_ready_after_catching_up(log: Log, tmp_path: Path) -> None:
-    asked: list[int] = []
+    fetch: list[int] = []
 
     class Learner(Node):
         is_learner = True
 
         async def linearize(self) -> None:
             assert daemon.READY_LINE not in log.text
-            asked.append(self.leader_id)
-            if len(asked) < 5:
+            fetch.append(self.leader_id)
+            if len(fetch) < 5:
                 raise EtcdError(TIMEOUT.code, TIMEOUT.message)
 
     from tests.unit.server.lonely import NoNetwork
@@ -415,7 +418,7 @@ def test_learner_is_ready_after_catching_up(log: Log, tmp_path: Path) -> None:
         return Learner(config, metrics, network=NoNetwork())
 
     async def visit(log: Log) -> None:
-        assert len(asked) == 5
+        assert len(fetch) == 5
         http = log.field(daemon.READY_LINE, "http")[0]
         async with aiohttp.ClientSession() as session:
             async with session.get(f"http://{http}/readyz") as answer:
@@ -447,7 +450,7 @@ def test_disk_failure_during_shutdown_sets_the_disk_exit_code(log: Log, tmp_path
     class Unsynced(Node):
         async def stop(self) -> None:
             await super().stop()
-            raise DiskFailed("fdatasync", "x.wal", "Input/output error", errno=errno.EIO)
+            raise DiskError("fdatasync", "x.wal", "Input/output error", errno=errno.EIO)
 
     from tests.unit.server.lonely import NoNetwork
 

@@ -14,7 +14,7 @@ from kvstore.server import daemon
 from tests.support.fake_consul import fake_consul
 from tests.support.servers import free_ports
 from tests.unit.server.in_process import Log, run
-from tests.unit.server.test_config import config, refusal
+from tests.unit.server.test_config import config, error_message
 from tests.unit.server.test_daemon import log
 
 __all__ = ("log",)  # a fixture
@@ -25,7 +25,7 @@ DC2 = "--remote-datacenter=dc2=http://10.0.0.2:8500,dc3=https://c.example:8501,d
 
 
 def test_remote_datacenter_flags_are_parsed() -> None:
-    assert config().doors.others is None
+    assert config().registry_apis.remotes is None
     made = config(
         DC2,
         DNS,
@@ -34,7 +34,7 @@ def test_remote_datacenter_flags_are_parsed() -> None:
         "--remote-datacenter-ca-file=ca.pem",
         "--remote-datacenter-token-file=dc2=/token",
     )
-    assert made.doors.others == DatacentersSettings(
+    assert made.registry_apis.remotes == DatacentersSettings(
         own="West",
         urls={
             "dc2": ("http://10.0.0.2:8500", "http://10.0.0.3:8500"),
@@ -46,7 +46,7 @@ def test_remote_datacenter_flags_are_parsed() -> None:
     )
     consul = made.dns.settings.zones[b"\6consul\0"]
     assert (consul.datacenter, consul.others) == ("west", {"dc2", "dc3"})
-    nearest = config(DC2, DNS, "--failover-datacenters=nearest").doors.others
+    nearest = config(DC2, DNS, "--failover-datacenters=nearest").registry_apis.remotes
     assert nearest is not None
     assert nearest.failover == (NEAREST,)
 
@@ -83,7 +83,7 @@ def test_unused_datacenter_flags_log_a_warning() -> None:
     ],
 )
 def test_invalid_datacenter_flags_are_rejected(flags: list[str], message: str) -> None:
-    assert message in refusal(*flags)
+    assert message in error_message(*flags)
 
 
 def test_server_forwards_to_a_remote_datacenter(log: Log, tmp_path: Path) -> None:
@@ -93,14 +93,14 @@ def test_server_forwards_to_a_remote_datacenter(log: Log, tmp_path: Path) -> Non
         (consul,) = log.field(daemon.READY_LINE, "consul")
         (udp,) = log.field(daemon.READY_LINE, "dns")
         (http,) = log.field(daemon.READY_LINE, "http")
-        question = dns.message.make_query("web.service.consul", "A")
+        query = dns.message.make_query("web.service.consul", "A")
         host, _, dns_port = udp.partition(":")
         async with fake_consul(port) as there, aiohttp.ClientSession() as session:
             there.put("web", there.instance("a"))
             async with session.get(f"http://{consul}/v1/health/service/web?dc=dc2") as answer:
                 assert (await answer.json())[0]["Service"]["Address"] == "10.2.0.1"
-            told = await dns.asyncquery.udp(question, host, timeout=5, port=int(dns_port))
-            assert [str(each) for each in told.answer[0]] == ["10.2.0.1"]
+            dns_response = await dns.asyncquery.udp(query, host, timeout=5, port=int(dns_port))
+            assert [str(each) for each in dns_response.answer[0]] == ["10.2.0.1"]
             async with session.get(f"http://{http}/metrics") as answer:
                 text = await answer.text()
         assert 'kvstore_datacenter_requests_total{datacenter="dc2",outcome="answered"}' in text

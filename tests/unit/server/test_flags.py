@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.flag import Kind
+from kvstore.server.flag import FlagSupport
 from kvstore.server.flagdoc import help_text, markdown
 from kvstore.server.flags import FLAGS, FLAGS_BY_NAME
 from kvstore.server.settings import UsageError, read_settings
@@ -22,12 +22,12 @@ def etcd_flags() -> dict[str, str]:
 
 
 def test_table_has_every_etcd_flag_with_its_default() -> None:
-    wanted = etcd_flags()
-    assert len(wanted) > 120
-    ours = {name: FLAGS_BY_NAME[name].default for name in wanted if name in FLAGS_BY_NAME}
+    expected = etcd_flags()
+    assert len(expected) > 120
+    ours = {name: FLAGS_BY_NAME[name].default for name in expected if name in FLAGS_BY_NAME}
     # The corruption check is enabled by default, which is the only difference from etcd.
-    wanted["experimental-compact-hash-check-enabled"] = "true"
-    assert ours == wanted
+    expected["experimental-compact-hash-check-enabled"] = "true"
+    assert ours == expected
 
 
 def test_reference_page_is_up_to_date() -> None:
@@ -44,7 +44,9 @@ def test_reference_page_lists_every_flag() -> None:
 def test_help_lists_implemented_flags_and_extensions() -> None:
     shown = {line.split()[0] for line in help_text().splitlines() if line.startswith("  --")}
     assert shown == {
-        f"--{flag.name}" for flag in FLAGS if flag.kind is Kind.IMPLEMENTED or flag.ours
+        f"--{flag.name}"
+        for flag in FLAGS
+        if flag.kind is FlagSupport.IMPLEMENTED or flag.is_extension
     }
 
 
@@ -63,8 +65,8 @@ def other_value(name: str) -> str:
     }[flag.type.value]
 
 
-REFUSED = [name for name, flag in FLAGS_BY_NAME.items() if flag.kind is Kind.REFUSED]
-HARMLESS = [name for name, flag in FLAGS_BY_NAME.items() if flag.kind is Kind.HARMLESS]
+REFUSED = [name for name, flag in FLAGS_BY_NAME.items() if flag.kind is FlagSupport.UNSUPPORTED]
+HARMLESS = [name for name, flag in FLAGS_BY_NAME.items() if flag.kind is FlagSupport.IGNORED]
 
 
 @pytest.mark.parametrize("name", REFUSED)
@@ -105,4 +107,4 @@ def test_ignored_flag_logs_one_warning(name: str) -> None:
     ),
 )
 def test_security_flags_are_never_ignored(name: str) -> None:
-    assert FLAGS_BY_NAME[name].kind is not Kind.HARMLESS
+    assert FLAGS_BY_NAME[name].kind is not FlagSupport.IGNORED

@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 from kvstore.cli.local import local
 from kvstore.security.hosts import LOOPBACK
-from kvstore.security.vault import Vault
+from kvstore.security.vault import SecretCipher
 from kvstore.server.config import build_config
 from kvstore.server.local import (
     LocalCluster,
@@ -57,8 +57,10 @@ def test_busy_ports_are_avoided_with_a_note(tmp_path: Path) -> None:
 
 def test_consul_and_eureka_use_their_default_ports(tmp_path: Path) -> None:
     layout = choose_layout(tmp_path, 2, None, lambda _: True)
-    flags = [serve_command(each, layout, tmp_path, doors=True)[4:] for each in layout.members]
-    made = [build_config(read_settings(each, {})).doors for each in flags]
+    flags = [
+        serve_command(each, layout, tmp_path, registry_apis=True)[4:] for each in layout.members
+    ]
+    made = [build_config(read_settings(each, {})).registry_apis for each in flags]
     assert [each.consul[0].port for each in made] == [8500, 8510]
     assert [each.eureka[0].port for each in made] == [8761, 8771]
 
@@ -146,7 +148,7 @@ def test_members_get_a_secrets_key_file(tmp_path: Path, monkeypatch: pytest.Monk
     assert own == data / "secrets.keys"
     assert stat.S_IMODE(own.stat().st_mode) == 0o600
     made = own.read_bytes()
-    asyncio.run(Vault(str(own)).open())
+    asyncio.run(SecretCipher(str(own)).open())
     assert keys().read_bytes() == made, "a restart must reuse the key"
     assert keys(KVSTORE_SECRETS_KEY_FILE=str(given)) == given
     assert keys() == given, "existing secrets must stay readable"
@@ -221,7 +223,7 @@ def cluster(
         LAYOUT,
         Path(directory),
         write=write or written.append,
-        colour=False,
+        color=False,
         once=once,
         command=command,
     )

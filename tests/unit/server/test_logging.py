@@ -201,11 +201,11 @@ def test_logging_continues_if_rotation_fails(
     for number in range(20):
         logging.getLogger("kvstore.x").info("event number %d", number)
     writer.stop()
-    told = path.read_text()
-    assert "event number 19" in told
+    content = path.read_text()
+    assert "event number 19" in content
     assert (
         removed
-        or "cannot rotate the log file, continuing with the current one: this directory" in told
+        or "cannot rotate the log file, continuing with the current one: this directory" in content
     )
 
 

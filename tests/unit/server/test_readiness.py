@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.base.metrics import Metrics
 from kvstore.server.readiness import has_data
-from kvstore.store.machine import Asker, Member, Result
+from kvstore.store.machine import ApplyResult, Member, Principal
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import CommandKind, Node
 from tests.unit.server.in_process import Log, run
@@ -49,11 +49,13 @@ def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
     class LossyNode(Node):
         lost = False
 
-        async def submit(self, kind: int, payload: bytes, asker: Asker | None = None) -> Result:
+        async def submit(
+            self, kind: int, payload: bytes, principal: Principal | None = None
+        ) -> ApplyResult:
             if kind == CommandKind.MEMBER_ATTRIBUTES and not self.lost:
                 self.lost = True
                 await asyncio.Event().wait()
-            return await super().submit(kind, payload, asker)
+            return await super().submit(kind, payload, principal)
 
     def make(config: NodeConfig, metrics: Metrics) -> Node:
         nodes.append(LossyNode(config, metrics, network=NoNetwork()))
@@ -83,7 +85,7 @@ def test_a_small_request_limit_does_not_keep_a_member_from_becoming_ready(
         return nodes[-1]
 
     async def visit(_log: Log) -> None:
-        assert nodes[0].duties.published
+        assert nodes[0].background_tasks.published
 
     log = Log()
     caplog.set_level(logging.INFO, "kvstore")

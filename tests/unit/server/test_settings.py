@@ -11,7 +11,7 @@ from kvstore.server.config import build_config
 from kvstore.server.settings import Settings, UsageError, read_settings
 
 
-def refusal(argv: list[str], environ: dict[str, str] | None = None) -> str:
+def error_message(argv: list[str], environ: dict[str, str] | None = None) -> str:
     with pytest.raises(UsageError) as caught:
         read_settings(argv, environ or {})
     return str(caught.value)
@@ -66,7 +66,7 @@ def test_all_flag_syntaxes_are_accepted(argv: list[str]) -> None:
     assert settings.text("name") == "a"
     assert settings.int("heartbeat-interval") == 50
     assert settings.flag("pre-vote") is False
-    assert settings.given == {
+    assert settings.explicit == {
         "name": "--name",
         "heartbeat-interval": "--heartbeat-interval",
         "pre-vote": "--pre-vote",
@@ -75,7 +75,7 @@ def test_all_flag_syntaxes_are_accepted(argv: list[str]) -> None:
 
 def test_boolean_flag_is_true_without_a_value_and_consumes_no_argument() -> None:
     assert read_settings(["--unsafe-no-fsync", "--name=x"], {}).flag("unsafe-no-fsync") is True
-    assert "--pre-vote=false" in refusal(["--pre-vote", "false"])
+    assert "--pre-vote=false" in error_message(["--pre-vote", "false"])
 
 
 def test_last_occurrence_of_a_flag_wins() -> None:
@@ -91,15 +91,15 @@ def test_alias_sets_the_same_flag() -> None:
 
 
 def test_unknown_flag_is_rejected_with_a_suggestion() -> None:
-    assert "did you mean --election-timeout?" in refusal(["--electon-timeout=5"])
-    assert "kvstore serve --help" in refusal(["--zzzzzz"])
+    assert "did you mean --election-timeout?" in error_message(["--electon-timeout=5"])
+    assert "kvstore serve --help" in error_message(["--zzzzzz"])
 
 
 def test_missing_and_invalid_values_are_rejected() -> None:
-    assert refusal(["--name"]) == "--name requires a value (text)"
-    assert refusal(["--heartbeat-interval=ten"]).startswith("--heartbeat-interval: 'ten'")
-    assert refusal([], {"KVSTORE_PRE_VOTE": "yes"}).startswith("KVSTORE_PRE_VOTE: ")
-    assert "unexpected argument" in refusal(["infra0"])
+    assert error_message(["--name"]) == "--name requires a value (text)"
+    assert error_message(["--heartbeat-interval=ten"]).startswith("--heartbeat-interval: 'ten'")
+    assert error_message([], {"KVSTORE_PRE_VOTE": "yes"}).startswith("KVSTORE_PRE_VOTE: ")
+    assert "unexpected argument" in error_message(["infra0"])
 
 
 def test_flag_overrides_its_variable_and_empty_variables_are_ignored() -> None:
@@ -108,7 +108,7 @@ def test_flag_overrides_its_variable_and_empty_variables_are_ignored() -> None:
     assert settings.text("name") == "flag"
     assert settings.text("data-dir") == "/env"
     assert settings.origin("data-dir") == "KVSTORE_DATA_DIR"
-    assert "wal-dir" not in settings.given
+    assert "wal-dir" not in settings.explicit
 
 
 def test_kvstore_variables_override_etcd_variables() -> None:
@@ -122,7 +122,7 @@ def test_kvstore_variables_override_etcd_variables() -> None:
 
 
 def test_unsupported_variable_is_named_in_the_error() -> None:
-    message = refusal([], {"ETCD_PROXY": "on"})
+    message = error_message([], {"ETCD_PROXY": "on"})
     assert message.startswith("ETCD_PROXY is not supported: ")
 
 
@@ -299,10 +299,10 @@ def test_all_settings_of_etcds_sample_file_are_accepted(tmp_path: Path) -> None:
 
 
 def test_missing_or_oversized_file_is_rejected(tmp_path: Path) -> None:
-    assert "No such file" in refusal(["--config-file=/nonexistent/x.yaml"])
+    assert "No such file" in error_message(["--config-file=/nonexistent/x.yaml"])
     with pytest.raises(UsageError, match="larger than 1048576 bytes"):
         from_file(tmp_path, "#" * (1024 * 1024 + 1))
 
 
 def test_an_empty_file_sets_nothing(tmp_path: Path) -> None:
-    assert set(from_file(tmp_path, "").given) == {"config-file"}
+    assert set(from_file(tmp_path, "").explicit) == {"config-file"}

@@ -24,22 +24,22 @@ def test_startup_watchdog_and_shutdown_are_notified(
         manager.settimeout(within_s(5))
         environ = {"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "40000"}
 
-        async def hears(wanted: bytes, *, before: bytes = b"") -> None:
+        async def wait_for_message(expected: bytes, *, before: bytes = b"") -> None:
             """Asserts the next message, skipping any that equal `before`."""
             while (said := await asyncio.to_thread(manager.recv, 100)) == before:
                 pass
-            assert said == wanted
+            assert said == expected
 
         async def live() -> None:
             supervisor = Supervisor(environ)
             supervisor.starting()
-            await hears(b"EXTEND_TIMEOUT_USEC=90000")
+            await wait_for_message(b"EXTEND_TIMEOUT_USEC=90000")
             supervisor.ready("serving")
-            await hears(b"READY=1\nSTATUS=serving", before=b"EXTEND_TIMEOUT_USEC=90000")
+            await wait_for_message(b"READY=1\nSTATUS=serving", before=b"EXTEND_TIMEOUT_USEC=90000")
             for _ in range(3):
-                await hears(b"WATCHDOG=1")
+                await wait_for_message(b"WATCHDOG=1")
             supervisor.stopping("leaving")
-            await hears(b"STOPPING=1\nSTATUS=leaving", before=b"WATCHDOG=1")
+            await wait_for_message(b"STOPPING=1\nSTATUS=leaving", before=b"WATCHDOG=1")
 
         asyncio.run(live())
 

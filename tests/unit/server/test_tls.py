@@ -84,7 +84,7 @@ def test_http_port_inherits_tls_and_plaintext_from_the_client_port() -> None:
     both = "http://127.0.0.1:2379,https://127.0.0.1:2379"
     built = config(f"--listen-client-urls={both}", "--advertise-client-urls=https://n1:1", *PAIR)
     for (url,), port in ((built.client_urls, 2379), (built.http_urls, 2381)):
-        assert (url.port, url.tls, url.also_plain) == (port, True, True)
+        assert (url.port, url.tls, url.allows_plaintext) == (port, True, True)
     assert config(*HTTPS, *PAIR).http_urls[0].text == "https://127.0.0.1:2381"
 
 
@@ -98,9 +98,9 @@ def test_go_cipher_suites_and_auto_tls_are_configured() -> None:
     tls = config(*HTTPS, "--auto-tls", f"--cipher-suites={suites}", "--data-dir=d").client_tls
     assert tls is not None
     assert tls.ciphers == "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-CHACHA20-POLY1305"
-    assert tls.self_made is not None
-    assert tls.self_made.directory == Path("d/fixtures/client")
-    assert "n1" in tls.self_made.hosts
+    assert tls.self_signed is not None
+    assert tls.self_signed.directory == Path("d/fixtures/client")
+    assert "n1" in tls.self_signed.hosts
     only13 = config(*HTTPS, *PAIR, "--cipher-suites=TLS_AES_128_GCM_SHA256").client_tls
     assert only13 is not None
     assert (only13.oldest_version, only13.ciphers) == ("TLS1.3", "")

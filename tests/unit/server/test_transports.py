@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.doors.grpc.call import MethodTable
 from kvstore.server.config import build_config
-from kvstore.server.grpc import open_front
+from kvstore.server.grpc import start_grpc_server
 from kvstore.server.settings import read_settings
 from tests.support.builds import environment
 
@@ -38,7 +38,7 @@ def test_grpc_is_served_on_tcp_and_unix_sockets(tmp_path: Path) -> None:
     table.unary("/t.T/Echo", lambda call: call.payload)
 
     async def run() -> None:
-        front = await open_front(config.grpc, config.client_urls, table)
+        front = await start_grpc_server(config.grpc, config.client_urls, table)
         assert front.addresses[1] == f"unix:{path}"
         for address in front.addresses:
             async with grpc.aio.insecure_channel(address) as channel:

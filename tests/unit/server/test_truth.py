@@ -8,7 +8,7 @@ from pathlib import Path
 
 from prometheus_client.metrics import MetricWrapperBase
 
-from kvstore.base.metrics import Durations, Metrics, Tally
+from kvstore.base.metrics import FastCounter, FastHistogram, Metrics
 from kvstore.store.node.config import NodeConfig
 
 KVSTORE = Path(__file__).parents[3] / "kvstore"
@@ -35,7 +35,7 @@ def test_every_node_setting_is_read_and_configurable() -> None:
 
 def test_every_instrument_is_observed() -> None:
     text = sources("store", "doors")
-    kinds = (MetricWrapperBase, Durations, Tally, dict)
+    kinds = (MetricWrapperBase, FastHistogram, FastCounter, dict)
     instruments = {name for name, value in vars(Metrics()).items() if isinstance(value, kinds)}
     assert len(instruments) > 15
     assert {name for name in instruments if not re.search(rf"metrics\.{name}\b", text)} == set()

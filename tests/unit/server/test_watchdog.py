@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from kvstore.server.watchdog import hang_up
+from kvstore.server.watchdog import shut_down_sockets
 
 
 def test_connections_and_listeners_are_shut_down() -> None:
@@ -16,7 +16,7 @@ def test_connections_and_listeners_are_shut_down() -> None:
         client = socket.create_connection(address)
         connection, _ = server.accept()
         with client, connection, open(os.devnull) as no_socket:
-            hang_up([no_socket.fileno(), connection.fileno(), server.fileno()])
+            shut_down_sockets([no_socket.fileno(), connection.fileno(), server.fileno()])
             assert client.recv(1) == b""
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(address)

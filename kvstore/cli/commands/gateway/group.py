@@ -13,7 +13,7 @@ from kvstore.cli.options import ClientGroup
 from kvstore.client.call import Unary
 from kvstore.errors import Code, EtcdError
 
-__all__ = ("call_newer", "gateway", "silent")
+__all__ = ("call_if_supported", "gateway", "unacknowledged_warning")
 
 
 @click.group(
@@ -28,7 +28,7 @@ def gateway() -> None:
     """Run the API gateway and manage its API keys and usage plans."""
 
 
-def call_newer(session: Session, operation: Unary[Any]) -> Any:
+def call_if_supported(session: Session, operation: Unary[Any]) -> Any:
     """Calls an RPC that older members lack, and explains an UNIMPLEMENTED error."""
     try:
         return session.call(operation)
@@ -41,9 +41,10 @@ def call_newer(session: Session, operation: Unary[Any]) -> Any:
         ) from None
 
 
-def silent(members: Iterable[int]) -> Iterator[str]:
+def unacknowledged_warning(members: Iterable[int]) -> Iterator[str]:
     """Yields a warning if some members have not acknowledged a change."""
-    if named := ", ".join(f"{each:x}" for each in members):
+    if member_ids := ", ".join(f"{each:x}" for each in members):
         yield (
-            f"not acknowledged by {named}: the change takes effect there once the member catches up"
+            f"not acknowledged by {member_ids}: the change takes effect there once the member "
+            "catches up"
         )

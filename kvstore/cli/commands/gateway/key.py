@@ -10,15 +10,15 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.commands.gateway.group import call_newer, gateway, silent
+from kvstore.cli.commands.gateway.group import call_if_supported, gateway, unacknowledged_warning
 from kvstore.cli.context import Session, read_input
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import DURATION, ServiceGroup
-from kvstore.cli.passwords import ask, wipe
-from kvstore.cli.services.present import now_ms, remark, tell
-from kvstore.cli.services.times import age, moment
-from kvstore.cli.services.views import View
-from kvstore.mesh.plans.records import client_shape
+from kvstore.cli.passwords import prompt_password, wipe
+from kvstore.cli.services.present import now_ms, print_notes, print_result
+from kvstore.cli.services.times import age, format_time
+from kvstore.cli.services.views import TableView
+from kvstore.mesh.plans.records import client_json
 
 __all__ = ("key",)
 
@@ -60,13 +60,15 @@ def create(session: Session, /, name: str, plan: str, source: str | None) -> Non
     The key is printed only once. The cluster stores only its SHA-256 hash.
     """
     if source is not None:
-        answer = call_newer(session, client.gateway.import_key(name, plan, _read_key(source)))
-        said = f"Imported the key of {answer.client} with plan {answer.plan}"
-        tell(session, {"client": answer.client, "plan": answer.plan}, said)
+        response = call_if_supported(
+            session, client.gateway.import_key(name, plan, _read_key(source))
+        )
+        message = f"Imported the key of {response.client} with plan {response.plan}"
+        print_result(session, {"client": response.client, "plan": response.plan}, message)
     else:
-        answer = session.call(client.gateway.create_key(name, plan))
-        _show_key(session, answer)
-    remark(*silent(answer.silent_members))
+        response = session.call(client.gateway.create_key(name, plan))
+        _show_key(session, response)
+    print_notes(*unacknowledged_warning(response.silent_members))
 
 
 @key.command(
@@ -86,19 +88,19 @@ def create(session: Session, /, name: str, plan: str, source: str | None) -> Non
 @click.pass_obj
 def rotate(session: Session, /, name: str, overlap: float) -> None:
     """Create a new API key for a client. Previous keys remain valid for --overlap."""
-    answer = session.call(client.gateway.rotate_key(name, overlap_s=overlap))
-    _show_key(session, answer, until=moment(answer.until_ms))
-    if session.form != "json":
-        ends = f"at {moment(answer.until_ms)[:19]}Z" if overlap else "now"
-        remark(f"previous keys expire {ends}")
-    remark(*silent(answer.silent_members))
+    response = session.call(client.gateway.rotate_key(name, overlap_s=overlap))
+    _show_key(session, response, until=format_time(response.until_ms))
+    if session.output_format != "json":
+        expiry = f"at {format_time(response.until_ms)[:19]}Z" if overlap else "now"
+        print_notes(f"previous keys expire {expiry}")
+    print_notes(*unacknowledged_warning(response.silent_members))
 
 
 @key.command("list", examples=("kvstore gateway key list", "kvstore gateway key list -w json"))
 @click.pass_obj
 def list_(session: Session, /) -> None:
     """List API clients and their usage plans."""
-    answer = session.call(client.gateway.clients())
+    response = session.call(client.gateway.clients())
     now = now_ms()
     rows: list[Any] = [
         [
@@ -107,12 +109,14 @@ def list_(session: Session, /) -> None:
             str(len(each.keys)),
             age(each.keys[-1].created_ms, now) if each.keys else "",
         ]
-        for each in answer.clients
+        for each in response.clients
     ]
-    view = View(("client", "plan", "keys", "newest key age"), rows)
-    shapes = [client_shape(each) for each in answer.clients]
-    tell(session, shapes, view, *([] if rows else ["no API keys found"]))
-    remark(*(f"invalid client {name}: {why}" for name, why in sorted(answer.problems.items())))
+    view = TableView(("client", "plan", "keys", "newest key age"), rows)
+    json_rows = [client_json(each) for each in response.clients]
+    print_result(session, json_rows, view, *([] if rows else ["no API keys found"]))
+    print_notes(
+        *(f"invalid client {name}: {reason}" for name, reason in sorted(response.problems.items()))
+    )
 
 
 @key.command(examples=("kvstore gateway key change alice --plan silver",))
@@ -121,9 +125,9 @@ def list_(session: Session, /) -> None:
 @click.pass_obj
 def change(session: Session, /, name: str, plan: str) -> None:
     """Change a client's usage plan. Its keys remain valid."""
-    answer = session.call(client.gateway.change_plan(name, plan))
-    tell(session, {"client": name, "plan": plan}, f"{name} now uses plan {plan}")
-    remark(*silent(answer.silent_members))
+    response = session.call(client.gateway.change_plan(name, plan))
+    print_result(session, {"client": name, "plan": plan}, f"{name} now uses plan {plan}")
+    print_notes(*unacknowledged_warning(response.silent_members))
 
 
 @key.command(examples=("kvstore gateway key revoke alice",))
@@ -131,31 +135,32 @@ def change(session: Session, /, name: str, plan: str) -> None:
 @click.pass_obj
 def revoke(session: Session, /, name: str) -> None:
     """Revoke all API keys of a client, immediately and on all members."""
-    answer = session.call(client.gateway.revoke_key(name))
-    tell(session, {"revoked": name}, f"Revoked the keys of {name}")
-    remark(*silent(answer.silent_members))
+    response = session.call(client.gateway.revoke_key(name))
+    print_result(session, {"revoked": name}, f"Revoked the keys of {name}")
+    print_notes(*unacknowledged_warning(response.silent_members))
 
 
 def _read_key(source: str) -> str:
     """Reads an API key from a file or standard input. If `source` is not a file it may be the key
     itself, so it is kept out of error messages and the process list."""
-    from kvstore.base.documents import BadDocument, decoded
+    from kvstore.base.documents import DocumentError, decode_text
 
     if source == "-" and sys.stdin.isatty():
-        return ask("API key: ")
+        return prompt_password("API key: ")
     if source != "-" and not os.path.exists(source):
         wipe(source)
         raise bad_args("--key-from: file not found; pass the path of a file that contains the key")
     try:
-        return decoded(read_input() if source == "-" else Path(source).read_bytes())
-    except BadDocument as error:
+        return decode_text(read_input() if source == "-" else Path(source).read_bytes())
+    except DocumentError as error:
         raise bad_args(f"cannot read the key: {error}") from None
 
 
-def _show_key(session: Session, answer: Any, **more: str) -> None:
-    tell(
+def _show_key(session: Session, response: Any, **extra_fields: str) -> None:
+    print_result(
         session,
-        {"client": answer.client, "plan": answer.plan, "key": answer.key, **more},
-        answer.key,
-        f"API key for {answer.client}; send it in the x-api-key header. It will not be shown again",
+        {"client": response.client, "plan": response.plan, "key": response.key, **extra_fields},
+        response.key,
+        f"API key for {response.client}; send it in the x-api-key header. It will not be shown "
+        "again",
     )

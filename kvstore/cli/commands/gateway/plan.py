@@ -9,15 +9,15 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.commands.gateway.group import call_newer, gateway, silent
+from kvstore.cli.commands.gateway.group import call_if_supported, gateway, unacknowledged_warning
 from kvstore.cli.context import Session
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ServiceGroup
-from kvstore.cli.services.present import remark, tell
-from kvstore.cli.services.views import View
-from kvstore.mesh.plans.records import UNITS, plan_shape, told_calls
+from kvstore.cli.services.present import print_notes, print_result
+from kvstore.cli.services.views import TableView
+from kvstore.mesh.plans.records import UNITS, limits_of_message, plan_json
 
-__all__ = ("calls_of", "plan")
+__all__ = ("describe_plan", "plan")
 
 _CALLS = click.IntRange(min=1)
 _UNITS = ("second", "minute", "day")
@@ -89,41 +89,51 @@ def set_(
     **calls: int | None,
 ) -> None:
     """Create or replace a usage plan. Changes apply to its clients immediately."""
-    given = {unit: count for unit, count in calls.items() if count}
-    if bool(given) == unlimited:
+    limits = {unit: count for unit, count in calls.items() if count}
+    if bool(limits) == unlimited:
         flags = ", ".join(f"--{unit.replace('_', '-')}" for unit in calls)
         raise bad_args(f"no limit specified; set --unlimited, or one or more of {flags}")
-    operation = client.gateway.set_plan(name, services=services, quotas=_quotas(quotas), **given)
-    answer = call_newer(session, operation)
-    tell(session, plan_shape(answer.plan), f"Plan {answer.plan.name}: {calls_of(answer.plan)}")
-    remark(*silent(answer.silent_members))
+    operation = client.gateway.set_plan(
+        name, services=services, quotas=_parse_quotas(quotas), **limits
+    )
+    response = call_if_supported(session, operation)
+    print_result(
+        session,
+        plan_json(response.plan),
+        f"Plan {response.plan.name}: {describe_plan(response.plan)}",
+    )
+    print_notes(*unacknowledged_warning(response.silent_members))
 
 
 @plan.command("list", examples=("kvstore gateway plan list", "kvstore gateway plan list -w json"))
 @click.pass_obj
 def list_(session: Session, /) -> None:
     """List usage plans."""
-    answer = session.call(client.gateway.plans())
+    response = session.call(client.gateway.plans())
     # Scripts rely on the position of the first columns. The others appear only if a plan uses them.
-    more = {
-        "per hour": [str(each.per_hour or "") for each in answer.plans],
-        "per month": [str(each.per_month or "") for each in answer.plans],
-        "quotas": ["; ".join(map(_quota_of, each.quotas)) for each in answer.plans],
+    extra_columns = {
+        "per hour": [str(each.per_hour or "") for each in response.plans],
+        "per month": [str(each.per_month or "") for each in response.plans],
+        "quotas": ["; ".join(map(_describe_quota, each.quotas)) for each in response.plans],
     }
-    more = {heading: column for heading, column in more.items() if any(column)}
+    extra_columns = {heading: column for heading, column in extra_columns.items() if any(column)}
     rows: list[Any] = [
         [
             each.name,
             *(str(getattr(each, f"per_{unit}") or "") for unit in _UNITS),
             ", ".join(each.services) or "all",
-            *(column[row] for column in more.values()),
+            *(column[row] for column in extra_columns.values()),
         ]
-        for row, each in enumerate(answer.plans)
+        for row, each in enumerate(response.plans)
     ]
-    view = View(("plan", "per second", "per minute", "per day", "services", *more), rows)
-    shapes = [plan_shape(each) for each in answer.plans]
-    tell(session, shapes, view, *([] if rows else ["no usage plans found"]))
-    remark(*(f"invalid plan {key}: {why}" for key, why in sorted(answer.problems.items())))
+    view = TableView(
+        ("plan", "per second", "per minute", "per day", "services", *extra_columns), rows
+    )
+    json_rows = [plan_json(each) for each in response.plans]
+    print_result(session, json_rows, view, *([] if rows else ["no usage plans found"]))
+    print_notes(
+        *(f"invalid plan {key}: {reason}" for key, reason in sorted(response.problems.items()))
+    )
 
 
 @plan.command(examples=("kvstore gateway plan delete gold",))
@@ -132,29 +142,29 @@ def list_(session: Session, /) -> None:
 def delete(session: Session, /, name: str) -> None:
     """Delete a usage plan that no client uses."""
     session.call(client.gateway.delete_plan(name))
-    tell(session, {"deleted": name}, f"Plan {name} deleted")
+    print_result(session, {"deleted": name}, f"Plan {name} deleted")
 
 
-def calls_of(told: Any) -> str:
+def describe_plan(message: Any) -> str:
     """Describes a `Plan` message, such as `5 requests per second, for default/payment`."""
-    services = f", for {', '.join(told.services)}" if told.services else ""
-    quotas = "".join(f"; {_quota_of(each)}" for each in told.quotas)
-    return (_said(told) or "unlimited requests") + services + quotas
+    services = f", for {', '.join(message.services)}" if message.services else ""
+    quotas = "".join(f"; {_describe_quota(each)}" for each in message.quotas)
+    return (_describe_limits(message) or "unlimited requests") + services + quotas
 
 
-def _said(told: Any) -> str:
-    counts = told_calls(told).items()
+def _describe_limits(message: Any) -> str:
+    counts = limits_of_message(message).items()
     return ", ".join(f"{count} requests per {unit.removeprefix('per_')}" for unit, count in counts)
 
 
-def _quota_of(told: Any) -> str:
-    return f"{told.service}: {_said(told)}"
+def _describe_quota(message: Any) -> str:
+    return f"{message.service}: {_describe_limits(message)}"
 
 
-def _quotas(typed: Iterable[str]) -> dict[str, dict[str, int]]:
+def _parse_quotas(values: Iterable[str]) -> dict[str, dict[str, int]]:
     """Parses --quota values such as `payment=10/minute`. A service may have several."""
-    found: dict[str, dict[str, int]] = {}
-    for text in typed:
+    quotas: dict[str, dict[str, int]] = {}
+    for text in values:
         parts = _QUOTA.fullmatch(text.strip())
         if parts is None or parts[3] not in UNITS or not int(parts[2]):
             units = ", ".join(UNITS)
@@ -162,8 +172,8 @@ def _quotas(typed: Iterable[str]) -> dict[str, dict[str, int]]:
                 f"invalid --quota {text[:80]!r}; use the form payment=10/minute, with one of the "
                 f"units {units}"
             )
-        calls = found.setdefault(parts[1], {})
+        calls = quotas.setdefault(parts[1], {})
         if f"per_{parts[3]}" in calls:
             raise bad_args(f"--quota sets two limits per {parts[3]} for {parts[1]}")
         calls[f"per_{parts[3]}"] = int(parts[2])
-    return found
+    return quotas

@@ -11,8 +11,8 @@ import click
 
 from kvstore.agent.config import (
     AgentConfig,
-    BadConfig,
-    EdgeConfig,
+    ConfigError,
+    GatewayConfig,
     ServiceConfig,
     check_label,
     check_seconds,
@@ -24,11 +24,11 @@ from kvstore.agent.exits import AgentExit
 from kvstore.base.values import BadValueError, parse_size
 from kvstore.cli.agents import (
     LOG_LEVEL,
+    config_errors_as_usage,
+    detect_local_address,
     envoy_config,
     envoy_options,
-    named,
-    own_address,
-    refusing,
+    parse_flag,
     run_agent,
 )
 from kvstore.cli.commands.gateway.group import gateway
@@ -91,7 +91,7 @@ _TCP_PORTS = "20000-20999"
     old_name="--without-cluster",
     help="Whether to deny or allow requests when no member is available to verify their API key.",
 )
-@namespace_option(what="Namespace to register the gateway in.")
+@namespace_option(help_text="Namespace to register the gateway in.")
 @click.option(
     "--id", default="", help="Instance ID.  [default: derived from the host name and port]"
 )
@@ -194,23 +194,23 @@ def run(session: Session, /, **options: Any) -> None:
     `gateway`. Run several to share the load. On SIGTERM, it deregisters, drains its connections and
     exits.
     """
-    with refusing():
+    with config_errors_as_usage():
         config = _config(options, session)
     with importing_grpc():
         from kvstore.agent.agent import Agent
-        from kvstore.agent.envoy.access_log import STDOUT, place_of_log
+        from kvstore.agent.envoy.access_log import STDOUT, resolve_log_path
 
-    def opened() -> None:
-        if session.form != "simple":
+    def on_ready() -> None:
+        if session.output_format != "simple":
             return
-        if place_of_log(options["access_log"]) == STDOUT:
-            click.echo("\n".join(_guide(config)), err=True)
+        if resolve_log_path(options["access_log"]) == STDOUT:
+            click.echo("\n".join(_startup_message(config)), err=True)
         else:
-            emit(_guide(config))
+            emit(_startup_message(config))
 
     agent = AgentConfig(services=(config,), metrics_listen=options["metrics_listen"])
     level = options["log_level"]
-    sys.exit(run_agent(session, {}, level, lambda client: Agent(agent, client, opened).run()))
+    sys.exit(run_agent(session, {}, level, lambda client: Agent(agent, client, on_ready).run()))
 
 
 def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
@@ -221,31 +221,31 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
     # Validate the flags that click's types do not fully check.
     certificate, key = options["tls_cert"], options["tls_key"]
     if bool(certificate) != bool(key):
-        raise BadConfig("--tls-cert and --tls-key must be set together")
+        raise ConfigError("--tls-cert and --tls-key must be set together")
     if certificate:
-        named("--tls-cert", read_pair, certificate, key)
-    listen = named(
+        parse_flag("--tls-cert", read_pair, certificate, key)
+    listen = parse_flag(
         "--listen", parse_addresses, options["listen"], has_certificate=bool(certificate)
     )
     if options["trace_to"]:
-        named("--trace-to", parse_collector, options["trace_to"])
+        parse_flag("--trace-to", parse_collector, options["trace_to"])
     if options["metrics_listen"]:
-        named("--metrics-listen", parse_listen, options["metrics_listen"])
+        parse_flag("--metrics-listen", parse_listen, options["metrics_listen"])
     # Determine the listen addresses and the address to register.
     ports = port_names(listen)
     tcp_ports = options["tcp_ports"]
     if tcp_ports is None:
         tcp_ports = _TCP_PORTS if options["is_open"] else ""
     ips = [each.ip for each in listen]
-    own = "" if any(each in _ANY_ADDRESS for each in ips) else ips[0]
-    edge = EdgeConfig(
+    listen_ip = "" if any(each in _ANY_ADDRESS for each in ips) else ips[0]
+    edge = GatewayConfig(
         listen=listen,
         certificate=certificate,
         key=key,
         is_open=options["is_open"],
         allows_without_cluster=options["failure_mode"] == "allow",
         dns_zone=options["dns_zone"].strip().strip(".").lower(),
-        tcp_ports=named("--tcp-ports", parse_range, tcp_ports),
+        tcp_ports=parse_flag("--tcp-ports", parse_range, tcp_ports),
         envoy=options["envoy"],
         trace_to=options["trace_to"],
         trace_sample=options["trace_sample"],
@@ -259,14 +259,14 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
     return ServiceConfig(
         service=_SERVICE,
         ports=ports,
-        namespace=named("--namespace", check_label, options["namespace"]),
+        namespace=parse_flag("--namespace", check_label, options["namespace"]),
         id=options["id"] or default_id(_SERVICE, socket.gethostname(), listen[0].port),
         is_id_derived=not options["id"],
-        address=options["address"] or own or own_address(session.endpoints),
+        address=options["address"] or listen_ip or detect_local_address(session.endpoints),
         zone=options["zone"],
         region=options["region"],
         metadata=_labels(options),
-        drain_s=named("--drain", check_seconds, options["drain"]),
+        drain_s=parse_flag("--drain", check_seconds, options["drain"]),
         edge=edge,
     )
 
@@ -274,12 +274,14 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
 def _labels(options: dict[str, Any]) -> dict[str, str]:
     from kvstore.mesh.gateway_selection import DEDICATED_LABEL
 
-    labels: dict[str, str] = named("--label", parse_pairs, options["labels"])
+    labels: dict[str, str] = parse_flag("--label", parse_pairs, options["labels"])
     if options["dedicated_to"] is not None:
         namespace, slash, name = options["dedicated_to"].rpartition("/")
         for part in name.split("."):
-            named("--gateway", check_label, part)
-        namespace = named("--gateway", check_label, namespace) if slash else options["namespace"]
+            parse_flag("--gateway", check_label, part)
+        namespace = (
+            parse_flag("--gateway", check_label, namespace) if slash else options["namespace"]
+        )
         labels[DEDICATED_LABEL] = f"{namespace}/{name}"
     return labels
 
@@ -288,15 +290,15 @@ def _headers_kib(text: str) -> int:
     try:
         size = parse_size(text)
     except BadValueError as error:
-        raise BadConfig(f"--max-headers: {error}") from None
+        raise ConfigError(f"--max-headers: {error}") from None
     if not 1024 <= size <= HEADERS_KIB_MAX * 1024:
-        raise BadConfig(f"--max-headers: {text} is not between 1KiB and 1MiB")
+        raise ConfigError(f"--max-headers: {text} is not between 1KiB and 1MiB")
     return size // 1024
 
 
-def _guide(config: ServiceConfig) -> Iterator[str]:
+def _startup_message(config: ServiceConfig) -> Iterator[str]:
     """Yields the startup message: the gateway's URL and example commands."""
-    from kvstore.agent.envoy.addresses import spelled
+    from kvstore.agent.envoy.addresses import format_address
     from kvstore.agent.gateway.addresses import url
 
     edge = config.edge
@@ -304,9 +306,9 @@ def _guide(config: ServiceConfig) -> Iterator[str]:
     first = edge.listen[0]
     ip = config.address if first.ip in _ANY_ADDRESS else first.ip
     host = f"SERVICE.lb.{edge.dns_zone}"
-    asks = "does not require an API key" if edge.is_open else "requires an API key"
-    where = url(first, f"[{ip}]" if ":" in ip else ip)
-    yield f"The gateway is listening on {where} and {asks}. To send a request to a service:"
+    key_policy = "does not require an API key" if edge.is_open else "requires an API key"
+    base_url = url(first, f"[{ip}]" if ":" in ip else ip)
+    yield f"The gateway is listening on {base_url} and {key_policy}. To send a request to a service:"
     yield ""
     key = ""
     if not edge.is_open:
@@ -314,8 +316,8 @@ def _guide(config: ServiceConfig) -> Iterator[str]:
         yield "  kvstore gateway key create alice --plan gold"
         key = " -H 'x-api-key: KEY'"
     if first.is_secure:
-        at = spelled(ip, first.port)
-        yield f"  curl{key} --connect-to ::{at} https://{host}/"
+        target = format_address(ip, first.port)
+        yield f"  curl{key} --connect-to ::{target} https://{host}/"
     else:
-        yield f"  curl{key} -H 'host: {host}' {where}"
+        yield f"  curl{key} -H 'host: {host}' {base_url}"
     yield ""

@@ -10,10 +10,10 @@ from kvstore import client
 from kvstore.cli.commands.gateway.group import gateway
 from kvstore.cli.context import Session
 from kvstore.cli.options import ServiceCommand
-from kvstore.cli.services.present import remark, tell
-from kvstore.cli.services.times import moment
-from kvstore.cli.services.views import View
-from kvstore.mesh.plans.records import usage_shape
+from kvstore.cli.services.present import print_notes, print_result
+from kvstore.cli.services.times import format_time
+from kvstore.cli.services.views import TableView
+from kvstore.mesh.plans.records import usage_json
 
 __all__ = ("usage",)
 
@@ -55,19 +55,21 @@ def usage(session: Session, /, name: str, by: str, days: int) -> None:
     Because --key names a client here, pass a TLS key before the command: `kvstore --cert me.pem
     --key me.key gateway usage`.
     """
-    answer = session.call(client.gateway.usage(name, by_hour=by == "hour", days=days))
+    response = session.call(client.gateway.usage(name, by_hour=by == "hour", days=days))
     length = len("2026-01-31") if by == "day" else len("2026-01-31T12:00")
     rows: list[Any] = [
         [
-            moment(each.from_ms)[:length].replace("T", " "),
+            format_time(each.from_ms)[:length].replace("T", " "),
             each.client,
             str(each.passed),
             str(each.refused),
         ]
-        for each in answer.usage
+        for each in response.usage
     ]
-    view = View((by, "client", "allowed", "rejected"), rows)
-    shapes = [usage_shape(each, by_hour=by == "hour") for each in answer.usage]
-    tell(session, shapes, view, *([] if rows else ["no requests with an API key were recorded"]))
-    if answer.more:
-        remark("output truncated; reduce --days or select one --client")
+    view = TableView((by, "client", "allowed", "rejected"), rows)
+    json_rows = [usage_json(each, by_hour=by == "hour") for each in response.usage]
+    print_result(
+        session, json_rows, view, *([] if rows else ["no requests with an API key were recorded"])
+    )
+    if response.more:
+        print_notes("output truncated; reduce --days or select one --client")

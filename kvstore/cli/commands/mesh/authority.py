@@ -14,8 +14,8 @@ from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.options import DURATION, ServiceGroup
 from kvstore.cli.printers import emit
-from kvstore.cli.services.present import tell
-from kvstore.cli.services.views import View
+from kvstore.cli.services.present import print_result
+from kvstore.cli.services.views import TableView
 
 __all__ = ("ca",)
 
@@ -46,11 +46,11 @@ def ca() -> None:
 @click.pass_obj
 def show(session: Session, /, pem: bool) -> None:
     """Show which CA is signing, and how long each CA is trusted."""
-    answer = session.call(client.identities.authorities())
+    response = session.call(client.identities.authorities())
     if pem:
-        emit((answer.certificates.rstrip("\n"),) if answer.certificates else ())
+        emit((response.certificates.rstrip("\n"),) if response.certificates else ())
     else:
-        _tell(session, answer)
+        _print_authorities(session, response)
 
 
 @ca.command(examples=("kvstore mesh ca rotate", "kvstore mesh ca rotate --overlap=1h"))
@@ -62,7 +62,7 @@ def rotate(session: Session, /, overlap: float) -> None:
     No further action is needed. Agents pick up the new CA within minutes and renew their
     certificates once it starts signing.
     """
-    _tell(session, session.call(client.identities.rotate(overlap_s=overlap)))
+    _print_authorities(session, session.call(client.identities.rotate(overlap_s=overlap)))
 
 
 @ca.command(
@@ -82,26 +82,28 @@ def import_(session: Session, /, certificates: Path, key_file: Path | None, over
     """
     try:
         chain = certificates.read_text("ascii", "replace")
-        private = (key_file or certificates.with_suffix(".key")).read_bytes()
+        private_key = (key_file or certificates.with_suffix(".key")).read_bytes()
     except OSError as error:
         raise CliError(f"{error.filename}: {error.strerror}") from None
-    _tell(session, session.call(client.identities.rotate(chain, private, overlap_s=overlap)))
+    _print_authorities(
+        session, session.call(client.identities.rotate(chain, private_key, overlap_s=overlap))
+    )
 
 
-def _tell(session: Session, answer: Any) -> None:
+def _print_authorities(session: Session, response: Any) -> None:
     from google.protobuf.json_format import MessageToDict
 
     rows = []
-    for each in answer.authorities:
-        signs = "now" if each.id == answer.signer else ""
+    for each in response.authorities:
+        signs = "now" if each.id == response.signer else ""
         if not (signs or each.trusted_until_ms):
-            signs = f"from {_moment(each.signs_from_ms)}"
-        until = _moment(each.trusted_until_ms or each.ends_ms)
+            signs = f"from {_format_time(each.signs_from_ms)}"
+        until = _format_time(each.trusted_until_ms or each.ends_ms)
         rows.append([each.name, signs, until])
-    none = "no CA exists yet; it is created when the first certificate is requested"
-    view = View(("CA", "signing", "trusted until"), rows)
-    tell(session, MessageToDict(answer), view, *([] if rows else [none]))
+    empty_message = "no CA exists yet; it is created when the first certificate is requested"
+    view = TableView(("CA", "signing", "trusted until"), rows)
+    print_result(session, MessageToDict(response), view, *([] if rows else [empty_message]))
 
 
-def _moment(unix_ms: int) -> str:
+def _format_time(unix_ms: int) -> str:
     return f"{datetime.fromtimestamp(unix_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"

@@ -15,7 +15,7 @@ from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.printers import emit
 from kvstore.cli.services.arguments import namespace_option
 from kvstore.cli.services.parse import pairs
-from kvstore.cli.services.present import remark
+from kvstore.cli.services.present import print_notes
 from kvstore.client.registry.values import DEFAULT_NAMESPACE
 
 __all__ = ("bootstrap",)
@@ -81,64 +81,68 @@ def bootstrap(
     with it and only queries the others for resources that it has not cached. With --server, it
     fails over immediately.
     """
-    from kvstore.mesh.grpc.bootstrap import Files, bootstrap
+    from kvstore.mesh.grpc.bootstrap import CertificatePaths, bootstrap
 
     if not service and namespace != DEFAULT_NAMESPACE:
         raise bad_args(
             "--namespace requires --service: anonymous clients belong to the default namespace"
         )
-    told: dict[str, Any] = {
+    node_metadata: dict[str, Any] = {
         "version": of_version,
         "tags": list(tags),
         "metadata": pairs(metadata),
         "identity": str(certificates.absolute()) if certificates else "",
     }
     tls = session.tls
-    named = instance or socket.gethostname()
+    instance_id = instance or socket.gethostname()
     try:
-        found = bootstrap(
+        config = bootstrap(
             _members(session),
-            f"{namespace}/{service}/{named}" if service else named,
-            told={name: value for name, value in told.items() if value},
+            f"{namespace}/{service}/{instance_id}" if service else instance_id,
+            node_metadata={name: value for name, value in node_metadata.items() if value},
             region=region,
             zone=zone,
             server=server,
-            tls=Files(*(_absolute(tls[name]) for name in ("ca", "cert", "key"))),
+            tls=CertificatePaths(*(_absolute(tls[name]) for name in ("ca", "cert", "key"))),
             identity=_identity(certificates) if certificates else None,
         )
     except ValueError as error:
         raise bad_args(str(error)) from None
-    emit((json.dumps(found, indent=2, ensure_ascii=False),))
+    emit((json.dumps(config, indent=2, ensure_ascii=False),))
 
 
 def _members(session: Session) -> list[Any]:
     from kvstore.client.endpoints import Endpoint
-    from kvstore.mesh.grpc.bootstrap import Member
+    from kvstore.mesh.grpc.bootstrap import XdsServer
 
-    given = [Endpoint.parse(each) for each in session.member_endpoints()]
-    found = [Member(each.target, each.secure) for each in given if each.target[:5] != "unix:"]
-    if not found:
+    endpoints = [Endpoint.parse(each) for each in session.member_endpoints()]
+    members = [
+        XdsServer(each.target, each.secure) for each in endpoints if each.target[:5] != "unix:"
+    ]
+    if not members:
         raise CliError("no member advertises a TCP client URL; see --advertise-client-urls")
-    if any(each.secure for each in found) and not session.tls["verify"]:
+    if any(each.secure for each in members) and not session.tls["verify"]:
         raise bad_args(
             "gRPC applications always verify member certificates; use --cacert instead of "
             "--insecure-skip-tls-verify"
         )
-    if session.names_login:
-        remark(
+    if session.has_credentials:
+        print_notes(
             "your login is not included: gRPC applications authenticate with client certificates "
             "(--cert, --key)"
         )
-    return found
+    return members
 
 
 def _identity(directory: Path) -> Any:
-    from kvstore.mesh.grpc.bootstrap import Files
+    from kvstore.mesh.grpc.bootstrap import CertificatePaths
 
     files = [directory.absolute() / name for name in ("ca.pem", "cert.pem", "key.pem")]
     if not all(each.exists() for each in files):
-        remark(f"{directory} has no certificates yet; create them with `kvstore mesh identity`")
-    return Files(*map(str, files))
+        print_notes(
+            f"{directory} has no certificates yet; create them with `kvstore mesh identity`"
+        )
+    return CertificatePaths(*map(str, files))
 
 
 def _absolute(path: str | None) -> str:

@@ -11,10 +11,22 @@ from kvstore.cli.commands.mesh.group import mesh
 from kvstore.cli.context import Session
 from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
 from kvstore.cli.mesh import views
-from kvstore.cli.mesh.arguments import complete_words, files_option, names_of, read_files, reading_s
-from kvstore.cli.mesh.shapes import shape
+from kvstore.cli.mesh.arguments import (
+    complete_words,
+    files_option,
+    parse_names,
+    parse_time_s,
+    read_files,
+)
+from kvstore.cli.mesh.shapes import message_to_dict
 from kvstore.cli.services.arguments import namespace_option
-from kvstore.cli.services.present import ask, remark, show_json, show_lines, tell
+from kvstore.cli.services.present import (
+    call_registry,
+    print_notes,
+    print_result,
+    show_json,
+    show_lines,
+)
 from kvstore.pb import mesh_pb2 as pb
 
 __all__ = ("apply", "delete", "diff")
@@ -31,7 +43,7 @@ _NAMESPACE = "Namespace for resources that do not specify one."
     )
 )
 @files_option("Manifests to apply.")
-@namespace_option(what=_NAMESPACE)
+@namespace_option(help_text=_NAMESPACE)
 @click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
 @click.pass_obj
 def apply(session: Session, /, files: tuple[str, ...], namespace: str, dry_run: bool) -> None:
@@ -40,54 +52,54 @@ def apply(session: Session, /, files: tuple[str, ...], namespace: str, dry_run: 
     If any file fails validation, nothing is applied. Valid but suspicious settings produce
     warnings.
     """
-    answer = _applied(session, files, namespace, dry_run=dry_run)
-    _tell(session, shape(answer), answer.documents, dry_run=dry_run)
-    if session.form != "json":
-        if not answer.documents:
-            remark("the input contains no mesh resources")
-        remark(*views.warnings(answer.problems))
+    response = _apply_files(session, files, namespace, dry_run=dry_run)
+    _print_outcomes(session, message_to_dict(response), response.documents, dry_run=dry_run)
+    if session.output_format != "json":
+        if not response.documents:
+            print_notes("the input contains no mesh resources")
+        print_notes(*views.warnings(response.problems))
 
 
 @mesh.command(examples=("kvstore mesh diff -f canary.yaml", "kvstore mesh diff -f policies/"))
 @files_option("Manifests to compare with the cluster.")
-@namespace_option(what=_NAMESPACE)
+@namespace_option(help_text=_NAMESPACE)
 @click.pass_obj
 def diff(session: Session, /, files: tuple[str, ...], namespace: str) -> None:
     """Show what `apply` would change. Standard output is empty if there are no changes."""
-    answer = _applied(session, files, namespace, dry_run=True)
-    differing = [each for each in answer.documents if each.outcome != pb.UNCHANGED]
-    _tell(session, [shape(each) for each in differing], differing, dry_run=True)
-    if not differing and session.form != "json":
-        remark("no changes")
+    response = _apply_files(session, files, namespace, dry_run=True)
+    differing = [each for each in response.documents if each.outcome != pb.UNCHANGED]
+    _print_outcomes(session, [message_to_dict(each) for each in differing], differing, dry_run=True)
+    if not differing and session.output_format != "json":
+        print_notes("no changes")
 
 
-def _tell(session: Session, shaped: Any, documents: Any, *, dry_run: bool) -> None:
+def _print_outcomes(session: Session, json_value: Any, resources: Any, *, dry_run: bool) -> None:
     """Prints the outcome for each resource."""
-    if session.form == "simple":
-        show_lines(views.applied(documents, dry_run=dry_run))
+    if session.output_format == "simple":
+        show_lines(views.applied(resources, dry_run=dry_run))
     else:
-        tell(session, shaped, views.outcomes(documents))
+        print_result(session, json_value, views.outcomes(resources))
 
 
-def _applied(session: Session, files: tuple[str, ...], namespace: str, *, dry_run: bool) -> Any:
+def _apply_files(session: Session, files: tuple[str, ...], namespace: str, *, dry_run: bool) -> Any:
     if not files:
         raise bad_args("no input files; use -f FILE, -f DIR, or -f - for standard input")
     contents = read_files(files)
     operation = client.mesh.apply(contents, namespace=namespace, dry_run=dry_run)
-    answer = ask(session, operation, wait_s=reading_s(contents))
-    _check(session, answer, "applied")
-    return answer
+    response = call_registry(session, operation, wait_s=parse_time_s(contents))
+    _check(session, response, "applied")
+    return response
 
 
-def _check(session: Session, answer: Any, done: str) -> None:
+def _check(session: Session, response: Any, action: str) -> None:
     """Fails the command with a list of all validation errors, if there are any."""
-    if answer.accepted:
+    if response.accepted:
         return
-    if session.form == "json":
-        show_json(shape(answer))
-    mistakes = [views.place(each) for each in answer.problems if not each.is_warning]
+    if session.output_format == "json":
+        show_json(message_to_dict(response))
+    errors = [views.format_problem(each) for each in response.problems if not each.is_warning]
     raise CliError(
-        "\n  ".join([f"validation failed, nothing was {done}:", *mistakes]), INVALID_INPUT
+        "\n  ".join([f"validation failed, nothing was {action}:", *errors]), INVALID_INPUT
     )
 
 
@@ -99,7 +111,7 @@ def _check(session: Session, answer: Any, done: str) -> None:
     )
 )
 @files_option("Manifests whose resources to delete.")
-@namespace_option(what="Namespace of the resources.")
+@namespace_option(help_text="Namespace of the resources.")
 @click.argument("words", nargs=-1, metavar="[KIND NAME...]", shell_complete=complete_words)
 @click.pass_obj
 def delete(
@@ -108,13 +120,13 @@ def delete(
     """Delete mesh resources by name or by manifest, atomically."""
     if not words and not files:
         raise bad_args("no resources specified; pass KIND NAME (such as vs payment) or -f FILE")
-    names = names_of(words) if words else []
+    names = parse_names(words) if words else []
     contents = read_files(files)
     operation = client.mesh.delete(names, contents, namespace=namespace)
-    answer = ask(session, operation, wait_s=reading_s(contents))
-    _check(session, answer, "deleted")
-    if session.form == "json":
-        show_json(shape(answer))
+    response = call_registry(session, operation, wait_s=parse_time_s(contents))
+    _check(session, response, "deleted")
+    if session.output_format == "json":
+        show_json(message_to_dict(response))
         return
-    show_lines(views.deleted(answer))
-    remark(*views.warnings(answer.problems))
+    show_lines(views.deleted(response))
+    print_notes(*views.warnings(response.problems))

@@ -52,21 +52,21 @@ def identity(
     service.
     """
 
-    async def live(client: AsyncClient) -> int:
+    async def main(client: AsyncClient) -> int:
         with importing_grpc():
-            from kvstore.agent.identity import Identity, IdentityRefused
+            from kvstore.agent.identity import Identity, IdentityDeniedError
 
-        kept = Identity(client, service, directory, namespace=namespace)
+        workload_identity = Identity(client, service, directory, namespace=namespace)
         try:
-            await kept.obtain()
-        except IdentityRefused as error:
+            await workload_identity.obtain()
+        except IdentityDeniedError as error:
             _LOG.error("%s", error)
             return AgentExit.FAILED
         except OSError as error:
             _LOG.error("cannot write to %s: %s", error.filename or directory, error.strerror)
             return AgentExit.FAILED
         if not once:
-            await kept.keep()
+            await workload_identity.renew_forever()
         return AgentExit.STOPPED
 
-    sys.exit(run_agent(session, {}, log_level, live))
+    sys.exit(run_agent(session, {}, log_level, main))

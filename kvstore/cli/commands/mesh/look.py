@@ -15,15 +15,15 @@ from kvstore.cli.mesh.arguments import (
     YamlCommand,
     complete_words,
     files_option,
-    names_of,
+    parse_names,
+    parse_time_s,
     read_files,
-    reading_s,
 )
 from kvstore.cli.mesh.request_options import request_of, request_options
-from kvstore.cli.mesh.shapes import documents, shape, yaml_text
+from kvstore.cli.mesh.shapes import message_to_dict, resources_json, yaml_text
 from kvstore.cli.printers import emit
 from kvstore.cli.services.arguments import namespace_option, service_argument
-from kvstore.cli.services.present import ask, remark, show, show_json, show_lines
+from kvstore.cli.services.present import call_registry, print_notes, show, show_json, show_lines
 
 __all__ = ("explain", "get", "lint")
 
@@ -49,21 +49,27 @@ def get(session: Session, /, words: tuple[str, ...], namespace: str | None) -> N
     if len(words) > 2 or (len(words) == 2 and "/" in words[0]):
         raise bad_args("too many arguments; specify one resource, such as vs payment or vs/payment")
     is_single = len(words) == 2 or any("/" in word for word in words)
-    kind, name, inside = names_of(words)[0] if is_single else ((*words, "")[0], "", "")
-    namespace = inside or namespace or ""
-    answer = ask(session, client.mesh.documents(kind, name, namespace=namespace, with_status=True))
-    if session.form == "json":
-        show_json(documents(answer.documents, single=is_single))
-    elif session.form == "yaml":
-        emit((yaml_text(answer.documents),))
+    kind, name, name_namespace = parse_names(words)[0] if is_single else ((*words, "")[0], "", "")
+    namespace = name_namespace or namespace or ""
+    response = call_registry(
+        session, client.mesh.documents(kind, name, namespace=namespace, with_status=True)
+    )
+    if session.output_format == "json":
+        show_json(resources_json(response.documents, single=is_single))
+    elif session.output_format == "yaml":
+        emit((yaml_text(response.documents),))
     else:
-        show(session, views.documents(answer.documents))
+        show(session, views.resource_table(response.documents))
         if is_single:
-            remark(*views.status_problems(answer.documents))
-        if not answer.documents:
-            remark("no resources found; create some with `kvstore mesh apply -f FILE`")
-    remark(
-        *(f"{views.title(each.name)}: {each.problem}" for each in answer.documents if each.problem)
+            print_notes(*views.status_problems(response.documents))
+        if not response.documents:
+            print_notes("no resources found; create some with `kvstore mesh apply -f FILE`")
+    print_notes(
+        *(
+            f"{views.title(each.name)}: {each.problem}"
+            for each in response.documents
+            if each.problem
+        )
     )
 
 
@@ -106,22 +112,22 @@ def lint(
     """
     contents = read_files(files)
     operation = client.mesh.lint(contents, namespace=namespace or "")
-    answer = ask(session, operation, wait_s=reading_s(contents))
-    if targets or answer.knows_connected:
-        wanted = {"", *(targets or answer.connected)}
-        kept = [each for each in answer.problems if each.target in wanted]
-        del answer.problems[:]
-        answer.problems.extend(kept)
-    if session.form == "json":
-        show_json([shape(each) for each in answer.problems])
+    response = call_registry(session, operation, wait_s=parse_time_s(contents))
+    if targets or response.knows_connected:
+        client_types = {"", *(targets or response.connected)}
+        relevant = [each for each in response.problems if each.target in client_types]
+        del response.problems[:]
+        response.problems.extend(relevant)
+    if session.output_format == "json":
+        show_json([message_to_dict(each) for each in response.problems])
     else:
-        show_lines(views.problems(answer.problems))
-    if mistakes := sum(not each.is_warning for each in answer.problems):
-        what = "1 error" if mistakes == 1 else f"{mistakes} errors"
-        raise CliError(f"validation failed with {what}", INVALID_INPUT)
-    if session.form != "json":
-        remark(*views.about_lint(answer))
-    if strict and any(not each.target for each in answer.problems):
+        show_lines(views.problems(response.problems))
+    if error_count := sum(not each.is_warning for each in response.problems):
+        summary = "1 error" if error_count == 1 else f"{error_count} errors"
+        raise CliError(f"validation failed with {summary}", INVALID_INPUT)
+    if session.output_format != "json":
+        print_notes(*views.lint_summary(response))
+    if strict and any(not each.target for each in response.problems):
         raise CliError("warnings found, and --strict is set", ERROR)
 
 
@@ -134,7 +140,7 @@ def lint(
         "kvstore mesh explain gateway:80 --host shop.example.com --claim iss=https://example.com",
     )
 )
-@namespace_option(what="Namespace used to resolve short names.")
+@namespace_option(help_text="Namespace used to resolve short names.")
 @click.option(
     "--caller",
     default="",
@@ -152,13 +158,13 @@ def explain(session: Session, /, service: str, namespace: str, caller: str, **op
     """
     request = request_of(options)
     operation = client.mesh.explain(service, caller, namespace=namespace, request=request)
-    answer = ask(session, operation)
-    if request is not None and not answer.verdicts:
+    response = call_registry(session, operation)
+    if request is not None and not response.verdicts:
         raise CliError("cannot evaluate the request: the member is too old; upgrade it", ERROR)
-    if session.form == "json":
-        show_json(shape(answer))
+    if session.output_format == "json":
+        show_json(message_to_dict(response))
         return
-    if session.form == "simple":
-        show_lines((*views.findings(answer), *views.hidden(answer)))
+    if session.output_format == "simple":
+        show_lines((*views.findings(response), *views.shadowed(response)))
         emit(("",))
-    show(session, views.ways(answer), views.about_explanation(answer))
+    show(session, views.routes(response), views.explanation_notes(response))

@@ -13,17 +13,17 @@ from kvstore.cli.commands.mesh.group import mesh
 from kvstore.cli.context import Session
 from kvstore.cli.live import LiveCommand, is_live, text_options
 from kvstore.cli.printers import emit
-from kvstore.cli.services.present import now_ms, remark, show, show_json
-from kvstore.cli.services.times import moment
+from kvstore.cli.services.present import now_ms, print_notes, show, show_json
+from kvstore.cli.services.times import format_time
 
 if TYPE_CHECKING:
-    from kvstore.mesh.figures import Reports
+    from kvstore.mesh.figures import TrafficReports
 
 __all__ = ("top",)
 
 _LEASE_S = 10
 """How long agents keep reporting after this command is killed."""
-_FIRST_S = 0.5
+_FIRST_REPORT_S = 0.5
 """Time allowed for the first reports to arrive."""
 
 
@@ -44,70 +44,70 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
     quit, left or right to choose the sort column, and r to reverse the order. Without a terminal,
     prints a report every --interval.
     """
-    from kvstore.mesh.figures import FIGURES_PREFIX, ONLOOKERS_PREFIX, Reports
+    from kvstore.mesh.figures import REPORTS_PREFIX, WATCHERS_PREFIX, TrafficReports
 
     client = session.client
-    reports = Reports()
+    reports = TrafficReports()
 
-    def look() -> None:
-        reports.take(client.get_prefix(FIGURES_PREFIX).kvs, time.monotonic())
+    def refresh() -> None:
+        reports.update(client.get_prefix(REPORTS_PREFIX).kvs, time.monotonic())
 
     live = is_live(session, count)
     with client.lease(_LEASE_S) as lease:
-        client.put(ONLOOKERS_PREFIX + f"{lease.id:x}".encode(), b"", lease=lease.id)
+        client.put(WATCHERS_PREFIX + f"{lease.id:x}".encode(), b"", lease=lease.id)
         try:
             if live:
-                _live(reports, look)
+                _run_interactive(reports, refresh)
             else:
-                _texts(session, reports, look, interval, count)
+                _print_reports(session, reports, refresh, interval, count)
         except KeyboardInterrupt:
             pass  # the normal way to exit
 
 
-def _live(reports: Reports, look: Callable[[], None]) -> None:
-    from kvstore.agent.envoy.limits import TELL_S
-    from kvstore.cli.mesh.traffic import Order, picture, pressed
-    from kvstore.cli.services.columns import Look
+def _run_interactive(reports: TrafficReports, refresh: Callable[[], None]) -> None:
+    from kvstore.agent.envoy.limits import STATS_INTERVAL_S
+    from kvstore.cli.mesh.traffic import SortState, handle_key, render_frame
+    from kvstore.cli.services.columns import Style
     from kvstore.cli.services.terminal import Terminal
 
-    order = Order()
-    looked_at = 0.0
+    order = SortState()
+    refreshed_at = 0.0
     with Terminal() as terminal:
         while not order.ended:
-            if time.monotonic() - looked_at >= TELL_S / 2:
-                look()
-                looked_at = time.monotonic()
+            if time.monotonic() - refreshed_at >= STATS_INTERVAL_S / 2:
+                refresh()
+                refreshed_at = time.monotonic()
             size = terminal.size
-            style = Look(colours=not os.environ.get("NO_COLOR"), width=size.width)
-            terminal.draw(picture(reports.ways, order, size.height, style))
-            keys = terminal.keys(TELL_S / 2)
+            style = Style(colors=not os.environ.get("NO_COLOR"), width=size.width)
+            terminal.draw(render_frame(reports.edges, order, size.height, style))
+            keys = terminal.keys(STATS_INTERVAL_S / 2)
             if keys is None:
                 return
             for key in keys:
-                order = pressed(order, key)
+                order = handle_key(order, key)
 
 
-def _texts(
+def _print_reports(
     session: Session,
-    reports: Reports,
-    look: Callable[[], None],
+    reports: TrafficReports,
+    refresh: Callable[[], None],
     interval_s: float,
     count: int | None,
 ) -> None:
-    from kvstore.agent.envoy.limits import TELL_S
-    from kvstore.cli.mesh.traffic import Order, table
-    from kvstore.mesh.figures import shape
+    from kvstore.agent.envoy.limits import STATS_INTERVAL_S
+    from kvstore.cli.mesh.traffic import SortState, table
+    from kvstore.mesh.figures import edge_json
 
     printed = 0
     while count is None or printed < count:
-        time.sleep(interval_s if printed else TELL_S + _FIRST_S)
-        look()
-        if session.form == "json":
-            show_json([shape(each) for each in reports.ways])
+        time.sleep(interval_s if printed else STATS_INTERVAL_S + _FIRST_REPORT_S)
+        refresh()
+        if session.output_format == "json":
+            show_json([edge_json(each) for each in reports.edges])
         else:
             if count != 1:
-                emit((moment(now_ms()),))
-            show(session, table(reports.ways, Order()))
-            if not reports.ways:
-                remark("no traffic reported by any sidecar")
+                emit((format_time(now_ms()),))
+            show(session, table(reports.edges, SortState()))
+            if not reports.edges:
+                print_notes("no traffic reported by any sidecar")
         printed += 1

@@ -14,12 +14,12 @@ from kvstore.cli.commands.mesh.group import mesh
 from kvstore.cli.context import Session
 from kvstore.cli.exits import BAD_FEATURE, ERROR, CliError, bad_args
 from kvstore.cli.mesh import views
-from kvstore.cli.mesh.arguments import complete_words, names_of
-from kvstore.cli.mesh.shapes import documents
+from kvstore.cli.mesh.arguments import complete_words, parse_names
+from kvstore.cli.mesh.shapes import resources_json
 from kvstore.cli.options import DURATION
 from kvstore.cli.services.arguments import namespace_option
 from kvstore.cli.services.columns import Cell
-from kvstore.cli.services.present import ask, check_form, show_json, show_lines
+from kvstore.cli.services.present import call_registry, check_format, show_json, show_lines
 from kvstore.client.mesh import Name
 from kvstore.mesh.status.summary import CONDITION_TYPES, summarize, unmet
 
@@ -44,7 +44,7 @@ _TYPES_BY_KIND: Final = {
         "kvstore mesh wait httproute shop --for Accepted=False",
     )
 )
-@namespace_option(what="Namespace of the resources.")
+@namespace_option(help_text="Namespace of the resources.")
 @click.option(
     "--for",
     "conditions",
@@ -78,9 +78,9 @@ def wait(
     A route must meet the condition for all of its parents. On timeout, the command lists the unmet
     conditions and exits with code 1.
     """
-    check_form(session)
+    check_format(session)
     expected = [_parse(each) for each in conditions]
-    names = names_of(words)
+    names = parse_names(words)
     deadline = time.monotonic() + wait_s
     while True:
         resources = [_get(session, each, namespace) for each in names]
@@ -92,8 +92,8 @@ def wait(
         if (remaining_s := deadline - time.monotonic()) <= 0:
             raise CliError("\n  ".join((f"timed out after {wait_s:g}s:", *missing)), ERROR)
         time.sleep(min(_POLL_S, remaining_s))
-    if session.form == "json":
-        show_json(documents(resources, single=True))
+    if session.output_format == "json":
+        show_json(resources_json(resources, single=True))
     else:
         show_lines(Cell(f"{views.title(each.name)} condition met") for each in resources)
 
@@ -113,7 +113,7 @@ def _get(session: Session, name: Name, namespace: str) -> Any:
     operation = client.mesh.documents(
         name.kind, name.name, namespace=name.namespace or namespace, with_status=True
     )
-    resource = ask(session, operation).documents[0]
+    resource = call_registry(session, operation).documents[0]
     if resource.name.kind not in _TYPES_BY_KIND:
         raise bad_args(f"{views.title(resource.name)} has no status to wait for")
     if not resource.generation:

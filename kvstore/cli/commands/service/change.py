@@ -6,13 +6,20 @@ import click
 
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
-from kvstore.cli.exits import CliError, bad_args, explained
+from kvstore.cli.exits import CliError, bad_args, describe_error
 from kvstore.cli.options import DURATION
 from kvstore.cli.printers import emit
 from kvstore.cli.services import hosts, shapes, views
 from kvstore.cli.services.arguments import instance_argument, namespace_option, service_argument
-from kvstore.cli.services.parse import status_word
-from kvstore.cli.services.present import ask, check_form, now_ms, remark, show_json, tell
+from kvstore.cli.services.parse import parse_status
+from kvstore.cli.services.present import (
+    call_registry,
+    check_format,
+    now_ms,
+    print_notes,
+    print_result,
+    show_json,
+)
 from kvstore.client.registry import operations
 from kvstore.client.registry.answers import DrainResult
 from kvstore.client.registry.values import (
@@ -62,21 +69,21 @@ def deregister(
     An instance that is still sending heartbeats will register again. To keep traffic away from a
     running instance, use `drain`.
     """
-    result = ask(
+    result = call_registry(
         session,
         operations.deregister(service, instance, namespace=namespace, reason=reason, wait=wait),
         wait_s=wait or 0.0,
     )
-    if session.form == "json":
+    if session.output_format == "json":
         show_json(shapes.deregistered(result))
     if not result.existed:
         raise CliError(
             f"instance {instance} of {service} not found in namespace {namespace}; list instances "
             f"with `kvstore service get {service}`"
         )
-    if session.form != "json":
+    if session.output_format != "json":
         emit((f"{service}/{instance} is deregistered",))
-        remark(*views.acknowledged(result.acknowledged))
+        print_notes(*views.acknowledged(result.acknowledged))
 
 
 @service.command(
@@ -139,13 +146,15 @@ def drain(
         wait=wait,
         undo=undo,
     )
-    result = ask(session, operation, wait_s=wait or 0.0)
-    _tell(session, result)
+    result = call_registry(session, operation, wait_s=wait or 0.0)
+    _print_drain_result(session, result)
 
 
-def _tell(session: Session, result: DrainResult, *, of_many: bool = False) -> None:
-    view = views.instances(result.instances, now_ms(), of_many=of_many)
-    tell(session, shapes.drained(result), view, *views.acknowledged(result.acknowledged))
+def _print_drain_result(
+    session: Session, result: DrainResult, *, with_service: bool = False
+) -> None:
+    view = views.instances(result.instances, now_ms(), with_service=with_service)
+    print_result(session, shapes.drained(result), view, *views.acknowledged(result.acknowledged))
 
 
 def _drain_host(
@@ -158,28 +167,30 @@ def _drain_host(
     undo: bool,
     dry_run: bool,
 ) -> None:
-    check_form(session)
-    names = hosts.names_of(host)
-    found, hidden = hosts.instances_at(session.client, names, namespace)
-    everything, found = found, hosts.concerned(found, undo=undo)
+    check_format(session)
+    names = hosts.resolve_names(host)
+    targets, hidden = hosts.instances_at(session.client, names, namespace)
+    on_host, targets = targets, hosts.drain_targets(targets, undo=undo)
     if hidden:
-        remark(f"skipped for lack of read permission: {', '.join(hidden)}")
-    if not undo and len(found) < len(everything):
-        remark(f"skipped {len(everything) - len(found)} already out of service")
-    if not found:
-        what = "is drained" if undo else "else is registered" if everything else "is registered"
-        raise CliError(f"nothing {what} at {' or '.join(names)}")
+        print_notes(f"skipped for lack of read permission: {', '.join(hidden)}")
+    if not undo and len(targets) < len(on_host):
+        print_notes(f"skipped {len(on_host) - len(targets)} already out of service")
+    if not targets:
+        state = "is drained" if undo else "else is registered" if on_host else "is registered"
+        raise CliError(f"nothing {state} at {' or '.join(names)}")
     if dry_run:
-        view = views.instances(found, now_ms(), of_many=True)
-        tell(session, shapes.instances(found), view, "nothing was changed (--dry-run)")
+        view = views.instances(targets, now_ms(), with_service=True)
+        print_result(session, shapes.instances(targets), view, "nothing was changed (--dry-run)")
         return
-    done, refused = hosts.drain_all(session.client, found, reason=reason, wait=wait, undo=undo)
-    if done:
-        _tell(session, hosts.together(done), of_many=True)
-    for each, error in refused:
-        remark(f"cannot change {each.name}: {explained(error)}")
-    if refused:
-        raise CliError(f"{len(refused)} of {len(found)} instances were not changed")
+    results, failures = hosts.drain_all(
+        session.client, targets, reason=reason, wait=wait, undo=undo
+    )
+    if results:
+        _print_drain_result(session, hosts.merge_results(results), with_service=True)
+    for each, error in failures:
+        print_notes(f"cannot change {each.name}: {describe_error(error)}")
+    if failures:
+        raise CliError(f"{len(failures)} of {len(targets)} instances were not changed")
 
 
 @service.command(
@@ -224,7 +235,7 @@ def status(
     if not release and not new_status:
         _show_one(session, _find(session, service, instance, namespace))
         return
-    word = None if new_status is None else status_word(new_status)
+    word = None if new_status is None else parse_status(new_status)
     operation = operations.set_status(
         service,
         instance,
@@ -234,13 +245,13 @@ def status(
         reason=reason,
         namespace=namespace,
     )
-    _show_one(session, ask(session, operation).instance)
+    _show_one(session, call_registry(session, operation).instance)
 
 
 def _find(session: Session, service: str, instance: str, namespace: str) -> Instance:
-    everyone = Selection(health=Health.ALL)
-    result = ask(
-        session, operations.get_instances(service, namespace=namespace, selection=everyone)
+    selection = Selection(health=Health.ALL)
+    result = call_registry(
+        session, operations.get_instances(service, namespace=namespace, selection=selection)
     )
     for each in result:
         if each.id == instance:
@@ -249,4 +260,4 @@ def _find(session: Session, service: str, instance: str, namespace: str) -> Inst
 
 
 def _show_one(session: Session, instance: Instance) -> None:
-    tell(session, to_json(instance), views.details(instance, now_ms()))
+    print_result(session, to_json(instance), views.details(instance, now_ms()))

@@ -11,10 +11,10 @@ from kvstore.cli.options import DURATION, ClientGroup, RenamedOption
 from kvstore.cli.printers import emit
 from kvstore.cli.services import shapes, views
 from kvstore.cli.services.arguments import namespace_option, service_argument
-from kvstore.cli.services.present import ask, show_json, tell
+from kvstore.cli.services.present import call_registry, print_result, show_json
 from kvstore.cli.services.times import whole_seconds
 from kvstore.client.registry import operations
-from kvstore.client.registry.values import Guard, ServiceName, Settings
+from kvstore.client.registry.values import SelfPreservationState, ServiceName, Settings
 
 __all__ = ("namespace", "self_preservation", "settings")
 
@@ -31,8 +31,10 @@ def namespace() -> None:
 @click.pass_obj
 def _list(session: Session, /) -> None:
     """List all namespaces."""
-    result = ask(session, operations.list_namespaces())
-    tell(session, list(result), views.View(("namespace",), [[each] for each in result]))
+    result = call_registry(session, operations.list_namespaces())
+    print_result(
+        session, list(result), views.TableView(("namespace",), [[each] for each in result])
+    )
 
 
 @namespace.command("create", examples=("kvstore service namespace create shop",))
@@ -40,9 +42,9 @@ def _list(session: Session, /) -> None:
 @click.pass_obj
 def _create(session: Session, /, name: str) -> None:
     """Create a namespace if it does not exist."""
-    created = ask(session, operations.create_namespace(name))
-    said = f"namespace {name} {'created' if created else 'already exists'}"
-    tell(session, {"namespace": name, "created": created}, said)
+    created = call_registry(session, operations.create_namespace(name))
+    message = f"namespace {name} {'created' if created else 'already exists'}"
+    print_result(session, {"namespace": name, "created": created}, message)
 
 
 @namespace.command("delete", examples=("kvstore service namespace delete shop",))
@@ -50,12 +52,12 @@ def _create(session: Session, /, name: str) -> None:
 @click.pass_obj
 def _delete(session: Session, /, name: str) -> None:
     """Delete a namespace. It must not contain any services."""
-    existed = ask(session, operations.delete_namespace(name))
-    if session.form == "json":
+    existed = call_registry(session, operations.delete_namespace(name))
+    if session.output_format == "json":
         show_json({"namespace": name, "existed": existed})
     if not existed:
         raise CliError(f"namespace {name} not found")
-    if session.form != "json":
+    if session.output_format != "json":
         emit((f"namespace {name} deleted",))
 
 
@@ -90,15 +92,20 @@ def self_preservation() -> None:
 @click.pass_obj
 def _show(session: Session, /, service: str | None, namespace: str | None) -> None:
     """List the services that are in self-preservation."""
-    held: list[tuple[ServiceName, Guard]] = [
+    held: list[tuple[ServiceName, SelfPreservationState]] = [
         (each.name, each.guard)
-        for each in ask(
+        for each in call_registry(
             session, operations.list_services(namespace=namespace or "", prefix=service or "")
         )
         if each.guard is not None and service in (None, each.name.service)
     ]
     remarks = [] if held else ["no service is in self-preservation"]
-    tell(session, [shapes.guard(*each) for each in held], views.guards(held), *remarks)
+    print_result(
+        session,
+        [shapes.self_preservation(*each) for each in held],
+        views.self_preservation_table(held),
+        *remarks,
+    )
 
 
 @self_preservation.command(
@@ -109,7 +116,7 @@ def _show(session: Session, /, service: str | None, namespace: str | None) -> No
 @click.pass_obj
 def _confirm(session: Session, /, service: str, namespace: str) -> None:
     """Confirm that the held instances are gone: mark them DOWN and remove them now."""
-    _end(session, ServiceName(namespace, service), confirm=True)
+    _end_self_preservation(session, ServiceName(namespace, service), confirm=True)
 
 
 @self_preservation.command("lift", examples=("kvstore service self-preservation lift payment",))
@@ -118,17 +125,17 @@ def _confirm(session: Session, /, service: str, namespace: str) -> None:
 @click.pass_obj
 def _lift(session: Session, /, service: str, namespace: str) -> None:
     """Resume normal expiry: mark the held instances DOWN and restart their grace period."""
-    _end(session, ServiceName(namespace, service), confirm=False)
+    _end_self_preservation(session, ServiceName(namespace, service), confirm=False)
 
 
-def _end(session: Session, name: ServiceName, *, confirm: bool) -> None:
+def _end_self_preservation(session: Session, name: ServiceName, *, confirm: bool) -> None:
     operation = operations.end_guard(name.service, confirm=confirm, namespace=name.namespace)
-    held = ask(session, operation)
-    rest = "removed" if confirm else "marked DOWN; they will be removed after their grace period"
-    said = f"{held} instances of {name.service} {rest}"
+    held = call_registry(session, operation)
+    outcome = "removed" if confirm else "marked DOWN; they will be removed after their grace period"
+    message = f"{held} instances of {name.service} {outcome}"
     if not held:
-        said = f"{name.service} is not in self-preservation"
-    tell(session, {**name._asdict(), "held": held}, said)
+        message = f"{name.service} is not in self-preservation"
+    print_result(session, {**name._asdict(), "held": held}, message)
 
 
 @service.group(
@@ -148,8 +155,8 @@ def settings() -> None:
 @click.pass_obj
 def _get(session: Session, /, service: str, namespace: str) -> None:
     """Show a service's settings."""
-    result = ask(session, operations.get_settings(service, namespace=namespace))
-    _tell(session, result.settings, stored=result.stored)
+    result = call_registry(session, operations.get_settings(service, namespace=namespace))
+    _print_settings(session, result.settings, stored=result.stored)
 
 
 @settings.command(
@@ -206,28 +213,32 @@ def _set(
     reset: bool,
 ) -> None:
     """Change a service's settings. Unspecified settings keep their values."""
-    given = (enabled, percent, min_instances, window, hold)
-    if given == (None,) * 5 and not reset:
+    values = (enabled, percent, min_instances, window, hold)
+    if values == (None,) * 5 and not reset:
         raise bad_args("nothing to change; specify a setting or --reset (see --help)")
     for name, number in (("percent", percent), ("min-instances", min_instances)):
         if number is not None and not 0 <= number < 2**32:
             raise bad_args(f"--{name} is out of range: {number}")
     before = Settings()
     if not reset:
-        found = session.client.registry.get_settings(service, namespace=namespace)
-        before = found.settings if found.stored else before
+        current = session.client.registry.get_settings(service, namespace=namespace)
+        before = current.settings if current.stored else before
     changed = Settings(
         guard_enabled=before.guard_enabled if enabled is None else enabled == "on",
         guard_percent=before.guard_percent if percent is None else percent,
         guard_at_least=before.guard_at_least if min_instances is None else min_instances,
         guard_window_s=(
-            before.guard_window_s if window is None else whole_seconds("window", window, least=1)
+            before.guard_window_s if window is None else whole_seconds("window", window, minimum=1)
         ),
         guard_hold_s=before.guard_hold_s if hold is None else whole_seconds("hold", hold),
     )
-    ask(session, operations.set_settings(service, changed, namespace=namespace))
-    _tell(session, changed, stored=True)
+    call_registry(session, operations.set_settings(service, changed, namespace=namespace))
+    _print_settings(session, changed, stored=True)
 
 
-def _tell(session: Session, found: Settings, *, stored: bool) -> None:
-    tell(session, shapes.settings(found, stored=stored), views.settings(found, stored=stored))
+def _print_settings(session: Session, service_settings: Settings, *, stored: bool) -> None:
+    print_result(
+        session,
+        shapes.settings(service_settings, stored=stored),
+        views.settings(service_settings, stored=stored),
+    )

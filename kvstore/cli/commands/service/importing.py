@@ -17,17 +17,17 @@ from kvstore.cli.exits import BAD_CONNECTION, CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import ServiceCommand
 from kvstore.cli.passwords import wipe
-from kvstore.cli.services.present import now_ms, remark
+from kvstore.cli.services.present import now_ms, print_notes
 
 if TYPE_CHECKING:
-    from kvstore.agent.importer.http_client import Access, Asking
+    from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
     from kvstore.agent.importer.importer import Importer
     from kvstore.agent.importer.source import Source
-    from kvstore.cli.services.imported import Teller
+    from kvstore.cli.services.imported import ImportReporter
 
 __all__ = ("import_",)
 
-_CONSULS_OWN: Mapping[str, str] = {
+_CONSUL_VARIABLES: Mapping[str, str] = {
     "source_token": "CONSUL_HTTP_TOKEN",
     "source_user": "CONSUL_HTTP_AUTH",
     "source_cacert": "CONSUL_CACERT",
@@ -98,20 +98,22 @@ def import_(session: Session, /, url: str, kind: str | None, **options: Any) -> 
     """
     _check(url, kind, options)
     with importing_grpc():
-        from kvstore.agent.importer.http_client import Access, split_place
+        from kvstore.agent.importer.http_client import SourceCredentials, split_url
 
     origin = user = ""
     if url:
         try:
-            place, user = split_place(url, "/eureka" if kind == "eureka" else "")
+            base_url, user = split_url(url, "/eureka" if kind == "eureka" else "")
         except ValueError as error:
             raise bad_args(f"invalid URL: {error}") from None
-        origin = f"{kind} {place}"
+        origin = f"{kind} {base_url}"
     options["source_user"] = options["source_user"] or user
     if kind == "consul":
-        for name, variable in _CONSULS_OWN.items():
+        for name, variable in _CONSUL_VARIABLES.items():
             options[name] = options[name] or os.environ.get(variable, "")
-    access = Access(options["source_token"], options["source_user"], options["source_cacert"])
+    access = SourceCredentials(
+        options["source_token"], options["source_user"], options["source_cacert"]
+    )
     for secret in (access.token, access.user.partition(":")[2]):
         wipe(secret)
     asyncio.run(_run(session, origin, access, options))
@@ -133,67 +135,67 @@ def _check(url: str, kind: str | None, options: dict[str, Any]) -> None:
         raise bad_args("--keys requires --from consul")
 
 
-async def _run(session: Session, origin: str, access: Access, options: dict[str, Any]) -> None:
-    from kvstore.agent.importer.http_client import Asking
+async def _run(
+    session: Session, origin: str, access: SourceCredentials, options: dict[str, Any]
+) -> None:
+    from kvstore.agent.importer.http_client import SourceClient
     from kvstore.agent.importer.importer import Importer
     from kvstore.agent.importer.source import SourceError
-    from kvstore.cli.services.imported import Teller
+    from kvstore.cli.services.imported import ImportReporter
 
-    teller = Teller(session.form, dry_run=options["dry_run"])
+    reporter = ImportReporter(session.output_format, dry_run=options["dry_run"])
     async with session.connect_async() as client:
         importer = Importer(client, origin, now_ms)
         if options["clean"]:
-            teller.tell(await importer.clean(dry_run=options["dry_run"]), sums=True)
+            reporter.report(await importer.clean(dry_run=options["dry_run"]), totals=True)
             return
-        kind, _, place = origin.partition(" ")
+        kind, _, base_url = origin.partition(" ")
         try:
-            asking = Asking(place, access)
+            http = SourceClient(base_url, access)
         except OSError as error:
             raise bad_args(f"--source-cacert {access.cacert}: {error.strerror}") from None
         try:
             if options["keys"]:
                 from kvstore.agent.importer.keys import copy_keys
 
-                keys = await copy_keys(
-                    client, asking, options["prefix"], dry_run=options["dry_run"]
-                )
-                teller.tell_keys(keys)
-            source = _source(kind, asking)
+                keys = await copy_keys(client, http, options["prefix"], dry_run=options["dry_run"])
+                reporter.report_keys(keys)
+            source = _source(kind, http)
             if options["follow"]:
-                await _follow(importer, source, teller)
+                await _follow(importer, source, reporter)
             else:
-                made = await importer.copy(await source.read(), dry_run=options["dry_run"])
-                teller.tell(made, sums=True)
+                plan = await importer.copy(await source.read(), dry_run=options["dry_run"])
+                reporter.report(plan, totals=True)
         except SourceError as error:
             raise CliError(str(error), BAD_CONNECTION) from None
         finally:
-            await asking.close()
+            await http.close()
 
 
-def _source(kind: str, asking: Asking) -> Source:
+def _source(kind: str, http: SourceClient) -> Source:
     if kind == "consul":
         from kvstore.agent.importer.consul import ConsulSource
 
-        return ConsulSource(asking)
+        return ConsulSource(http)
     from kvstore.agent.importer.eureka import EurekaSource
 
-    return EurekaSource(asking, asyncio.get_running_loop().time)
+    return EurekaSource(http, asyncio.get_running_loop().time)
 
 
-async def _follow(importer: Importer, source: Source, teller: Teller) -> None:
+async def _follow(importer: Importer, source: Source, reporter: ImportReporter) -> None:
     """Synchronizes until SIGINT or SIGTERM, then reports how many imported instances remain."""
-    following = asyncio.create_task(
-        importer.follow(source, lambda made: teller.tell(made, sums=False), remark)
+    task = asyncio.create_task(
+        importer.sync(source, lambda plan: reporter.report(plan, totals=False), print_notes)
     )
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, following.cancel)
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     with suppress(asyncio.CancelledError):
-        await following
-    left = await importer.remaining()
-    if left:
-        remark(
-            f"{left} imported instances remain; run this command again to resume, or remove them "
-            "with `kvstore service import --clean`"
+        await task
+    remaining = await importer.remaining()
+    if remaining:
+        print_notes(
+            f"{remaining} imported instances remain; run this command again to resume, or remove "
+            "them with `kvstore service import --clean`"
         )
     else:
-        remark("migration complete: no imported instances remain")
+        print_notes("migration complete: no imported instances remain")

@@ -19,14 +19,21 @@ from kvstore.cli.services.arguments import (
     service_argument,
 )
 from kvstore.cli.services.columns import Cell
-from kvstore.cli.services.present import ask, now_ms, remark, show, show_json, show_lines
-from kvstore.cli.services.times import moment, parse_moment
+from kvstore.cli.services.present import (
+    call_registry,
+    now_ms,
+    print_notes,
+    show,
+    show_json,
+    show_lines,
+)
+from kvstore.cli.services.times import format_time, parse_moment
 from kvstore.client.registry import operations
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Selection, ServiceName
 
 __all__ = ("explain", "get", "history", "list_")
 
-_EVENTS = 100
+_DEFAULT_EVENTS = 100
 """Default number of events that `history` shows."""
 _EVENTS_MAX = 10_000
 
@@ -44,11 +51,13 @@ _EVENTS_MAX = 10_000
 @click.pass_obj
 def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
     """List services, by default in all namespaces."""
-    result = ask(session, operations.list_services(namespace=namespace or "", prefix=prefix))
-    if session.form == "json":
+    result = call_registry(
+        session, operations.list_services(namespace=namespace or "", prefix=prefix)
+    )
+    if session.output_format == "json":
         show_json(shapes.summaries(result))
     else:
-        show(session, views.services(result), views.about_services(result))
+        show(session, views.services(result), views.service_notes(result))
 
 
 @service.command(
@@ -73,17 +82,17 @@ def get(
     With -w json, prints an array of instances. By default, any member responds from its local
     state, even if the cluster has lost quorum. Use --linearizable to rule out stale results.
     """
-    wanted = selection(options)
-    result = ask(
+    requested = selection(options)
+    result = call_registry(
         session,
         operations.get_instances(
-            service, namespace=namespace, selection=wanted, linearizable=linearizable
+            service, namespace=namespace, selection=requested, linearizable=linearizable
         ),
     )
-    remarks = views.about_instances(
-        ServiceName(namespace, service), result, selected=wanted != Selection(health=Health.ALL)
+    remarks = views.instance_notes(
+        ServiceName(namespace, service), result, selected=requested != Selection(health=Health.ALL)
     )
-    if session.form == "json":
+    if session.output_format == "json":
         show_json(shapes.instances(result))
     else:
         show(session, views.instances(result, now_ms()), remarks)
@@ -110,17 +119,17 @@ def explain(
 
     The options describe the client's filter, as for `service get`.
     """
-    wanted = selection(options, Health.HEALTHY)
-    result = ask(
-        session, operations.explain(service, instance, namespace=namespace, selection=wanted)
+    requested = selection(options, Health.HEALTHY)
+    result = call_registry(
+        session, operations.explain(service, instance, namespace=namespace, selection=requested)
     )
-    if session.form == "json":
+    if session.output_format == "json":
         show_json(shapes.explanation(result))
-    elif session.form == "table":
+    elif session.output_format == "table":
         rows: list[list[Cell | str]] = [
             [each.rule, "yes" if each.passes else "no", each.text] for each in result.findings
         ]
-        show(session, views.View(("rule", "passes", "finding"), rows), (result.verdict,))
+        show(session, views.TableView(("rule", "passes", "finding"), rows), (result.verdict,))
     else:
         show_lines(views.explanation(result, now_ms()))
 
@@ -147,7 +156,7 @@ def explain(
 @click.option(
     "--limit",
     type=click.IntRange(1, _EVENTS_MAX),
-    default=_EVENTS,
+    default=_DEFAULT_EVENTS,
     show_default=True,
     help="Maximum number of events; the most recent are shown.",
 )
@@ -172,31 +181,31 @@ def history(
     """
     if at is not None and revision is not None:
         raise bad_args("--at and --revision are mutually exclusive")
-    then = at is not None or revision is not None
-    if then and not service:
+    point_in_time = at is not None or revision is not None
+    if point_in_time and not service:
         raise bad_args("--at and --revision require a SERVICE")
-    asked_ms = 0 if at is None else parse_moment(at, now_ms())
-    result = ask(
+    at_ms = 0 if at is None else parse_moment(at, now_ms())
+    result = call_registry(
         session,
         operations.history(
             service or "",
             instance or "",
             namespace=namespace if service else DEFAULT_NAMESPACE,
-            time_ms=None if at is None else asked_ms,
+            time_ms=None if at is None else at_ms,
             revision=revision,
             from_revision=from_revision,
-            limit=0 if then else limit,
-            newest_first=not then,
+            limit=0 if point_in_time else limit,
+            newest_first=not point_in_time,
         ),
     )
-    if session.form == "json":
-        show_json(shapes.history(result, then=then))
-    elif then:
-        show(session, views.past(result, asked_ms))
+    if session.output_format == "json":
+        show_json(shapes.history(result, point_in_time=point_in_time))
+    elif point_in_time:
+        show(session, views.past(result, at_ms))
         if not result.instances and not result.unknown:
-            remark(f"{service} had no instances at that time")
-        remark(f"as of revision {result.as_of_revision} ({moment(result.as_of_ms)})")
+            print_notes(f"{service} had no instances at that time")
+        print_notes(f"as of revision {result.as_of_revision} ({format_time(result.as_of_ms)})")
     else:
         show(session, views.events(result, with_service=not service))
         if not result.events:
-            remark(f"no events found for {service or 'any service'}")
+            print_notes(f"no events found for {service or 'any service'}")

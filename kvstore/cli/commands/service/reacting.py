@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from kvstore.agent.config import BadConfig
+from kvstore.agent.config import ConfigError
 from kvstore.agent.on_change import limits
 from kvstore.agent.on_change.settings import Settings, parse_services
 from kvstore.cli.agents import LOG_LEVEL, logging_to_stderr
@@ -62,7 +62,7 @@ class _TakesCommand(ServiceCommand):
 @click.option(
     "--debounce",
     type=DURATION,
-    default=f"{limits.QUIET_S:g}s",
+    default=f"{limits.DEBOUNCE_S:g}s",
     show_default=True,
     cls=RenamedOption,
     old_name="--quiet",
@@ -116,11 +116,11 @@ def on_change(
     if max_wait < debounce:
         raise bad_args("--max-wait must not be shorter than --debounce")
     try:
-        named = parse_services(services, namespace)
-    except BadConfig as error:
+        service_names = parse_services(services, namespace)
+    except ConfigError as error:
         raise bad_args(f"{error}; put the command after --") from None
     settings = Settings(
-        named,
+        service_names,
         command,
         tuple(zip(templates, outs or [None] * len(templates), strict=True)),
         selection(options, Health.HEALTHY),
@@ -135,18 +135,18 @@ def on_change(
 def _run(session: Session, settings: Settings, level: str) -> int:
     with importing_grpc():
         from kvstore.agent.exits import StartError
-        from kvstore.agent.on_change.reaction import Reaction
-        from kvstore.agent.on_change.templates import BadTemplate, Filled
+        from kvstore.agent.on_change.reaction import OnChangeRunner
+        from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
 
     async def connected() -> int:
         async with session.connect_async() as client:
-            return await Reaction(settings, files, client).run()
+            return await OnChangeRunner(settings, files, client).run()
 
     try:
-        files = [Filled(source, out) for source, out in settings.templates]
+        files = [TemplateFile(source, out) for source, out in settings.templates]
         with logging_to_stderr(session, level):
             return asyncio.run(connected())
-    except BadTemplate as error:
+    except BadTemplateError as error:
         raise CliError(str(error)) from None
     except StartError as error:
-        raise CliError(error.sentence, error.code) from None
+        raise CliError(error.message, error.code) from None

@@ -15,7 +15,7 @@ from kvstore.cli.exits import bad_args
 from kvstore.cli.options import DURATION, CleanUpCommand
 from kvstore.cli.services import parse
 from kvstore.cli.services.arguments import namespace_option, service_argument
-from kvstore.cli.services.present import ask, check_form, remark, tell
+from kvstore.cli.services.present import call_registry, check_format, print_notes, print_result
 from kvstore.cli.services.times import whole_seconds
 from kvstore.cli.signals import termination_interrupts
 from kvstore.client.registry import operations
@@ -32,7 +32,7 @@ _HEARTBEAT_TTL_S = 10
 
 
 _OPTIONS: Final[Mapping[Kind, Mapping[str, Any]]] = {
-    Kind.TEXTS: {"multiple": True},
+    Kind.STRING_LIST: {"multiple": True},
     Kind.TEXT_MAP: {"multiple": True, "metavar": "KEY=VALUE"},
     Kind.NUMBER: {"type": int},
     Kind.SECONDS: {"type": DURATION},
@@ -47,8 +47,10 @@ def _field_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Adds a flag for each settable field in `FIELDS`, in table order."""
     for each in reversed(FIELDS):
         if each.flag:
-            typed = _OPTIONS.get(each.kind, {"default": ""})
-            command = click.option(f"--{each.flag}", each.name, help=each.help, **typed)(command)
+            attributes = _OPTIONS.get(each.kind, {"default": ""})
+            command = click.option(f"--{each.flag}", each.name, help=each.help, **attributes)(
+                command
+            )
     return command
 
 
@@ -93,75 +95,77 @@ def register(
     With --check, members started with --enable-agentless-checks run the health checks. The instance
     then needs no heartbeats and stays registered until it is deregistered.
     """
-    described = Instance(service=service, namespace=namespace)
+    base = Instance(service=service, namespace=namespace)
     if source is not None:
         content = read_input() if source == "-" else Path(source).read_bytes()
-        described = parse.from_json(_decoded(content), service, namespace)
-    instance = _placed(_with_options(described, options))
+        base = parse.from_json(_decoded(content), service, namespace)
+    instance = _split_address(_with_options(base, options))
     if not instance.ports:
         raise bad_args("no port specified; set one with --port, such as --port 8080")
     if not instance.ttl_s:
         ttl_s = _HEARTBEAT_TTL_S if heartbeat or instance.checks else _ONE_SHOT_TTL_S
         instance = parse.with_fields(instance, ttl_s=ttl_s)
     if not instance.address or is_wildcard(instance.address):
-        instance = parse.with_fields(instance, address=_own_address(session.endpoints))
+        instance = parse.with_fields(instance, address=_detect_local_address(session.endpoints))
     if heartbeat:
-        check_form(session)
-        _stay(session, instance)
+        check_format(session)
+        _register_with_heartbeats(session, instance)
         return
-    result = ask(session, operations.register_instance(instance))
+    result = call_registry(session, operations.register_instance(instance))
     _show(session, result.instance, created=result.created)
-    if session.form != "json" and not result.instance.checks:
-        remark(
+    if session.output_format != "json" and not result.instance.checks:
+        print_notes(
             f"it will be marked DOWN in {result.instance.ttl_s}s unless it is registered again or "
             f"its lease {result.instance.lease:x} is renewed (`kvstore lease keep-alive`)"
         )
 
 
-def _stay(session: Session, instance: Instance) -> None:
+def _register_with_heartbeats(session: Session, instance: Instance) -> None:
     """Keeps the instance registered until SIGINT or SIGTERM."""
-    from kvstore.model.checks.places import id_at
+    from kvstore.model.checks.places import default_instance_id
 
     # The client's keyword arguments are the field names without the unit suffix.
-    wanted = {
+    fields = {
         each.name.removesuffix("_s"): getattr(instance, each.name) for each in FIELDS if each.flag
     }
-    wanted["status"] = wanted.pop("reported")
-    wanted["id"] = instance.id or id_at(instance.service, instance.address, instance.ports)
+    fields["status"] = fields.pop("reported")
+    fields["id"] = instance.id or default_instance_id(
+        instance.service, instance.address, instance.ports
+    )
     with (
         termination_interrupts(),
         session.client.registry.register(
             instance.service,
             namespace=instance.namespace,
-            **{name: value for name, value in wanted.items() if value is not None},
+            **{name: value for name, value in fields.items() if value is not None},
         ) as registration,
     ):
         try:
             _show(session, registration.instance, created=True)
-            if session.form != "json":
-                remark("sending heartbeats; press Ctrl-C to deregister")
+            if session.output_format != "json":
+                print_notes("sending heartbeats; press Ctrl-C to deregister")
             # The client logs errors and recovers when the cluster is available again.
             while True:
                 time.sleep(1)  # An unbounded sleep could miss a signal delivered just before it.
         except KeyboardInterrupt:
             superseded = registration.deregister().superseded
-            if session.form != "json":
+            if session.output_format != "json":
                 outcome = "now belongs to another process" if superseded else "is deregistered"
-                remark(f"{instance.service}/{registration.id} {outcome}")
+                print_notes(f"{instance.service}/{registration.id} {outcome}")
 
 
-def _placed(instance: Instance) -> Instance:
+def _split_address(instance: Instance) -> Instance:
     """Moves the port of a `host:port` address into the instance's ports."""
-    from kvstore.model.checks.places import BadPlace, place
+    from kvstore.model.checks.places import BadAddressError, split_address
 
     try:
-        address, ports = place(instance.address, instance.ports)
-    except BadPlace as error:
+        address, ports = split_address(instance.address, instance.ports)
+    except BadAddressError as error:
         raise bad_args(str(error)) from None
     return parse.with_fields(instance, address=address, ports=ports)
 
 
-def _own_address(endpoints: tuple[str, ...]) -> str:
+def _detect_local_address(endpoints: tuple[str, ...]) -> str:
     """Returns the local IP address used to reach the first endpoint."""
     from kvstore.client.endpoints import outgoing_address, parse_endpoints
 
@@ -174,11 +178,11 @@ def _own_address(endpoints: tuple[str, ...]) -> str:
 
 
 def _decoded(content: bytes) -> str:
-    from kvstore.base.documents import BadDocument, decoded
+    from kvstore.base.documents import DocumentError, decode_text
 
     try:
-        return decoded(content)
-    except BadDocument as error:
+        return decode_text(content)
+    except DocumentError as error:
         raise bad_args(f"invalid instance JSON: {error}") from None
 
 
@@ -191,23 +195,23 @@ def _with_options(instance: Instance, options: dict[str, Any]) -> Instance:
     options["metadata"] = parse.pairs(options["metadata"])
     options["checks"] = _checks(options["checks"])
     if options["reported"]:
-        options["reported"] = parse.status_word(options["reported"])
+        options["reported"] = parse.parse_status(options["reported"])
     for each in FIELDS:
         if each.kind is Kind.SECONDS and options[each.name] is not None:
             least = 1 if each.name == "ttl_s" else 0
-            options[each.name] = whole_seconds(each.flag, options[each.name], least=least)
+            options[each.name] = whole_seconds(each.flag, options[each.name], minimum=least)
     return parse.with_fields(instance, **options)
 
 
-def _checks(texts: Sequence[str]) -> tuple[Check, ...]:
-    if not texts:
+def _checks(specs: Sequence[str]) -> tuple[Check, ...]:
+    if not specs:
         return ()
-    from kvstore.cli.services.checks import of_options
+    from kvstore.cli.services.checks import from_options
 
-    return of_options(texts)
+    return from_options(specs)
 
 
 def _show(session: Session, instance: Instance, *, created: bool) -> None:
-    word = "is registered" if created else "was already registered"
-    said = f"{instance.service}/{instance.id} at {instance.target} {word}"
-    tell(session, to_json(instance), said)
+    outcome = "is registered" if created else "was already registered"
+    message = f"{instance.service}/{instance.id} at {instance.target} {outcome}"
+    print_result(session, to_json(instance), message)

@@ -14,12 +14,12 @@ from kvstore.cli.context import Session
 from kvstore.cli.live import LiveCommand, is_live, text_options
 from kvstore.cli.printers import emit
 from kvstore.cli.services.arguments import EVERY_NAMESPACE, namespace_option
-from kvstore.cli.services.board import Board, Row
-from kvstore.cli.services.columns import Look
+from kvstore.cli.services.board import ServiceRow, TopModel
+from kvstore.cli.services.columns import Style
 from kvstore.cli.services.frame import draw, services_table
 from kvstore.cli.services.present import now_ms, show_json
-from kvstore.cli.services.sight import Sight, pressed, visible
-from kvstore.cli.services.times import moment
+from kvstore.cli.services.sight import TopState, handle_key, visible
+from kvstore.cli.services.times import format_time
 from kvstore.client.registry.values import Health, Selection
 
 if TYPE_CHECKING:
@@ -51,28 +51,28 @@ def top(session: Session, /, namespace: str | None, interval: float, count: int 
     order, up or down to select a service, Enter to show its instances, and Esc to go back. Updates
     come from a watch, not from polling. Without a terminal, prints a report every --interval.
     """
-    everyone = Selection(health=Health.ALL)
+    selection = Selection(health=Health.ALL)
     watch = session.client.registry.watch(
-        namespace=namespace or EVERY_NAMESPACE, selection=everyone
+        namespace=namespace or EVERY_NAMESPACE, selection=selection
     )
     live = is_live(session, count)
     with watch:
         try:
             if live:
-                _Live(watch).run()
+                _InteractiveView(watch).run()
             else:
-                _texts(session, watch, interval, count)
+                _print_reports(session, watch, interval, count)
         except KeyboardInterrupt:
             pass  # the normal way to exit
 
 
-class _Live:
+class _InteractiveView:
     """The interactive view. A background thread receives updates while the main thread draws and
     reads keys."""
 
     def __init__(self, watch: RegistryWatch) -> None:
         self._watch = watch
-        self._board = Board()
+        self._board = TopModel()
         self._lock = threading.Lock()
         self._failed: Exception | None = None
         self._ended = False
@@ -81,37 +81,37 @@ class _Live:
         """Runs until the user quits or the watch is closed."""
         from kvstore.cli.services.terminal import Terminal
 
-        sight = Sight()
-        colours = not os.environ.get("NO_COLOR")
+        state = TopState()
+        colors = not os.environ.get("NO_COLOR")
         with Terminal() as terminal:
             reader = threading.Thread(target=self._read, args=(terminal.wake,), daemon=True)
             reader.start()
             drawn_at = 0.0
-            while not (sight.ended or self._ended):
+            while not (state.ended or self._ended):
                 with self._lock:
-                    picture = draw(self._board, sight, terminal.size, now_ms(), colours=colours)
-                terminal.draw(picture)
+                    frame = draw(self._board, state, terminal.size, now_ms(), colors=colors)
+                terminal.draw(frame)
                 drawn_at = time.monotonic()
                 keys = terminal.keys(_TICK_S)
                 if keys is None:
                     break
                 for key in keys:
                     with self._lock:
-                        seen = visible(self._board.rows(), sight)
-                    sight = pressed(sight, key, seen)
+                        rows = visible(self._board.rows(), state)
+                    state = handle_key(state, key, rows)
                 if not keys:
-                    self._rest(drawn_at)
+                    self._throttle(drawn_at)
             self._watch.cancel()
             reader.join()
         if self._failed is not None:
             raise self._failed
 
     @staticmethod
-    def _rest(drawn_at: float) -> None:
+    def _throttle(drawn_at: float) -> None:
         """Rate-limits redraws during a burst of updates."""
-        left = drawn_at + _REDRAW_S - time.monotonic()
-        if left > 0:
-            time.sleep(left)
+        remaining = drawn_at + _REDRAW_S - time.monotonic()
+        if remaining > 0:
+            time.sleep(remaining)
 
     def _read(self, wake: object) -> None:
         assert callable(wake)
@@ -126,33 +126,35 @@ class _Live:
         wake()
 
 
-def _texts(session: Session, watch: RegistryWatch, interval_s: float, count: int | None) -> None:
-    board = Board()
+def _print_reports(
+    session: Session, watch: RegistryWatch, interval_s: float, count: int | None
+) -> None:
+    board = TopModel()
     printed = 0
     while count is None or printed < count:
         # The first update is a snapshot, which is already available if the watch was created.
         deadline = time.monotonic() + (interval_s if printed else 0.0)
-        while not board.known or time.monotonic() < deadline:
-            left = deadline - time.monotonic() if board.known else None
-            update = watch.get(left if left is None else max(left, 0.0))
+        while not board.loaded or time.monotonic() < deadline:
+            remaining = deadline - time.monotonic() if board.loaded else None
+            update = watch.get(remaining if remaining is None else max(remaining, 0.0))
             if update is not None:
                 board.apply(update, now_ms())
-            elif left is None:
+            elif remaining is None:
                 return
-        _text(session, board)
+        _print_report(session, board)
         printed += 1
 
 
-def _text(session: Session, board: Board) -> None:
-    rows = visible(board.rows(), Sight())
-    if session.form == "json":
-        show_json([_shape(row) for row in rows])
+def _print_report(session: Session, board: TopModel) -> None:
+    rows = visible(board.rows(), TopState())
+    if session.output_format == "json":
+        show_json([_to_json(row) for row in rows])
         return
-    emit((f"{moment(now_ms())}  revision {board.revision}",))
-    emit(services_table(rows, Look(), now_ms()) if rows else ("no services registered",))
+    emit((f"{format_time(now_ms())}  revision {board.revision}",))
+    emit(services_table(rows, Style(), now_ms()) if rows else ("no services registered",))
 
 
-def _shape(row: Row) -> dict[str, object]:
+def _to_json(row: ServiceRow) -> dict[str, object]:
     return {
         "namespace": row.name.namespace,
         "service": row.name.service,
@@ -160,5 +162,5 @@ def _shape(row: Row) -> dict[str, object]:
         "routable": row.routable,
         "stale": row.stale,
         "by_status": {str(status): number for status, number in sorted(row.by_status.items())},
-        "changed_at": moment(row.changed_ms),
+        "changed_at": format_time(row.changed_ms),
     }

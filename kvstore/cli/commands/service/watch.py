@@ -18,9 +18,9 @@ from kvstore.cli.services.arguments import (
     selection_options,
     service_argument,
 )
-from kvstore.cli.services.columns import Look, plain
-from kvstore.cli.services.present import now_ms, remark, show_json
-from kvstore.cli.services.times import moment
+from kvstore.cli.services.columns import Style, sanitize
+from kvstore.cli.services.present import now_ms, print_notes, show_json
+from kvstore.cli.services.times import format_time
 from kvstore.client.registry.answers import Update
 from kvstore.client.registry.values import Instance, InstanceEvent, InstanceName, Reason
 
@@ -77,23 +77,23 @@ def watch(
     With --subscriber, `deregister --wait` and `drain --wait` block until this watch has printed the
     change.
     """
-    session.refuse_forms("table", "fields", "protobuf")
-    found = session.client.registry.watch(
+    session.reject_formats("table", "fields", "protobuf")
+    stream = session.client.registry.watch(
         service or "",
         namespace=namespace or ("default" if service else EVERY_NAMESPACE),
         selection=selection(options),
         after_revision=rev,
         subscriber=subscriber,
     )
-    look = Look.of_stdout()
-    alone = service is not None
-    with found:
-        for line in lines(found):
-            if session.form == "json":
+    style = Style.for_stdout()
+    single_service = service is not None
+    with stream:
+        for line in lines(stream):
+            if session.output_format == "json":
                 show_json(shapes.event(line.event, snapshot=line.snapshot))
             else:
-                emit((_sentence(line, look, alone=alone),), painted=True)
-        remark("watch closed")
+                emit((_format_line(line, style, single_service=single_service),), colored=True)
+        print_notes("watch closed")
 
 
 def lines(updates: Iterable[Update]) -> Iterator[Line]:
@@ -102,51 +102,57 @@ def lines(updates: Iterable[Update]) -> Iterator[Line]:
     The watch may start with a snapshot, and sends another if it missed changes. For those later
     snapshots, only the differences are yielded.
     """
-    known: dict[InstanceName, Instance] = {}
-    began = False
+    current: dict[InstanceName, Instance] = {}
+    started = False
     for update in updates:
         if update.is_snapshot:
-            fresh = {each.name: each for each in update.snapshot}
-            yield from _after_gap(known, fresh, update.revision) if began else _first(fresh)
-            known = fresh
+            latest = {each.name: each for each in update.snapshot}
+            yield from (
+                _after_gap(current, latest, update.revision) if started else _initial_lines(latest)
+            )
+            current = latest
         for event in update.events:
             if event.left:
-                known.pop(event.instance.name, None)
+                current.pop(event.instance.name, None)
             else:
-                known[event.instance.name] = event.instance
+                current[event.instance.name] = event.instance
             yield Line(event, snapshot=False)
-        began = True
+        started = True
 
 
-def _first(fresh: Mapping[InstanceName, Instance]) -> Iterator[Line]:
-    for each in fresh.values():
+def _initial_lines(latest: Mapping[InstanceName, Instance]) -> Iterator[Line]:
+    for each in latest.values():
         yield Line(InstanceEvent("registered", each.reason, each.mod_revision, each), True)
 
 
 def _after_gap(
-    known: Mapping[InstanceName, Instance], fresh: Mapping[InstanceName, Instance], revision: int
+    current: Mapping[InstanceName, Instance], latest: Mapping[InstanceName, Instance], revision: int
 ) -> Iterator[Line]:
-    for name, each in known.items():
-        if name not in fresh:
-            gone = InstanceEvent("deregistered", _GAP, revision, each, left=True)
-            yield Line(gone, snapshot=False)
-    for name, each in fresh.items():
-        before = known.get(name)
+    for name, each in current.items():
+        if name not in latest:
+            removed = InstanceEvent("deregistered", _GAP, revision, each, left=True)
+            yield Line(removed, snapshot=False)
+    for name, each in latest.items():
+        before = current.get(name)
         if before is None or before.mod_revision != each.mod_revision:
             event = "registered" if before is None else "updated"
             yield Line(InstanceEvent(event, each.reason, each.mod_revision, each), snapshot=False)
 
 
-def _sentence(line: Line, look: Look, *, alone: bool) -> str:
+def _format_line(line: Line, style: Style, *, single_service: bool) -> str:
     event, instance = line.event, line.event.instance
     word = "present" if line.snapshot else event.event
-    who = instance.id if alone else f"{instance.namespace}/{instance.service}/{instance.id}"
+    name = (
+        instance.id if single_service else f"{instance.namespace}/{instance.service}/{instance.id}"
+    )
     status = views.status_cell(instance)
-    gone = event.event in views.GONE
-    shown = look.paint("gone", "2") if gone else look.paint(status.text, status.colour)
+    removed = event.event in views.REMOVAL_EVENTS
+    status_text = (
+        style.colorize("gone", "2") if removed else style.colorize(status.text, status.color)
+    )
     # Removal events carry no timestamp, but are delivered immediately, so use the current time.
-    when = moment(now_ms() if gone else instance.changed_at_ms)
+    when = format_time(now_ms() if removed else instance.changed_at_ms)
     text = views.reason_text(event.reason)
-    said = "" if text in (event.event, "registered") else f"  {text}"
-    word = look.paint(f"{word:<12}", "2" if line.snapshot else views.EVENT_COLOURS[event.event])
-    return f"{when}  {word}  {plain(who)}  {shown}  {plain(instance.target)}{plain(said)}"
+    reason = "" if text in (event.event, "registered") else f"  {text}"
+    word = style.colorize(f"{word:<12}", "2" if line.snapshot else views.EVENT_COLORS[event.event])
+    return f"{when}  {word}  {sanitize(name)}  {status_text}  {sanitize(instance.target)}{sanitize(reason)}"

@@ -58,8 +58,8 @@ class AsyncReader:
         self._sink = sink
         self._call: Any = None
         self._failures = 0
-        self._sent: Metadata = ()
-        self._served = False
+        self._sent_metadata: Metadata = ()
+        self._established = False
         self._stopped = False
         self._changed = Signal()
         self._acks = _Acks(connection, cursor)
@@ -100,25 +100,25 @@ class AsyncReader:
             if self._stopped:
                 return
             login = self._connection.login
-            error = login.after_stream(error, self._sent, served=self._served)
-            refused = not self._cursor.failed(error, len(rotation.all))
+            error = login.after_stream(error, self._sent_metadata, established=self._established)
+            rejected = not self._cursor.failed(error, len(rotation.all))
             logger.debug("registry watch of %s was interrupted: %s", self._cursor.service, error)
-            if not self._sink.lost(error, refused) or self._connection.closed:
+            if not self._sink.lost(error, rejected) or self._connection.closed:
                 return
             rotation.failed(endpoint)
             self._failures += 1
-            pause = self._connection.pause_s(self._failures)
-            await self._changed.wait_for(lambda: self._stopped, pause)
+            backoff = self._connection.reconnect_delay_s(self._failures)
+            await self._changed.wait_for(lambda: self._stopped, backoff)
 
     async def _read_stream(self, endpoint: Endpoint) -> KvError:
         """Reads one stream until it closes, and returns the error that closed it."""
         call: Any = None
         try:
             if self._cursor.revision:
-                await self._connection.run(self._cursor.look_back(endpoint.text))
-            self._sent = await self._connection.logged_in()
-            call = self._connection.streamed(
-                endpoint, self._cursor.method, self._cursor.request(), metadata=self._sent
+                await self._connection.run(self._cursor.check_for_restore(endpoint.text))
+            self._sent_metadata = await self._connection.ensure_logged_in()
+            call = self._connection.open_stream(
+                endpoint, self._cursor.method, self._cursor.request(), metadata=self._sent_metadata
             )
             with self._changed:
                 self._call = call
@@ -127,12 +127,12 @@ class AsyncReader:
             async for message in call:
                 update = self._cursor.feed(message, endpoint.text)
                 self._failures = 0
-                self._served = True
+                self._established = True
                 await self._sink.apply(update)
                 if self._acknowledges:
                     self.applied(update)
         except grpc.RpcError as failure:
-            return await self._connection.failed(failure, endpoint)
+            return await self._connection.handle_failure(failure, endpoint)
         except KvError as error:
             return error
         except CLOSED_CHANNEL:
@@ -155,7 +155,7 @@ class _Acks:
         self._connection = connection
         self._cursor = cursor
         self._lock = threading.Lock()
-        self._under_way = False
+        self._in_flight = False
         self._next: Update | None = None
 
     def applied(self, update: Update) -> None:
@@ -164,16 +164,16 @@ class _Acks:
             return
         with self._lock:
             self._next = update
-            if self._under_way:
+            if self._in_flight:
                 return
-            self._under_way = True
+            self._in_flight = True
         self._send()
 
     def _send(self) -> None:
         with self._lock:
             update, self._next = self._next, None
             if update is None:
-                self._under_way = False
+                self._in_flight = False
                 return
         cursor, connection = self._cursor, self._connection
         call = operations.ack(
@@ -186,23 +186,23 @@ class _Acks:
             endpoint=update.endpoint,
         )
         endpoint = connection.endpoint(update.endpoint)
-        sent = connection.login.metadata or ()
+        sent_metadata = connection.login.metadata or ()
 
-        def answered(answer: Any) -> None:
-            if isinstance(answer, grpc.RpcError):
-                answer = connection.failure(answer, endpoint)
-            if isinstance(answer, KvError):
+        def on_response(response: Any) -> None:
+            if isinstance(response, grpc.RpcError):
+                response = connection.failure(response, endpoint)
+            if isinstance(response, KvError):
                 # The stream will fail too, and its replacement resends what was not acknowledged.
-                logger.debug("acknowledgment failed: %s", answer)
-                if connection.login.ended(answer, sent):
-                    self._repeat(call)
+                logger.debug("acknowledgment failed: %s", response)
+                if connection.login.handle_stale_token(response, sent_metadata):
+                    self._retry(call)
                     return
             self._send()
 
-        with self._beginning():
-            connection.ask(call, endpoint, ACK_TIMEOUT_S, sent, answered)
+        with self._starting_call():
+            connection.send_nowait(call, endpoint, ACK_TIMEOUT_S, sent_metadata, on_response)
 
-    def _repeat(self, call: Unary[Any]) -> None:
+    def _retry(self, call: Unary[Any]) -> None:
         """Resends an acknowledgment with a new token. The stream outlives an expired token."""
 
         async def work() -> None:
@@ -212,15 +212,15 @@ class _Acks:
                 logger.debug("acknowledgment failed: %s", error)
             self._send()
 
-        with self._beginning():
+        with self._starting_call():
             self._connection.spawn(work, "kvstore-registry-ack")
 
     @contextmanager
-    def _beginning(self) -> Iterator[None]:
+    def _starting_call(self) -> Iterator[None]:
         """Handles a failure to start a call, as when the client is closed or out of threads."""
         try:
             yield
         except KvError as error:
             logger.debug("cannot send acknowledgment: %s", error)
             with self._lock:
-                self._under_way = False
+                self._in_flight = False

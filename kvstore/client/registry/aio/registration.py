@@ -10,33 +10,33 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import Begun
-from kvstore.client.aio.platform import Lock, Signal, Task, current_task, together
+from kvstore.client.aio.entered import AutoStarted
+from kvstore.client.aio.platform import Lock, Signal, Task, current_task, run_concurrently
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
 from kvstore.client.registry.answers import DeregisterResult, RegisterResult
 from kvstore.client.registry.limits import (
-    LEAVE_TIMEOUT_S,
+    CONCURRENT_REGISTRATIONS,
+    DEREGISTER_TIMEOUT_S,
     LINGER_S,
     REGISTER_TIMEOUT_S,
-    REGISTRATIONS_TOGETHER,
 )
 from kvstore.client.registry.registration import (
+    DueWork,
     RegistrationBase,
     RegistrationState,
     Schedule,
-    Work,
 )
-from kvstore.client.registry.sigterm import Sigterm
+from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.registry.values import Instance, Status
 from kvstore.errors import Code
 
-__all__ = ("AsyncHeart", "AsyncRegistration")
+__all__ = ("AsyncHeartbeater", "AsyncRegistration")
 
 logger = logging.getLogger("kvstore.client")
 
 
-class AsyncRegistration(Begun, RegistrationBase):
+class AsyncRegistration(AutoStarted, RegistrationBase):
     """An instance that stays registered until it is deregistered or the client is closed.
 
     Used as a context manager, it is deregistered on exit.
@@ -47,7 +47,7 @@ class AsyncRegistration(Begun, RegistrationBase):
     def __init__(
         self,
         connection: AsyncConnection,
-        heart: AsyncHeart,
+        heart: AsyncHeartbeater,
         wanted: Instance,
         drain_s: float,
         *,
@@ -57,13 +57,13 @@ class AsyncRegistration(Begun, RegistrationBase):
     ) -> None:
         super().__init__(wanted, drain_s, connection.random)
         self._connection = connection
-        self._heart = heart
+        self._heartbeater = heart
         self._required = required
         self._handle_sigterm = handle_sigterm
         self._timeout_s = timeout
         # Serializes the requests for this instance, so that they are applied in order.
         self._calls = Lock()
-        self._begun = False
+        self._started = False
 
     async def set_status(
         self, status: Status, reason: str = "", *, timeout: float | None = None
@@ -86,9 +86,9 @@ class AsyncRegistration(Begun, RegistrationBase):
             PreconditionError: Another process has registered the same ID.
         """
         if self._state is RegistrationState.ENDED:
-            raise ClientClosedError(f"{self._wanted.name} was deregistered")
-        self._reports(status)
-        name = self._wanted
+            raise ClientClosedError(f"{self._desired.name} was deregistered")
+        self._set_reported_status(status)
+        name = self._desired
         async with self._calls:
             call = operations.set_status(
                 name.service,
@@ -100,12 +100,12 @@ class AsyncRegistration(Begun, RegistrationBase):
                 timeout=timeout,
             )
             try:
-                answer = await self._connection.call(call)
+                result = await self._connection.call(call)
             except KvError:
-                self._heart.lose(self)
+                self._heartbeater.reregister(self)
                 raise
-            self._told = answer.instance
-        return self._told
+            self._current = result.instance
+        return self._current
 
     async def deregister(
         self, *, wait: float | None = None, reason: str = "", timeout: float | None = None
@@ -125,8 +125,8 @@ class AsyncRegistration(Begun, RegistrationBase):
             The result. If `wait` was set, its `acknowledged` field shows the outcome of the wait.
         """
         self.release()
-        name = self._wanted
-        async with nullcontext() if self._connection.deserted else self._calls:
+        name = self._desired
+        async with nullcontext() if self._connection.threads_gone else self._calls:
             return await self._connection.call(
                 operations.deregister(
                     name.service,
@@ -141,10 +141,10 @@ class AsyncRegistration(Begun, RegistrationBase):
 
     def release(self) -> None:
         """Stops the heartbeats without deregistering, so that the instance expires."""
-        if self._connection.deserted:
+        if self._connection.threads_gone:
             return  # this process sends no heartbeats
         self._end()
-        self._heart.drop(self)
+        self._heartbeater.drop(self)
 
     async def close(self) -> None:
         """Deregisters without waiting for subscribers. Failures are logged, not raised."""
@@ -154,50 +154,52 @@ class AsyncRegistration(Begun, RegistrationBase):
             await self.deregister()
         except KvError as error:
             self._last_error = error
-            logger.warning("failed to deregister %s: %s", self._wanted.name, error)
+            logger.warning("failed to deregister %s: %s", self._desired.name, error)
 
-    async def _come(self) -> None:
-        if not self._begun:
+    async def _on_enter(self) -> None:
+        if not self._started:
             self._connection.check_usable()
-            self._begun = True
-            await self._heart.keep(
+            self._started = True
+            await self._heartbeater.register(
                 self,
                 required=self._required,
                 handle_sigterm=self._handle_sigterm,
                 timeout=self._timeout_s,
             )
 
-    _go = close
+    _on_exit = close
 
     async def _register(self, timeout: float | None) -> None:
         """Sends the registration request. Raises KvError if it fails."""
         async with self._calls:
             if self._state is RegistrationState.ENDED:
                 return
-            sent, changes = self._connection.clock(), self._changes
-            call = operations.register_instance(self._wanted, owner=self._owner, timeout=timeout)
+            sent_at, changes = self._connection.clock(), self._changes
+            call = operations.register_instance(self._desired, owner=self._owner, timeout=timeout)
             result: RegisterResult = await self._connection.call(call)
-            self._registered(result, sent, changes)
+            self._registered(result, sent_at, changes)
 
     async def _leave(self) -> None:
         """Deregisters, then waits for all subscribers to acknowledge or the drain time to pass."""
         clock = self._connection.clock
-        over = clock() + self._drain_s
+        drain_deadline = clock() + self._drain_s
         try:
-            done = await self.deregister(
-                wait=self._drain_s, reason="SIGTERM", timeout=self._drain_s + LEAVE_TIMEOUT_S
+            result = await self.deregister(
+                wait=self._drain_s, reason="SIGTERM", timeout=self._drain_s + DEREGISTER_TIMEOUT_S
             )
         except KvError as error:
             self._last_error = error
-            logger.warning("failed to deregister %s: %s", self._wanted.name, error)
-            known = False
+            logger.warning("failed to deregister %s: %s", self._desired.name, error)
+            acknowledged = False
         else:
-            known = done.acknowledged is not None and done.acknowledged.everyone
-        left = over - clock()
-        await self._connection.pause(max(min(left, LINGER_S) if known else left, 0.0))
+            acknowledged = result.acknowledged is not None and result.acknowledged.everyone
+        remaining_s = drain_deadline - clock()
+        await self._connection.sleep(
+            max(min(remaining_s, LINGER_S) if acknowledged else remaining_s, 0.0)
+        )
 
 
-class AsyncHeart:
+class AsyncHeartbeater:
     """Sends a client's heartbeats from a task that runs only while there are registrations.
 
     Lost instances are registered again in separate tasks, so that heartbeats are not delayed.
@@ -213,11 +215,11 @@ class AsyncHeart:
         self._registering: set[Task] = set()
         """The tasks that work through `_lost`."""
         self._closed = False
-        self._sigterm = Sigterm()
-        self._leavers: set[AsyncRegistration] = set()
+        self._sigterm = SigtermHandler()
+        self._sigterm_registrations: set[AsyncRegistration] = set()
         connection.closing.subscribe(self.close)
 
-    async def keep(
+    async def register(
         self,
         registration: AsyncRegistration,
         *,
@@ -230,14 +232,16 @@ class AsyncHeart:
         A failure is raised if `required` is true or a retry cannot succeed.
         """
         if handle_sigterm:
-            self._sigterm.install(self._connection.starter(self._all_leave, "kvstore-leave"))
-            self._leavers.add(registration)
+            self._sigterm.install(
+                self._connection.signal_safe_starter(self._deregister_all, "kvstore-leave")
+            )
+            self._sigterm_registrations.add(registration)
         try:
             await registration._register(timeout)
         except KvError as error:
             if required or isinstance(error, (InvalidRequestError, ClientClosedError)):
                 registration._end()
-                self._forget_leaver(registration)
+                self._remove_from_sigterm(registration)
                 raise
             registration._failed(error, self._connection.clock())
         with self._changed:
@@ -246,10 +250,10 @@ class AsyncHeart:
             self._schedule.add(registration)
             self._changed.fire()
 
-    def lose(self, registration: AsyncRegistration) -> None:
+    def reregister(self, registration: AsyncRegistration) -> None:
         """Schedules an immediate re-registration in the background."""
         with self._changed:
-            registration._lose(self._connection.clock())
+            registration._mark_lost(self._connection.clock())
             self._changed.fire()
 
     def drop(self, registration: AsyncRegistration) -> None:
@@ -257,22 +261,22 @@ class AsyncHeart:
         with self._changed:
             self._schedule.drop(registration)
             self._changed.fire()
-        self._forget_leaver(registration)
+        self._remove_from_sigterm(registration)
 
     def close(self) -> None:
         """Stops all heartbeats. Instances that are still registered then expire."""
         with self._changed:
             self._closed = True
-            kept = list(self._schedule)
+            registrations = list(self._schedule)
             self._changed.fire()
-        for registration in kept:
+        for registration in registrations:
             registration._end()
-        self._leavers.clear()
+        self._sigterm_registrations.clear()
         self._sigterm.remove()
 
-    def _forget_leaver(self, registration: AsyncRegistration) -> None:
-        self._leavers.discard(registration)
-        if not self._leavers:
+    def _remove_from_sigterm(self, registration: AsyncRegistration) -> None:
+        self._sigterm_registrations.discard(registration)
+        if not self._sigterm_registrations:
             self._sigterm.remove()
 
     async def _run(self) -> None:
@@ -283,12 +287,12 @@ class AsyncHeart:
                     self._task = None
                     return
                 self._lost.extend(work.registrations)
-                free = REGISTRATIONS_TOGETHER - len(self._registering)
+                free = CONCURRENT_REGISTRATIONS - len(self._registering)
                 self._begin_registering(min(len(work.registrations), free))
             if work.heartbeats:
-                await self._beat(work.heartbeats, work.timeout_s)
+                await self._send_heartbeats(work.heartbeats, work.timeout_s)
 
-    async def _next(self) -> Work[AsyncRegistration] | None:
+    async def _next(self) -> DueWork[AsyncRegistration] | None:
         """Waits for heartbeats or registrations to be due. Returns None when the loop should
         exit."""
         while not self._closed and len(self._schedule):
@@ -320,22 +324,24 @@ class AsyncHeart:
                     self._registering.discard(current_task())
                     return
                 registration = self._lost.popleft()
-            with self._told(registration):
+            with self._recording_failure(registration):
                 await registration._register(REGISTER_TIMEOUT_S)
             with self._changed:
                 if self._schedule.tried(registration):
                     self._changed.fire()
 
-    async def _beat(self, registrations: Sequence[AsyncRegistration], timeout_s: float) -> None:
-        sent = self._connection.clock()
-        with self._told(*registrations):
+    async def _send_heartbeats(
+        self, registrations: Sequence[AsyncRegistration], timeout_s: float
+    ) -> None:
+        sent_at = self._connection.clock()
+        with self._recording_failure(*registrations):
             leases = [each.instance.lease for each in registrations]
-            answer = await self._connection.call(operations.heartbeat(leases, timeout=timeout_s))
-            for registration, ttl_s in zip(registrations, answer.ttl_s, strict=True):
-                registration._beat(ttl_s, sent)
+            result = await self._connection.call(operations.heartbeat(leases, timeout=timeout_s))
+            for registration, ttl_s in zip(registrations, result.ttl_s, strict=True):
+                registration._on_heartbeat(ttl_s, sent_at)
 
     @contextmanager
-    def _told(self, *registrations: AsyncRegistration) -> Iterator[None]:
+    def _recording_failure(self, *registrations: AsyncRegistration) -> Iterator[None]:
         """Catches any exception in the block and records it on the given registrations."""
         try:
             yield
@@ -346,11 +352,11 @@ class AsyncHeart:
             for registration in registrations:
                 registration._failed(error, self._connection.clock())
 
-    async def _all_leave(self) -> None:
+    async def _deregister_all(self) -> None:
         """Deregisters the instances after a SIGTERM, then forwards the signal."""
-        leavers = list(self._leavers)
+        registrations = list(self._sigterm_registrations)
         # Allow time for a registration that is in flight to finish first.
-        within_s = max((each._drain_s for each in leavers), default=0.0)
-        within_s += REGISTER_TIMEOUT_S + LEAVE_TIMEOUT_S + LINGER_S
-        await together([each._leave for each in leavers], within_s)
-        self._sigterm.left()
+        timeout_s = max((each._drain_s for each in registrations), default=0.0)
+        timeout_s += REGISTER_TIMEOUT_S + DEREGISTER_TIMEOUT_S + LINGER_S
+        await run_concurrently([each._leave for each in registrations], timeout_s)
+        self._sigterm.forward_signal()

@@ -8,10 +8,10 @@ from dataclasses import replace
 import grpc
 
 from kvstore.client.aio.connection import AsyncConnection, as_method
-from kvstore.client.aio.platform import begun
+from kvstore.client.aio.platform import auto_start
 from kvstore.client.base import ClientBase, connection_of
 from kvstore.client.registry import convert, operations
-from kvstore.client.registry.aio.registration import AsyncHeart, AsyncRegistration
+from kvstore.client.registry.aio.registration import AsyncHeartbeater, AsyncRegistration
 from kvstore.client.registry.aio.resolver import AsyncResolver
 from kvstore.client.registry.aio.watch import AsyncRegistryWatch
 from kvstore.client.registry.answers import HeartbeatResult
@@ -19,8 +19,8 @@ from kvstore.client.registry.balancers import Balancer
 from kvstore.client.registry.failures import Failure, judge
 from kvstore.client.registry.limits import DRAIN_S
 from kvstore.client.registry.outliers import Outliers
-from kvstore.client.registry.registration import wanted_instance
-from kvstore.client.registry.resolving import Toolbox, subscriber_name
+from kvstore.client.registry.registration import desired_instance
+from kvstore.client.registry.resolving import ResolverOptions, subscriber_name
 from kvstore.client.registry.retries import RetryBudget, RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, HEALTHY, Check, Selection, Status
@@ -51,7 +51,7 @@ class AsyncRegistry:
 
     def __init__(self, client: ClientBase[AsyncConnection] | AsyncConnection) -> None:
         self._connection = connection_of(client)
-        self._heart = AsyncHeart(self._connection)
+        self._heartbeater = AsyncHeartbeater(self._connection)
 
     def register(
         self,
@@ -117,7 +117,7 @@ class AsyncRegistry:
 
         With asyncio, await the result or enter it to register the instance.
         """
-        wanted = wanted_instance(
+        desired = desired_instance(
             service,
             endpoint=self._connection.rotation.current,
             port=port,
@@ -137,11 +137,11 @@ class AsyncRegistry:
             status=status,
             checks=checks,
         )
-        return begun(
+        return auto_start(
             AsyncRegistration(
                 self._connection,
-                self._heart,
-                wanted,
+                self._heartbeater,
+                desired,
                 drain,
                 required=required,
                 handle_sigterm=handle_sigterm,
@@ -194,7 +194,7 @@ class AsyncRegistry:
         if caller is not None:
             # A policy may route to a subset, whose balancer decides what is on standby there.
             selection = replace(selection, include_standby=True)
-        tools = Toolbox.make(
+        options = ResolverOptions.make(
             balancer=balancer,
             outliers=outliers,
             retry=retry,
@@ -203,14 +203,14 @@ class AsyncRegistry:
             random=self._connection.random,
             clock=self._connection.clock,
         )
-        return begun(
+        return auto_start(
             AsyncResolver(
                 self._connection,
                 namespace=namespace,
                 service=service,
                 selection=selection,
                 subscriber=subscriber_name() if subscriber is None else subscriber,
-                tools=tools,
+                tools=options,
                 caller=caller,
             )
         )
@@ -247,7 +247,7 @@ class AsyncRegistry:
             subscriber=subscriber,
             after_revision=after_revision,
         )
-        return begun(AsyncRegistryWatch(self._connection, cursor, timeout))
+        return auto_start(AsyncRegistryWatch(self._connection, cursor, timeout))
 
     async def heartbeat_stream(
         self, batches: Iterable[Sequence[int]]
@@ -264,21 +264,21 @@ class AsyncRegistry:
             KvError: The stream failed.
         """
         connection = self._connection
-        sent = await connection.logged_in()
+        sent_metadata = await connection.ensure_logged_in()
         endpoint = connection.rotation.current
-        call = connection.streamed(
+        call = connection.open_stream(
             endpoint,
             operations.HEARTBEAT_STREAM,
             (pb.HeartbeatRequest(leases=leases) for leases in batches),
             kind="stream_stream",
-            metadata=sent,
+            metadata=sent_metadata,
         )
         try:
             async for message in call:
                 yield convert.heartbeat_result(message)
         except grpc.RpcError as failure:
-            error = await connection.failed(failure, endpoint)
-            connection.login.ended(error, sent)
+            error = await connection.handle_failure(failure, endpoint)
+            connection.login.handle_stale_token(error, sent_metadata)
             raise error from None
         finally:
             call.cancel()

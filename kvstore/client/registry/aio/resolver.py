@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from typing import Any, Self, TypeVar
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import Begun
+from kvstore.client.aio.entered import AutoStarted
 from kvstore.client.aio.platform import Signal, time_limit
 from kvstore.client.base import check_process
 from kvstore.client.errors import DeadlineError, KvError
@@ -22,7 +22,7 @@ from kvstore.client.registry.deadlines import deadline, timeout_s
 from kvstore.client.registry.limiter import RateLimiter
 from kvstore.client.registry.limits import READY_TIMEOUT_S
 from kvstore.client.registry.manners import PolicyCursor
-from kvstore.client.registry.resolving import CallPlan, ResolverBase, Toolbox
+from kvstore.client.registry.resolving import CallPlan, ResolverBase, ResolverOptions
 from kvstore.client.registry.retries import RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.stubs import AsyncServiceChannel
@@ -33,7 +33,7 @@ __all__ = ("AsyncResolver",)
 T = TypeVar("T")
 
 
-class AsyncResolver(Begun, ResolverBase):
+class AsyncResolver(AutoStarted, ResolverBase):
     """A local cache of one service's instances, with client-side load balancing.
 
     Each registry change is applied and then acknowledged, so a draining instance can wait until no
@@ -51,11 +51,11 @@ class AsyncResolver(Begun, ResolverBase):
         service: str,
         selection: Selection,
         subscriber: str,
-        tools: Toolbox,
+        tools: ResolverOptions,
         caller: str | None = None,
     ) -> None:
         """Creates a resolver. Use `Registry.resolver` instead of calling this directly."""
-        super().__init__(namespace, service, selection, tools, with_manners=caller is not None)
+        super().__init__(namespace, service, selection, tools, use_mesh_policy=caller is not None)
         self._connection = connection
         self._changed = Signal()
         self._closed = False
@@ -66,7 +66,7 @@ class AsyncResolver(Begun, ResolverBase):
         self._policies: AsyncReader | None = None
         if caller is not None:
             policy = PolicyCursor(namespace, service, caller)
-            self._policies = AsyncReader(connection, policy, _Policies(self))
+            self._policies = AsyncReader(connection, policy, _PolicySink(self))
 
     async def wait_ready(self, timeout: float | None = None) -> Self:
         """Waits until the first list of instances has arrived.
@@ -81,10 +81,10 @@ class AsyncResolver(Begun, ResolverBase):
             DeadlineError: The timeout expired or the resolver was closed.
         """
         check_process(self._pid)
-        self._begin()
+        self._start()
         await self._changed.wait_for(lambda: self.ready or self._closed, timeout)
         if not self.ready:
-            raise DeadlineError(self._nobody(self.view)) from self._last_error
+            raise DeadlineError(self._no_instance_message(self.view)) from self._last_error
         return self
 
     async def call(
@@ -127,14 +127,14 @@ class AsyncResolver(Begun, ResolverBase):
 
         With asyncio, `work` is canceled with a `TimeoutError` when the deadline passes.
         """
-        clock = self._tools.clock
+        clock = self._options.clock
         with deadline(timeout, clock=clock):
-            if self._awaits_manners:
+            if self._awaiting_policy:
                 await self.wait_ready(timeout_s(READY_TIMEOUT_S, clock=clock))
-            rules = self._manners
+            policy = self._mesh_policy
             async with AsyncExitStack() as permits:
-                permits.enter_context(deadline(rules.timeout_s, clock=clock))
-                for each in (limiter, bulkhead, rules.bulkhead):
+                permits.enter_context(deadline(policy.timeout_s, clock=clock))
+                for each in (limiter, bulkhead, policy.bulkhead):
                     if each is not None:
                         await permits.enter_async_context(each.permit())
                 if breaker is not None:
@@ -143,23 +143,23 @@ class AsyncResolver(Begun, ResolverBase):
 
     async def _call(self, work: Callable[[Instance], Awaitable[T]], plan: CallPlan) -> T:
         if not self.ready:
-            await self.wait_ready(min(plan.ends - self._tools.clock(), READY_TIMEOUT_S))
+            await self.wait_ready(min(plan.deadline - self._options.clock(), READY_TIMEOUT_S))
         while True:
             try:
                 return await self._attempt(plan, work)
             except Exception as error:
-                pause = plan.pause_s(error)
-                if pause is None:
+                backoff = plan.backoff_s(error)
+                if backoff is None:
                     raise
-            await self._changed.wait_for(lambda: self._closed, pause)
+            await self._changed.wait_for(lambda: self._closed, backoff)
 
     async def _attempt(self, plan: CallPlan, work: Callable[[Instance], Awaitable[T]]) -> T:
         attempt = plan.begin()
-        clock = self._tools.clock
-        left = None if math.isinf(attempt.ends) else attempt.ends - clock()
+        clock = self._options.clock
+        remaining_s = None if math.isinf(attempt.deadline) else attempt.deadline - clock()
         try:
-            with deadline(left, clock=clock):
-                async with time_limit(left):
+            with deadline(remaining_s, clock=clock):
+                async with time_limit(remaining_s):
                     result = await work(attempt.instance)
         except BaseException as error:
             plan.done(attempt, error)
@@ -197,12 +197,12 @@ class AsyncResolver(Begun, ResolverBase):
         if self._policies:
             await self._policies.join()
 
-    async def _come(self) -> None:
-        self._begin()
+    async def _on_enter(self) -> None:
+        self._start()
 
-    _go = close
+    _on_exit = close
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         if not self._reader.started and not self._closed:
             self._reader.start()
             if self._policies:
@@ -210,7 +210,7 @@ class AsyncResolver(Begun, ResolverBase):
             self._connection.closing.subscribe(self._stop)
 
     def _stop(self) -> None:
-        if self._connection.deserted:
+        if self._connection.threads_gone:
             return
         self._closed = True
         self._reader.stop()
@@ -223,30 +223,30 @@ class AsyncResolver(Begun, ResolverBase):
     # Callbacks from the reader.
 
     async def apply(self, update: Update) -> None:
-        self._take(update)
+        self._apply_update(update)
         self._changed.fire()
 
     def lost(self, error: KvError, refused: bool) -> bool:
         # Reconnect even after a rejection: the namespace may be created or the permission granted
         # later.
-        self._cut_off(error)
+        self._mark_stale(error)
         return True
 
 
-class _Policies:
+class _PolicySink:
     """The sink that applies mesh policy updates to a resolver."""
 
     def __init__(self, resolver: AsyncResolver) -> None:
         self._resolver = resolver
 
     async def apply(self, update: Any) -> None:
-        self._resolver._behave(update)
+        self._resolver._apply_policy(update)
         self._wake()
 
     def lost(self, error: KvError, refused: bool) -> bool:
-        goes_on = self._resolver._without_manners(error, refused)
+        reconnect = self._resolver._on_policy_stream_error(error, refused)
         self._wake()
-        return goes_on
+        return reconnect
 
     def _wake(self) -> None:
         self._resolver._changed.fire()

@@ -31,7 +31,7 @@ class AsyncRegistryWatch(AsyncUpdates[Update]):
         await self._reader.join()
 
     def _stop(self) -> None:
-        if self._connection.deserted:
+        if self._connection.threads_gone:
             return
         with self._changed:
             self._canceled = True
@@ -40,7 +40,7 @@ class AsyncRegistryWatch(AsyncUpdates[Update]):
         self._reader.stop()
         self._connection.closing.unsubscribe(self._stop)
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         if not self._reader.started and not self._canceled:
             self._reader.start()
             self._connection.closing.subscribe(self._stop)
@@ -50,12 +50,12 @@ class AsyncRegistryWatch(AsyncUpdates[Update]):
     async def apply(self, update: Update) -> None:
         with self._changed:
             self._established = True
-            await self._hand_out(update)
+            await self._enqueue(update)
 
     def lost(self, error: KvError, refused: bool) -> bool:
         with self._changed:
-            self._trouble = error
+            self._last_error = error
             if refused or self._connection.closed:
-                self._end = error
+                self._final_error = error
                 self._changed.fire()
         return not refused

@@ -10,18 +10,18 @@ import grpc
 
 from kvstore.client.base import ClientBase, connection_of
 from kvstore.client.blocking.connection import Connection, as_method
-from kvstore.client.blocking.platform import begun
+from kvstore.client.blocking.platform import auto_start
 from kvstore.client.registry import convert, operations
 from kvstore.client.registry.answers import HeartbeatResult
 from kvstore.client.registry.balancers import Balancer
-from kvstore.client.registry.blocking.registration import Heart, Registration
+from kvstore.client.registry.blocking.registration import Heartbeater, Registration
 from kvstore.client.registry.blocking.resolver import Resolver
 from kvstore.client.registry.blocking.watch import RegistryWatch
 from kvstore.client.registry.failures import Failure, judge
 from kvstore.client.registry.limits import DRAIN_S
 from kvstore.client.registry.outliers import Outliers
-from kvstore.client.registry.registration import wanted_instance
-from kvstore.client.registry.resolving import Toolbox, subscriber_name
+from kvstore.client.registry.registration import desired_instance
+from kvstore.client.registry.resolving import ResolverOptions, subscriber_name
 from kvstore.client.registry.retries import RetryBudget, RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, HEALTHY, Check, Selection, Status
@@ -52,7 +52,7 @@ class Registry:
 
     def __init__(self, client: ClientBase[Connection] | Connection) -> None:
         self._connection = connection_of(client)
-        self._heart = Heart(self._connection)
+        self._heartbeater = Heartbeater(self._connection)
 
     def register(
         self,
@@ -116,7 +116,7 @@ class Registry:
                 detected.
             InvalidRequestError: The server rejected the instance as invalid.
         """
-        wanted = wanted_instance(
+        desired = desired_instance(
             service,
             endpoint=self._connection.rotation.current,
             port=port,
@@ -136,11 +136,11 @@ class Registry:
             status=status,
             checks=checks,
         )
-        return begun(
+        return auto_start(
             Registration(
                 self._connection,
-                self._heart,
-                wanted,
+                self._heartbeater,
+                desired,
                 drain,
                 required=required,
                 handle_sigterm=handle_sigterm,
@@ -193,7 +193,7 @@ class Registry:
         if caller is not None:
             # A policy may route to a subset, whose balancer decides what is on standby there.
             selection = replace(selection, include_standby=True)
-        tools = Toolbox.make(
+        options = ResolverOptions.make(
             balancer=balancer,
             outliers=outliers,
             retry=retry,
@@ -202,14 +202,14 @@ class Registry:
             random=self._connection.random,
             clock=self._connection.clock,
         )
-        return begun(
+        return auto_start(
             Resolver(
                 self._connection,
                 namespace=namespace,
                 service=service,
                 selection=selection,
                 subscriber=subscriber_name() if subscriber is None else subscriber,
-                tools=tools,
+                tools=options,
                 caller=caller,
             )
         )
@@ -246,7 +246,7 @@ class Registry:
             subscriber=subscriber,
             after_revision=after_revision,
         )
-        return begun(RegistryWatch(self._connection, cursor, timeout))
+        return auto_start(RegistryWatch(self._connection, cursor, timeout))
 
     def heartbeat_stream(self, batches: Iterable[Sequence[int]]) -> Iterator[HeartbeatResult]:
         """Sends batches of heartbeats over a single stream, without failover.
@@ -261,21 +261,21 @@ class Registry:
             KvError: The stream failed.
         """
         connection = self._connection
-        sent = connection.logged_in()
+        sent_metadata = connection.ensure_logged_in()
         endpoint = connection.rotation.current
-        call = connection.streamed(
+        call = connection.open_stream(
             endpoint,
             operations.HEARTBEAT_STREAM,
             (pb.HeartbeatRequest(leases=leases) for leases in batches),
             kind="stream_stream",
-            metadata=sent,
+            metadata=sent_metadata,
         )
         try:
             for message in call:
                 yield convert.heartbeat_result(message)
         except grpc.RpcError as failure:
-            error = connection.failed(failure, endpoint)
-            connection.login.ended(error, sent)
+            error = connection.handle_failure(failure, endpoint)
+            connection.login.handle_stale_token(error, sent_metadata)
             raise error from None
         finally:
             call.cancel()

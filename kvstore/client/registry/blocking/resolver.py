@@ -10,7 +10,7 @@ from typing import Any, Self, TypeVar
 
 from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import Begun
+from kvstore.client.blocking.entered import AutoStarted
 from kvstore.client.blocking.platform import Signal, time_limit
 from kvstore.client.errors import DeadlineError, KvError
 from kvstore.client.registry.answers import Update
@@ -21,7 +21,7 @@ from kvstore.client.registry.deadlines import deadline, timeout_s
 from kvstore.client.registry.limiter import RateLimiter
 from kvstore.client.registry.limits import READY_TIMEOUT_S
 from kvstore.client.registry.manners import PolicyCursor
-from kvstore.client.registry.resolving import CallPlan, ResolverBase, Toolbox
+from kvstore.client.registry.resolving import CallPlan, ResolverBase, ResolverOptions
 from kvstore.client.registry.retries import RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.stubs import ServiceChannel
@@ -32,7 +32,7 @@ __all__ = ("Resolver",)
 T = TypeVar("T")
 
 
-class Resolver(Begun, ResolverBase):
+class Resolver(AutoStarted, ResolverBase):
     """A local cache of one service's instances, with client-side load balancing.
 
     Each registry change is applied and then acknowledged, so a draining instance can wait until no
@@ -48,11 +48,11 @@ class Resolver(Begun, ResolverBase):
         service: str,
         selection: Selection,
         subscriber: str,
-        tools: Toolbox,
+        tools: ResolverOptions,
         caller: str | None = None,
     ) -> None:
         """Creates a resolver. Use `Registry.resolver` instead of calling this directly."""
-        super().__init__(namespace, service, selection, tools, with_manners=caller is not None)
+        super().__init__(namespace, service, selection, tools, use_mesh_policy=caller is not None)
         self._connection = connection
         self._changed = Signal()
         self._closed = False
@@ -63,7 +63,7 @@ class Resolver(Begun, ResolverBase):
         self._policies: Reader | None = None
         if caller is not None:
             policy = PolicyCursor(namespace, service, caller)
-            self._policies = Reader(connection, policy, _Policies(self))
+            self._policies = Reader(connection, policy, _PolicySink(self))
 
     def wait_ready(self, timeout: float | None = None) -> Self:
         """Waits until the first list of instances has arrived.
@@ -78,10 +78,10 @@ class Resolver(Begun, ResolverBase):
             DeadlineError: The timeout expired or the resolver was closed.
         """
         check_process(self._pid)
-        self._begin()
+        self._start()
         self._changed.wait_for(lambda: self.ready or self._closed, timeout)
         if not self.ready:
-            raise DeadlineError(self._nobody(self.view)) from self._last_error
+            raise DeadlineError(self._no_instance_message(self.view)) from self._last_error
         return self
 
     def call(
@@ -122,14 +122,14 @@ class Resolver(Begun, ResolverBase):
             BulkheadFullError: The concurrency limit rejected the call.
             RateLimitedError: `limiter` rejected the call.
         """
-        clock = self._tools.clock
+        clock = self._options.clock
         with deadline(timeout, clock=clock):
-            if self._awaits_manners:
+            if self._awaiting_policy:
                 self.wait_ready(timeout_s(READY_TIMEOUT_S, clock=clock))
-            rules = self._manners
+            policy = self._mesh_policy
             with ExitStack() as permits:
-                permits.enter_context(deadline(rules.timeout_s, clock=clock))
-                for each in (limiter, bulkhead, rules.bulkhead):
+                permits.enter_context(deadline(policy.timeout_s, clock=clock))
+                for each in (limiter, bulkhead, policy.bulkhead):
                     if each is not None:
                         permits.enter_context(each.permit())
                 if breaker is not None:
@@ -138,22 +138,22 @@ class Resolver(Begun, ResolverBase):
 
     def _call(self, work: Callable[[Instance], T], plan: CallPlan) -> T:
         if not self.ready:
-            self.wait_ready(min(plan.ends - self._tools.clock(), READY_TIMEOUT_S))
+            self.wait_ready(min(plan.deadline - self._options.clock(), READY_TIMEOUT_S))
         while True:
             try:
                 return self._attempt(plan, work)
             except Exception as error:
-                pause = plan.pause_s(error)
-                if pause is None:
+                backoff = plan.backoff_s(error)
+                if backoff is None:
                     raise
-            self._changed.wait_for(lambda: self._closed, pause)
+            self._changed.wait_for(lambda: self._closed, backoff)
 
     def _attempt(self, plan: CallPlan, work: Callable[[Instance], T]) -> T:
         attempt = plan.begin()
-        clock = self._tools.clock
-        left = None if math.isinf(attempt.ends) else attempt.ends - clock()
+        clock = self._options.clock
+        remaining_s = None if math.isinf(attempt.deadline) else attempt.deadline - clock()
         try:
-            with deadline(left, clock=clock), time_limit(left):
+            with deadline(remaining_s, clock=clock), time_limit(remaining_s):
                 result = work(attempt.instance)
         except BaseException as error:
             plan.done(attempt, error)
@@ -191,12 +191,12 @@ class Resolver(Begun, ResolverBase):
         if self._policies:
             self._policies.join()
 
-    def _come(self) -> None:
-        self._begin()
+    def _on_enter(self) -> None:
+        self._start()
 
-    _go = close
+    _on_exit = close
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         if not self._reader.started and not self._closed:
             self._reader.start()
             if self._policies:
@@ -204,7 +204,7 @@ class Resolver(Begun, ResolverBase):
             self._connection.closing.subscribe(self._stop)
 
     def _stop(self) -> None:
-        if self._connection.deserted:
+        if self._connection.threads_gone:
             return
         self._closed = True
         self._reader.stop()
@@ -217,30 +217,30 @@ class Resolver(Begun, ResolverBase):
     # Callbacks from the reader.
 
     def apply(self, update: Update) -> None:
-        self._take(update)
+        self._apply_update(update)
         self._changed.fire()
 
     def lost(self, error: KvError, refused: bool) -> bool:
         # Reconnect even after a rejection: the namespace may be created or the permission granted
         # later.
-        self._cut_off(error)
+        self._mark_stale(error)
         return True
 
 
-class _Policies:
+class _PolicySink:
     """The sink that applies mesh policy updates to a resolver."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
 
     def apply(self, update: Any) -> None:
-        self._resolver._behave(update)
+        self._resolver._apply_policy(update)
         self._wake()
 
     def lost(self, error: KvError, refused: bool) -> bool:
-        goes_on = self._resolver._without_manners(error, refused)
+        reconnect = self._resolver._on_policy_stream_error(error, refused)
         self._wake()
-        return goes_on
+        return reconnect
 
     def _wake(self) -> None:
         self._resolver._changed.fire()

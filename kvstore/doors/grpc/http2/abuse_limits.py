@@ -11,10 +11,10 @@ from collections.abc import Callable
 from kvstore.doors.grpc.http2 import limits
 from kvstore.doors.grpc.http2.errors import ErrorCode, Http2Error
 
-__all__ = ("Nuisances", "PingPolicy")
+__all__ = ("FloodDetector", "PingPolicy")
 
 
-class Nuisances:
+class FloodDetector:
     """Counts the overhead frames of one connection. The clock is read only when a count exceeds its
     limit."""
 
@@ -41,10 +41,10 @@ class Nuisances:
         Raises Http2Error if the limit is exceeded.
         """
         self._frames += weight
-        if self._frames <= limits.NUISANCES + progress - self._frames_progress:
+        if self._frames <= limits.OVERHEAD_FRAMES + progress - self._frames_progress:
             return
         now = self._clock()
-        if now - self._frames_since < limits.NUISANCE_PERIOD_S:
+        if now - self._frames_since < limits.FLOOD_PERIOD_S:
             raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many pings or empty frames")
         self._frames, self._frames_since, self._frames_progress = 0, now, progress
 
@@ -52,11 +52,11 @@ class Nuisances:
         """Counts a client reset, given the total number of streams `opened`. Raises Http2Error if
         the limit is exceeded."""
         self._resets += 1
-        ended_well = opened - self._resets_opened - self._resets
-        if self._resets <= limits.RESETS + max(ended_well, 0):
+        completed = opened - self._resets_opened - self._resets
+        if self._resets <= limits.RESETS + max(completed, 0):
             return
         now = self._clock()
-        if now - self._resets_since < limits.NUISANCE_PERIOD_S:
+        if now - self._resets_since < limits.FLOOD_PERIOD_S:
             raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many stream resets")
         self._resets, self._resets_since, self._resets_opened = 0, now, opened
 
@@ -84,10 +84,10 @@ class PingPolicy:
         if not self._min_time_s:
             return
         now = self._clock()
-        quiet_s, self._last_at = now - self._last_at, now
+        interval_s, self._last_at = now - self._last_at, now
         if sent != self._sent:
             self._sent, self._strikes = sent, 0
-        elif quiet_s < (self._min_time_s if busy else limits.IDLE_PING_S):
+        elif interval_s < (self._min_time_s if busy else limits.IDLE_PING_S):
             self._strikes += 1
             if self._strikes > limits.PING_STRIKES:
                 raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")

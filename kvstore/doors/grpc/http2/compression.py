@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.errors import Code, EtcdError
 
-__all__ = ("ACCEPTED", "ENCODINGS", "IDENTITY", "expand")
+__all__ = ("ACCEPTED", "ENCODINGS", "IDENTITY", "decompress")
 
 IDENTITY: Final = 0
 
@@ -27,7 +27,7 @@ ACCEPTED: Final = b",".join(ENCODINGS)
 """The value of `grpc-accept-encoding`."""
 
 
-def expand(data: bytes, encoding: int, limit: int) -> bytes:
+def decompress(data: bytes, encoding: int, limit: int) -> bytes:
     """Decompresses a message. Raises EtcdError if it is corrupt or as soon as the output exceeds
     `limit` bytes.
 
@@ -38,18 +38,18 @@ def expand(data: bytes, encoding: int, limit: int) -> bytes:
     try:
         message = inflater.decompress(data, limit + 1)
     except zlib.error as error:
-        raise _damaged(str(error)) from None
+        raise _corrupt(str(error)) from None
     if len(message) > limit:
         raise EtcdError(
             Code.RESOURCE_EXHAUSTED,
             f"grpc: received message after decompression larger than max {limit}",
         )
     if not inflater.eof:
-        raise _damaged("unexpected end of data")
+        raise _corrupt("unexpected end of data")
     if inflater.unused_data:
-        raise _damaged(f"{len(inflater.unused_data)} trailing bytes")
+        raise _corrupt(f"{len(inflater.unused_data)} trailing bytes")
     return message
 
 
-def _damaged(reason: str) -> EtcdError:
+def _corrupt(reason: str) -> EtcdError:
     return EtcdError(Code.INTERNAL, f"grpc: failed to decompress the received message: {reason}")

@@ -13,19 +13,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from kvstore.base.arriving import ARRIVING
+from kvstore.base.arriving import REQUEST_BUDGET
 from kvstore.doors.grpc.http2 import frames, limits, responses
-from kvstore.doors.grpc.http2.abuse_limits import Nuisances, PingPolicy
+from kvstore.doors.grpc.http2.abuse_limits import FloodDetector, PingPolicy
 from kvstore.doors.grpc.http2.errors import ErrorCode, Http2Error
 from kvstore.doors.grpc.http2.flow import DEFAULT_WINDOW, MAX_WINDOW, ReceiveWindow
 from kvstore.doors.grpc.http2.frames import Setting
 from kvstore.doors.grpc.http2.headers import HeaderDecoder
-from kvstore.doors.grpc.http2.kept_bytes import Load
+from kvstore.doors.grpc.http2.kept_bytes import BufferUsage
 from kvstore.doors.grpc.http2.output import Output, Stream
-from kvstore.doors.grpc.http2.requests import MALFORMED, Opening, Request, trailers_are_sound
+from kvstore.doors.grpc.http2.requests import (
+    MALFORMED,
+    Request,
+    RequestAndTimeout,
+    trailers_are_valid,
+)
 from kvstore.errors import TOO_MANY_REQUESTS
 
-__all__ = ("Connection", "Host")
+__all__ = ("Connection", "StreamFactory")
 
 _SETTINGS: Final = (
     (Setting.INITIAL_WINDOW_SIZE, limits.STREAM_WINDOW_BYTES),
@@ -34,24 +39,24 @@ _SETTINGS: Final = (
 
 
 _OVERLOADED: Final = Request(
-    None, refusal=responses.refusal(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
+    None, rejection=responses.trailers_only(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
 )
 
 
-def _nothing(_name: str, default: Any) -> Any:
+def _no_extra_info(_name: str, default: Any) -> Any:
     return default
 
 
 class _PartialMessage(Protocol):
     """A stream's receive buffer that holds an incomplete message."""
 
-    def is_late(self, now: float, /) -> bool: ...
+    def is_timed_out(self, now: float, /) -> bool: ...
 
 
-class Host(Protocol):
+class StreamFactory(Protocol):
     """Parses requests and opens streams on behalf of connections."""
 
-    def read_request(self, fields: tuple[tuple[bytes, bytes], ...] | None) -> Opening:
+    def read_request(self, fields: tuple[tuple[bytes, bytes], ...] | None) -> RequestAndTimeout:
         """Parses a header list into a request."""
 
     def open(
@@ -65,27 +70,27 @@ class Connection(Output):
 
     def __init__(
         self,
-        host: Host,
+        factory: StreamFactory,
         peer: str,
         *,
         clock: Callable[[], float],
         on_output: Callable[[], None],
         max_streams: int = limits.STREAMS_PER_CONNECTION,
         min_ping_s: float = 0.0,
-        load: Load | None = None,
+        usage: BufferUsage | None = None,
     ) -> None:
-        super().__init__(on_output, load)
-        self._host = host
+        super().__init__(on_output, usage)
+        self._factory = factory
         self.clock = clock
         self.peer = peer
-        self.extra_info: Callable[[str, Any], Any] = _nothing
+        self.extra_info: Callable[[str, Any], Any] = _no_extra_info
         """Returns information about the client's socket, like
         `asyncio.BaseTransport.get_extra_info`."""
         self.certificate_user: str | None = None
         """The user name in the client certificate, or None if certificate authentication is not in
         use."""
         self._max_streams = min(max_streams, limits.STREAMS_PER_CONNECTION)
-        self.held_bytes = 0
+        self.buffered_bytes = 0
         """Request bytes buffered across all streams, either in incomplete messages or not yet
         read."""
         self.unfinished: dict[int, _PartialMessage] = {}
@@ -95,21 +100,21 @@ class Connection(Output):
         self.finished = False
         """Whether GOAWAY was sent because of an error. Nothing is written after the current
         `out`."""
-        self.leaving = False
+        self.draining = False
         """Whether GOAWAY was sent for a graceful shutdown. New streams are rejected."""
-        self.postponed: list[frames.Frame] = []
+        self.deferred_frames: list[frames.Frame] = []
         """Frames deferred to the next event loop iteration. `feed` resumes them even when given no
         data."""
         # Frame parsing and input limits.
         self._splitter = frames.FrameSplitter()
         self._preface = frames.PREFACE
-        self._decoder = HeaderDecoder(host.read_request)
+        self._decoder = HeaderDecoder(factory.read_request)
         self._window = ReceiveWindow(limits.CONNECTION_WINDOW_BYTES)
-        self._nuisances = Nuisances(clock)
+        self._flood_detector = FloodDetector(clock)
         self._pings = PingPolicy(clock, min_ping_s)
         self._last_id = 0
         self._block: bytearray | None = None
-        self._block_of = (0, 0)
+        self._block_owner = (0, 0)
         self._block_frames = 0
         # Handlers by frame type.
         self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
@@ -137,15 +142,15 @@ class Connection(Output):
                 data = self._read_preface(data)
             handlers = self._handlers
             received = self._splitter.feed(data)
-            if self.postponed:
-                received = self.postponed + received
-                self.postponed = []
-            self.expanded = 0
+            if self.deferred_frames:
+                received = self.deferred_frames + received
+                self.deferred_frames = []
+            self.decompressed_bytes = 0
             if received and not self.established:
                 self._establish(received[0])
             for frame in received:
-                if self.expanded and self.strained:
-                    self.postponed.append(frame)
+                if self.decompressed_bytes and self.decompression_exhausted:
+                    self.deferred_frames.append(frame)
                     continue
                 kind, flags, stream_id, payload = frame
                 if self._block is not None and kind != frames.CONTINUATION:
@@ -154,13 +159,13 @@ class Connection(Output):
                 if handler is not None:
                     handler(flags, stream_id, payload)
                 else:
-                    self._nuisances.frame(self._progress)
-            if self._splitter.oversized and not self.postponed:
+                    self._flood_detector.frame(self._progress)
+            if self._splitter.oversized and not self.deferred_frames:
                 raise Http2Error(
                     ErrorCode.FRAME_SIZE_ERROR, "frame exceeds SETTINGS_MAX_FRAME_SIZE"
                 )
-        except Http2Error as fault:
-            self._give_up(fault)
+        except Http2Error as error:
+            self._fail(error)
         finally:
             self._busy = False
 
@@ -173,8 +178,8 @@ class Connection(Output):
         if not self._preface:
             pairs = (*_SETTINGS, (Setting.MAX_CONCURRENT_STREAMS, self._max_streams))
             self.out.append(frames.settings(pairs))
-            widening = limits.CONNECTION_WINDOW_BYTES - DEFAULT_WINDOW
-            self.out.append(frames.window_update(0, widening))
+            increment = limits.CONNECTION_WINDOW_BYTES - DEFAULT_WINDOW
+            self.out.append(frames.window_update(0, increment))
         return data[count:]
 
     def _establish(self, first: frames.Frame) -> None:
@@ -183,10 +188,10 @@ class Connection(Output):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
         self.established = True
 
-    def _give_up(self, fault: Http2Error) -> None:
+    def _fail(self, error: Http2Error) -> None:
         self.finished = True
         self.lost()
-        self.out.append(frames.goaway(self._last_id, fault.code, fault.reason))
+        self.out.append(frames.goaway(self._last_id, error.code, error.reason))
 
     def lost(self) -> None:
         """Notifies every call that the client has disconnected."""
@@ -196,14 +201,14 @@ class Connection(Output):
         for stream in streams.values():
             stream.lost()
 
-    def leave(self) -> None:
+    def drain(self) -> None:
         """Starts a graceful shutdown: rejects new streams and lets open ones continue."""
-        if not self.leaving and not self.finished:
-            self.leaving = True
+        if not self.draining and not self.finished:
+            self.draining = True
             self.out.append(
                 frames.goaway(self._last_id, ErrorCode.NO_ERROR, "server is shutting down")
             )
-            self._touch()
+            self._notify()
 
     def stop(self) -> None:
         """Fails the calls that are still open."""
@@ -213,19 +218,19 @@ class Connection(Output):
     def ping(self) -> None:
         """Sends a keepalive ping."""
         self.out.append(frames.ping(b"kvstore?", ack=False))
-        self._touch()
+        self._notify()
 
-    def hold(self, count: int) -> None:
+    def add_buffered(self, count: int) -> None:
         """Adds `count` to the number of buffered request bytes."""
-        self.held_bytes += count
-        ARRIVING.bytes += count
+        self.buffered_bytes += count
+        REQUEST_BUDGET.bytes += count
 
-    def end_slow(self) -> None:
+    def expire_slow_requests(self) -> None:
         """Fails the calls whose requests have exceeded the read timeout."""
         now = self.clock()
         for stream_id, inbox in list(self.unfinished.items()):
             stream = self.streams.get(stream_id)
-            if stream is not None and inbox.is_late(now):
+            if stream is not None and inbox.is_timed_out(now):
                 stream.expire()
 
     # Frame handlers.
@@ -255,18 +260,18 @@ class Connection(Output):
             stream.data(payload, size, True)
         else:
             if not payload:
-                self._nuisances.frame(self._progress)
+                self._flood_detector.frame(self._progress)
             stream.data(payload, size, False)
 
     def _data_on_closed(self, flags: int, stream_id: int) -> None:
-        self._check_begun(stream_id)
+        self._check_opened(stream_id)
         if stream_id not in self._dropped:
-            self._nuisances.frame(self._progress)
+            self._flood_detector.frame(self._progress)
             self.reset(stream_id, ErrorCode.STREAM_CLOSED)
         if flags & frames.END_STREAM:
             self._dropped.pop(stream_id, None)
 
-    def _check_begun(self, stream_id: int) -> None:
+    def _check_opened(self, stream_id: int) -> None:
         if stream_id > self._last_id or not stream_id & 1:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"no such stream: {stream_id}")
 
@@ -279,12 +284,12 @@ class Connection(Output):
             self._header_block(flags, stream_id, payload)
         else:
             self._block = bytearray(payload)
-            self._block_of = flags, stream_id
+            self._block_owner = flags, stream_id
             self._block_frames = 0
 
     def _continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = self._block
-        if block is None or stream_id != self._block_of[1]:
+        if block is None or stream_id != self._block_owner[1]:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
         block += payload
         self._block_frames += 1
@@ -295,7 +300,7 @@ class Connection(Output):
             raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
         if flags & frames.END_HEADERS:
             self._block = None
-            self._header_block(*self._block_of, bytes(block))
+            self._header_block(*self._block_owner, bytes(block))
 
     def _header_block(self, flags: int, stream_id: int, block: bytes) -> None:
         if stream_id <= self._last_id:
@@ -303,26 +308,26 @@ class Connection(Output):
             return
         self._last_id = stream_id
         request, timeout_s = self._decoder.read(block)
-        if request.method is None or len(self.streams) >= self._max_streams or self.leaving:
-            self._refuse(flags, stream_id, request)
+        if request.method is None or len(self.streams) >= self._max_streams or self.draining:
+            self._reject(flags, stream_id, request)
             return
         if self.queued_bytes and self.congested:
-            self._refuse(flags, stream_id, _OVERLOADED)
+            self._reject(flags, stream_id, _OVERLOADED)
             return
-        stream = self._host.open(self, stream_id, request, timeout_s)
+        stream = self._factory.open(self, stream_id, request, timeout_s)
         self.streams[stream_id] = stream
         if flags & frames.END_STREAM:
             stream.open = False
-            stream.ended()
+            stream.half_closed()
 
-    def _refuse(self, flags: int, stream_id: int, request: Request) -> None:
+    def _reject(self, flags: int, stream_id: int, request: Request) -> None:
         ended = flags & frames.END_STREAM
         if request is MALFORMED:
             code = ErrorCode.PROTOCOL_ERROR
         elif request.method is not None:
             code = ErrorCode.REFUSED_STREAM
         else:
-            self.write_headers(stream_id, request.refusal, end_stream=True)
+            self.write_headers(stream_id, request.rejection, end_stream=True)
             if not ended:
                 self._drop(stream_id, ErrorCode.NO_ERROR)
             return
@@ -337,20 +342,20 @@ class Connection(Output):
         if stream is None:
             if stream_id not in self._dropped:
                 raise Http2Error(ErrorCode.STREAM_CLOSED, f"HEADERS on closed stream {stream_id}")
-            self._nuisances.frame(self._progress)
+            self._flood_detector.frame(self._progress)
         elif not stream.open:
             self.reset(stream_id, ErrorCode.STREAM_CLOSED)
-        elif not flags & frames.END_STREAM or fields is None or not trailers_are_sound(fields):
+        elif not flags & frames.END_STREAM or fields is None or not trailers_are_valid(fields):
             self.reset(stream_id, ErrorCode.PROTOCOL_ERROR)
         else:
             stream.open = False
-            stream.ended()
+            stream.half_closed()
 
     def _rst_stream(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid RST_STREAM length")
-        self._check_begun(stream_id)
-        self._nuisances.reset(self._last_id // 2)
+        self._check_opened(stream_id)
+        self._flood_detector.reset(self._last_id // 2)
         self._dropped.pop(stream_id, None)
         stream = self.streams.pop(stream_id, None)
         if stream is not None:
@@ -362,19 +367,19 @@ class Connection(Output):
         increment = int.from_bytes(payload, "big") & MAX_WINDOW
         if stream_id == 0:
             self.send_window += increment
-            self._widened += increment
+            self._total_window += increment
             if not increment or self.send_window > MAX_WINDOW:
                 code = ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR
                 raise Http2Error(code, f"invalid WINDOW_UPDATE increment: {increment}")
-            self._feed_the_starved()
+            self._wake_starved()
             return
-        self._check_begun(stream_id)
+        self._check_opened(stream_id)
         stream = self.streams.get(stream_id)
         if stream is None:
             return
         if not increment:
             self.reset(stream_id, ErrorCode.PROTOCOL_ERROR)
-        elif not stream.widen(increment):
+        elif not stream.increase_window(increment):
             self.reset(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
         else:
             self._ready[stream_id] = stream
@@ -384,7 +389,7 @@ class Connection(Output):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
         if len(payload) % 6 or (flags & frames.ACK and payload):
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS length")
-        self._nuisances.frame(self._progress)
+        self._flood_detector.frame(self._progress)
         if flags & frames.ACK:
             return
         for name, value in frames.parse_settings(payload):
@@ -394,7 +399,7 @@ class Connection(Output):
                 # Response headers never use the dynamic table, so later limits are irrelevant once
                 # its size is 0.
                 self._encoder_table = 0
-                self._table_notice = True
+                self._table_update_pending = True
             elif (name == Setting.ENABLE_PUSH and value > 1) or (
                 name == Setting.MAX_FRAME_SIZE and not frames.MAX_FRAME <= value < 2**24
             ):
@@ -405,8 +410,8 @@ class Connection(Output):
 
     def _set_initial_window(self, size: int) -> None:
         # This visits every open stream, and one frame can carry 2,700 such settings.
-        weight = len(self.streams) // limits.STREAMS_PER_NUISANCE
-        self._nuisances.frame(self._progress, weight)
+        weight = len(self.streams) // limits.STREAMS_PER_OVERHEAD_FRAME
+        self._flood_detector.frame(self._progress, weight)
         if size > MAX_WINDOW or any(
             size + stream.delta > MAX_WINDOW for stream in self.streams.values()
         ):
@@ -420,7 +425,7 @@ class Connection(Output):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid PING length")
-        self._nuisances.frame(self._progress)
+        self._flood_detector.frame(self._progress)
         if not flags & frames.ACK:
             self._pings.ping(self.sent, bool(self.streams))
             self.out.append(frames.ping(payload, ack=True))
@@ -429,7 +434,7 @@ class Connection(Output):
         """Ignores priorities, which RFC 9113 deprecates."""
         if not stream_id:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "PRIORITY without a stream")
-        self._nuisances.frame(self._progress)
+        self._flood_detector.frame(self._progress)
         if len(payload) != 5 and stream_id in self.streams:
             self.reset(stream_id, ErrorCode.FRAME_SIZE_ERROR)
 
@@ -439,7 +444,7 @@ class Connection(Output):
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY length")
-        self._nuisances.frame(self._progress)
+        self._flood_detector.frame(self._progress)
 
     def _push_promise(self, _flags: int, _stream_id: int, _payload: bytes) -> None:
         raise Http2Error(ErrorCode.PROTOCOL_ERROR, "clients must not push")

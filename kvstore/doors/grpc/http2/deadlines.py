@@ -10,17 +10,17 @@ from typing import Protocol
 
 from kvstore.doors.grpc.http2 import limits
 
-__all__ = ("Bucket", "Deadlines", "Expiring")
+__all__ = ("Bucket", "Deadlines", "Expirable")
 
 
-class Expiring(Protocol):
+class Expirable(Protocol):
     """A call that has a deadline."""
 
     def expire(self) -> None:
         """Called when the deadline has passed."""
 
 
-Bucket = dict[int, Expiring]
+Bucket = dict[int, Expirable]
 """Calls whose deadlines fall in the same time step, keyed by `id()`."""
 
 
@@ -38,20 +38,20 @@ class Deadlines:
         self._schedule = schedule
         self._step_s = step_s
         self._buckets: dict[int, Bucket] = {}
-        self._timing = False
+        self._timer_running = False
 
-    def add(self, call: Expiring, seconds: float) -> Bucket:
+    def add(self, call: Expirable, seconds: float) -> Bucket:
         """Adds a call that expires in `seconds`. Returns the bucket to pass to `remove`."""
         number = int((self._clock() + seconds) / self._step_s) + 1
         bucket = self._buckets.setdefault(number, {})
         bucket[id(call)] = call
-        if not self._timing:
-            self._timing = True
+        if not self._timer_running:
+            self._timer_running = True
             self._schedule(self._step_s, self._tick)
         return bucket
 
     @staticmethod
-    def remove(call: Expiring, bucket: Bucket) -> None:
+    def remove(call: Expirable, bucket: Bucket) -> None:
         """Removes a call that completed before its deadline."""
         bucket.pop(id(call), None)
 
@@ -62,6 +62,6 @@ class Deadlines:
                 call.expire()
         for number in [number for number, bucket in self._buckets.items() if not bucket]:
             del self._buckets[number]
-        self._timing = bool(self._buckets)
-        if self._timing:
+        self._timer_running = bool(self._buckets)
+        if self._timer_running:
             self._schedule(self._step_s, self._tick)

@@ -9,10 +9,10 @@ from kvstore.doors.grpc.call import BidiMethod, Method, MethodTable, UnaryMethod
 from kvstore.doors.grpc.http2.connection import Connection
 from kvstore.doors.grpc.http2.deadlines import Deadlines
 from kvstore.doors.grpc.http2.output import Stream
-from kvstore.doors.grpc.http2.plain import PlainStream
+from kvstore.doors.grpc.http2.plain import Http1BridgeStream
 from kvstore.doors.grpc.http2.requests import Request, RequestReader
 from kvstore.doors.grpc.http2.sessions import BidiCall
-from kvstore.doors.grpc.http2.single_request import Context, StreamCall, UnaryCall
+from kvstore.doors.grpc.http2.single_request import CallContext, StreamCall, UnaryCall
 
 __all__ = ("Dispatcher",)
 
@@ -31,7 +31,7 @@ class Dispatcher:
         http1: Callable[[], Any] | None = None,
     ) -> None:
         self._http1 = http1
-        self._context = Context(table, max_message_bytes, deadlines)
+        self._context = CallContext(table, max_message_bytes, deadlines)
         services = {method.service for method in table}
         self.read_request = RequestReader(table.get, services.__contains__, http1 is not None).read
 
@@ -45,5 +45,5 @@ class Dispatcher:
         if kind is BidiMethod:
             return BidiCall(self._context, connection, stream_id, request, timeout_s)
         if kind is Method and self._http1 is not None:
-            return PlainStream(connection, stream_id, request.head, timeout_s, self._http1)
+            return Http1BridgeStream(connection, stream_id, request.head, timeout_s, self._http1)
         return StreamCall(self._context, connection, stream_id, request, timeout_s)

@@ -14,36 +14,36 @@ MAX_WINDOW: Final = 2**31 - 1
 class ReceiveWindow:
     """Tracks received bytes and replenishes the client's window in a few large increments."""
 
-    __slots__ = ("_low", "_owed", "left")
+    __slots__ = ("_threshold", "_unannounced", "remaining")
 
     def __init__(self, size: int) -> None:
-        self.left = size
+        self.remaining = size
         """Bytes that the client may still send."""
-        self._owed = 0
-        self._low = size // 2
+        self._unannounced = 0
+        self._threshold = size // 2
 
     def take(self, count: int) -> bool:
         """Consumes window for received bytes. Returns False if the client exceeded the window."""
-        self.left -= count
-        return self.left >= 0
+        self.remaining -= count
+        return self.remaining >= 0
 
-    def give_back(self, count: int) -> int:
+    def release(self, count: int) -> int:
         """Releases window for processed bytes. Returns the increment to send now, or 0 if it is too
         small to justify a frame."""
-        self._owed += count
-        if self._owed < self._low:
+        self._unannounced += count
+        if self._unannounced < self._threshold:
             return 0
-        increment, self._owed = self._owed, 0
-        self.left += increment
+        increment, self._unannounced = self._unannounced, 0
+        self.remaining += increment
         return increment
 
     def pass_through(self, count: int) -> int:
-        """Combines `take` and `give_back` for bytes that are processed immediately.
+        """Combines `take` and `release` for bytes that are processed immediately.
 
         Returns the increment, or -1, without consuming anything, if the client exceeded the window.
         """
-        if count > self.left:
+        if count > self.remaining:
             return -1
-        self.left -= count
-        self._owed += count
-        return 0 if self._owed < self._low else self.give_back(0)
+        self.remaining -= count
+        self._unannounced += count
+        return 0 if self._unannounced < self._threshold else self.release(0)

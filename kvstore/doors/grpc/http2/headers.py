@@ -22,7 +22,7 @@ from hpack.table import HeaderTable
 from kvstore.doors.grpc.http2 import limits
 from kvstore.doors.grpc.http2.errors import ErrorCode, Http2Error
 
-__all__ = ("EMPTY_THE_TABLE", "Field", "HeaderDecoder", "encode")
+__all__ = ("ZERO_TABLE_SIZE", "Field", "HeaderDecoder", "encode")
 
 Field = tuple[bytes, bytes]
 """(name, value)"""
@@ -37,11 +37,11 @@ _INTEGER_BYTES: Final = 4
 """Maximum continuation bytes in an integer. This allows values up to 2^28, far above every
 limit."""
 
-EMPTY_THE_TABLE: Final = b"\x20"
+ZERO_TABLE_SIZE: Final = b"\x20"
 """A dynamic table size update that sets the size to 0. It must precede a header block."""
 
 
-def _fault(reason: str) -> Http2Error:
+def _compression_error(reason: str) -> Http2Error:
     return Http2Error(ErrorCode.COMPRESSION_ERROR, reason)
 
 
@@ -52,7 +52,7 @@ class HeaderDecoder(Generic[T]):
     It receives None if the list exceeds `max_list_bytes`.
     """
 
-    __slots__ = ("_entries", "_interpret", "_known", "_max_list", "_room", "_size")
+    __slots__ = ("_cache", "_capacity", "_entries", "_interpret", "_max_list", "_size")
 
     def __init__(
         self,
@@ -63,21 +63,21 @@ class HeaderDecoder(Generic[T]):
         self._max_list = max_list_bytes
         self._entries: deque[Field] = deque()
         self._size = 0
-        self._room = limits.HEADER_TABLE_BYTES
-        self._known: dict[bytes, T] = {}
+        self._capacity = limits.HEADER_TABLE_BYTES
+        self._cache: dict[bytes, T] = {}
 
     def read(self, block: bytes) -> T:
         """Decodes and interprets a request's header block. Raises Http2Error."""
-        known = self._known.get(block)
-        if known is not None:
-            return known
+        cached = self._cache.get(block)
+        if cached is not None:
+            return cached
         fields, changed = self._decode(block)
-        meaning = self._interpret(fields)
+        parsed = self._interpret(fields)
         if not changed and len(block) <= limits.BLOCK_CACHE_ENTRY_BYTES:
-            if len(self._known) >= limits.BLOCK_CACHE_ENTRIES:
-                self._known.clear()
-            self._known[block] = meaning
-        return meaning
+            if len(self._cache) >= limits.BLOCK_CACHE_ENTRIES:
+                self._cache.clear()
+            self._cache[block] = parsed
+        return parsed
 
     def decode(self, block: bytes) -> tuple[Field, ...] | None:
         """Returns the raw header list, or None if it is too large. Raises Http2Error."""
@@ -103,9 +103,9 @@ class HeaderDecoder(Generic[T]):
                     # Dynamic table size update, allowed only before the first field (RFC 7541,
                     # section 4.2).
                     if fields or size:
-                        raise _fault("table size update after a field")
-                    room, position = _integer_at(block, position, 0x1F)
-                    self._resize(room)
+                        raise _compression_error("table size update after a field")
+                    capacity, position = _integer_at(block, position, 0x1F)
+                    self._resize(capacity)
                     changed = True
                     continue
                 else:
@@ -125,10 +125,10 @@ class HeaderDecoder(Generic[T]):
                 if size <= self._max_list:
                     fields.append(field)
         except IndexError:
-            raise _fault("truncated header field") from None
+            raise _compression_error("truncated header field") from None
         finally:
-            if changed and self._known:
-                self._known.clear()
+            if changed and self._cache:
+                self._cache.clear()
         return (tuple(fields) if size <= self._max_list else None), changed
 
     def _entry(self, index: int) -> Field:
@@ -137,21 +137,21 @@ class HeaderDecoder(Generic[T]):
         index -= _STATIC_COUNT + 1
         if 0 <= index < len(self._entries):
             return self._entries[index]
-        raise _fault("header field index out of range")
+        raise _compression_error("header field index out of range")
 
     def _insert(self, field: Field) -> None:
         size = len(field[0]) + len(field[1]) + _ENTRY_OVERHEAD
-        self._evict(self._room - size)
+        self._evict(self._capacity - size)
         # An entry larger than the table empties it. That is not an error.
-        if size <= self._room:
+        if size <= self._capacity:
             self._entries.appendleft(field)
             self._size += size
 
-    def _resize(self, room: int) -> None:
-        if room > limits.HEADER_TABLE_BYTES:
-            raise _fault("table size update exceeds SETTINGS_HEADER_TABLE_SIZE")
-        self._room = room
-        self._evict(room)
+    def _resize(self, capacity: int) -> None:
+        if capacity > limits.HEADER_TABLE_BYTES:
+            raise _compression_error("table size update exceeds SETTINGS_HEADER_TABLE_SIZE")
+        self._capacity = capacity
+        self._evict(capacity)
 
     def _evict(self, limit: int) -> None:
         entries = self._entries
@@ -175,7 +175,7 @@ def _integer(block: bytes, position: int, value: int) -> tuple[int, int]:
         value += (byte & 0x7F) << shift
         if byte < 0x80:
             return value, position
-    raise _fault("header integer out of bounds")
+    raise _compression_error("header integer out of bounds")
 
 
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
@@ -183,13 +183,13 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
     length, position = _integer_at(block, position, 0x7F)
     end = position + length
     if end > len(block):
-        raise _fault("truncated header string")
+        raise _compression_error("truncated header string")
     text = block[position:end]
     if huffman:
         try:
             text = decode_huffman(text)
         except HPACKDecodingError:
-            raise _fault("invalid Huffman code") from None
+            raise _compression_error("invalid Huffman code") from None
     return text, end
 
 

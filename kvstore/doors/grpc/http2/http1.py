@@ -7,12 +7,12 @@ from typing import Final
 
 from kvstore.doors.grpc.http2.headers import Field
 
-__all__ = ("HEAD_END", "LINE_END", "OF_ONE_HOP", "deadline_line", "http1_head")
+__all__ = ("HEAD_END", "LINE_END", "HOP_BY_HOP", "deadline_line", "http1_head")
 
 LINE_END: Final = b"\r\n"
 HEAD_END: Final = b"\r\n\r\n"
 
-OF_ONE_HOP: Final = frozenset(
+HOP_BY_HOP: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
 """Hop-by-hop headers, which HTTP/2 forbids."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.base.arriving import arrival_s
+from kvstore.base.arriving import read_timeout_s
 from kvstore.doors.grpc.http2 import limits
-from kvstore.doors.grpc.http2.compression import expand
+from kvstore.doors.grpc.http2.compression import decompress
 from kvstore.doors.grpc.http2.flow import ReceiveWindow
 from kvstore.doors.grpc.http2.messages import MessageReader
 from kvstore.doors.grpc.http2.responses import PREFIX, PREFIX_BYTES
@@ -53,7 +53,7 @@ class Inbox:
         """Returns the number of buffered bytes not yet returned as a message."""
         return len(self._messages)
 
-    def whole(self, payload: bytes, size: int) -> bytes | None:
+    def single_message(self, payload: bytes, size: int) -> bytes | None:
         """Fast path: returns the message if the frame holds exactly one and nothing else is
         buffered.
 
@@ -70,7 +70,7 @@ class Inbox:
         if increment:
             if increment < 0:
                 return None
-            self._connection.widen(self._stream_id, increment)
+            self._connection.send_window_update(self._stream_id, increment)
         self.total += len(payload)
         return payload[PREFIX_BYTES:]
 
@@ -89,8 +89,8 @@ class Inbox:
         if self._stream_id not in connection.unfinished:
             connection.unfinished[self._stream_id] = self
             self._since = connection.clock()
-        connection.hold(len(payload))
-        if connection.load.holds_too_much(connection.held_bytes):
+        connection.add_buffered(len(payload))
+        if connection.usage.exceeds_request_limit(connection.buffered_bytes):
             raise TOO_MANY_REQUESTS
         return True
 
@@ -99,7 +99,7 @@ class Inbox:
         rejected."""
         before = len(self._messages)
         message = self._messages.next()
-        self._connection.hold(len(self._messages) - before)
+        self._connection.add_buffered(len(self._messages) - before)
         if message is not None:
             if len(self._messages):
                 self._since = self._connection.clock()
@@ -108,20 +108,20 @@ class Inbox:
         if message is None or not self._messages.compressed:
             return message
         # Charge the maximum size first, so that a rejected message is charged in full.
-        self._connection.expanded += self._limit
-        message = expand(message, self._encoding, self._limit)
-        self._connection.expanded -= self._limit - len(message)
+        self._connection.decompressed_bytes += self._limit
+        message = decompress(message, self._encoding, self._limit)
+        self._connection.decompressed_bytes -= self._limit - len(message)
         return message
 
     def check(self) -> None:
         """Raises EtcdError as soon as the next message is known to be unacceptable."""
         self._messages.check()
 
-    def is_late(self, now: float) -> bool:
+    def is_timed_out(self, now: float) -> bool:
         """Returns whether an incomplete message has exceeded the read timeout. Complete messages
         never time out."""
         size = len(self._messages)
-        if not size or now <= self._since + arrival_s(size):
+        if not size or now <= self._since + read_timeout_s(size):
             return False
         try:
             end = self._messages.check()
@@ -129,16 +129,16 @@ class Inbox:
             return False
         return end is None or size < end
 
-    def give_back(self) -> None:
+    def release_window(self) -> None:
         """Replenishes the window for all received bytes, which were either read or belong to an
         incomplete message."""
-        increment = self._window.give_back(self._unread)
+        increment = self._window.release(self._unread)
         self._unread = 0
         if increment:
-            self._connection.widen(self._stream_id, increment)
+            self._connection.send_window_update(self._stream_id, increment)
 
     def close(self) -> None:
         """Discards all buffered data."""
-        self._connection.hold(-len(self._messages))
+        self._connection.add_buffered(-len(self._messages))
         self._connection.unfinished.pop(self._stream_id, None)
         self._messages.clear()

@@ -3,13 +3,13 @@ limits."""
 
 from __future__ import annotations
 
-from kvstore.base.arriving import ARRIVING
+from kvstore.base.arriving import REQUEST_BUDGET
 from kvstore.doors.grpc.http2 import limits
 
-__all__ = ("Load",)
+__all__ = ("BufferUsage",)
 
 
-class Load:
+class BufferUsage:
     """Server-wide total of queued response bytes. Each connection also tracks its own share.
 
     Buffered requests are charged to a budget shared with all other front ends. While a total is
@@ -23,13 +23,13 @@ class Load:
         self.queued_bytes = 0
         """Response bytes blocked by flow control or by the socket."""
 
-    def queues_too_much(self, own_bytes: int) -> bool:
+    def exceeds_response_limit(self, own_bytes: int) -> bool:
         """Returns whether a connection with `own_bytes` of queued responses must not generate
         more."""
         return own_bytes > limits.QUEUED_BYTES or (
             own_bytes > limits.SHARE_BYTES and self.queued_bytes > limits.SERVER_QUEUED_BYTES
         )
 
-    def holds_too_much(self, own_bytes: int) -> bool:
+    def exceeds_request_limit(self, own_bytes: int) -> bool:
         """Returns whether a connection with `own_bytes` of buffered requests must not send more."""
-        return own_bytes > limits.HELD_BYTES or ARRIVING.refuses(own_bytes)
+        return own_bytes > limits.BUFFERED_REQUEST_BYTES or REQUEST_BUDGET.rejects(own_bytes)

@@ -11,16 +11,16 @@ __all__ = (
     "DEADLINE_STEP_S",
     "DRAIN_BYTES",
     "DROPPED_STREAMS",
-    "EXPANDED_BYTES",
+    "DECOMPRESSED_BYTES",
     "HEADER_BLOCK_BYTES",
     "HEADER_LIST_BYTES",
     "HEADER_TABLE_BYTES",
-    "HELD_BYTES",
+    "BUFFERED_REQUEST_BYTES",
     "IDLE_PING_S",
-    "KEPT_ANSWER_BYTES",
+    "SMALL_RESPONSE_BYTES",
     "MESSAGE_TEXT_BYTES",
-    "NUISANCES",
-    "NUISANCE_PERIOD_S",
+    "OVERHEAD_FRAMES",
+    "FLOOD_PERIOD_S",
     "PING_STRIKES",
     "PREFACE_S",
     "QUEUED_BYTES",
@@ -34,27 +34,27 @@ __all__ = (
     "SOCKET_BUFFER_BYTES",
     "STREAMS_PER_CONNECTION",
     "STREAM_WINDOW_BYTES",
-    "STREAMS_PER_NUISANCE",
-    "TURN_BYTES",
-    "TURN_S",
-    "TURN_STREAMS",
+    "STREAMS_PER_OVERHEAD_FRAME",
+    "ITERATION_BYTES",
+    "FLUSH_SLICE_S",
+    "ITERATION_STREAMS",
 )
 
 STREAM_WINDOW_BYTES = 1024 * 1024
 """Initial receive window of each stream."""
 
 CONNECTION_WINDOW_BYTES = 8 * 1024 * 1024
-"""Receive window of a connection. It is replenished as bytes arrive, because `HELD_BYTES` limits
-memory use."""
+"""Receive window of a connection. It is replenished as bytes arrive, because
+`BUFFERED_REQUEST_BYTES` limits memory use."""
 
-HELD_BYTES = 64 * 1024 * 1024
+BUFFERED_REQUEST_BYTES = 64 * 1024 * 1024
 """Maximum bytes of incomplete or unread requests per connection. The call that exceeds it fails."""
 
 QUEUED_BYTES = 128 * 1024 * 1024
 """Maximum response bytes per connection blocked by flow control or the socket. Further calls are
 rejected, but the response that crosses the limit is still sent."""
 
-KEPT_ANSWER_BYTES = 4096
+SMALL_RESPONSE_BYTES = 4096
 """Responses up to this size are queued even on a congested connection, because they may confirm a
 write. Larger ones are replaced with an error."""
 
@@ -100,7 +100,7 @@ DROPPED_STREAMS = 1024
 """Number of reset streams that a connection remembers, because the client may still be sending on
 them."""
 
-NUISANCES = 1000
+OVERHEAD_FRAMES = 1000
 """Maximum overhead frames (pings, settings, empty frames) per period before the connection is
 closed.
 
@@ -108,7 +108,7 @@ Each new stream and each DATA frame sent allows one more, because Go clients pin
 estimate bandwidth.
 """
 
-STREAMS_PER_NUISANCE = 100
+STREAMS_PER_OVERHEAD_FRAME = 100
 """A change of the initial window size costs one overhead frame per this many open streams."""
 
 RESETS = 10_000
@@ -118,7 +118,7 @@ This is high enough for a busy client whose deadlines all expire together, and l
 rapid reset attack.
 """
 
-NUISANCE_PERIOD_S = 10.0
+FLOOD_PERIOD_S = 10.0
 """Period after which the overhead frame and reset counters restart."""
 
 PING_STRIKES = 2
@@ -136,7 +136,7 @@ CLOSE_LINGER_S = 1.0
 READ_SLICE_BYTES = 32 * 1024
 """Input bytes processed per connection and event loop iteration: about 500 small calls."""
 
-EXPANDED_BYTES = 128 * 1024
+DECOMPRESSED_BYTES = 128 * 1024
 """Decompressed bytes per connection and event loop iteration. The request that crosses the limit is
 still processed.
 
@@ -147,13 +147,13 @@ milliseconds.
 SOCKET_BUFFER_BYTES = 256 * 1024
 """Write buffer high-water mark. Above it, the connection is neither read nor given more output."""
 
-TURN_BYTES = 1024 * 1024
+ITERATION_BYTES = 1024 * 1024
 """Output bytes per connection and event loop iteration."""
 
-TURN_STREAMS = 1024
+ITERATION_STREAMS = 1024
 """Streams served per connection and event loop iteration: about 5 ms of work."""
 
-TURN_S = 0.005
+FLUSH_SLICE_S = 0.005
 """Time slice for flushing. The remaining connections wait for the next event loop iteration."""
 
 DRAIN_BYTES = 64 * 1024

@@ -16,14 +16,14 @@ from typing import Protocol
 from kvstore.doors.grpc.http2 import frames, limits, responses
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.flow import DEFAULT_WINDOW
-from kvstore.doors.grpc.http2.headers import EMPTY_THE_TABLE
-from kvstore.doors.grpc.http2.kept_bytes import Load
+from kvstore.doors.grpc.http2.headers import ZERO_TABLE_SIZE
+from kvstore.doors.grpc.http2.kept_bytes import BufferUsage
 from kvstore.doors.grpc.http2.responses import unary_head, unary_tail
 
-__all__ = ("Output", "Stream", "Verdict")
+__all__ = ("Output", "Stream", "SendState")
 
 
-class Verdict(IntEnum):
+class SendState(IntEnum):
     """The reason why a stream stopped sending."""
 
     IDLE = 0
@@ -48,13 +48,13 @@ class Stream(Protocol):
         """Handles a DATA frame, given its payload, its flow-controlled size and its END_STREAM
         flag."""
 
-    def ended(self) -> None:
+    def half_closed(self) -> None:
         """Handles a half-close that came in a frame other than DATA."""
 
-    def widen(self, increment: int) -> bool:
+    def increase_window(self, increment: int) -> bool:
         """Increases the send window. Returns False if it overflows."""
 
-    def drain(self) -> Verdict:
+    def drain(self) -> SendState:
         """Sends up to this stream's share of output."""
 
     def lost(self) -> None:
@@ -71,13 +71,13 @@ class Output:
     """The write side of a connection. `on_output` is called when output is produced and no flush is
     already due."""
 
-    def __init__(self, on_output: Callable[[], None], load: Load | None = None) -> None:
+    def __init__(self, on_output: Callable[[], None], usage: BufferUsage | None = None) -> None:
         self._on_output = on_output
-        self.load = load or Load()
+        self.usage = usage or BufferUsage()
         self.streams: dict[int, Stream] = {}
         """Streams that can still send or receive."""
         self.out: list[bytes | memoryview] = []
-        """Bytes waiting to be written. The socket's owner writes them and then calls `taken`."""
+        """Bytes waiting to be written. The socket's owner writes them and then calls `flushed`."""
         self.send_window = DEFAULT_WINDOW
         self.initial_window = DEFAULT_WINDOW
         """The connection's send window and the initial send window of a new stream."""
@@ -85,63 +85,63 @@ class Output:
         """Response bytes, across all streams, blocked by flow control."""
         self.paused = False
         """Whether the socket's write buffer is full. Set by the socket's owner."""
-        self.expanded = 0
+        self.decompressed_bytes = 0
         """Bytes decompressed in this event loop iteration."""
         self._ready: dict[int, Stream] = {}
         self._starved: dict[int, Stream] = {}
-        self.turn_left = limits.TURN_BYTES
+        self.iteration_budget = limits.ITERATION_BYTES
         """DATA bytes that may still be sent in this event loop iteration."""
         self._frames_sent = 0
         self._headers_sent = 0
-        self._widened = DEFAULT_WINDOW
+        self._total_window = DEFAULT_WINDOW
         """What `send_window` would be if no DATA had been sent."""
         self._busy = False
         """Whether a flush is already due, so that `on_output` need not be called."""
         self._dropped: dict[int, None] = {}
         """Streams that the server reset while the client might still be sending."""
         self._encoder_table = limits.HEADER_TABLE_BYTES
-        self._table_notice = False
+        self._table_update_pending = False
 
     # Interface for the socket's owner.
 
     def pump(self) -> None:
         """Lets ready streams send in round-robin order. Calls `on_output` if any remain."""
-        self.expanded = 0
+        self.decompressed_bytes = 0
         batch, self._ready = self._ready, {}
-        if len(batch) > limits.TURN_STREAMS:
+        if len(batch) > limits.ITERATION_STREAMS:
             items = iter(batch.items())
-            batch = dict(islice(items, limits.TURN_STREAMS))
+            batch = dict(islice(items, limits.ITERATION_STREAMS))
             self._ready = dict(items)
         self._busy = True
         while batch:
-            again: dict[int, Stream] = {}
+            remaining: dict[int, Stream] = {}
             for stream_id, stream in batch.items():
-                verdict = stream.drain()
-                if verdict is Verdict.MORE:
-                    again[stream_id] = stream
-                elif verdict is Verdict.STARVED:
+                state = stream.drain()
+                if state is SendState.MORE:
+                    remaining[stream_id] = stream
+                elif state is SendState.STARVED:
                     self._starved[stream_id] = stream
-            batch = again
+            batch = remaining
         self._busy = False
         if self._ready:
             self._on_output()
 
-    def taken(self) -> None:
+    def flushed(self) -> None:
         """Clears `out` after it has been written, and resets the per-iteration budget."""
         self.out.clear()
-        self.turn_left = limits.TURN_BYTES
-        self._feed_the_starved()
+        self.iteration_budget = limits.ITERATION_BYTES
+        self._wake_starved()
 
     def resume(self) -> None:
         """Resumes sending after the socket's write buffer has drained."""
         self.paused = False
-        self._feed_the_starved()
+        self._wake_starved()
 
-    def _feed_the_starved(self) -> None:
-        if self._starved and self.room() > 0:
+    def _wake_starved(self) -> None:
+        if self._starved and self.capacity() > 0:
             self._ready |= self._starved
             self._starved.clear()
-            self._touch()
+            self._notify()
 
     # Interface for streams.
 
@@ -149,33 +149,33 @@ class Output:
     def congested(self) -> bool:
         """Whether so many response bytes are queued for this client that new calls must be
         rejected."""
-        return self.load.queues_too_much(self.queued_bytes)
+        return self.usage.exceeds_response_limit(self.queued_bytes)
 
     @property
-    def strained(self) -> bool:
+    def decompression_exhausted(self) -> bool:
         """Whether this iteration's decompression budget is exhausted, so that further requests must
         wait."""
-        return self.expanded > limits.EXPANDED_BYTES
+        return self.decompressed_bytes > limits.DECOMPRESSED_BYTES
 
     def queue(self, count: int) -> None:
         """Adds `count`, which may be negative, to the number of queued response bytes."""
         self.queued_bytes += count
-        self.load.queued_bytes += count
+        self.usage.queued_bytes += count
 
     @property
     def sent(self) -> int:
         """A counter that increases with every DATA and HEADERS frame sent."""
-        return self._widened - self.send_window + self._headers_sent
+        return self._total_window - self.send_window + self._headers_sent
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Returns how many DATA bytes all streams together may send now. The result may be
         negative."""
-        return 0 if self.paused else min(self.send_window, self.turn_left)
+        return 0 if self.paused else min(self.send_window, self.iteration_budget)
 
-    def want(self, stream_id: int, stream: Stream) -> None:
+    def mark_ready(self, stream_id: int, stream: Stream) -> None:
         """Marks the stream as ready to send."""
         self._ready[stream_id] = stream
-        self._touch()
+        self._notify()
 
     def reply(self, stream_id: int, delta: int, body: bytes) -> bool:
         """Sends a complete unary response if it needs only one frame and flow control allows.
@@ -186,7 +186,7 @@ class Output:
             framed > frames.MAX_FRAME
             or framed > self.send_window
             or framed > self.initial_window + delta
-            or self._table_notice
+            or self._table_update_pending
         ):
             return False
         self.send_window -= framed
@@ -196,17 +196,17 @@ class Output:
 
     def write_headers(self, stream_id: int, block: bytes, *, end_stream: bool) -> None:
         """Sends response headers or trailers."""
-        if self._table_notice:
-            self._table_notice = False
-            block = EMPTY_THE_TABLE + block
+        if self._table_update_pending:
+            self._table_update_pending = False
+            block = ZERO_TABLE_SIZE + block
         self._headers_sent += 1
         self.out.append(frames.headers(stream_id, block, end_stream=end_stream))
-        self._touch()
+        self._notify()
 
     def sent_data(self, length: int) -> None:
         """Accounts for a DATA frame that a stream has appended to `out`."""
         self.send_window -= length
-        self.turn_left -= length
+        self.iteration_budget -= length
         self._frames_sent += 1
         if not self._busy:
             self._on_output()
@@ -229,14 +229,14 @@ class Output:
             self._drop(stream_id, code)
         else:
             self.out.append(frames.rst_stream(stream_id, code))
-            self._touch()
+            self._notify()
 
-    def widen(self, stream_id: int, increment: int) -> None:
+    def send_window_update(self, stream_id: int, increment: int) -> None:
         """Sends a WINDOW_UPDATE for a stream."""
         self.out.append(frames.window_update(stream_id, increment))
-        self._touch()
+        self._notify()
 
-    def _touch(self) -> None:
+    def _notify(self) -> None:
         if not self._busy:
             self._on_output()
 
@@ -247,4 +247,4 @@ class Output:
         dropped[stream_id] = None
         if len(dropped) > limits.DROPPED_STREAMS:
             del dropped[next(iter(dropped))]
-        self._touch()
+        self._notify()

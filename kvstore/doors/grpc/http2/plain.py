@@ -17,16 +17,16 @@ from kvstore.doors.grpc.http2.connection import Connection
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.flow import ReceiveWindow
 from kvstore.doors.grpc.http2.headers import Field, encode
-from kvstore.doors.grpc.http2.http1 import HEAD_END, LINE_END, OF_ONE_HOP, deadline_line
-from kvstore.doors.grpc.http2.output import Verdict
+from kvstore.doors.grpc.http2.http1 import HEAD_END, HOP_BY_HOP, LINE_END, deadline_line
+from kvstore.doors.grpc.http2.output import SendState
 from kvstore.doors.grpc.http2.sender import Sender, SendingStream
 
-__all__ = ("PlainStream",)
+__all__ = ("Http1BridgeStream",)
 
 _LAST_CHUNK: Final = b"0\r\n\r\n"
 
 
-class _Body(Sender):
+class _RawSender(Sender):
     """A sender for raw bytes, without gRPC's message prefixes and trailers."""
 
     __slots__ = ()
@@ -39,7 +39,7 @@ class _Body(Sender):
         self.queued += size
         self._connection.queue(size)
         if self.queued == size:
-            self._write(min(self.room(), limits.TURN_BYTES))
+            self._write(min(self.capacity(), limits.ITERATION_BYTES))
         return size
 
     def _close(self) -> None:
@@ -48,7 +48,7 @@ class _Body(Sender):
         self._connection.end(self._stream_id)
 
 
-class PlainStream(SendingStream):
+class Http1BridgeStream(SendingStream):
     """The stream of one non-gRPC request, and the transport of the HTTP/1 protocol that serves
     it."""
 
@@ -60,27 +60,27 @@ class PlainStream(SendingStream):
         timeout_s: float | None,
         connect: Callable[[], Any],
     ) -> None:
-        super().__init__(_Body(connection, stream_id), stream_id)
+        super().__init__(_RawSender(connection, stream_id), stream_id)
         self._connection = connection
         self._has_body = not head.startswith(b"HEAD ")
         self._window = ReceiveWindow(limits.STREAM_WINDOW_BYTES)
-        self._answer = bytearray()
-        self._left = 0
+        self._response = bytearray()
+        self._remaining = 0
         """Bytes remaining in the current chunk or in the body. -1 means until the connection
         closes."""
         self._chunked = False
-        self._held = bytearray()
+        self._pending = bytearray()
         """Request bytes received while the protocol had paused reading."""
-        self._held_bytes = 0
+        self._buffered_bytes = 0
         self._reading = True
-        self._pressed = False
+        self._writing_paused = False
         self._closing = False
         connection.streams[stream_id] = self
         self._protocol: asyncio.Protocol | None = connect()
         self._protocol.connection_made(self)
         if timeout_s is not None:
             head = head.removesuffix(LINE_END) + deadline_line(timeout_s) + LINE_END
-        self._pass_on(head)
+        self._forward(head)
 
     # Interface for the connection.
 
@@ -88,28 +88,28 @@ class PlainStream(SendingStream):
         if not self._window.take(size):
             self._connection.reset(self._stream_id, ErrorCode.FLOW_CONTROL_ERROR)
             return
-        self._held_bytes += size
-        self._connection.hold(size)
-        if self._connection.load.holds_too_much(self._connection.held_bytes):
+        self._buffered_bytes += size
+        self._connection.add_buffered(size)
+        if self._connection.usage.exceeds_request_limit(self._connection.buffered_bytes):
             self._connection.reset(self._stream_id, ErrorCode.ENHANCE_YOUR_CALM)
             return
         if payload:
-            self._pass_on(b"%x\r\n%b\r\n" % (len(payload), payload))
+            self._forward(b"%x\r\n%b\r\n" % (len(payload), payload))
         if end:
-            self.ended()
-        self._give_back()
+            self.half_closed()
+        self._release_window()
 
-    def ended(self) -> None:
-        self._pass_on(_LAST_CHUNK)
+    def half_closed(self) -> None:
+        self._forward(_LAST_CHUNK)
 
-    def drain(self) -> Verdict:
-        verdict = self._sender.drain()
-        self._relieve()
-        return verdict
+    def drain(self) -> SendState:
+        state = self._sender.drain()
+        self._maybe_resume_writing()
+        return state
 
     def lost(self) -> None:
         self._sender.discard()
-        self._part()
+        self._detach()
 
     def stop(self) -> None:
         self._connection.reset(self._stream_id, ErrorCode.CANCEL)
@@ -117,39 +117,39 @@ class PlainStream(SendingStream):
     def expire(self) -> None:
         pass
 
-    def _pass_on(self, data: bytes) -> None:
-        if self._held or not self._reading:
-            self._held += data
+    def _forward(self, data: bytes) -> None:
+        if self._pending or not self._reading:
+            self._pending += data
         elif self._protocol is not None:
             self._protocol.data_received(data)
 
-    def _catch_up(self) -> None:
-        if self._held and self._reading and self._protocol is not None:
-            held, self._held = bytes(self._held), bytearray()
-            self._protocol.data_received(held)
-            self._give_back()
+    def _forward_pending(self) -> None:
+        if self._pending and self._reading and self._protocol is not None:
+            pending, self._pending = bytes(self._pending), bytearray()
+            self._protocol.data_received(pending)
+            self._release_window()
 
-    def _give_back(self) -> None:
+    def _release_window(self) -> None:
         """Replenishes the client's window for the bytes that the protocol has consumed."""
-        if self._held:
+        if self._pending:
             return
-        taken, self._held_bytes = self._held_bytes, 0
-        self._connection.hold(-taken)
-        increment = self._window.give_back(taken)
+        consumed, self._buffered_bytes = self._buffered_bytes, 0
+        self._connection.add_buffered(-consumed)
+        increment = self._window.release(consumed)
         if increment and self.open and not self._closing:
-            self._connection.widen(self._stream_id, increment)
+            self._connection.send_window_update(self._stream_id, increment)
 
-    def _relieve(self) -> None:
-        if self._pressed and self._sender.queued <= limits.DRAIN_BYTES:
-            self._pressed = False
+    def _maybe_resume_writing(self) -> None:
+        if self._writing_paused and self._sender.queued <= limits.DRAIN_BYTES:
+            self._writing_paused = False
             if self._protocol is not None:
                 self._protocol.resume_writing()
 
-    def _part(self) -> None:
+    def _detach(self) -> None:
         """Detaches the protocol from the stream."""
         self._closing = self._reading = True
-        self._held.clear()
-        self._give_back()
+        self._pending.clear()
+        self._release_window()
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
             asyncio.get_running_loop().call_soon(protocol.connection_lost, None)
@@ -170,9 +170,9 @@ class PlainStream(SendingStream):
 
     def resume_reading(self) -> None:
         self._reading = True
-        if self._held:
+        if self._pending:
             # Deferred, because a transport must not call back into its protocol reentrantly.
-            asyncio.get_running_loop().call_soon(self._catch_up)
+            asyncio.get_running_loop().call_soon(self._forward_pending)
 
     def writelines(self, parts: Sequence[bytes]) -> None:
         self.write(b"".join(parts))
@@ -180,11 +180,11 @@ class PlainStream(SendingStream):
     def write(self, data: bytes) -> None:
         if self._closing:
             return
-        self._answer += data
-        while self._answer and not self._closing and self._read_on():
+        self._response += data
+        while self._response and not self._closing and self._parse_next():
             pass
-        if not self._pressed and self._sender.queued > limits.SOCKET_BUFFER_BYTES:
-            self._pressed = True
+        if not self._writing_paused and self._sender.queued > limits.SOCKET_BUFFER_BYTES:
+            self._writing_paused = True
             if self._protocol is not None:
                 self._protocol.pause_writing()
 
@@ -192,7 +192,7 @@ class PlainStream(SendingStream):
         """Closes the stream. This completes a response of unknown length and aborts any other."""
         if self._closing:
             return
-        if self._left < 0:
+        if self._remaining < 0:
             self._finish()
         else:
             self._connection.reset(self._stream_id, ErrorCode.INTERNAL_ERROR)
@@ -203,32 +203,32 @@ class PlainStream(SendingStream):
 
     # Response parsing.
 
-    def _read_on(self) -> bool:
+    def _parse_next(self) -> bool:
         """Parses the next part of the response. Returns False if more data is needed."""
         if not self._sender.started:
             return self._read_head()
-        if self._left:
+        if self._remaining:
             return self._read_body()
-        line = self._cut(LINE_END)
+        line = self._read_until(LINE_END)
         if not line:  # incomplete line, or the CRLF after the previous chunk
             return line is not None
-        self._left = int(line.partition(b";")[0], 16)
-        if not self._left:
+        self._remaining = int(line.partition(b";")[0], 16)
+        if not self._remaining:
             self._finish()
         return True
 
-    def _cut(self, mark: bytes) -> bytes | None:
-        """Consumes and returns the bytes up to `mark`, or returns None if `mark` has not been
-        received."""
-        end = self._answer.find(mark)
+    def _read_until(self, delimiter: bytes) -> bytes | None:
+        """Consumes and returns the bytes up to `delimiter`, or returns None if `delimiter` has not
+        been received."""
+        end = self._response.find(delimiter)
         if end < 0:
             return None
-        found = bytes(self._answer[:end])
-        del self._answer[: end + len(mark)]
-        return found
+        data = bytes(self._response[:end])
+        del self._response[: end + len(delimiter)]
+        return data
 
     def _read_head(self) -> bool:
-        head = self._cut(HEAD_END)
+        head = self._read_until(HEAD_END)
         if head is None:
             return False
         first, *lines = head.split(LINE_END)
@@ -242,28 +242,32 @@ class PlainStream(SendingStream):
                 length = int(value)
             elif name == b"transfer-encoding":
                 self._chunked = True
-            if name not in OF_ONE_HOP:
+            if name not in HOP_BY_HOP:
                 fields.append((name, value))
         is_final = status[:1] != b"1"
         self._sender.started = is_final
         self._connection.write_headers(self._stream_id, encode(fields), end_stream=False)
         if is_final:
-            self._left = 0 if self._chunked else length
+            self._remaining = 0 if self._chunked else length
             if not self._has_body or status in (b"204", b"304") or (not length):
                 self._finish()
         return True
 
     def _read_body(self) -> bool:
-        count = len(self._answer) if self._left < 0 else min(self._left, len(self._answer))
-        self._sender.send((bytes(self._answer[:count]),))
-        del self._answer[:count]
-        if self._left > 0:
-            self._left -= count
-            if not self._left and not self._chunked:
+        count = (
+            len(self._response)
+            if self._remaining < 0
+            else min(self._remaining, len(self._response))
+        )
+        self._sender.send((bytes(self._response[:count]),))
+        del self._response[:count]
+        if self._remaining > 0:
+            self._remaining -= count
+            if not self._remaining and not self._chunked:
                 self._finish()
         return True
 
     def _finish(self) -> None:
         """Completes the response."""
         self._sender.finish()
-        self._part()
+        self._detach()

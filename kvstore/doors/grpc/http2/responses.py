@@ -14,12 +14,12 @@ from kvstore.errors import Code, EtcdError
 
 __all__ = (
     "ACCEPT_ENCODING",
-    "OPENING",
+    "RESPONSE_HEADERS",
     "OK_TRAILERS",
     "PREFIX",
     "PREFIX_BYTES",
-    "ending",
-    "refusal",
+    "final_block",
+    "trailers_only",
     "trailers",
     "unary_head",
     "unary_tail",
@@ -32,7 +32,7 @@ _STATUS_OK: Field = (b":status", b"200")
 ACCEPT_ENCODING: Final[Field] = (b"grpc-accept-encoding", ACCEPTED)
 """Advertises the supported request encodings."""
 
-OPENING: Final = encode([_STATUS_OK, _CONTENT_TYPE, ACCEPT_ENCODING])
+RESPONSE_HEADERS: Final = encode([_STATUS_OK, _CONTENT_TYPE, ACCEPT_ENCODING])
 """The response headers that precede the first message."""
 
 OK_TRAILERS: Final = encode([(b"grpc-status", b"0")])
@@ -42,17 +42,20 @@ PREFIX: Final = struct.Struct(">BL")
 PREFIX_BYTES: Final = 5
 """Size of the message prefix: the compressed flag and the length."""
 
-_UNARY_HEAD: Final = struct.Struct(f">5sL{len(OPENING)}sBHHLBL")
-_OPENING_HEAD: Final = frames.headers(0, OPENING, end_stream=False)[:5]
+_UNARY_HEAD: Final = struct.Struct(f">5sL{len(RESPONSE_HEADERS)}sBHHLBL")
+_RESPONSE_HEADERS_HEAD: Final = frames.headers(0, RESPONSE_HEADERS, end_stream=False)[:5]
 _TAIL_HEAD: Final = frames.headers(0, OK_TRAILERS, end_stream=True)[:5]
 
 
 def unary_head(
-    stream_id: int, length: int, _pack: struct.Struct = _UNARY_HEAD, _head: bytes = _OPENING_HEAD
+    stream_id: int,
+    length: int,
+    _pack: struct.Struct = _UNARY_HEAD,
+    _head: bytes = _RESPONSE_HEADERS_HEAD,
 ) -> bytes:
     """Encodes everything that precedes a single-frame response message of `length` bytes."""
     framed = length + PREFIX_BYTES
-    return _pack.pack(_head, stream_id, OPENING, 0, framed, 0, stream_id, 0, length)
+    return _pack.pack(_head, stream_id, RESPONSE_HEADERS, 0, framed, 0, stream_id, 0, length)
 
 
 def unary_tail(stream_id: int, _head: bytes = _TAIL_HEAD) -> bytes:
@@ -86,17 +89,19 @@ def trailers(code: Code, text: str) -> bytes:
 
 
 @lru_cache(256)
-def refusal(code: Code, text: str, http_status: int = 200, extra: tuple[Field, ...] = ()) -> bytes:
+def trailers_only(
+    code: Code, text: str, http_status: int = 200, extra: tuple[Field, ...] = ()
+) -> bytes:
     """Encodes a trailers-only response."""
     return encode([(b":status", b"%d" % http_status), _CONTENT_TYPE, *_status(code, text), *extra])
 
 
-_OK: Final = refusal(Code.OK, "")
+_OK: Final = trailers_only(Code.OK, "")
 
 
-def ending(error: EtcdError | None, *, started: bool) -> bytes:
+def final_block(error: EtcdError | None, *, started: bool) -> bytes:
     """Returns the final header block of a stream: trailers if `started` (headers were sent),
     otherwise a trailers-only response. None means status OK."""
     if error is None:
         return OK_TRAILERS if started else _OK
-    return (trailers if started else refusal)(error.code, error.message)
+    return (trailers if started else trailers_only)(error.code, error.message)

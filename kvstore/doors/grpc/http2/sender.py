@@ -10,12 +10,12 @@ from typing import Final
 from kvstore.doors.grpc.http2 import limits, responses
 from kvstore.doors.grpc.http2.flow import MAX_WINDOW
 from kvstore.doors.grpc.http2.frames import MAX_FRAME, data_head
-from kvstore.doors.grpc.http2.output import Output, Verdict
+from kvstore.doors.grpc.http2.output import Output, SendState
 from kvstore.errors import EtcdError
 
 __all__ = ("Sender", "SendingStream")
 
-_WHOLE: Final = struct.Struct(">BHHLBL")
+_SINGLE_MESSAGE_HEAD: Final = struct.Struct(">BHHLBL")
 """A DATA frame header followed by the prefix of its single message."""
 
 
@@ -26,8 +26,8 @@ class Sender:
     """
 
     __slots__ = (
-        "_closing",
         "_connection",
+        "_final_block",
         "_offset",
         "_queue",
         "_stream_id",
@@ -54,20 +54,20 @@ class Sender:
         """Whether END_STREAM was sent or the client has disconnected."""
         self._queue: deque[bytes] = deque()
         self._offset = 0
-        self._closing: bytes | None = None
+        self._final_block: bytes | None = None
 
-    def widen(self, increment: int) -> bool:
+    def increase_window(self, increment: int) -> bool:
         """Applies a WINDOW_UPDATE for this stream. Returns False if the window overflows."""
         self.delta += increment
         return self.delta + self._connection.initial_window <= MAX_WINDOW
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Returns how many DATA bytes may be sent now. The result may be negative."""
         connection = self._connection
         if connection.paused:
             return 0
-        own = connection.initial_window + self.delta
-        return min(own, connection.send_window, connection.turn_left)
+        stream_window = connection.initial_window + self.delta
+        return min(stream_window, connection.send_window, connection.iteration_budget)
 
     def send(self, messages: Sequence[bytes]) -> int:
         """Sends or queues messages, preceded by the response headers if needed. Returns their total
@@ -78,10 +78,10 @@ class Sender:
         connection = self._connection
         if not self.started:
             self.started = True
-            connection.write_headers(self._stream_id, responses.OPENING, end_stream=False)
+            connection.write_headers(self._stream_id, responses.RESPONSE_HEADERS, end_stream=False)
         pack = responses.PREFIX.pack
         total = size + responses.PREFIX_BYTES * len(messages)
-        if not self.queued and total <= MAX_FRAME and total <= self.room():
+        if not self.queued and total <= MAX_FRAME and total <= self.capacity():
             self.delta -= total
             connection.sent_data(total)
             out = connection.out
@@ -96,10 +96,10 @@ class Sender:
         self.queued += total
         connection.queue(total)
         if self.queued == total:
-            self._write(min(self.room(), limits.TURN_BYTES))
+            self._write(min(self.capacity(), limits.ITERATION_BYTES))
         return size
 
-    def send_whole(self, message: bytes) -> bool:
+    def try_send(self, message: bytes) -> bool:
         """Fast path: sends a message if it needs only one frame, nothing is queued and flow control
         allows. Returns whether it was sent."""
         length = len(message)
@@ -113,51 +113,53 @@ class Sender:
             or total > MAX_FRAME
             or total > connection.initial_window + self.delta
             or total > connection.send_window
-            or total > connection.turn_left
+            or total > connection.iteration_budget
         ):
             return False
         self.delta -= total
-        connection.out.append(_WHOLE.pack(0, total, 0, self._stream_id, 0, length) + message)
+        connection.out.append(
+            _SINGLE_MESSAGE_HEAD.pack(0, total, 0, self._stream_id, 0, length) + message
+        )
         connection.sent_data(total)
         return True
 
     def finish(self, error: EtcdError | None = None) -> None:
         """Closes the stream after all queued messages have been sent. None means status OK."""
-        if self.done or self._closing is not None:
+        if self.done or self._final_block is not None:
             return
-        self._closing = responses.ending(error, started=self.started)
+        self._final_block = responses.final_block(error, started=self.started)
         if not self.queued:
             self._close()
 
     def abort(self, error: EtcdError) -> None:
         """Closes the stream immediately, discarding queued messages."""
         if not self.done:
-            self._closing = responses.ending(error, started=self.started)
-            self._forget()
+            self._final_block = responses.final_block(error, started=self.started)
+            self._clear_queue()
             self._close()
 
-    def drain(self) -> Verdict:
+    def drain(self) -> SendState:
         """Sends up to one share of the queued bytes."""
-        self._write(min(self.room(), limits.DRAIN_BYTES))
+        self._write(min(self.capacity(), limits.DRAIN_BYTES))
         if not self.queued:
-            if self._closing is not None and not self.done:
+            if self._final_block is not None and not self.done:
                 self._close()
-            return Verdict.IDLE
-        return self.verdict()
+            return SendState.IDLE
+        return self.send_state()
 
-    def verdict(self) -> Verdict:
+    def send_state(self) -> SendState:
         """Returns the reason why a stream with queued data has stopped sending."""
         connection = self._connection
         if connection.initial_window + self.delta <= 0:
-            return Verdict.IDLE
-        return Verdict.STARVED if connection.room() <= 0 else Verdict.MORE
+            return SendState.IDLE
+        return SendState.STARVED if connection.capacity() <= 0 else SendState.MORE
 
     def discard(self) -> None:
         """Drops all queued data because the client has disconnected."""
         self.done = True
-        self._forget()
+        self._clear_queue()
 
-    def _forget(self) -> None:
+    def _clear_queue(self) -> None:
         self._connection.queue(-self.queued)
         self.queued = 0
         self._queue.clear()
@@ -180,23 +182,23 @@ class Sender:
         out.append(data_head(length, self._stream_id))
         offset = self._offset
         while length:
-            piece = queue[0]
-            left = len(piece) - offset
-            if left <= length:
-                out.append(memoryview(piece)[offset:] if offset else piece)
+            chunk = queue[0]
+            remaining = len(chunk) - offset
+            if remaining <= length:
+                out.append(memoryview(chunk)[offset:] if offset else chunk)
                 queue.popleft()
                 offset = 0
-                length -= left
+                length -= remaining
             else:
-                out.append(memoryview(piece)[offset : offset + length])
+                out.append(memoryview(chunk)[offset : offset + length])
                 offset += length
                 length = 0
         self._offset = offset
 
     def _close(self) -> None:
-        assert self._closing is not None
+        assert self._final_block is not None
         self.done = True
-        self._connection.write_headers(self._stream_id, self._closing, end_stream=True)
+        self._connection.write_headers(self._stream_id, self._final_block, end_stream=True)
         self._connection.end(self._stream_id)
 
 
@@ -214,5 +216,5 @@ class SendingStream:
     def delta(self) -> int:
         return self._sender.delta
 
-    def widen(self, increment: int) -> bool:
-        return self._sender.widen(increment)
+    def increase_window(self, increment: int) -> bool:
+        return self._sender.increase_window(increment)

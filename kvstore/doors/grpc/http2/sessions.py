@@ -8,41 +8,41 @@ from time import monotonic
 from typing import ClassVar, Final
 
 from kvstore.doors.grpc import limits as api_limits
-from kvstore.doors.grpc.call import BidiMethod, Session, crashed, detach
+from kvstore.doors.grpc.call import BidiMethod, Session, detach, internal_error
 from kvstore.doors.grpc.http2 import limits
 from kvstore.doors.grpc.http2.connection import Connection
 from kvstore.doors.grpc.http2.deadlines import Bucket
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.inbox import Inbox
-from kvstore.doors.grpc.http2.output import Verdict
+from kvstore.doors.grpc.http2.output import SendState
 from kvstore.doors.grpc.http2.requests import Request
 from kvstore.doors.grpc.http2.sender import Sender, SendingStream
-from kvstore.doors.grpc.http2.single_request import DEADLINE_EXCEEDED, Context
+from kvstore.doors.grpc.http2.single_request import DEADLINE_EXCEEDED, CallContext
 from kvstore.errors import STOPPED, Code, EtcdError
 
 __all__ = ("BidiCall",)
 
 log = logging.getLogger(__name__)
 
-_TORN: Final = EtcdError(Code.INTERNAL, "grpc: stream closed in the middle of a message")
+_TRUNCATED: Final = EtcdError(Code.INTERNAL, "grpc: stream closed in the middle of a message")
 
 
 class BidiCall(SendingStream):
-    """Connects an HTTP/2 stream to a session, and acts as the session's `Outlet`."""
+    """Connects an HTTP/2 stream to a session, and acts as the session's `StreamWriter`."""
 
     __slots__ = (
-        "_began",
         "_bucket",
+        "_closed",
         "_connection",
         "_context",
-        "_ended",
         "_error",
+        "_finished",
         "_half_closed",
         "_inbox",
         "_method",
-        "_over",
         "_request",
         "_session",
+        "_started_at",
         "_unread",
         "metadata",
         "peer",
@@ -51,7 +51,7 @@ class BidiCall(SendingStream):
 
     def __init__(
         self,
-        context: Context,
+        context: CallContext,
         connection: Connection,
         stream_id: int,
         request: Request,
@@ -66,16 +66,16 @@ class BidiCall(SendingStream):
         self.metadata = request.metadata
         self.peer = connection.peer
         self._inbox = Inbox(connection, stream_id, context.max_message_bytes, request.encoding)
-        self._ended = False
+        self._finished = False
         self._error: EtcdError | None = None
         self._half_closed = False
         self._unread = False
-        self._over = False
+        self._closed = False
         self._bucket: Bucket | None = None
         self._session: Session | None = None
         connection.streams[stream_id] = self
         self._method.started += 1
-        self._began = monotonic()
+        self._started_at = monotonic()
         if timeout_s is not None:
             self._bucket = context.deadlines.add(self, timeout_s)
         try:
@@ -91,34 +91,36 @@ class BidiCall(SendingStream):
     # Interface for the session.
 
     def wake(self) -> None:
-        if not self._over:
-            self._connection.want(self._stream_id, self)
+        if not self._closed:
+            self._connection.mark_ready(self._stream_id, self)
 
     def offer(self, message: bytes) -> bool:
-        if not self._sender.send_whole(message):
+        if not self._sender.try_send(message):
             return False
         self._method.sent += 1
         self._context.table.sent_bytes += len(message)
         return True
 
     def finish(self, error: EtcdError | None) -> None:
-        if not self._ended:
+        if not self._finished:
             if error is not None:
                 detach(error)
-            self._ended, self._error = True, error
+            self._finished, self._error = True, error
             self.wake()
 
     # Interface for the connection.
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
         session = self._session
-        if self._ended or session is None:
+        if self._finished or session is None:
             return
         # Fast path: nearly every frame holds exactly one message that can be delivered immediately.
-        at_once = not (end or self._unread or self._connection.expanded) and session.accepting
-        message = self._inbox.whole(payload, size) if at_once else None
+        deliverable = (
+            not (end or self._unread or self._connection.decompressed_bytes) and session.accepting
+        )
+        message = self._inbox.single_message(payload, size) if deliverable else None
         if message is None:
-            self._gather(payload, size, end)
+            self._buffer(payload, size, end)
             return
         self._method.received += 1
         self._context.table.received_bytes += len(message)
@@ -127,24 +129,24 @@ class BidiCall(SendingStream):
         except Exception as error:
             self._failed(error)
 
-    def _gather(self, payload: bytes, size: int, end: bool) -> None:
+    def _buffer(self, payload: bytes, size: int, end: bool) -> None:
         """Buffers a frame until it completes a message and the session accepts it."""
         try:
-            if not self._context.take_in(self, self._inbox, payload, size):
+            if not self._context.buffer_data(self, self._inbox, payload, size):
                 self._connection.reset(self._stream_id, ErrorCode.FLOW_CONTROL_ERROR)
                 return
         except EtcdError as error:
             self.finish(error)
-        if end and not self._is_as_long_as_announced():
+        if end and not self._matches_content_length():
             self._connection.reset(self._stream_id, ErrorCode.PROTOCOL_ERROR)
             return
         self._unread = True
         self._deliver()
 
-    def ended(self) -> None:
+    def half_closed(self) -> None:
         self.data(b"", 0, True)
 
-    def _is_as_long_as_announced(self) -> bool:
+    def _matches_content_length(self) -> bool:
         return self._request.content_length in (-1, self._inbox.total)
 
     def _deliver(self) -> None:
@@ -153,9 +155,9 @@ class BidiCall(SendingStream):
         if session is None:
             return
         try:
-            while not self._ended and session.accepting:
-                if self._connection.strained:
-                    self._connection.want(self._stream_id, self)
+            while not self._finished and session.accepting:
+                if self._connection.decompression_exhausted:
+                    self._connection.mark_ready(self._stream_id, self)
                     return
                 payload = self._inbox.next()
                 if payload is None:
@@ -170,48 +172,48 @@ class BidiCall(SendingStream):
     def _all_read(self, session: Session) -> None:
         self._unread = False
         if self.open:
-            self._inbox.give_back()
+            self._inbox.release_window()
         elif not self._half_closed:
             self._half_closed = True
             if len(self._inbox):
-                raise _TORN
+                raise _TRUNCATED
             session.half_closed()
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, EtcdError):
             log.error("%s failed", self._method.path, exc_info=error)
-            error = crashed(self._method, error)
+            error = internal_error(self._method, error)
         self.finish(error)
 
-    def drain(self) -> Verdict:
-        if self._over:
-            return Verdict.IDLE
+    def drain(self) -> SendState:
+        if self._closed:
+            return SendState.IDLE
         sender = self._sender
         if sender.queued:
-            verdict = sender.drain()
+            state = sender.drain()
             if sender.queued:
-                return verdict
+                return state
         if self._unread:
             self._deliver()
         budget = limits.DRAIN_BYTES
         while budget > 0:
-            room = sender.room()
-            if room <= 0 and not self._ended:
-                return sender.verdict()
-            messages = self._take(room if room > 0 else 1)
+            capacity = sender.capacity()
+            if capacity <= 0 and not self._finished:
+                return sender.send_state()
+            messages = self._take(capacity if capacity > 0 else 1)
             if not messages:
-                if self._ended:
+                if self._finished:
                     self._end()
-                return Verdict.IDLE
+                return SendState.IDLE
             size = sender.send(messages)
             self._method.sent += len(messages)
             self._context.table.sent_bytes += size
             if sender.queued:
-                return sender.verdict()
+                return sender.send_state()
             if self._unread:
                 self._deliver()
             budget -= size
-        return Verdict.MORE
+        return SendState.MORE
 
     def _take(self, max_bytes: int) -> list[bytes]:
         session = self._session
@@ -246,12 +248,12 @@ class BidiCall(SendingStream):
         self._close(error.code)
 
     def _close(self, code: Code) -> None:
-        if self._over:
+        if self._closed:
             return
-        self._over = self._ended = True
+        self._closed = self._finished = True
         self._method.handled[code] += 1
         if self._method.durations is not None:
-            self._method.durations.add(monotonic() - self._began)
+            self._method.durations.add(monotonic() - self._started_at)
         if self._bucket is not None:
             self._context.deadlines.remove(self, self._bucket)
         self._inbox.close()

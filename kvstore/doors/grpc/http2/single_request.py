@@ -19,9 +19,9 @@ from kvstore.doors.grpc.call import (
     Method,
     MethodTable,
     StreamMethod,
-    UnaryAnswer,
     UnaryMethod,
-    crashed,
+    UnaryResult,
+    internal_error,
 )
 from kvstore.doors.grpc.http2 import limits
 from kvstore.doors.grpc.http2.connection import Connection
@@ -29,14 +29,14 @@ from kvstore.doors.grpc.http2.deadlines import Bucket, Deadlines
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.flow import MAX_WINDOW
 from kvstore.doors.grpc.http2.inbox import Inbox
-from kvstore.doors.grpc.http2.output import Verdict
+from kvstore.doors.grpc.http2.output import SendState
 from kvstore.doors.grpc.http2.requests import Request
-from kvstore.doors.grpc.http2.responses import PREFIX_BYTES, refusal
+from kvstore.doors.grpc.http2.responses import PREFIX_BYTES, trailers_only
 from kvstore.doors.grpc.http2.sender import Sender, SendingStream
-from kvstore.doors.grpc.streaming import draw
+from kvstore.doors.grpc.streaming import send_all
 from kvstore.errors import STOPPED, Code, EtcdError
 
-__all__ = ("DEADLINE_EXCEEDED", "Context", "StreamCall", "UnaryCall")
+__all__ = ("DEADLINE_EXCEEDED", "CallContext", "StreamCall", "UnaryCall")
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ _UNREAD: Final = EtcdError(
 _TWO_MESSAGES: Final = EtcdError(Code.INTERNAL, "grpc: more than one message in a unary request")
 
 
-class Context:
+class CallContext:
     """State shared by all calls of a server."""
 
     __slots__ = ("deadlines", "max_message_bytes", "table")
@@ -61,7 +61,7 @@ class Context:
         self.max_message_bytes = max_message_bytes
         self.deadlines = deadlines
 
-    def take_in(self, source: object, inbox: Inbox, payload: bytes, size: int) -> bool:
+    def buffer_data(self, source: object, inbox: Inbox, payload: bytes, size: int) -> bool:
         """Buffers DATA like `Inbox.feed`, but accepts large messages only from authenticated
         clients.
 
@@ -70,7 +70,7 @@ class Context:
         before = len(inbox)
         in_window = inbox.feed(payload, size)
         if before <= SMALL_BYTES < len(inbox):
-            self.table.know(source)
+            self.table.authenticate(source)
         return in_window
 
 
@@ -78,13 +78,13 @@ class _SingleRequest(Call, ABC):
     """A call with one request message. It runs once the client has half-closed the stream."""
 
     __slots__ = (
-        "_began",
         "_bucket",
         "_connection",
         "_context",
         "_delta",
         "_inbox",
         "_request",
+        "_started_at",
         "_stream_id",
         "_task",
         "method",
@@ -93,7 +93,7 @@ class _SingleRequest(Call, ABC):
 
     def __init__(
         self,
-        context: Context,
+        context: CallContext,
         connection: Connection,
         stream_id: int,
         request: Request,
@@ -112,18 +112,18 @@ class _SingleRequest(Call, ABC):
         self._bucket: Bucket | None = None
         self._task: asyncio.Task[Any] | None = None
         self.method.started += 1
-        self._began = monotonic() if self.method.durations is not None else 0.0
+        self._started_at = monotonic() if self.method.durations is not None else 0.0
 
     @property
     def certificate_user(self) -> str | None:
         return self._connection.certificate_user
 
-    def _measure(self) -> None:
+    def _record_latency(self) -> None:
         """Records the latency of the completed call."""
         durations = self.method.durations
         # the call may have started before histograms were enabled
-        if durations is not None and self._began:
-            durations.add(monotonic() - self._began)
+        if durations is not None and self._started_at:
+            durations.add(monotonic() - self._started_at)
 
     @abstractmethod
     def expire(self) -> None: ...
@@ -144,11 +144,11 @@ class _SingleRequest(Call, ABC):
             and self._request.content_length in (-1, length + PREFIX_BYTES)
         ):
             self.payload = payload[PREFIX_BYTES:]
-            self._arrived()
+            self._request_complete()
         elif not self.finished:
-            self._gather(payload, size, end)
+            self._buffer(payload, size, end)
 
-    def _gather(self, payload: bytes, size: int, end: bool) -> None:
+    def _buffer(self, payload: bytes, size: int, end: bool) -> None:
         """Slow path: buffers a request that is fragmented or invalid."""
         inbox = self._inbox
         if inbox is None:
@@ -160,7 +160,7 @@ class _SingleRequest(Call, ABC):
             )
             self._watch_deadline()
         try:
-            if not self._context.take_in(self, inbox, payload, size):
+            if not self._context.buffer_data(self, inbox, payload, size):
                 self._connection.reset(self._stream_id, ErrorCode.FLOW_CONTROL_ERROR)
                 return
             inbox.check()
@@ -169,7 +169,7 @@ class _SingleRequest(Call, ABC):
             self.fail(error)
             return
         if not end:
-            inbox.give_back()
+            inbox.release_window()
         elif self._request.content_length not in (-1, inbox.total):
             self._connection.reset(self._stream_id, ErrorCode.PROTOCOL_ERROR)
         elif message is None:
@@ -178,24 +178,24 @@ class _SingleRequest(Call, ABC):
             self.fail(_TWO_MESSAGES)
         else:
             self.payload = message
-            self._arrived()
+            self._request_complete()
 
-    def ended(self) -> None:
+    def half_closed(self) -> None:
         if not self.finished:
-            self._gather(b"", 0, True)
+            self._buffer(b"", 0, True)
 
     def lost(self) -> None:
-        self._leave(Code.CANCELLED)
+        self._abandon(Code.CANCELLED)
 
     def stop(self) -> None:
         self.fail(STOPPED)
 
-    def _leave(self, code: Code) -> None:
+    def _abandon(self, code: Code) -> None:
         """Cancels the call because the client is no longer waiting for a response."""
         if self.finished:
             return
         self.method.handled[code] += 1
-        self._measure()
+        self._record_latency()
         self.cancel()
         self._release()
 
@@ -213,13 +213,13 @@ class _SingleRequest(Call, ABC):
         if task is not None and not task.done() and task is not asyncio.current_task():
             task.cancel()
 
-    def _arrived(self) -> None:
+    def _request_complete(self) -> None:
         """Records metrics for the complete request and runs the call."""
         self.method.received += 1
         self._context.table.received_bytes += len(self.payload)
         self._run()
 
-    def _begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = self._task = asyncio.get_running_loop().create_task(work)
         self._watch_deadline()
         return task
@@ -240,24 +240,24 @@ class UnaryCall(_SingleRequest):
 
     def _run(self) -> None:
         method: UnaryMethod = self.method  # type: ignore[assignment]
-        answer: UnaryAnswer
+        result: UnaryResult
         try:
-            answer = method.handler(self)
+            result = method.handler(self)
         except EtcdError as error:
             self.fail(error)
         except Exception as error:
             log.exception("%s failed", method.path)
-            self.fail(crashed(method, error))
+            self.fail(internal_error(method, error))
         else:
-            if answer is None:
+            if result is None:
                 if not self.finished:
                     self._watch_deadline()
-            elif isinstance(answer, bytes):
-                self.reply(answer)
+            elif isinstance(result, bytes):
+                self.reply(result)
             else:
-                self._begin(answer).add_done_callback(self._answered)
+                self._start_task(result).add_done_callback(self._on_task_done)
 
-    def _answered(self, task: asyncio.Task[bytes]) -> None:
+    def _on_task_done(self, task: asyncio.Task[bytes]) -> None:
         if self.finished:
             # The call was canceled, so its outcome is irrelevant.
             if not task.cancelled():
@@ -270,45 +270,45 @@ class UnaryCall(_SingleRequest):
             self.fail(error)
         else:
             log.error("%s failed", self.method.path, exc_info=error)
-            self.fail(crashed(self.method, error))
+            self.fail(internal_error(self.method, error))
 
     def _send(self, body: bytes, error: EtcdError | None) -> None:
         connection, method = self._connection, self.method
         if self._bucket is not None or self._inbox is not None or self._task is not None:
             self._release()
         if method.durations is not None:
-            self._measure()
-        if error is None and len(body) > limits.KEPT_ANSWER_BYTES and connection.congested:
+            self._record_latency()
+        if error is None and len(body) > limits.SMALL_RESPONSE_BYTES and connection.congested:
             error = _UNREAD
         if error is None:
             method.handled[0] += 1
             method.sent += 1
             self._context.table.sent_bytes += len(body)
             if not connection.reply(self._stream_id, self._delta, body):
-                _Tail(connection, self._stream_id, self.open, self._delta, body)
+                _LargeResponse(connection, self._stream_id, self.open, self._delta, body)
         else:
             method.handled[error.code] += 1
-            self._refuse(error)
+            self._send_error(error)
 
-    def _refuse(self, error: EtcdError) -> None:
-        block = refusal(error.code, error.message)
+    def _send_error(self, error: EtcdError) -> None:
+        block = trailers_only(error.code, error.message)
         self._connection.write_headers(self._stream_id, block, end_stream=True)
         self._connection.end(self._stream_id)
 
-    def widen(self, increment: int) -> bool:
+    def increase_window(self, increment: int) -> bool:
         self._delta += increment
         return self._delta + self._connection.initial_window <= MAX_WINDOW
 
-    def drain(self) -> Verdict:
-        return Verdict.IDLE
+    def drain(self) -> SendState:
+        return SendState.IDLE
 
     def expire(self) -> None:
         if not self.finished:
-            self._leave(Code.DEADLINE_EXCEEDED)
-            self._refuse(DEADLINE_EXCEEDED)
+            self._abandon(Code.DEADLINE_EXCEEDED)
+            self._send_error(DEADLINE_EXCEEDED)
 
 
-class _Tail(SendingStream):
+class _LargeResponse(SendingStream):
     """Sends a unary response that exceeds one frame or the flow control windows."""
 
     __slots__ = ("_connection",)
@@ -322,15 +322,15 @@ class _Tail(SendingStream):
         self._sender.send((body,))
         self._sender.finish()
         if not self._sender.done:
-            connection.want(stream_id, self)
+            connection.mark_ready(stream_id, self)
 
     def data(self, payload: bytes, size: int, end: bool) -> None:
         pass
 
-    def ended(self) -> None:
+    def half_closed(self) -> None:
         pass
 
-    def drain(self) -> Verdict:
+    def drain(self) -> SendState:
         return self._sender.drain()
 
     def lost(self) -> None:
@@ -351,7 +351,7 @@ class StreamCall(_SingleRequest):
 
     def __init__(
         self,
-        context: Context,
+        context: CallContext,
         connection: Connection,
         stream_id: int,
         request: Request,
@@ -365,14 +365,14 @@ class StreamCall(_SingleRequest):
     def delta(self) -> int:
         return self._sender.delta
 
-    def widen(self, increment: int) -> bool:
-        return self._sender.widen(increment)
+    def increase_window(self, increment: int) -> bool:
+        return self._sender.increase_window(increment)
 
-    def drain(self) -> Verdict:
-        verdict = self._sender.drain()
+    def drain(self) -> SendState:
+        state = self._sender.drain()
         if not self._sender.queued:
-            self._let_on()
-        return verdict
+            self._resume_handler()
+        return state
 
     def lost(self) -> None:
         self._sender.discard()
@@ -380,35 +380,35 @@ class StreamCall(_SingleRequest):
 
     def expire(self) -> None:
         if not self.finished:
-            self._leave(Code.DEADLINE_EXCEEDED)
+            self._abandon(Code.DEADLINE_EXCEEDED)
             self._sender.abort(DEADLINE_EXCEEDED)
 
     def stop(self) -> None:
         if self.finished:  # the final frames are blocked by flow control
             self._connection.reset(self._stream_id, ErrorCode.CANCEL)
         else:
-            self._leave(STOPPED.code)
+            self._abandon(STOPPED.code)
             self._sender.abort(STOPPED)
 
     def _run(self) -> None:
-        self._begin(self._serve())
+        self._start_task(self._serve())
 
     async def _serve(self) -> None:
         method = self.method
         assert isinstance(method, StreamMethod)
         try:
-            await draw(method.handler(self), self._pass_on)
+            await send_all(method.handler(self), self._send_message)
         except EtcdError as error:
             self.fail(error)
         except Exception as error:
             log.exception("%s failed", method.path)
-            self.fail(crashed(method, error))
+            self.fail(internal_error(method, error))
         else:
             if not self.finished:
                 self.finished = True
                 self._send(b"", None)
 
-    async def _pass_on(self, message: bytes) -> None:
+    async def _send_message(self, message: bytes) -> None:
         """Sends a message, and returns once it is no longer queued."""
         self.method.sent += 1
         self._context.table.sent_bytes += len(message)
@@ -416,16 +416,16 @@ class StreamCall(_SingleRequest):
         sender.send((message,))
         if sender.queued:
             self._drained = asyncio.get_running_loop().create_future()
-            self._connection.want(self._stream_id, self)
+            self._connection.mark_ready(self._stream_id, self)
             await self._drained
 
-    def _let_on(self) -> None:
+    def _resume_handler(self) -> None:
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
 
     def _send(self, body: bytes, error: EtcdError | None) -> None:
         """Closes the stream after all queued messages."""
         self._release()
-        self._measure()
+        self._record_latency()
         self.method.handled[Code.OK if error is None else error.code] += 1
         self._sender.finish(error)

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable
 from pathlib import Path
 
-from kvstore.base.entrances import Entrance
+from kvstore.base.entrances import ConnectionListener
 from kvstore.base.sockets import bind_tcp, bind_unix
 from kvstore.doors.grpc import limits as api_limits
 from kvstore.doors.grpc.address import ListenError, resolve
@@ -16,7 +16,7 @@ from kvstore.doors.grpc.call import MethodTable
 from kvstore.doors.grpc.http2 import limits
 from kvstore.doors.grpc.http2.deadlines import Deadlines
 from kvstore.doors.grpc.http2.dispatch import Dispatcher
-from kvstore.doors.grpc.http2.peer import MakeProtocol, Shared
+from kvstore.doors.grpc.http2.peer import ProtocolFactory, ServerState
 
 __all__ = ("Http2Transport",)
 
@@ -39,7 +39,7 @@ class Http2Transport:
         keepalive_time_ms: int = 7_200_000,
         keepalive_timeout_ms: int = 20_000,
         min_client_ping_ms: int = 0,
-        http1: MakeProtocol | None = None,
+        http1: ProtocolFactory | None = None,
     ) -> None:
         self._table = table
         self._max_message_bytes = max_request_bytes + api_limits.REQUEST_OVERHEAD_BYTES
@@ -48,17 +48,17 @@ class Http2Transport:
         self._keepalive_timeout_s = keepalive_timeout_ms / 1000
         self._min_ping_s = min_client_ping_ms / 1000
         self._http1 = http1
-        self._bound: list[tuple[MakeProtocol, list[socket.socket]]] = []
+        self._bound: list[tuple[ProtocolFactory, list[socket.socket]]] = []
         """Sockets that are bound but not yet serving."""
-        self._entrances: list[Entrance] = []
+        self._listeners: list[ConnectionListener] = []
         self._paths: list[Path] = []
-        self._shared: Shared | None = None
+        self._server: ServerState | None = None
 
-    def _ready(self) -> Shared:
-        if self._shared is None:
+    def _server_state(self) -> ServerState:
+        if self._server is None:
             loop = asyncio.get_running_loop()
             deadlines = Deadlines(loop.time, loop.call_later)
-            self._shared = Shared(
+            self._server = ServerState(
                 Dispatcher(self._table, self._max_message_bytes, deadlines, self._http1),
                 self._max_streams,
                 self._keepalive_s,
@@ -66,18 +66,18 @@ class Http2Transport:
                 self._http1,
                 self._min_ping_s,
             )
-            self._table.writers.append(self._shared.flush)
-        return self._shared
+            self._table.writers.append(self._server.flush)
+        return self._server
 
     async def listen(
-        self, target: str, before: Callable[[MakeProtocol], MakeProtocol] | None = None
+        self, target: str, wrap: Callable[[ProtocolFactory], ProtocolFactory] | None = None
     ) -> list[str]:
         """Binds `unix:/path` or every address of `host:port`, and returns the bound addresses.
 
-        `before` wraps the protocol factory, to add TLS. Raises ListenError.
+        `wrap` wraps the protocol factory, to add TLS. Raises ListenError.
         """
-        shared = self._ready()
-        connect: MakeProtocol = shared.connect if before is None else before(shared.connect)
+        server = self._server_state()
+        connect: ProtocolFactory = server.connect if wrap is None else wrap(server.connect)
         is_path = target.startswith("unix:")
         bound = [target] if is_path else await resolve(target)
         listeners: list[socket.socket] = []
@@ -98,21 +98,21 @@ class Http2Transport:
     async def start(self) -> None:
         """Starts accepting connections."""
         for connect, listeners in self._bound:
-            self._entrances.append(Entrance("grpc", connect, listeners))
+            self._listeners.append(ConnectionListener("grpc", connect, listeners))
         self._bound.clear()
 
     async def stop(self, grace_s: float) -> None:
         """Stops accepting calls, waits up to `grace_s` seconds for open ones, and then fails
         them."""
-        for entrance in self._entrances:
-            entrance.close()
+        for acceptor in self._listeners:
+            acceptor.close()
         for _, listeners in self._bound:
             for listener in listeners:
                 listener.close()
         for path in self._paths:
             path.unlink(missing_ok=True)
-        if self._shared is not None:
-            await self._shared.stop(grace_s)
+        if self._server is not None:
+            await self._server.stop(grace_s)
 
 
 def _bind(address: str) -> socket.socket:

@@ -8,42 +8,42 @@ from typing import Final
 from google.protobuf.message import Message
 
 from kvstore.doors.grpc.call import Call, MethodTable
-from kvstore.doors.grpc.encoding import encoded
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.logins import Logins
-from kvstore.doors.grpc.service import Service, answers
+from kvstore.doors.grpc.encoding import serialize
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.logins import PasswordLogin
+from kvstore.doors.grpc.service import GrpcService, rpc
 from kvstore.errors import ROLE_NOT_FOUND, USER_NOT_FOUND
 from kvstore.pb import auth_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.node.node import Node
-from kvstore.store.node.users import ROOT, Change, Permission, settled_hash
+from kvstore.store.node.users import ROOT, AuthChange, Permission, normalize_hash
 
 __all__ = ("AuthService",)
 
 _CHANGES: Final = {
-    "AuthEnable": Change.ENABLE,
-    "AuthDisable": Change.DISABLE,
-    "UserDelete": Change.USER_DELETE,
-    "UserGrantRole": Change.USER_GRANT_ROLE,
-    "UserRevokeRole": Change.USER_REVOKE_ROLE,
-    "RoleAdd": Change.ROLE_ADD,
-    "RoleDelete": Change.ROLE_DELETE,
-    "RoleGrantPermission": Change.ROLE_GRANT_PERMISSION,
-    "RoleRevokePermission": Change.ROLE_REVOKE_PERMISSION,
+    "AuthEnable": AuthChange.ENABLE,
+    "AuthDisable": AuthChange.DISABLE,
+    "UserDelete": AuthChange.USER_DELETE,
+    "UserGrantRole": AuthChange.USER_GRANT_ROLE,
+    "UserRevokeRole": AuthChange.USER_REVOKE_ROLE,
+    "RoleAdd": AuthChange.ROLE_ADD,
+    "RoleDelete": AuthChange.ROLE_DELETE,
+    "RoleGrantPermission": AuthChange.ROLE_GRANT_PERMISSION,
+    "RoleRevokePermission": AuthChange.ROLE_REVOKE_PERMISSION,
 }
 """RPCs whose requests are proposed to the Raft log unchanged."""
-_EVERYTHING: Final = Permission(b"", b"\x00", auth_pb2.Permission.READWRITE)
+_ALL_KEYS: Final = Permission(b"", b"\x00", auth_pb2.Permission.READWRITE)
 """The permissions that etcd reports for the root role."""
 
 
-class AuthService(Service):
+class AuthService(GrpcService):
     """Proposes changes to the Raft log, hashing passwords first, and serves reads from the
     authentication state."""
 
     path = "/etcdserverpb.Auth/"
 
-    def __init__(self, node: Node, guard: Guard, logins: Logins) -> None:
-        super().__init__(node, guard)
+    def __init__(self, node: Node, interceptors: Interceptors, logins: PasswordLogin) -> None:
+        super().__init__(node, interceptors)
         self._logins = logins
 
     def register(self, table: MethodTable) -> None:
@@ -54,20 +54,20 @@ class AuthService(Service):
     def _header(self) -> bytes:
         return self._node.header(self._node.revision)
 
-    async def _write(self, change: Change, request: Message, call: Call) -> bytes:
+    async def _write(self, change: AuthChange, request: Message, call: Call) -> bytes:
         """Proposes a change and returns the response header."""
         return self._node.header(
-            await self._node.users.change(change, encoded(request), call.asker)
+            await self._node.users.change(change, serialize(request), call.principal)
         )
 
-    @answers("AuthStatus")
+    @rpc("AuthStatus")
     async def status(self, _request: pb.AuthStatusRequest, _call: Call) -> pb.AuthStatusResponse:
         """Returns whether authentication is enabled. Requires no permissions."""
         await self._node.linearize()
         auth = self._node.users.state
         return pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
 
-    @answers("Authenticate")
+    @rpc("Authenticate")
     async def authenticate(
         self, request: pb.AuthenticateRequest, call: Call
     ) -> pb.AuthenticateResponse:
@@ -75,72 +75,72 @@ class AuthService(Service):
         token = await self._logins.log_in(request.name, request.password, call.peer)
         return pb.AuthenticateResponse(token=token)
 
-    @answers("UserAdd")
+    @rpc("UserAdd")
     async def user_add(self, request: pb.AuthUserAddRequest, call: Call) -> bytes:
         """Adds a user. The password is hashed here, and only the hash is replicated."""
         hashed = ""
         if not request.options.no_password:
-            hashed = await self._hashed(call, request.password)
+            hashed = await self._hash_password(call, request.password)
         change = pb.AuthUserAddRequest(
             name=request.name, options=request.options, hashedPassword=hashed
         )
-        return await self._write(Change.USER_ADD, change, call)
+        return await self._write(AuthChange.USER_ADD, change, call)
 
-    @answers("UserChangePassword")
+    @rpc("UserChangePassword")
     async def user_change_password(
         self, request: pb.AuthUserChangePasswordRequest, call: Call
     ) -> bytes:
         """Sets a user's password, given either in plaintext or as a hash."""
-        hashed = settled_hash(request.hashedPassword)
+        hashed = normalize_hash(request.hashedPassword)
         if request.password:
-            hashed = await self._hashed(call, request.password)
+            hashed = await self._hash_password(call, request.password)
         change = pb.AuthUserChangePasswordRequest(name=request.name, hashedPassword=hashed)
-        return await self._write(Change.USER_CHANGE_PASSWORD, change, call)
+        return await self._write(AuthChange.USER_CHANGE_PASSWORD, change, call)
 
-    async def _hashed(self, call: Call, password: str) -> str:
+    async def _hash_password(self, call: Call, password: str) -> str:
         """Hashes a password. Restricted to administrators because it is expensive."""
-        await self._guard.administer(call.asker)
+        await self._interceptors.require_admin(call.principal)
         return await self._logins.passwords.hash(password, call.peer)
 
-    @answers("UserGet")
+    @rpc("UserGet")
     async def user_get(self, request: pb.AuthUserGetRequest, call: Call) -> pb.AuthUserGetResponse:
         """Returns a user's roles. Any user may query their own."""
         await self._node.linearize()
-        if call.asker is None or call.asker.user != request.name:
-            await self._guard.administer(call.asker)
-        self._guard.identify(call.asker)
+        if call.principal is None or call.principal.user != request.name:
+            await self._interceptors.require_admin(call.principal)
+        self._interceptors.require_user(call.principal)
         user = self._node.users.state.users.get(request.name)
         if user is None:
             raise USER_NOT_FOUND
         return pb.AuthUserGetResponse(roles=user.roles)
 
-    @answers("RoleGet")
+    @rpc("RoleGet")
     async def role_get(self, request: pb.AuthRoleGetRequest, call: Call) -> pb.AuthRoleGetResponse:
         """Returns a role's permissions. Any user may query the roles that they hold."""
         await self._node.linearize()
         auth = self._node.users.state
-        user = None if call.asker is None else auth.users.get(call.asker.user)
+        user = None if call.principal is None else auth.users.get(call.principal.user)
         if user is None or request.role not in user.roles:
-            await self._guard.administer(call.asker)
-        self._guard.identify(call.asker)
+            await self._interceptors.require_admin(call.principal)
+        self._interceptors.require_user(call.principal)
         role = auth.roles.get(request.role)
         if role is None:
             raise ROLE_NOT_FOUND
         response = pb.AuthRoleGetResponse()
-        for key, range_end, kind in (_EVERYTHING,) if role.name == ROOT else role.permissions:
+        for key, range_end, kind in (_ALL_KEYS,) if role.name == ROOT else role.permissions:
             response.perm.add(permType=kind, key=key, range_end=range_end)
         return response
 
-    @answers("UserList")
+    @rpc("UserList")
     async def user_list(self, _: pb.AuthUserListRequest, call: Call) -> pb.AuthUserListResponse:
         """Returns the names of all users."""
         await self._node.linearize()
-        await self._guard.administer(call.asker)
+        await self._interceptors.require_admin(call.principal)
         return pb.AuthUserListResponse(users=sorted(self._node.users.state.users))
 
-    @answers("RoleList")
+    @rpc("RoleList")
     async def role_list(self, _: pb.AuthRoleListRequest, call: Call) -> pb.AuthRoleListResponse:
         """Returns the names of all roles."""
         await self._node.linearize()
-        await self._guard.administer(call.asker)
+        await self._interceptors.require_admin(call.principal)
         return pb.AuthRoleListResponse(roles=sorted(self._node.users.state.roles))

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, MutableMapping, Sequence
 from typing import Final, TypeVar
 
-from kvstore.doors.grpc.all_members import AllMembers
+from kvstore.doors.grpc.all_members import MemberBarrier
 from kvstore.doors.grpc.call import Call
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.keys import Keys, deleting, exists, prefix_end, putting, unchanged
-from kvstore.doors.grpc.service import Service, answers
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
+from kvstore.doors.grpc.service import GrpcService, rpc
 from kvstore.errors import Code, EtcdError
-from kvstore.mesh.plans.book import Book
+from kvstore.mesh.plans.book import PlanIndex
 from kvstore.mesh.plans.limits import KEYS_MAX, OVERLAP_MAX_MS, USAGE_DAYS
 from kvstore.mesh.plans.names import (
     CLIENTS_PREFIX,
@@ -45,12 +45,12 @@ from kvstore.mesh.plans.records import (
 from kvstore.mesh.plans.usage import counted, day_of
 from kvstore.mesh.plans.wanted import (
     ClientChange,
+    DesiredClient,
     PlanChange,
-    WantedClient,
     client_changes,
     plan_changes,
 )
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from kvstore.pb import gateway_pb2 as pb
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.tokens import digest_of, new_secret
@@ -68,65 +68,65 @@ _CONTENDED: Final = EtcdError(
     Code.ABORTED, "gateway: the client was modified concurrently; nothing was changed, try again"
 )
 
-Change = Callable[[Client], Client]
+ClientUpdate = Callable[[Client], Client]
 T = TypeVar("T")
 
 
-class GatewayService(Service):
+class GatewayService(GrpcService):
     """Implements kvstore.gateway.v1.Gateway."""
 
     path = "/kvstore.gateway.v1.Gateway/"
-    speaker = "gateway"
+    error_prefix = "gateway"
 
-    def __init__(self, node: Node, guard: Guard, members: AllMembers) -> None:
-        super().__init__(node, guard)
+    def __init__(self, node: Node, interceptors: Interceptors, members: MemberBarrier) -> None:
+        super().__init__(node, interceptors)
         self._members = members
 
     # ---- plans ---------------------------------------------------------------------------------
 
-    @answers("SetPlan")
+    @rpc("SetPlan")
     async def _set_plan(self, request: pb.SetPlanRequest, call: Call) -> pb.SetPlanResponse:
-        plan, silent = await self._write_plan(request.plan, call)
-        return pb.SetPlanResponse(plan=plan, silent_members=silent)
+        plan, unconfirmed = await self._write_plan(request.plan, call)
+        return pb.SetPlanResponse(plan=plan, silent_members=unconfirmed)
 
-    @answers("PutPlan")
+    @rpc("PutPlan")
     async def _put_plan(self, request: pb.PutPlanRequest, call: Call) -> pb.PutPlanResponse:
-        plan, silent = await self._write_plan(request.plan, call)
-        return pb.PutPlanResponse(plan=plan, silent_members=silent)
+        plan, unconfirmed = await self._write_plan(request.plan, call)
+        return pb.PutPlanResponse(plan=plan, silent_members=unconfirmed)
 
-    async def _write_plan(self, told: pb.Plan, call: Call) -> tuple[pb.Plan, Sequence[int]]:
-        plan = _read_plan(told)
-        write = rpc_pb2.TxnRequest(success=[putting(plan_key(plan.name), encode_plan(plan))])
-        silent = await self._write(call, write)
-        return _plan_message(plan), silent or ()
+    async def _write_plan(self, message: pb.Plan, call: Call) -> tuple[pb.Plan, Sequence[int]]:
+        plan = _read_plan(message)
+        write = rpc_pb2.TxnRequest(success=[put_op(plan_key(plan.name), encode_plan(plan))])
+        unconfirmed = await self._write(call, write)
+        return _plan_message(plan), unconfirmed or ()
 
-    @answers("ListPlans")
+    @rpc("ListPlans")
     async def _list_plans(self, _request: pb.ListPlansRequest, call: Call) -> pb.ListPlansResponse:
-        answer = pb.ListPlansResponse()
-        keys = Keys(self._node, call)
-        async for plan in _decoded(keys, PLANS_PREFIX, decode_plan, answer.problems):
-            answer.plans.append(_plan_message(plan))
-        return answer
+        response = pb.ListPlansResponse()
+        keys = AsyncKV(self._node, call)
+        async for plan in _decoded(keys, PLANS_PREFIX, decode_plan, response.problems):
+            response.plans.append(_plan_message(plan))
+        return response
 
-    @answers("DeletePlan")
+    @rpc("DeletePlan")
     async def _delete_plan(self, request: pb.DeletePlanRequest, call: Call) -> bytes:
         name = read_plan_name(request.name)
-        keys = Keys(self._node, call)
+        keys = AsyncKV(self._node, call)
         before = await keys.range(rpc_pb2.RangeRequest(key=plan_key(name)))
         if not before.kvs:
-            raise _no_plan(name)
+            raise _plan_not_found(name)
         clients = _decoded(keys, CLIENTS_PREFIX, decode_client, {})
         users = [each.name async for each in clients if each.plan == name]
         if users:
-            named = ", ".join(users[:5]) + (" …" if users[5:] else "")
+            user_names = ", ".join(users[:5]) + (" …" if users[5:] else "")
             raise EtcdError(
                 Code.FAILED_PRECONDITION,
-                f"gateway: cannot delete plan {name}: it is used by {named}; move them to another "
-                "plan first",
+                f"gateway: cannot delete plan {name}: it is used by {user_names}; move them to "
+                "another plan first",
             )
         # A client may have been assigned to this plan in the meantime.
         write = rpc_pb2.TxnRequest(
-            compare=[_none_since(before.header.revision)], success=[deleting(plan_key(name))]
+            compare=[_unmodified_since(before.header.revision)], success=[delete_op(plan_key(name))]
         )
         if await self._write(call, write) is None:
             raise _CONTENDED
@@ -134,65 +134,65 @@ class GatewayService(Service):
 
     # ---- keys ----------------------------------------------------------------------------------
 
-    @answers("CreateKey")
+    @rpc("CreateKey")
     async def _create_key(self, request: pb.CreateKeyRequest, call: Call) -> pb.CreateKeyResponse:
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
-        keys = Keys(self._node, call)
-        await _need_plan(keys, plan)
+        keys = AsyncKV(self._node, call)
+        await _require_plan(keys, plan)
         secret = new_secret()
         key = ApiKey(digest_of(secret), self._node.wall_ms())
-        silent = await self._write(call, _putting(Client(name, plan, (key,)), 0))
-        if silent is None:
-            await _need_plan(keys, plan)
-            raise _has_key(name)
-        return pb.CreateKeyResponse(client=name, plan=plan, key=secret, silent_members=silent)
+        unconfirmed = await self._write(call, _put_client_txn(Client(name, plan, (key,)), 0))
+        if unconfirmed is None:
+            await _require_plan(keys, plan)
+            raise _key_exists_error(name)
+        return pb.CreateKeyResponse(client=name, plan=plan, key=secret, silent_members=unconfirmed)
 
-    @answers("ImportKey")
+    @rpc("ImportKey")
     async def _import_key(self, request: pb.ImportKeyRequest, call: Call) -> pb.ImportKeyResponse:
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
         digest = digest_of(read_api_key(request.key))
         client = Client(name, plan, (ApiKey(digest, self._node.wall_ms()),))
-        keys = Keys(self._node, call)
+        keys = AsyncKV(self._node, call)
         for _ in range(_ATTEMPTS):
-            await _need_plan(keys, plan)
+            await _require_plan(keys, plan)
             before = await keys.range(rpc_pb2.RangeRequest(key=client_key(name)))
             if before.kvs:
-                raise _has_key(name)
+                raise _key_exists_error(name)
             async for other in _decoded(keys, CLIENTS_PREFIX, decode_client, {}):
                 if any(key.digest == digest for key in other.keys):
-                    raise _key_of(other.name)
-            write = _putting(client, 0)
-            write.compare.append(_none_since(before.header.revision))
-            silent = await self._write(call, write)
-            if silent is not None:
-                return pb.ImportKeyResponse(client=name, plan=plan, silent_members=silent)
+                    raise _key_in_use_error(other.name)
+            write = _put_client_txn(client, 0)
+            write.compare.append(_unmodified_since(before.header.revision))
+            unconfirmed = await self._write(call, write)
+            if unconfirmed is not None:
+                return pb.ImportKeyResponse(client=name, plan=plan, silent_members=unconfirmed)
         raise _CONTENDED
 
-    @answers("ListKeys")
+    @rpc("ListKeys")
     async def _list_keys(self, _request: pb.ListKeysRequest, call: Call) -> pb.ListKeysResponse:
-        answer = pb.ListKeysResponse()
+        response = pb.ListKeysResponse()
         now_ms = self._node.wall_ms()
-        keys = Keys(self._node, call)
-        async for client in _decoded(keys, CLIENTS_PREFIX, decode_client, answer.problems):
-            message = answer.clients.add(name=client.name, plan=client.plan)
+        keys = AsyncKV(self._node, call)
+        async for client in _decoded(keys, CLIENTS_PREFIX, decode_client, response.problems):
+            message = response.clients.add(name=client.name, plan=client.plan)
             for key in client.keys:
-                if key.holds(now_ms):
+                if key.is_valid(now_ms):
                     message.keys.add(created_ms=key.created_ms, until_ms=key.until_ms)
-        return answer
+        return response
 
-    @answers("ChangePlan")
+    @rpc("ChangePlan")
     async def _change_plan(
         self, request: pb.ChangePlanRequest, call: Call
     ) -> pb.ChangePlanResponse:
         plan = read_plan_name(request.plan)
-        await _need_plan(Keys(self._node, call), plan)
-        silent, _ = await self._change(call, request.client, lambda it: it._replace(plan=plan))
-        return pb.ChangePlanResponse(silent_members=silent)
+        await _require_plan(AsyncKV(self._node, call), plan)
+        unconfirmed, _ = await self._change(call, request.client, lambda it: it._replace(plan=plan))
+        return pb.ChangePlanResponse(silent_members=unconfirmed)
 
-    @answers("RotateKey")
+    @rpc("RotateKey")
     async def _rotate_key(self, request: pb.RotateKeyRequest, call: Call) -> pb.RotateKeyResponse:
         if not 0 <= request.overlap_ms <= OVERLAP_MAX_MS:
-            raise Invalid("the key overlap must be between 0 s and 365 days")
+            raise ValidationError("the key overlap must be between 0 s and 365 days")
         secret = new_secret()
         now_ms = self._node.wall_ms()
         until_ms = now_ms + request.overlap_ms
@@ -201,7 +201,7 @@ class GatewayService(Service):
             old = [
                 key._replace(until_ms=min(key.until_ms or until_ms, until_ms))
                 for key in client.keys
-                if key.holds(now_ms) and request.overlap_ms
+                if key.is_valid(now_ms) and request.overlap_ms
             ]
             if len(old) >= KEYS_MAX:
                 raise EtcdError(
@@ -211,154 +211,165 @@ class GatewayService(Service):
                 )
             return client._replace(keys=(*old, ApiKey(digest_of(secret), now_ms)))
 
-        silent, client = await self._change(call, request.client, change)
+        unconfirmed, client = await self._change(call, request.client, change)
         return pb.RotateKeyResponse(
             client=client.name,
             plan=client.plan,
             key=secret,
             until_ms=until_ms,
-            silent_members=silent,
+            silent_members=unconfirmed,
         )
 
-    @answers("RevokeKey")
+    @rpc("RevokeKey")
     async def _revoke_key(self, request: pb.RevokeKeyRequest, call: Call) -> pb.RevokeKeyResponse:
         name = read_client_name(request.client)
         write = rpc_pb2.TxnRequest(
             compare=[exists(client_key(name))],
-            success=[deleting(client_key(name)), deleting(quota_key(name)), _deleting_below(name)],
+            success=[
+                delete_op(client_key(name)),
+                delete_op(quota_key(name)),
+                _delete_service_quotas(name),
+            ],
         )
-        silent = await self._write(call, write)
-        if silent is None:
-            raise _no_client(name)
-        return pb.RevokeKeyResponse(silent_members=silent)
+        unconfirmed = await self._write(call, write)
+        if unconfirmed is None:
+            raise _client_not_found(name)
+        return pb.RevokeKeyResponse(silent_members=unconfirmed)
 
     # ---- declarative apply --------------------------------------------------------------------
 
-    @answers("Apply")
+    @rpc("Apply")
     async def _apply(self, request: pb.ApplyRequest, call: Call) -> pb.ApplyResponse:
-        wanted_plans = [_read_plan(each) for each in request.plans]
-        wanted = [
-            WantedClient(read_client_name(each.name), read_plan_name(each.plan), tuple(each.sha256))
+        desired_plans = [_read_plan(each) for each in request.plans]
+        desired_clients = [
+            DesiredClient(
+                read_client_name(each.name), read_plan_name(each.plan), tuple(each.sha256)
+            )
             for each in request.clients
         ]
         for _ in range(_ATTEMPTS):
-            revision, book = await self._book(call)
-            plans = plan_changes(book, wanted_plans)
-            names = [each.name for each in wanted_plans]
-            clients = client_changes(book, wanted, names, self._node.wall_ms())
-            write = _applying(plans, clients, revision)
-            answer = pb.ApplyResponse(
+            revision, index = await self._read_index(call)
+            plans = plan_changes(index, desired_plans)
+            names = [each.name for each in desired_plans]
+            clients = client_changes(index, desired_clients, names, self._node.wall_ms())
+            write = _apply_txn(plans, clients, revision)
+            response = pb.ApplyResponse(
                 plans=map(_plan_change, plans), clients=map(_client_change, clients)
             )
             if request.dry_run or not write.success:
-                return answer
+                return response
             if write.ByteSize() > self._node.config.max_request_bytes:
-                raise Invalid(
+                raise ValidationError(
                     "the change is too large for one request; split the file and apply each part"
                 )
-            silent = await self._write(call, write)
-            if silent is not None:
-                answer.silent_members.extend(silent)
-                return answer
+            unconfirmed = await self._write(call, write)
+            if unconfirmed is not None:
+                response.silent_members.extend(unconfirmed)
+                return response
         raise _CONTENDED
 
-    async def _book(self, call: Call) -> tuple[int, Book]:
+    async def _read_index(self, call: Call) -> tuple[int, PlanIndex]:
         """Reads all plans and clients. Returns them with a revision, and they are current if none
         was modified after it."""
-        keys, book = Keys(self._node, call), Book()
+        keys, index = AsyncKV(self._node, call), PlanIndex()
         first = await keys.range(rpc_pb2.RangeRequest(key=PLANS_PREFIX))
         for prefix in (PLANS_PREFIX, CLIENTS_PREFIX):
-            async for found in keys.below(prefix, _PAGE):
-                book.put(found.key, found.value)
-        return first.header.revision, book
+            async for kv in keys.scan_prefix(prefix, _PAGE):
+                index.put(kv.key, kv.value)
+        return first.header.revision, index
 
     # ---- usage ---------------------------------------------------------------------------------
 
-    @answers("GetUsage")
+    @rpc("GetUsage")
     async def _get_usage(self, request: pb.GetUsageRequest, call: Call) -> pb.GetUsageResponse:
         client = read_client_name(request.client) if request.client else ""
         days = min(request.days, USAGE_DAYS) if request.days > 0 else USAGE_DAYS
-        keys = Keys(self._node, call)
+        keys = AsyncKV(self._node, call)
         # Check permissions first, so that an unauthorized caller cannot trigger a cluster-wide
         # flush.
         first = rpc_pb2.RangeRequest(key=USAGE_PREFIX, range_end=prefix_end(USAGE_PREFIX), limit=1)
         await keys.range(first)
-        await self._members.counted()
-        answer = pb.GetUsageResponse()
+        await self._members.flush_usage()
+        response = pb.GetUsageResponse()
         now_ms = self._node.wall_ms()
         for day in (day_of(now_ms - back * DAY_MS) for back in range(days)):
-            at = usage_key(day, client)
-            async for found in _only(keys, at) if client else keys.below(at, _PAGE):
-                for each in counted(found.key, found.value, by_hour=request.by_hour):
-                    if len(answer.usage) >= _ROWS_MAX:
-                        answer.more = True
-                        return answer
-                    answer.usage.add(**each._asdict())
-        return answer
+            usage_prefix = usage_key(day, client)
+            async for kv in (
+                _single_key(keys, usage_prefix) if client else keys.scan_prefix(usage_prefix, _PAGE)
+            ):
+                for each in counted(kv.key, kv.value, by_hour=request.by_hour):
+                    if len(response.usage) >= _ROWS_MAX:
+                        response.more = True
+                        return response
+                    response.usage.add(**each._asdict())
+        return response
 
     # ---- helpers ------------------------------------------------------------------------------
 
     async def _write(self, call: Call, request: rpc_pb2.TxnRequest) -> list[int] | None:
         """Runs a transaction. Returns the members that have not confirmed it, or None if its
         comparisons failed."""
-        answer = await Keys(self._node, call).store(request)
-        if not answer.succeeded:
+        response = await AsyncKV(self._node, call).store(request)
+        if not response.succeeded:
             return None
-        return await self._members.heard(answer.header.revision)
+        return await self._members.wait_applied(response.header.revision)
 
-    async def _change(self, call: Call, typed: str, change: Change) -> tuple[list[int], Client]:
+    async def _change(
+        self, call: Call, client_name: str, change: ClientUpdate
+    ) -> tuple[list[int], Client]:
         """Updates a client, retrying on concurrent modification."""
-        name = read_client_name(typed)
+        name = read_client_name(client_name)
         for _ in range(_ATTEMPTS):
-            found = await Keys(self._node, call).get(client_key(name))
-            if found is None:
-                raise _no_client(name)
-            client = change(decode_client(name, found.value))
-            silent = await self._write(call, _putting(client, found.mod_revision))
-            if silent is not None:
-                return silent, client
-            await _need_plan(Keys(self._node, call), client.plan)
+            kv = await AsyncKV(self._node, call).get(client_key(name))
+            if kv is None:
+                raise _client_not_found(name)
+            client = change(decode_client(name, kv.value))
+            unconfirmed = await self._write(call, _put_client_txn(client, kv.mod_revision))
+            if unconfirmed is not None:
+                return unconfirmed, client
+            await _require_plan(AsyncKV(self._node, call), client.plan)
         raise _CONTENDED
 
 
-async def _need_plan(keys: Keys, plan: str) -> None:
+async def _require_plan(keys: AsyncKV, plan: str) -> None:
     if await keys.get(plan_key(plan)) is None:
-        raise _no_plan(plan)
+        raise _plan_not_found(plan)
 
 
-def _putting(client: Client, revision: int) -> rpc_pb2.TxnRequest:
+def _put_client_txn(client: Client, revision: int) -> rpc_pb2.TxnRequest:
     """Returns a transaction that writes a client if its plan exists and its key has mod revision
     `revision` (0 if absent)."""
     key = client_key(client.name)
     return rpc_pb2.TxnRequest(
         compare=[unchanged(key, revision), exists(plan_key(client.plan))],
-        success=[putting(key, encode_client(client))],
+        success=[put_op(key, encode_client(client))],
     )
 
 
-def _deleting_below(client: str) -> rpc_pb2.RequestOp:
+def _delete_service_quotas(client: str) -> rpc_pb2.RequestOp:
     """Returns an operation that deletes a client's per-service quotas."""
     prefix = quota_key(client) + b"/"
     deletion = rpc_pb2.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
     return rpc_pb2.RequestOp(request_delete_range=deletion)
 
 
-def _applying(
+def _apply_txn(
     plans: Sequence[PlanChange], clients: Sequence[ClientChange], revision: int
 ) -> rpc_pb2.TxnRequest:
     """Returns a transaction that writes the differences if nothing has changed since `revision`."""
     write = rpc_pb2.TxnRequest(
-        compare=[_none_since(revision, PLANS_PREFIX), _none_since(revision, CLIENTS_PREFIX)]
+        compare=[
+            _unmodified_since(revision, PLANS_PREFIX),
+            _unmodified_since(revision, CLIENTS_PREFIX),
+        ]
     )
     new_plans = {each.after.name for each in plans}
     for plan in plans:
         if plan.before != plan.after:
-            write.success.append(putting(plan_key(plan.after.name), encode_plan(plan.after)))
+            write.success.append(put_op(plan_key(plan.after.name), encode_plan(plan.after)))
     for client in clients:
         if client.before != client.after:
-            write.success.append(
-                putting(client_key(client.after.name), encode_client(client.after))
-            )
+            write.success.append(put_op(client_key(client.after.name), encode_client(client.after)))
             # Do not recreate a client that was revoked in the meantime.
             if client.before is not None:
                 write.compare.append(exists(client_key(client.after.name)))
@@ -367,7 +378,7 @@ def _applying(
     return write
 
 
-def _none_since(revision: int, prefix: bytes = CLIENTS_PREFIX) -> rpc_pb2.Compare:
+def _unmodified_since(revision: int, prefix: bytes = CLIENTS_PREFIX) -> rpc_pb2.Compare:
     """Returns a comparison that holds if no key under `prefix` was created or modified after
     `revision`."""
     return rpc_pb2.Compare(
@@ -379,41 +390,41 @@ def _none_since(revision: int, prefix: bytes = CLIENTS_PREFIX) -> rpc_pb2.Compar
     )
 
 
-def _has_key(name: str) -> EtcdError:
+def _key_exists_error(name: str) -> EtcdError:
     advice = f"create a new one with `kvstore gateway key rotate {name}`"
     return EtcdError(Code.ALREADY_EXISTS, f"gateway: client {name} already has a key; {advice}")
 
 
-def _key_of(name: str) -> EtcdError:
+def _key_in_use_error(name: str) -> EtcdError:
     advice = "clients cannot share a key, so use a different one"
     return EtcdError(Code.ALREADY_EXISTS, f"gateway: this key already belongs to {name}; {advice}")
 
 
-def _no_client(name: str) -> EtcdError:
+def _client_not_found(name: str) -> EtcdError:
     return EtcdError(Code.NOT_FOUND, f"gateway: client {name} not found")
 
 
-def _no_plan(name: str) -> EtcdError:
+def _plan_not_found(name: str) -> EtcdError:
     advice = f"create it with `kvstore gateway plan set {name} --per-minute 1000`"
     return EtcdError(Code.NOT_FOUND, f"gateway: plan {name} not found; {advice}")
 
 
-def _read_plan(told: pb.Plan) -> Plan:
-    quotas = {each.service: _read_calls(each) for each in told.quotas}
-    if len(quotas) < len(told.quotas):
-        raise Invalid("the plan has more than one quota for the same service")
-    return make_plan(read_plan_name(told.name), _read_calls(told), told.services, quotas)
+def _read_plan(message: pb.Plan) -> Plan:
+    quotas = {each.service: _read_limits(each) for each in message.quotas}
+    if len(quotas) < len(message.quotas):
+        raise ValidationError("the plan has more than one quota for the same service")
+    return make_plan(read_plan_name(message.name), _read_limits(message), message.services, quotas)
 
 
-def _read_calls(told: pb.Plan | pb.ServiceQuota) -> dict[str, int]:
-    return {unit: getattr(told, f"per_{unit}") for unit in UNITS}
+def _read_limits(message: pb.Plan | pb.ServiceQuota) -> dict[str, int]:
+    return {unit: getattr(message, f"per_{unit}") for unit in UNITS}
 
 
 def _plan_change(change: PlanChange) -> pb.AppliedPlan:
-    answer = pb.AppliedPlan(plan=_plan_message(change.after), outcome=_outcome(change))
-    if change.before and answer.outcome == pb.CHANGED:
-        answer.before.CopyFrom(_plan_message(change.before))
-    return answer
+    response = pb.AppliedPlan(plan=_plan_message(change.after), outcome=_outcome(change))
+    if change.before and response.outcome == pb.CHANGED:
+        response.before.CopyFrom(_plan_message(change.before))
+    return response
 
 
 def _client_change(change: ClientChange) -> pb.AppliedClient:
@@ -423,7 +434,7 @@ def _client_change(change: ClientChange) -> pb.AppliedClient:
         outcome=_outcome(change),
         plan_before=change.before.plan if change.before else "",
         new_keys=change.new_keys,
-        ended_keys=change.ended_keys,
+        ended_keys=change.revoked_keys,
     )
 
 
@@ -443,22 +454,22 @@ def _plan_message(plan: Plan) -> pb.Plan:
 
 
 async def _decoded(
-    keys: Keys,
+    keys: AsyncKV,
     prefix: bytes,
     decode: Callable[[str, bytes], T],
     problems: MutableMapping[str, str],
 ) -> AsyncIterator[T]:
     """Yields the decoded values under a prefix, and records undecodable ones in `problems`."""
-    async for found in keys.below(prefix, _PAGE):
+    async for kv in keys.scan_prefix(prefix, _PAGE):
         try:
-            value = decode(found.key.removeprefix(prefix).decode(errors="replace"), found.value)
-        except Invalid as error:
-            problems[found.key.decode(errors="replace")] = str(error)
+            value = decode(kv.key.removeprefix(prefix).decode(errors="replace"), kv.value)
+        except ValidationError as error:
+            problems[kv.key.decode(errors="replace")] = str(error)
         else:
             yield value
 
 
-async def _only(keys: Keys, key: bytes) -> AsyncIterator[kv_pb2.KeyValue]:
+async def _single_key(keys: AsyncKV, key: bytes) -> AsyncIterator[kv_pb2.KeyValue]:
     """Yields one key if it exists."""
-    if (found := await keys.get(key)) is not None:
-        yield found
+    if (kv := await keys.get(key)) is not None:
+        yield kv

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from kvstore.doors.grpc.call import Call
-from kvstore.doors.grpc.encoding import encoded
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.service import Service, answers
+from kvstore.doors.grpc.encoding import serialize
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.service import GrpcService, rpc
 from kvstore.errors import Code, EtcdError
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvstore.store.node.node import Node
@@ -16,13 +16,13 @@ from kvstore.store.node.node import Node
 __all__ = ("HealthService",)
 
 
-class HealthService(Service):
+class HealthService(GrpcService):
     """Reports SERVING until the member starts shutting down."""
 
     path = "/grpc.health.v1.Health/"
 
-    def __init__(self, node: Node, guard: Guard) -> None:
-        super().__init__(node, guard)
+    def __init__(self, node: Node, interceptors: Interceptors) -> None:
+        super().__init__(node, interceptors)
         self._serving = True
         self._watchers: set[asyncio.Event] = set()
 
@@ -32,20 +32,20 @@ class HealthService(Service):
         for changed in self._watchers:
             changed.set()
 
-    @answers("Check")
+    @rpc("Check")
     async def check(self, request: HealthCheckRequest, _call: Call) -> HealthCheckResponse:
         """Returns the serving status, or fails with NOT_FOUND for an unknown service."""
         if request.service:
             raise EtcdError(Code.NOT_FOUND, "unknown service")
         return self._response()
 
-    @answers("Watch")
+    @rpc("Watch")
     async def watch(self, request: HealthCheckRequest, _call: Call) -> AsyncIterator[bytes]:
         """Streams the current status and every change. The stream stays open for an unknown
         service, which could appear later."""
         changed = asyncio.Event()
         if request.service:
-            yield encoded(HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN))
+            yield serialize(HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN))
             await changed.wait()
         self._watchers.add(changed)
         try:
@@ -53,7 +53,7 @@ class HealthService(Service):
             while True:
                 if sent != self._serving:
                     sent = self._serving
-                    yield encoded(self._response())
+                    yield serialize(self._response())
                     continue
                 await changed.wait()
                 changed.clear()

@@ -13,31 +13,31 @@ from datetime import UTC, datetime, timedelta
 from math import isinf
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.fair_threads import Turns
+from kvstore.base.fair_threads import FairExecutor
 from kvstore.base.loading import load
 from kvstore.doors.grpc.call import Call
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.service import Service, answers
-from kvstore.doors.grpc.services.identity_ledger import Ledger, who
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.service import GrpcService, rpc
+from kvstore.doors.grpc.services.identity_ledger import IssuanceLedger, describe_caller
 from kvstore.doors.grpc.services.identity_store import AuthorityStore
-from kvstore.doors.grpc.services.registry_rights import need_to_be
+from kvstore.doors.grpc.services.registry_rights import identity_range
 from kvstore.errors import Code, EtcdError
 from kvstore.mesh.names import identity_of
-from kvstore.model.names import DEFAULT_NAMESPACE, Invalid, ServiceName, check_label
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
 from kvstore.pb import identity_pb2 as pb
 from kvstore.security.settings import IdentityConfig
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
     from kvstore.security.authorities import Authorities
-    from kvstore.security.issuing import Issued
+    from kvstore.security.issuing import IssuedCertificate
 
 __all__ = ("IdentityService",)
 
 _LOG = logging.getLogger(__name__)
 _OVERLAP_MAX_S: Final = 366 * 86_400
 
-_OPEN_TO_ALL: Final = EtcdError(
+_AUTH_DISABLED: Final = EtcdError(
     Code.FAILED_PRECONDITION,
     "kvstore: cannot issue a service identity to a remote caller while authentication is "
     "disabled, because any client could impersonate any service. Create users, then run: kvstore "
@@ -45,55 +45,57 @@ _OPEN_TO_ALL: Final = EtcdError(
 )
 
 
-class IdentityService(Service):
+class IdentityService(GrpcService):
     """Implements kvstore.identity.v1.Identity."""
 
     path = "/kvstore.identity.v1.Identity/"
 
     def __init__(
-        self, node: Node, guard: Guard, store: AuthorityStore, config: IdentityConfig
+        self, node: Node, interceptors: Interceptors, store: AuthorityStore, config: IdentityConfig
     ) -> None:
-        super().__init__(node, guard)
+        super().__init__(node, interceptors)
         self._users = node.users
         self._store = store
         self._config = config
-        self._ledger = Ledger(node)
-        self._turns = Turns()
+        self._ledger = IssuanceLedger(node)
+        self._executor = FairExecutor()
 
-    @answers("Sign")
+    @rpc("Sign")
     async def sign(self, request: pb.SignRequest, call: Call) -> pb.SignResponse:
         """Signs a certificate, and returns it after recording the recipient in the store."""
         namespace = check_label(request.namespace or DEFAULT_NAMESPACE, "namespace")
         service = ServiceName(namespace, check_label(request.service, "service"))
-        known = await self._store.read()  # also brings the local authentication state up to date
+        authorities = (
+            await self._store.read()
+        )  # also brings the local authentication state up to date
         if self._users.state.enabled:
-            self._users.permit_writing(call.asker, *need_to_be(service))
+            self._users.permit_writing(call.principal, *identity_range(service))
         else:
             _check_local(call)
-        if known is None:
-            known = await self._store.change(self._first)
-        self._check_domain(known)
-        identity = identity_of(service, known.domain)
-        issued = await self._issue(known, identity, request.request, call.peer)
-        await self._ledger.note(service, issued, call)
+        if authorities is None:
+            authorities = await self._store.change(self._create_first)
+        self._check_domain(authorities)
+        identity = identity_of(service, authorities.domain)
+        issued = await self._issue(authorities, identity, request.request, call.peer)
+        await self._ledger.record(service, issued, call)
         now_s = self._now_s()
         return pb.SignResponse(
             identity=identity,
             certificates=issued.certificates,
-            authorities=known.anchors(now_s),
-            renew_after_ms=round((issued.ends.timestamp() - now_s) * 500),
+            authorities=authorities.anchors(now_s),
+            renew_after_ms=round((issued.expires_at.timestamp() - now_s) * 500),
             signer=issued.signer.id,
         )
 
-    @answers("Authorities")
+    @rpc("Authorities")
     async def authorities(
         self, _request: pb.AuthoritiesRequest, _call: Call
     ) -> pb.AuthoritiesResponse | bytes:
         """Returns the CAs that services trust."""
-        known = await self._store.read()
-        return b"" if known is None else _told(known, self._now_s())
+        authorities = await self._store.read()
+        return b"" if authorities is None else _authorities_response(authorities, self._now_s())
 
-    @answers("Rotate")
+    @rpc("Rotate")
     async def rotate(self, request: pb.RotateRequest, call: Call) -> pb.AuthoritiesResponse:
         """Adds a CA that takes over signing after an overlap period. The first CA signs
         immediately."""
@@ -101,52 +103,57 @@ class IdentityService(Service):
             _check_local(call)
         overlap_s = request.overlap_ms / 1000 or self._config.certificate_ttl_s
         if not 0 < overlap_s <= _OVERLAP_MAX_S:
-            raise Invalid(f"invalid overlap {overlap_s:g} s: the maximum is {_OVERLAP_MAX_S} s")
+            raise ValidationError(
+                f"invalid overlap {overlap_s:g} s: the maximum is {_OVERLAP_MAX_S} s"
+            )
         await load("kvstore.security.authorities")
         from kvstore.security.authorities import BadAuthorityError
 
         now_s = self._now_s()
         try:
-            known = await self._store.change(
+            authorities = await self._store.change(
                 lambda before: self._with_next(before, request, now_s, overlap_s)
             )
         except BadAuthorityError as error:
-            raise Invalid(str(error)) from None
-        _LOG.warning("mesh CA rotation started by %s", who(call))
-        return _told(known, now_s)
+            raise ValidationError(str(error)) from None
+        _LOG.warning("mesh CA rotation started by %s", describe_caller(call))
+        return _authorities_response(authorities, now_s)
 
     def _now_s(self) -> float:
         return self._node.wall_ms() / 1000
 
-    def _check_domain(self, known: Authorities) -> None:
+    def _check_domain(self, authorities: Authorities) -> None:
         """Raises if this member's trust domain differs from the cluster's, because services would
         reject its certificates."""
-        if known.domain != self._config.domain:
+        if authorities.domain != self._config.domain:
             raise EtcdError(
                 Code.FAILED_PRECONDITION,
                 f"kvstore: this member has --mesh-domain={self._config.domain}, but the cluster's "
-                f"trust domain is {known.domain}; use the same value on all members. To change "
-                "the domain, rotate the CA: kvstore mesh ca rotate",
+                f"trust domain is {authorities.domain}; use the same value on all members. To "
+                "change the domain, rotate the CA: kvstore mesh ca rotate",
             )
 
-    async def _issue(self, known: Authorities, identity: str, request: bytes, peer: str) -> Issued:
+    async def _issue(
+        self, authorities: Authorities, identity: str, request: bytes, peer: str
+    ) -> IssuedCertificate:
         from kvstore.security.authorities import BadAuthorityError
         from kvstore.security.issuing import BadRequestError, issue
 
-        life = timedelta(seconds=self._config.certificate_ttl_s)
+        lifetime = timedelta(seconds=self._config.certificate_ttl_s)
         now = datetime.fromtimestamp(self._now_s(), UTC)
         try:
-            return await self._turns.run(
-                lambda: issue(known, identity, request, now, life), peer.rpartition(":")[0]
+            return await self._executor.run(
+                lambda: issue(authorities, identity, request, now, lifetime),
+                peer.rpartition(":")[0],
             )
         except BadRequestError as error:
-            raise Invalid(str(error)) from None
+            raise ValidationError(str(error)) from None
         except BadAuthorityError as error:
             raise EtcdError(Code.FAILED_PRECONDITION, f"kvstore: {error}") from None
 
     # ---- run in worker threads -------------------------------------------------------------
 
-    def _first(self, before: Authorities | None) -> Authorities:
+    def _create_first(self, before: Authorities | None) -> Authorities:
         """Creates the first CA unless one exists."""
         from kvstore.security.authorities import Authorities, new_authority
 
@@ -157,20 +164,20 @@ class IdentityService(Service):
     ) -> Authorities:
         from kvstore.security.authorities import (
             Authorities,
-            keep_apart,
+            check_dedicated,
             new_authority,
             read_authority,
         )
 
         if request.certificates:
             new = read_authority(request.certificates, request.key, now_s)
-            keep_apart(new, self._config.users_authorities)
+            check_dedicated(new, self._config.users_authorities)
         else:
             new = new_authority()
         domain = self._config.domain
         if before is None:
             return Authorities(domain, (new,))
-        return before.followed_by(new, domain, now_s, overlap_s)
+        return before.rotate_to(new, domain, now_s, overlap_s)
 
 
 def _check_local(call: Call) -> None:
@@ -181,29 +188,29 @@ def _check_local(call: Call) -> None:
     try:
         address = ipaddress.ip_address(rest.rpartition(":")[0].strip("[]"))
     except ValueError:
-        raise _OPEN_TO_ALL from None
+        raise _AUTH_DISABLED from None
     mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
     if not (mapped or address).is_loopback:
-        raise _OPEN_TO_ALL
+        raise _AUTH_DISABLED
 
 
-def _told(known: Authorities, now_s: float) -> pb.AuthoritiesResponse:
+def _authorities_response(authorities: Authorities, now_s: float) -> pb.AuthoritiesResponse:
     from kvstore.security.authorities import pem
 
     response = pb.AuthoritiesResponse(
-        certificates=known.anchors(now_s),
-        signer=known.signer(now_s).id,
-        domain=known.domain,
+        certificates=authorities.anchors(now_s),
+        signer=authorities.signer(now_s).id,
+        domain=authorities.domain,
     )
-    for each in known.trusted(now_s):
+    for each in authorities.trusted(now_s):
         response.authorities.add(
             id=each.id,
-            name=each.made.certificate.subject.rfc4514_string(),
+            name=each.key_pair.certificate.subject.rfc4514_string(),
             certificates=pem(each.chain),
             signs_from_ms=round(each.signs_from_s * 1000),
             trusted_until_ms=0
             if isinf(each.trusted_until_s)
             else round(each.trusted_until_s * 1000),
-            ends_ms=round(each.ends.timestamp() * 1000),
+            ends_ms=round(each.expires_at.timestamp() * 1000),
         )
     return response

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.loading import load
-from kvstore.doors.grpc.keys import Keys, putting, unchanged
-from kvstore.doors.grpc.services.secrets import key_id, unsealed
+from kvstore.doors.grpc.keys import AsyncKV, put_op, unchanged
+from kvstore.doors.grpc.services.secrets import decrypt_value, key_id
 from kvstore.errors import Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
@@ -20,12 +20,12 @@ from kvstore.store.node.users import MEMBER
 
 if TYPE_CHECKING:
     from kvstore.security.authorities import Authorities
-    from kvstore.security.vault import Vault
+    from kvstore.security.vault import SecretCipher
 
 __all__ = ("RECORD", "AuthorityStore")
 
 RECORD: Final = b"/kvstore/identity/authorities"
-_WHAT: Final = "mesh CA"
+_DESCRIPTION: Final = "mesh CA"
 _ATTEMPTS: Final = 5
 """Maximum attempts when another member modifies the record concurrently."""
 
@@ -39,21 +39,21 @@ _CONTENDED: Final = EtcdError(
 )
 
 
-class _OwnWork:
+class _MemberCaller:
     """A caller that represents the member itself."""
 
-    asker = MEMBER
+    principal = MEMBER
     peer = ""
-    waits = True
+    deliverable = True
 
 
 class AuthorityStore:
     """One member's cached access to the mesh CAs."""
 
-    def __init__(self, node: Node, vault: Vault | None) -> None:
-        self._keys = Keys(node, _OwnWork())
+    def __init__(self, node: Node, vault: SecretCipher | None) -> None:
+        self._keys = AsyncKV(node, _MemberCaller())
         self._vault = vault
-        self._known: tuple[int, Authorities | None] = 0, None
+        self._cached: tuple[int, Authorities | None] = 0, None
         """The cached record and its revision."""
 
     async def read(self) -> Authorities | None:
@@ -61,55 +61,55 @@ class AuthorityStore:
 
         The read also brings this member's authentication state up to date.
         """
-        return (await self._read(await self._opened()))[1]
+        return (await self._read(await self._require_vault()))[1]
 
     async def change(self, change: Callable[[Authorities | None], Authorities]) -> Authorities:
         """Replaces the CAs with the result of `change`, which runs in a thread. Writes nothing if
         it returns its argument."""
-        vault = await self._opened()
+        vault = await self._require_vault()
         for _ in range(_ATTEMPTS):
             revision, before = await self._read(vault)
             after = await asyncio.to_thread(change, before)
-            if after is before or await self._write(revision, vault.seal(RECORD, after.pack())):
+            if after is before or await self._write(revision, vault.encrypt(RECORD, after.pack())):
                 return after
         raise _CONTENDED
 
     async def reseal(self) -> int:
         """Re-encrypts the record if it uses an older key. Returns the number of records
         re-encrypted (0 or 1)."""
-        vault = await self._opened()
+        vault = await self._require_vault()
         for _ in range(_ATTEMPTS):
-            found = await self._keys.get(RECORD)
-            if found is None or key_id(found.value) in ("", vault.newest):
+            kv = await self._keys.get(RECORD)
+            if kv is None or key_id(kv.value) in ("", vault.active_key_id):
                 return 0
-            record = unsealed(vault, found, _WHAT)
-            if await self._write(found.mod_revision, vault.seal(RECORD, record)):
+            record = decrypt_value(vault, kv, _DESCRIPTION)
+            if await self._write(kv.mod_revision, vault.encrypt(RECORD, record)):
                 return 1
         raise _CONTENDED
 
-    async def _opened(self) -> Vault:
+    async def _require_vault(self) -> SecretCipher:
         if self._vault is None:
             raise _NO_KEYS
         await load("kvstore.security.issuing")
-        await self._vault.renew()
+        await self._vault.reload()
         return self._vault
 
-    async def _read(self, vault: Vault) -> tuple[int, Authorities | None]:
+    async def _read(self, vault: SecretCipher) -> tuple[int, Authorities | None]:
         from kvstore.security.authorities import unpack
 
-        found = await self._keys.get(RECORD)
-        known: tuple[int, Authorities | None] = 0, None
-        if found is not None:
-            if found.mod_revision == self._known[0]:
-                return self._known
-            record = unsealed(vault, found, _WHAT)
-            known = found.mod_revision, await asyncio.to_thread(unpack, record)
-        self._known = known
-        return known
+        kv = await self._keys.get(RECORD)
+        cached: tuple[int, Authorities | None] = 0, None
+        if kv is not None:
+            if kv.mod_revision == self._cached[0]:
+                return self._cached
+            record = decrypt_value(vault, kv, _DESCRIPTION)
+            cached = kv.mod_revision, await asyncio.to_thread(unpack, record)
+        self._cached = cached
+        return cached
 
-    async def _write(self, revision: int, sealed: bytes) -> bool:
+    async def _write(self, revision: int, ciphertext: bytes) -> bool:
         """Writes the record. Returns False if it has been modified since `revision`."""
         write = rpc_pb2.TxnRequest(
-            compare=[unchanged(RECORD, revision)], success=[putting(RECORD, sealed)]
+            compare=[unchanged(RECORD, revision)], success=[put_op(RECORD, ciphertext)]
         )
         return (await self._keys.txn(write)).succeeded

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
 from kvstore.doors.grpc import limits, validation
-from kvstore.doors.grpc.call import Call, MethodTable, replying
-from kvstore.doors.grpc.delayed_calls import after_alarm, refused_as_full
-from kvstore.doors.grpc.guard import Guard, refuses_clients
+from kvstore.doors.grpc.call import Call, MethodTable, reply_callback
+from kvstore.doors.grpc.delayed_calls import after_alarm, raise_no_space
+from kvstore.doors.grpc.guard import Interceptors, is_restricted_learner
 from kvstore.doors.grpc.services.range_stream import range_stream
 from kvstore.errors import NO_SPACE, NOT_SUPPORTED_FOR_LEARNER, TOO_MANY_REQUESTS, EtcdError
 from kvstore.pb import rpc_pb2
@@ -26,26 +26,26 @@ _SERVICE = "/etcdserverpb.KV/"
 class KVService:
     """Implements etcdserverpb.KV."""
 
-    def __init__(self, node: Node, guard: Guard) -> None:
+    def __init__(self, node: Node, interceptors: Interceptors) -> None:
         self._node = node
-        self._guard = guard
+        self._interceptors = interceptors
         self._max_request_bytes = node.config.max_request_bytes
         self._max_txn_ops = node.config.max_txn_ops
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods in `table`."""
-        guard = self._guard
-        guard.unary(table, _SERVICE + "Range", self.range, learner=True)
-        guard.unary(table, _SERVICE + "Put", after_alarm(self._node, self.put))
-        guard.unary(table, _SERVICE + "DeleteRange", self.delete_range)
-        guard.unary(table, _SERVICE + "Txn", after_alarm(self._node, self.txn))
-        guard.unary(table, _SERVICE + "Compact", self.compact)
-        guard.stream(table, _SERVICE + "RangeStream", self.range_stream)
+        interceptors = self._interceptors
+        interceptors.unary(table, _SERVICE + "Range", self.range, learner=True)
+        interceptors.unary(table, _SERVICE + "Put", after_alarm(self._node, self.put))
+        interceptors.unary(table, _SERVICE + "DeleteRange", self.delete_range)
+        interceptors.unary(table, _SERVICE + "Txn", after_alarm(self._node, self.txn))
+        interceptors.unary(table, _SERVICE + "Compact", self.compact)
+        interceptors.stream(table, _SERVICE + "RangeStream", self.range_stream)
 
     def range(self, call: Call) -> None:
         """Reads keys. A learner serves only serializable reads."""
         request = validation.parse(rpc_pb2.RangeRequest, call.payload)
-        if not request.serializable and refuses_clients(self._node):
+        if not request.serializable and is_restricted_learner(self._node):
             raise NOT_SUPPORTED_FOR_LEARNER
         validation.check_range(request)
 
@@ -73,12 +73,12 @@ class KVService:
     def txn(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
         """Runs a transaction. Read-only transactions bypass the log."""
         request = validation.parse_txn(call.payload)
-        if len(call.payload) > limits.TXN_AT_ONCE_BYTES:
+        if len(call.payload) > limits.TXN_INLINE_BYTES:
             return self._large_txn(call, request)
-        if not validation.check_plain_txn(self._node, request, self._max_txn_ops):
+        if not validation.check_simple_txn(self._node, request, self._max_txn_ops):
             for _ in self._check_txn(request):
                 pass
-        self._run_txn(call, request, replying(call, self._node.header))
+        self._run_txn(call, request, reply_callback(call, self._node.header))
         return None
 
     async def _large_txn(self, call: Call, request: rpc_pb2.TxnRequest) -> bytes:
@@ -92,9 +92,9 @@ class KVService:
             if not full:
                 raise
         if full:
-            return await refused_as_full(self._node)
-        answer: Response = await awaited(lambda done: self._run_txn(call, request, done))
-        return self._node.header(answer.revision) + answer.body
+            return await raise_no_space(self._node)
+        result: Response = await awaited(lambda done: self._run_txn(call, request, done))
+        return self._node.header(result.revision) + result.body
 
     def _check_txn(self, request: rpc_pb2.TxnRequest) -> validation.Steps[None]:
         cost_bytes = yield from validation.txn_cost(request)
@@ -106,7 +106,7 @@ class KVService:
             self._node.read_txn(request, validation.is_serializable(request), done, call)
         else:
             validation.check_size(call.payload, self._max_request_bytes)
-            self._node.write(CommandKind.TXN, call.payload, done, call.asker)
+            self._node.write(CommandKind.TXN, call.payload, done, call.principal)
 
     def compact(self, call: Call) -> None:
         """Compacts the history. The revision is validated at apply time.
@@ -114,22 +114,24 @@ class KVService:
         If `physical` is set, the response is sent after the old revisions have been deleted.
         """
         request = validation.parse(rpc_pb2.CompactionRequest, call.payload)
-        answers = replying(call, self._node.header)
+        reply = reply_callback(call, self._node.header)
         if not request.physical:
             self._write(CommandKind.COMPACT, call)
             return
 
-        def done(answer: Response | None, error: EtcdError | None) -> None:
-            if answer is not None:
-                self._node.when_swept(lambda: answers(answer, None))
+        def done(result: Response | None, error: EtcdError | None) -> None:
+            if result is not None:
+                self._node.when_swept(lambda: reply(result, None))
             else:
-                answers(answer, error)
+                reply(result, error)
 
-        self._node.write(CommandKind.COMPACT, call.payload, done, call.asker)
+        self._node.write(CommandKind.COMPACT, call.payload, done, call.principal)
 
     def _write(self, kind: CommandKind, call: Call) -> None:
         validation.check_size(call.payload, self._max_request_bytes)
-        self._node.write(kind, call.payload, replying(call, self._node.header), call.asker)
+        self._node.write(
+            kind, call.payload, reply_callback(call, self._node.header), call.principal
+        )
         call.payload = b""  # the log entry now owns the bytes
 
     def range_stream(self, call: Call) -> AsyncIterator[bytes]:

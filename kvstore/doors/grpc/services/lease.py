@@ -6,17 +6,17 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.doors.grpc import validation
-from kvstore.doors.grpc.call import Call, MethodTable, Outlet, replying
+from kvstore.doors.grpc.call import Call, MethodTable, StreamWriter, reply_callback
 from kvstore.doors.grpc.delayed_calls import after_alarm
-from kvstore.doors.grpc.encoding import encoded
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.identities import Identities
-from kvstore.doors.grpc.ordered_session import Answer, OrderedSession
+from kvstore.doors.grpc.encoding import serialize
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.identities import Authenticator
+from kvstore.doors.grpc.ordered_session import OrderedSession, ResponseSlot
 from kvstore.errors import LEASE_NOT_FOUND, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.answers import encode_renewal
 from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.users import Asker
+from kvstore.store.node.users import Principal
 
 __all__ = ("LeaseService",)
 
@@ -28,18 +28,18 @@ _REQUEST_BYTES: Final = 11
 class LeaseService:
     """Implements etcdserverpb.Lease."""
 
-    def __init__(self, node: Node, guard: Guard) -> None:
+    def __init__(self, node: Node, interceptors: Interceptors) -> None:
         self._node = node
-        self._guard = guard
+        self._interceptors = interceptors
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods in `table`."""
-        guard = self._guard
-        guard.unary(table, _SERVICE + "LeaseGrant", after_alarm(self._node, self.grant))
-        guard.unary(table, _SERVICE + "LeaseRevoke", self.revoke)
-        guard.unary(table, _SERVICE + "LeaseTimeToLive", self.time_to_live)
-        guard.unary(table, _SERVICE + "LeaseLeases", self.leases)
-        guard.session(table, _SERVICE + "LeaseKeepAlive", self.keep_alive)
+        interceptors = self._interceptors
+        interceptors.unary(table, _SERVICE + "LeaseGrant", after_alarm(self._node, self.grant))
+        interceptors.unary(table, _SERVICE + "LeaseRevoke", self.revoke)
+        interceptors.unary(table, _SERVICE + "LeaseTimeToLive", self.time_to_live)
+        interceptors.unary(table, _SERVICE + "LeaseLeases", self.leases)
+        interceptors.session(table, _SERVICE + "LeaseKeepAlive", self.keep_alive)
 
     def grant(self, call: Call) -> None:
         """Grants a lease. A missing ID is chosen before proposing, so that every member applies the
@@ -49,15 +49,15 @@ class LeaseService:
         payload = call.payload
         if not request.ID:
             request.ID = self._node.new_lease_id()
-            payload = encoded(request)
-        done = replying(call, self._node.header)
-        self._node.write(CommandKind.LEASE_GRANT, payload, done, call.asker)
+            payload = serialize(request)
+        done = reply_callback(call, self._node.header)
+        self._node.write(CommandKind.LEASE_GRANT, payload, done, call.principal)
 
     def revoke(self, call: Call) -> None:
         """Removes the lease and every key attached to it."""
         validation.parse(rpc_pb2.LeaseRevokeRequest, call.payload)
-        done = replying(call, self._node.header)
-        self._node.write(CommandKind.LEASE_REVOKE, call.payload, done, call.asker)
+        done = reply_callback(call, self._node.header)
+        self._node.write(CommandKind.LEASE_REVOKE, call.payload, done, call.principal)
 
     async def time_to_live(self, call: Call) -> bytes:
         """Returns a lease's remaining TTL, or −1 (not an error) if the lease does not exist."""
@@ -66,7 +66,7 @@ class LeaseService:
         await self._permit(call)
         try:
             times = await self._node.lease_time_to_live(request.ID, request.keys)
-            await self._node.users.permit_keys(call.asker, times.keys)
+            await self._node.users.permit_keys(call.principal, times.keys)
         except EtcdError as error:
             if error != LEASE_NOT_FOUND:
                 raise
@@ -75,17 +75,17 @@ class LeaseService:
             response.TTL = times.ttl
             response.grantedTTL = times.granted_ttl
             response.keys.extend(times.keys)
-        return encoded(response, self._node.header(self._node.revision))
+        return serialize(response, self._node.header(self._node.revision))
 
     async def leases(self, call: Call) -> bytes:
         """Lists the leases known to this member. The leader sorts them by expiry, soonest first."""
         validation.parse(rpc_pb2.LeaseLeasesRequest, call.payload)
         response = rpc_pb2.LeaseLeasesResponse()
-        found = self._node.lease_list()
-        await self._permit(call, found)
-        for lease_id in found:
+        lease_ids = self._node.lease_list()
+        await self._permit(call, lease_ids)
+        for lease_id in lease_ids:
             response.leases.add(ID=lease_id)
-        return encoded(response, self._node.header(self._node.revision))
+        return serialize(response, self._node.header(self._node.revision))
 
     async def _permit(self, call: Call, leases: Sequence[int] = ()) -> None:
         """Raises unless the caller may read all keys attached to these leases.
@@ -93,15 +93,15 @@ class LeaseService:
         If any users exist, this consults the cluster, because authentication may have been enabled
         without this member knowing yet.
         """
-        if self._guard.identities.auth.revision > 1:
-            await self._node.users.permit_leases(call.asker, leases, writing=False)
+        if self._interceptors.authenticator.auth.revision > 1:
+            await self._node.users.permit_leases(call.principal, leases, writing=False)
 
-    def keep_alive(self, outlet: Outlet) -> _KeepAliveSession:
+    def keep_alive(self, writer: StreamWriter) -> _KeepAliveSession:
         """Opens a keep-alive stream, which returns one response per request, in order."""
-        return _KeepAliveSession(self._node, self._guard.identities, outlet)
+        return _KeepAliveSession(self._node, self._interceptors.authenticator, writer)
 
 
-class _Renewal(Answer):
+class _Renewal(ResponseSlot):
     """A pending lease renewal."""
 
     __slots__ = ("_header", "_lease_id", "_session")
@@ -119,20 +119,20 @@ class _Renewal(Answer):
             return
         # A missing lease is reported as TTL 0, and the stream stays open.
         self.response = self._header + encode_renewal(self._lease_id, ttl_s or 0)
-        self._session.answered(self)
+        self._session.complete(self)
 
 
 class _KeepAliveSession(OrderedSession):
     """A LeaseKeepAlive stream."""
 
-    def __init__(self, node: Node, identities: Identities, outlet: Outlet) -> None:
-        super().__init__(identities, outlet)
+    def __init__(self, node: Node, authenticator: Authenticator, writer: StreamWriter) -> None:
+        super().__init__(authenticator, writer)
         self._node = node
         # Most streams renew a single lease, so the last request and response are cached.
         self._request: bytes | None = None
         self._lease_id = 0
         self._ttl_s = 0
-        self._answer = b""
+        self._encoded_renewal = b""
 
     def received(self, payload: bytes) -> None:
         if payload != self._request:
@@ -142,18 +142,18 @@ class _KeepAliveSession(OrderedSession):
         node, lease_id = self._node, self._lease_id
         # As in etcd, the header has the revision from before the renewal.
         header = node.header(node.revision)
-        checked = self._named or self._identities.auth.enabled
-        ttl_s = 0 if checked else node.renew_at_once(lease_id)
+        checked = self._has_token or self._authenticator.auth.enabled
+        ttl_s = 0 if checked else node.try_renew(lease_id)
         if ttl_s:
             if ttl_s != self._ttl_s:
-                self._ttl_s, self._answer = ttl_s, encode_renewal(lease_id, ttl_s)
-            response = header + self._answer
-            if self._line or not self._outlet.offer(response):
-                self._line.append(Answer(response))
-                self._outlet.wake()
+                self._ttl_s, self._encoded_renewal = ttl_s, encode_renewal(lease_id, ttl_s)
+            response = header + self._encoded_renewal
+            if self._queue or not self._writer.offer(response):
+                self._queue.append(ResponseSlot(response))
+                self._writer.wake()
             return
         renewal = _Renewal(self, header, lease_id)
-        self._line.append(renewal)
+        self._queue.append(renewal)
         if checked:
             self._renew_if_permitted(renewal, lease_id)
         else:
@@ -161,11 +161,11 @@ class _KeepAliveSession(OrderedSession):
 
     def _renew_if_permitted(self, renewal: _Renewal, lease_id: int) -> None:
         node = self._node
-        self.enter(
-            lambda asker: self._authorize(asker, lease_id),
+        self.authorize(
+            lambda principal: self._authorize(principal, lease_id),
             lambda permitted: node.lease_keep_alive(lease_id, renewal.done, permitted),
         )
 
-    async def _authorize(self, asker: Asker | None, lease_id: int) -> None:
-        with self._node.renewals.keeping_alive((lease_id,), asker):
-            await self._node.users.permit_leases(asker, (lease_id,), writing=True)
+    async def _authorize(self, principal: Principal | None, lease_id: int) -> None:
+        with self._node.renewals.keeping_alive((lease_id,), principal):
+            await self._node.users.permit_leases(principal, (lease_id,), writing=True)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvstore.doors.grpc import validation
 from kvstore.doors.grpc.call import Call
-from kvstore.doors.grpc.keys import Keys
-from kvstore.doors.grpc.service import Service, answers
+from kvstore.doors.grpc.keys import AsyncKV
+from kvstore.doors.grpc.service import GrpcService, rpc
 from kvstore.doors.grpc.services import queue
 from kvstore.errors import MUTEX_SESSION_EXPIRED
 from kvstore.pb import rpc_pb2
@@ -14,34 +14,34 @@ from kvstore.pb import v3lock_pb2 as pb
 __all__ = ("LockService",)
 
 
-class LockService(Service):
+class LockService(GrpcService):
     """Implements v3lockpb.Lock."""
 
     path = "/v3lockpb.Lock/"
 
-    @answers("Lock")
+    @rpc("Lock")
     async def lock(self, request: pb.LockRequest, call: Call) -> pb.LockResponse:
         """Waits until the caller holds the lock. Returns immediately if its lease already holds
         it."""
-        keys = Keys(self._node, call)
+        keys = AsyncKV(self._node, call)
         lease_id = await keys.session(request.lease)
         prefix = request.name + b"/"
         key = queue.participant(request.name, lease_id)
         oldest = rpc_pb2.RequestOp(request_range=queue.oldest(prefix))
-        place = await queue.enter(keys, rpc_pb2.PutRequest(key=key, lease=lease_id), oldest)
-        owner = place.response.responses[1].response_range.kvs
-        if not owner or owner[0].create_revision == place.revision:
-            return pb.LockResponse(header=place.response.header, key=key)
-        with place.or_leaving():
-            await queue.wait_for_turn(keys, prefix, place.revision)
+        position = await queue.enqueue(keys, rpc_pb2.PutRequest(key=key, lease=lease_id), oldest)
+        owner = position.response.responses[1].response_range.kvs
+        if not owner or owner[0].create_revision == position.revision:
+            return pb.LockResponse(header=position.response.header, key=key)
+        with position.dequeue_on_error():
+            await queue.wait_until_first(keys, prefix, position.revision)
             held = await keys.range(rpc_pb2.RangeRequest(key=key))
         if not held.kvs:
             raise MUTEX_SESSION_EXPIRED
         return pb.LockResponse(header=held.header, key=key)
 
-    @answers("Unlock")
+    @rpc("Unlock")
     async def unlock(self, request: pb.UnlockRequest, call: Call) -> pb.UnlockResponse:
         """Deletes the lock key without checking ownership. A missing key is not an error."""
         validation.check_delete(rpc_pb2.DeleteRangeRequest(key=request.key))
-        response = await Keys(self._node, call).delete(request.key)
+        response = await AsyncKV(self._node, call).delete(request.key)
         return pb.UnlockResponse(header=response.header)

@@ -6,39 +6,43 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kvstore.base.fair_threads import Turns
+from kvstore.base.fair_threads import FairExecutor
 from kvstore.base.loading import load
 from kvstore.doors.grpc.call import Call, MethodTable
-from kvstore.doors.grpc.documents import Documents
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.proxies import Proxies
-from kvstore.doors.grpc.service import Answering, Service, answers
+from kvstore.doors.grpc.documents import MeshConfigSource
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.proxies import ProxyCollector
+from kvstore.doors.grpc.service import GrpcService, RpcHandler, rpc
 from kvstore.errors import Code, EtcdError
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
-    from kvstore.doors.grpc.services.mesh_following import MeshFollowing
+    from kvstore.doors.grpc.services.mesh_following import MeshPolicyWatch
 
 __all__ = ("MeshApi",)
 
 
-class MeshApi(Service):
+class MeshApi(GrpcService):
     """Dispatches each RPC by name to a lazily imported handler."""
 
     path = "/kvstore.mesh.v1.Mesh/"
-    speaker = "mesh"
+    error_prefix = "mesh"
 
     def __init__(
-        self, registry: RegistryService, guard: Guard, documents: Documents, proxies: Proxies
+        self,
+        registry: RegistryService,
+        interceptors: Interceptors,
+        config: MeshConfigSource,
+        proxies: ProxyCollector,
     ) -> None:
-        super().__init__(registry.node, guard)
+        super().__init__(registry.node, interceptors)
         self._catalog = registry.catalog
-        self._documents = documents
+        self._config = config
         self._proxies = proxies
-        self._answers: dict[str, Answering] | None = None
-        self._following: MeshFollowing | None = None
+        self._handlers: dict[str, RpcHandler] | None = None
+        self._policy_watch: MeshPolicyWatch | None = None
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods. Learners serve only the read-only ones."""
@@ -50,46 +54,46 @@ class MeshApi(Service):
             ("Lint", True),
             ("Explain", True),
         ):
-            self._add(table, name, partial(self._pass_on, name), learner=reads)
+            self._add(table, name, partial(self._dispatch, name), learner=reads)
 
-    @answers("Follow", learner=True)
+    @rpc("Follow", learner=True)
     async def _follow(self, request: pb.FollowRequest, call: Call) -> AsyncIterator[bytes]:
-        if self._following is None:
+        if self._policy_watch is None:
             await load("kvstore.doors.grpc.services.mesh_following")
-            from kvstore.doors.grpc.services.mesh_following import MeshFollowing
+            from kvstore.doors.grpc.services.mesh_following import MeshPolicyWatch
 
-            self._following = self._following or MeshFollowing(
-                self._node.users, self._catalog, self._documents
+            self._policy_watch = self._policy_watch or MeshPolicyWatch(
+                self._node.users, self._catalog, self._config
             )
-        self._guard.identify(call.asker)
+        self._interceptors.require_user(call.principal)
         try:
-            async for message in self._following.follow(request, call):
+            async for message in self._policy_watch.watch(request, call):
                 yield message
-        except Invalid as error:
+        except ValidationError as error:
             raise EtcdError(Code.INVALID_ARGUMENT, f"mesh: {error}") from None
 
-    async def _pass_on(self, name: str, request: Any, call: Call) -> Any:
-        if self._answers is None:
+    async def _dispatch(self, name: str, request: Any, call: Call) -> Any:
+        if self._handlers is None:
             await load("kvstore.doors.grpc.services.mesh_changes")
             await load("kvstore.doors.grpc.services.mesh_questions")
-            self._answers = self._parts()
-        self._guard.identify(call.asker)
-        return await self._answers[name](request, call)
+            self._handlers = self._create_handlers()
+        self._interceptors.require_user(call.principal)
+        return await self._handlers[name](request, call)
 
-    def _parts(self) -> dict[str, Answering]:
+    def _create_handlers(self) -> dict[str, RpcHandler]:
         from kvstore.doors.grpc.services.mesh_changes import MeshChanges
-        from kvstore.doors.grpc.services.mesh_questions import MeshQuestions
+        from kvstore.doors.grpc.services.mesh_questions import MeshQueries
 
         node, catalog = self._node, self._catalog
         # Concurrent jobs would only slow down each other and the event loop. The queue is limited
         # because each waiting job holds a request of up to 2 MB.
-        threads = Turns(at_once=1, waiting_of_one_max=32)
-        changes = MeshChanges(node, catalog, self._documents, threads)
-        questions = MeshQuestions(node.users, catalog, self._documents, self._proxies, threads)
+        threads = FairExecutor(concurrency=1, waiting_per_source_max=32)
+        changes = MeshChanges(node, catalog, self._config, threads)
+        queries = MeshQueries(node.users, catalog, self._config, self._proxies, threads)
         return {
             "Apply": changes.apply,
             "Delete": changes.delete,
-            "Get": questions.get,
-            "Lint": questions.lint,
-            "Explain": questions.explain,
+            "Get": queries.get,
+            "Lint": queries.lint,
+            "Explain": queries.explain,
         }

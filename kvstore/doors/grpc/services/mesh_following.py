@@ -12,24 +12,24 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvstore.doors.grpc.call import Call
-from kvstore.doors.grpc.documents import Documents
-from kvstore.doors.grpc.encoding import encoded
+from kvstore.doors.grpc.documents import MeshConfigSource
+from kvstore.doors.grpc.encoding import serialize
 from kvstore.doors.grpc.services import mesh_messages as messages
 from kvstore.doors.grpc.services.mesh_rights import keys_of_service, permit_reading
 from kvstore.mesh.call_policy import CallPolicy, call_policy
-from kvstore.mesh.envoy.askers import Asker
+from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.backends import backend_of
-from kvstore.mesh.envoy.world import Inquiry, World
+from kvstore.mesh.envoy.world import PushContext, TranslationContext
 from kvstore.mesh.names import Host
 from kvstore.mesh.traffic import Balance, OutlierDetection
-from kvstore.model.names import Invalid, check_label
+from kvstore.model.names import ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import Users
 
-__all__ = ("MeshFollowing",)
+__all__ = ("MeshPolicyWatch",)
 
-_LOOK_AGAIN_S: Final = 10.0
+_RECHECK_INTERVAL_S: Final = 10.0
 """Interval for re-evaluating a policy without a configuration change, because instance ports or the
 caller's permissions may have changed."""
 _BALANCES: Final = {
@@ -39,44 +39,44 @@ _BALANCES: Final = {
 }
 
 
-class MeshFollowing:
+class MeshPolicyWatch:
     """Serves the Follow streams of one member."""
 
-    def __init__(self, users: Users, catalog: Catalog, documents: Documents) -> None:
+    def __init__(self, users: Users, catalog: Catalog, config: MeshConfigSource) -> None:
         self._users = users
         self._catalog = catalog
-        self._documents = documents
+        self._config = config
         self._changed = asyncio.Event()
-        documents.follow(self._tell)
+        config.subscribe(self._notify)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         """Wakes all waiters. The event stays set and is replaced with a new one."""
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def follow(self, request: pb.FollowRequest, call: Call) -> AsyncIterator[bytes]:
+    async def watch(self, request: pb.FollowRequest, call: Call) -> AsyncIterator[bytes]:
         """Yields the encoded call policy whenever it changes."""
         namespace = messages.namespace_of(request.namespace)
         caller = request.caller and check_label(request.caller, "service")
         labels = (("app", caller),) if caller else ()
-        asker = Asker(namespace, caller, labels=labels)
-        before: bytes | None = None
+        client = XdsClient(namespace, caller, labels=labels)
+        previous: bytes | None = None
         while True:
             changed = self._changed
-            policies = (await self._documents.edition()).policies
-            world = World(policies, self._catalog.services, self._documents.domain)
-            host, called = world.authority(request.service, namespace)
+            policies = (await self._config.snapshot()).policies
+            push_context = PushContext(policies, self._catalog.services, self._config.domain)
+            host, called = push_context.authority(request.service, namespace)
             if host.service is None:
-                raise Invalid(f"{request.service!r:.100} is not a service in the registry")
-            permit_reading(self._users, call.asker, keys_of_service(host.service))
-            inquiry = Inquiry(world, asker)
-            port = backend_of(inquiry, host, called).port.number
-            message = encoded(_message(call_policy(policies, host, port, inquiry.caller), host))
-            if message != before:
-                before = message
+                raise ValidationError(f"{request.service!r:.100} is not a service in the registry")
+            permit_reading(self._users, call.principal, keys_of_service(host.service))
+            context = TranslationContext(push_context, client)
+            port = backend_of(context, host, called).port.number
+            message = serialize(_message(call_policy(policies, host, port, context.caller), host))
+            if message != previous:
+                previous = message
                 yield message
             with suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_AGAIN_S):
+                async with asyncio.timeout(_RECHECK_INTERVAL_S):
                     await changed.wait()
 
 
@@ -97,9 +97,9 @@ def _message(policy: CallPolicy, host: Host) -> Any:
     )
 
 
-def _outliers(found: OutlierDetection) -> pb.Outliers:
+def _outliers(detection: OutlierDetection) -> pb.Outliers:
     return pb.Outliers(
-        failures=found.consecutive5xx_errors or found.consecutive_gateway_errors,
-        ejection_ms=found.base_ejection_time_ms,
-        max_percent=found.max_ejection_percent,
+        failures=detection.consecutive5xx_errors or detection.consecutive_gateway_errors,
+        ejection_ms=detection.base_ejection_time_ms,
+        max_percent=detection.max_ejection_percent,
     )

@@ -11,53 +11,67 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 from kvstore.doors.grpc.services.mesh_rights import keys_of_service
-from kvstore.mesh.applying import Loaded, Written
+from kvstore.mesh.applying import LoadResult, ParsedResource
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.model import LATER_KINDS, Kind
 from kvstore.mesh.names import document_of_key
 from kvstore.mesh.reading import Problem, decode
-from kvstore.model.names import Invalid, ServiceName
-from kvstore.registry.catalog_tables import Stored
-from kvstore.store.node.users import Rights
+from kvstore.model.names import ServiceName, ValidationError
+from kvstore.registry.catalog_tables import StoredResource
+from kvstore.store.node.users import UserPermissions
 
 __all__ = ("has_later_kinds", "slice_denial", "without_denied")
 
 
-def has_later_kinds(loaded: Loaded) -> bool:
+def has_later_kinds(loaded: LoadResult) -> bool:
     """Returns whether `without_denied` has anything to check."""
     return any(each.document.kind in LATER_KINDS for each in loaded.documents)
 
 
 def without_denied(
-    loaded: Loaded, rights: Rights | None, stored: Mapping[bytes, Stored], *, writes: bool
-) -> Loaded:
+    loaded: LoadResult,
+    permissions: UserPermissions | None,
+    stored: Mapping[bytes, StoredResource],
+    *,
+    writes: bool,
+) -> LoadResult:
     """Replaces each resource of these kinds with a warning, unless the user may read it and, if
     `writes` is true, change it.
 
-    `rights` is None for an unrestricted user.
+    `permissions` is None for an unrestricted user.
     """
-    if rights is None:
+    if permissions is None:
         return loaded
-    kept, problems = [], list(loaded.problems)
+    allowed, problems = [], list(loaded.problems)
     for each in loaded.documents:
-        if denial := _denial(each, rights, stored.get(each.document.key), writes=writes):
+        if denial := _denial(each, permissions, stored.get(each.document.key), writes=writes):
             text = f"{each.document} is skipped: {denial}"
             problems.append(Problem(each.source, 0, "", text, is_warning=True))
         else:
-            kept.append(each)
-    return Loaded(tuple(kept), tuple(problems))
+            allowed.append(each)
+    return LoadResult(tuple(allowed), tuple(problems))
 
 
-def _denial(written: Written, rights: Rights, old: Stored | None, *, writes: bool) -> str:
+def _denial(
+    written: ParsedResource,
+    permissions: UserPermissions,
+    old: StoredResource | None,
+    *,
+    writes: bool,
+) -> str:
     key = written.document.key
     if written.document.kind not in LATER_KINDS:
         return ""
-    if not rights.reading.covers(key, b"") or (writes and not rights.writing.covers(key, b"")):
+    if not permissions.readable.covers(key, b"") or (
+        writes and not permissions.writable.covers(key, b"")
+    ):
         return f"it requires {'read and write' if writes else 'read'} permission on {key.decode()}"
-    return slice_denial(rights, key, old, written.value) if writes else ""
+    return slice_denial(permissions, key, old, written.value) if writes else ""
 
 
-def slice_denial(rights: Rights, key: bytes, old: Stored | None, new: bytes | None) -> str:
+def slice_denial(
+    permissions: UserPermissions, key: bytes, old: StoredResource | None, new: bytes | None
+) -> str:
     """Returns why a user may not change an EndpointSlice, or an empty string. A slice directs
     traffic as a registration does, so the user must be allowed to register instances of the
     services that it names before and after the change."""
@@ -65,7 +79,7 @@ def slice_denial(rights: Rights, key: bytes, old: Stored | None, new: bytes | No
         return ""
     for service in _services(key, old.value if old else None, new):
         ((prefix, end),) = keys_of_service(service)
-        if not rights.writing.covers(prefix, end):
+        if not permissions.writable.covers(prefix, end):
             return (
                 f"it directs the traffic of {service}, which requires write permission on the "
                 f"prefix {prefix.decode()}"
@@ -75,7 +89,7 @@ def slice_denial(rights: Rights, key: bytes, old: Stored | None, new: bytes | No
 
 def _services(key: bytes, *values: bytes | None) -> Iterator[ServiceName]:
     for value in filter(None, values):
-        with suppress(Invalid):  # an unreadable slice directs no traffic
-            found = decode(key, value)
-            if isinstance(found.spec, EndpointSlice) and found.spec.service:
-                yield ServiceName(found.name.namespace, found.spec.service)
+        with suppress(ValidationError):  # an unreadable slice directs no traffic
+            resource = decode(key, value)
+            if isinstance(resource.spec, EndpointSlice) and resource.spec.service:
+                yield ServiceName(resource.name.namespace, resource.spec.service)

@@ -6,12 +6,12 @@ import json
 from collections.abc import Iterable
 from typing import Any, Final
 
-from kvstore.mesh.applying import File, Outcome, Step
-from kvstore.mesh.diff import Change
-from kvstore.mesh.explain import Explanation, Finding, Way
+from kvstore.mesh.applying import ApplyOutcome, ApplyStep, Manifest
+from kvstore.mesh.diff import FieldChange
+from kvstore.mesh.explain import ExplainFinding, Explanation, RouteSummary
 from kvstore.mesh.explain.request import Request, parse_claims
 from kvstore.mesh.kinds import kind_of
-from kvstore.mesh.lint import Target
+from kvstore.mesh.lint import ClientType
 from kvstore.mesh.model import AnyDocument, Kind
 from kvstore.mesh.names import DocumentName, check_document_name, document_of_key
 from kvstore.mesh.proxies import Proxy
@@ -32,27 +32,27 @@ __all__ = (
 )
 
 _OUTCOMES: Final = {
-    Outcome.CREATED: pb.CREATED,
-    Outcome.CHANGED: pb.CHANGED,
-    Outcome.UNCHANGED: pb.UNCHANGED,
+    ApplyOutcome.CREATED: pb.CREATED,
+    ApplyOutcome.CHANGED: pb.CHANGED,
+    ApplyOutcome.UNCHANGED: pb.UNCHANGED,
 }
 
 
 # ---- requests -----------------------------------------------------------------------------------
 
 
-def files_of(messages: Iterable[Any]) -> list[File]:
+def files_of(messages: Iterable[Any]) -> list[Manifest]:
     """Returns the files in a request."""
-    return [File(each.name, each.content) for each in messages]
+    return [Manifest(each.name, each.content) for each in messages]
 
 
 def namespace_of(text: str) -> str:
-    """Returns the namespace to use for unqualified names. Raises Invalid."""
+    """Returns the namespace to use for unqualified names. Raises ValidationError."""
     return check_label(text or DEFAULT_NAMESPACE, "namespace")
 
 
 def name_of(message: Any, namespace: str) -> tuple[Kind, DocumentName]:
-    """Returns the kind and name of a resource in a request. Raises Invalid."""
+    """Returns the kind and name of a resource in a request. Raises ValidationError."""
     name = DocumentName(namespace_of(message.namespace or namespace), message.name)
     check_document_name(name.name)
     kind = kind_of(message.kind)
@@ -70,7 +70,8 @@ def name_message(kind: Kind, name: DocumentName) -> Any:
 
 
 def name_of_key(key: bytes) -> Any:
-    """Returns the DocumentName message for a resource's key. Raises Invalid for any other key."""
+    """Returns the DocumentName message for a resource's key. Raises ValidationError for any other
+    key."""
     kind, name = document_of_key(key)
     return name_message(kind_of(kind), name)
 
@@ -81,34 +82,34 @@ def _title(text: str) -> Any:
     return name_message(Kind(kind), DocumentName(*name.split("/"))) if name else None
 
 
-def problem_message(found: Problem, target: Target | None = None) -> Any:
+def problem_message(problem: Problem, target: ClientType | None = None) -> Any:
     """Returns a Problem message."""
     return pb.Problem(
-        file=found.source,
-        line=found.line,
-        field=found.field,
-        text=found.text,
-        is_warning=found.is_warning,
-        document=_title(found.document),
+        file=problem.source,
+        line=problem.line,
+        field=problem.field,
+        text=problem.text,
+        is_warning=problem.is_warning,
+        document=_title(problem.document),
         target=target or "",
     )
 
 
-def applied(step: Step) -> Any:
+def applied(step: ApplyStep) -> Any:
     """Returns an Applied message."""
-    document = step.written.document
+    resource = step.written.document
     return pb.Applied(
-        document=name_message(document.kind, document.name),
+        document=name_message(resource.kind, resource.name),
         outcome=_OUTCOMES[step.outcome],
         changes=map(_change, step.changes),
     )
 
 
-def _change(found: Change) -> Any:
+def _change(change: FieldChange) -> Any:
     return pb.FieldChange(
-        field=found.field,
-        before="" if found.before is None else _json(found.before),
-        after="" if found.after is None else _json(found.after),
+        field=change.field,
+        before="" if change.before is None else _json(change.before),
+        after="" if change.after is None else _json(change.after),
     )
 
 
@@ -120,50 +121,56 @@ def _json(value: Any) -> str:
 
 
 def concrete_request(message: pb.ExplainRequest, now_s: float) -> Request | None:
-    """Returns the concrete request to explain, if one was given. Raises Invalid."""
+    """Returns the concrete request to explain, if one was given. Raises ValidationError."""
     if not message.HasField("request"):
         return None
-    given = message.request
-    headers = {name.lower(): value for name, value in given.headers.items()}
+    request = message.request
+    headers = {name.lower(): value for name, value in request.headers.items()}
     host = headers.pop("host", message.service)
     return Request(
-        given.method or "GET",
-        given.host or host,
-        given.path or "/",
+        request.method or "GET",
+        request.host or host,
+        request.path or "/",
         headers,
-        parse_claims(given.claims) if given.claims else None,
-        "" if given.plaintext else given.principal.removeprefix("spiffe://") or None,
-        given.source_ip,
-        given.sni,
+        parse_claims(request.claims) if request.claims else None,
+        "" if request.plaintext else request.principal.removeprefix("spiffe://") or None,
+        request.source_ip,
+        request.sni,
         now_s,
     )
 
 
-def explanation(found: Explanation, proxies: Iterable[Proxy], more: Iterable[Finding]) -> Any:
+def explanation(
+    result: Explanation, proxies: Iterable[Proxy], more: Iterable[ExplainFinding]
+) -> Any:
     """Returns an ExplainResponse message."""
-    findings = (*found.findings, *more)
-    who = found.caller
+    findings = (*result.findings, *more)
+    caller = result.caller
     return pb.ExplainResponse(
-        host=found.host,
-        port=found.port,
-        caller=f"{who.service}.{who.namespace}" if who else f"a workload in {found.namespace}",
+        host=result.host,
+        port=result.port,
+        caller=f"{caller.service}.{caller.namespace}"
+        if caller
+        else f"a workload in {result.namespace}",
         passes=all(each.passes for each in findings),
         findings=[pb.Finding(**each._asdict()) for each in findings],
-        ways=map(_way, found.ways),
-        documents=map(_document, found.documents),
-        hidden=[pb.Hidden(document=_document(it.document), why=it.why) for it in found.hidden],
+        ways=map(_route, result.route_summaries),
+        documents=map(_resource_name, result.documents),
+        hidden=[
+            pb.Hidden(document=_resource_name(it.document), why=it.why) for it in result.hidden
+        ],
         proxies=map(_proxy, proxies),
-        verdicts=[pb.Verdict(**each._asdict()) for each in found.verdicts],
+        verdicts=[pb.Verdict(**each._asdict()) for each in result.verdicts],
     )
 
 
-def _document(found: AnyDocument) -> Any:
-    return name_message(found.kind, found.name)
+def _resource_name(resource: AnyDocument) -> Any:
+    return name_message(resource.kind, resource.name)
 
 
-def _way(found: Way) -> Any:
+def _route(route: RouteSummary) -> Any:
     return pb.Way(
-        calls=found.calls,
+        calls=route.calls,
         goals=[
             pb.Goal(
                 host=each.host,
@@ -172,18 +179,18 @@ def _way(found: Way) -> Any:
                 instances=each.instances,
                 others=each.others,
             )
-            for each in found.goals
+            for each in route.goals
         ],
-        timeout=found.timeout,
-        retries=found.retries,
-        more=found.more,
+        timeout=route.timeout,
+        retries=route.retries,
+        more=route.more,
     )
 
 
-def _proxy(found: Proxy) -> Any:
+def _proxy(proxy: Proxy) -> Any:
     return pb.Proxy(
-        name=found.name,
-        agent=found.agent,
-        resources=[pb.Resource(**each._asdict()) for each in found.taken],
-        refused=[pb.Refusal(**each._asdict()) for each in found.refused],
+        name=proxy.name,
+        agent=proxy.agent,
+        resources=[pb.Resource(**each._asdict()) for each in proxy.taken],
+        refused=[pb.Refusal(**each._asdict()) for each in proxy.refused],
     )

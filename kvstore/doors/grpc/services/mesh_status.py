@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.fair_threads import Turns
+from kvstore.base.fair_threads import FairExecutor
 from kvstore.doors.grpc.gateway_acks import AckCollector
-from kvstore.mesh.book import Edition
+from kvstore.mesh.book import ConfigSnapshot
 from kvstore.mesh.envoy.world import GATEWAY
 from kvstore.mesh.gateway_api.schema import SCHEMA
 from kvstore.mesh.gateway_reports import RunningGateway, running_gateways
@@ -22,9 +22,9 @@ from kvstore.mesh.status.reporter import StatusReporter
 from kvstore.mesh.workloads import service_view
 from kvstore.model.instances import is_routable
 from kvstore.registry.catalog import Catalog
-from kvstore.registry.catalog_tables import Stored
+from kvstore.registry.catalog_tables import StoredResource
 from kvstore.registry.rights import may_read
-from kvstore.store.node.users import Asker, Users
+from kvstore.store.node.users import Principal, Users
 
 __all__ = ("MeshStatus",)
 
@@ -34,7 +34,9 @@ _WITH_LISTENERS: Final = (Kind.KUBERNETES_GATEWAY, Kind.LISTENER_SET)
 class MeshStatus:
     """Computes status at one member. `threads` must run one function at a time."""
 
-    def __init__(self, users: Users, catalog: Catalog, acks: AckCollector, threads: Turns) -> None:
+    def __init__(
+        self, users: Users, catalog: Catalog, acks: AckCollector, threads: FairExecutor
+    ) -> None:
         self._users = users
         self._catalog = catalog
         self._acks = acks
@@ -44,9 +46,9 @@ class MeshStatus:
     async def add(
         self,
         messages: Sequence[Any],
-        edition: Edition,
-        stored: Mapping[bytes, Stored],
-        user: Asker | None,
+        snapshot: ConfigSnapshot,
+        stored: Mapping[bytes, StoredResource],
+        user: Principal | None,
     ) -> None:
         """Sets `status` in Document messages. `stored` has all resources, readable or not.
 
@@ -56,7 +58,7 @@ class MeshStatus:
             document_key(each.name.kind, DocumentName(each.name.namespace, each.name.name)): each
             for each in messages
             # A resource written after the snapshot has not been evaluated yet.
-            if each.name.kind in SCHEMA and each.mod_revision <= edition.revision
+            if each.name.kind in SCHEMA and each.mod_revision <= snapshot.revision
         }
         if not by_key:
             return
@@ -66,12 +68,12 @@ class MeshStatus:
         acks = await self._acks.collect() if needs_acks else GatewayAcks({})
         auth = self._users.state
         context = StatusContext(
-            edition.policies,
+            snapshot.policies,
             {key: each.revision for key, each in stored.items()},
             {*self._catalog.services, *self._catalog.vacant.names},
             gateways,
             acks,
-            partial(may_read, auth.rights(user) if auth.enabled else None),
+            partial(may_read, auth.permissions(user) if auth.enabled else None),
             len(self._users.readable(user, stored)) == len(stored),
         )
         await self._threads.run(partial(self._fill, by_key, context))

@@ -9,19 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 
-from kvstore.doors.grpc.keys import Keys, deleting, prefix_end
+from kvstore.doors.grpc.keys import AsyncKV, delete_op, prefix_end
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.pb import kv_pb2, rpc_pb2
 
 __all__ = (
-    "Place",
+    "QueuePosition",
     "created_at",
-    "enter",
-    "leaving",
+    "enqueue",
+    "dequeue_txn",
     "oldest",
     "participant",
     "prefix_end",
-    "wait_for_turn",
+    "wait_until_first",
 )
 
 
@@ -52,54 +52,58 @@ def created_at(key: bytes, revision: int) -> rpc_pb2.Compare:
     )
 
 
-def leaving(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
+def dequeue_txn(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
     """Returns a transaction that deletes a participant's key if it was created at `revision`."""
-    return rpc_pb2.TxnRequest(compare=[created_at(key, revision)], success=[deleting(key)])
+    return rpc_pb2.TxnRequest(compare=[created_at(key, revision)], success=[delete_op(key)])
 
 
-class Place:
+class QueuePosition:
     """A participant's position in the queue."""
 
-    def __init__(self, keys: Keys, key: bytes, response: rpc_pb2.TxnResponse) -> None:
+    def __init__(self, keys: AsyncKV, key: bytes, response: rpc_pb2.TxnResponse) -> None:
         self._keys = keys
         self._key = key
         self.response = response
         """The response of the transaction that enqueued the key."""
-        found = () if response.succeeded else response.responses[0].response_range.kvs
-        self.before: kv_pb2.KeyValue | None = found[0] if found else None
+        kvs = () if response.succeeded else response.responses[0].response_range.kvs
+        self.before: kv_pb2.KeyValue | None = kvs[0] if kvs else None
         """The participant's existing key, or None if it was just created."""
         self.revision = self.before.create_revision if self.before else response.header.revision
         """The revision at which the key was created."""
 
     @contextmanager
-    def or_leaving(self) -> Iterator[None]:
+    def dequeue_on_error(self) -> Iterator[None]:
         """Deletes the key if the wait is canceled or fails. Otherwise it would later reach the
         front and block the queue."""
         try:
             yield
         except BaseException:
-            self._keys.forget(leaving(self._key, self.revision))
+            self._keys.submit_undo(dequeue_txn(self._key, self.revision))
             raise
 
 
-async def enter(keys: Keys, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp) -> Place:
+async def enqueue(
+    keys: AsyncKV, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp
+) -> QueuePosition:
     """Writes a participant's key unless it is already queued. The `also` operations run in the same
     transaction."""
 
     def abandoned(late: rpc_pb2.TxnResponse) -> None:
         if late.succeeded:
-            keys.forget(leaving(put.key, late.header.revision))
+            keys.submit_undo(dequeue_txn(put.key, late.header.revision))
 
-    found = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=put.key))
+    read_existing = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=put.key))
     request = rpc_pb2.TxnRequest(
         compare=[created_at(put.key, 0)],
         success=[rpc_pb2.RequestOp(request_put=put), *also],
-        failure=[found, *also],
+        failure=[read_existing, *also],
     )
-    return Place(keys, put.key, await keys.txn(request, abandoned))
+    return QueuePosition(keys, put.key, await keys.txn(request, abandoned))
 
 
-async def wait_for_turn(keys: Keys, prefix: bytes, my_revision: int) -> rpc_pb2.ResponseHeader:
+async def wait_until_first(
+    keys: AsyncKV, prefix: bytes, my_revision: int
+) -> rpc_pb2.ResponseHeader:
     """Waits until no key under the prefix is older than the caller's, and returns the header of the
     confirming read.
 
@@ -121,7 +125,7 @@ async def wait_for_turn(keys: Keys, prefix: bytes, my_revision: int) -> rpc_pb2.
         await _wait_deleted(keys, response.kvs[0].key, response.header.revision)
 
 
-async def _wait_deleted(keys: Keys, key: bytes, revision: int) -> None:
+async def _wait_deleted(keys: AsyncKV, key: bytes, revision: int) -> None:
     try:
         async with aclosing(keys.watch(key, b"", revision)) as events:
             async for _, event in events:

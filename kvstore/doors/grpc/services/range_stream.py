@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 
 from kvstore.doors.grpc import validation
 from kvstore.doors.grpc.call import Call
-from kvstore.doors.grpc.encoding import encoded, length_delimited
-from kvstore.doors.grpc.keys import Keys
+from kvstore.doors.grpc.encoding import length_delimited, serialize
+from kvstore.doors.grpc.keys import AsyncKV
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 
@@ -19,12 +19,12 @@ async def range_stream(node: Node, call: Call, max_bytes: int) -> AsyncIterator[
     """Yields the response to a RangeRequest in chunks."""
     request = validation.parse(rpc_pb2.RangeRequest, call.payload)
     validation.check_range(request)
-    refusal = validation.stream_order_error(request)
-    if refusal is not None:
-        raise refusal
+    error = validation.stream_order_error(request)
+    if error is not None:
+        raise error
     if request.sort_target != rpc_pb2.RangeRequest.KEY:
         # With any other sort order, the first result is unknown until all keys have been read.
-        yield length_delimited(1, encoded(await Keys(node, call).range(request)))
+        yield length_delimited(1, serialize(await AsyncKV(node, call).range(request)))
         return
     async for revision, body, last in node.range_chunks(request, max_bytes, call):
         header = node.header(revision) if last else b""

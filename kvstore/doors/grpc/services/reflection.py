@@ -9,8 +9,8 @@ from collections import deque
 from typing import Any
 
 from kvstore.doors.grpc import limits, validation
-from kvstore.doors.grpc.call import MethodTable, Outlet
-from kvstore.doors.grpc.encoding import encoded
+from kvstore.doors.grpc.call import MethodTable, StreamWriter
+from kvstore.doors.grpc.encoding import serialize
 from kvstore.errors import Code
 from kvstore.pb import pool, reflection_pb2
 
@@ -34,44 +34,46 @@ class ReflectionService:
             table.session(f"/{service}/ServerReflectionInfo", self.info)
         self._services = sorted({*names, "grpc.reflection.v1.ServerReflection"})
 
-    def info(self, outlet: Outlet) -> _ReflectionSession:
+    def info(self, writer: StreamWriter) -> _ReflectionSession:
         """Opens a reflection stream."""
-        return _ReflectionSession(self._services, outlet)
+        return _ReflectionSession(self._services, writer)
 
 
 class _ReflectionSession:
-    def __init__(self, services: list[str], outlet: Outlet) -> None:
+    def __init__(self, services: list[str], writer: StreamWriter) -> None:
         self._services = services
-        self._outlet = outlet
-        self._answers: deque[bytes] = deque()
+        self._writer = writer
+        self._responses: deque[bytes] = deque()
         self._half_closed = False
 
     @property
     def accepting(self) -> bool:
-        return len(self._answers) < limits.TAKE_MESSAGES
+        return len(self._responses) < limits.TAKE_MESSAGES
 
     def received(self, payload: bytes) -> None:
         request = validation.parse_streamed(reflection_pb2.ServerReflectionRequest, payload)
         response = _Response(valid_host=request.host, original_request=request)
-        self._answer(request, response)
-        self._answers.append(encoded(response))
-        self._outlet.wake()
+        self._respond(request, response)
+        self._responses.append(serialize(response))
+        self._writer.wake()
 
     def half_closed(self) -> None:
         self._half_closed = True
-        if not self._answers:
-            self._outlet.finish(None)
+        if not self._responses:
+            self._writer.finish(None)
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
-        taken = [self._answers.popleft() for _ in range(min(max_messages, len(self._answers)))]
-        if self._half_closed and not self._answers:
-            self._outlet.finish(None)
-        return taken
+        responses = [
+            self._responses.popleft() for _ in range(min(max_messages, len(self._responses)))
+        ]
+        if self._half_closed and not self._responses:
+            self._writer.finish(None)
+        return responses
 
     def closed(self) -> None:
-        self._answers.clear()
+        self._responses.clear()
 
-    def _answer(self, request: Any, response: Any) -> None:
+    def _respond(self, request: Any, response: Any) -> None:
         which = request.WhichOneof("message_request")
         descriptors = pool.Default()
         try:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from kvstore.doors.grpc.all_members import AllMembers
+from kvstore.doors.grpc.all_members import MemberBarrier
 from kvstore.doors.grpc.call import MethodTable
-from kvstore.doors.grpc.documents import Documents
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.identities import Identities
-from kvstore.doors.grpc.logins import Logins
+from kvstore.doors.grpc.documents import MeshConfigSource
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.identities import Authenticator
+from kvstore.doors.grpc.logins import PasswordLogin
 from kvstore.doors.grpc.metrics import GrpcCollector
-from kvstore.doors.grpc.proxies import Proxies
+from kvstore.doors.grpc.proxies import ProxyCollector
 from kvstore.doors.grpc.rules import RULES
 from kvstore.doors.grpc.services.auth import AuthService
 from kvstore.doors.grpc.services.cluster import ClusterService
@@ -36,13 +36,13 @@ from kvstore.security.settings import IdentityConfig, LoginConfig
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
-    from kvstore.security.vault import Vault
+    from kvstore.security.vault import SecretCipher
 
-__all__ = ("Api", "Mesh", "build_api")
+__all__ = ("GrpcApi", "MeshComponents", "build_api")
 
 
 @dataclass(frozen=True, slots=True)
-class Api:
+class GrpcApi:
     """The parts of the gRPC API that the daemon and other front ends use."""
 
     table: MethodTable
@@ -51,65 +51,75 @@ class Api:
     """The daemon updates it when the member stops serving."""
     collector: GrpcCollector
     """The daemon adds it to the metrics registry."""
-    identities: Identities
+    authenticator: Authenticator
     """The daemon starts it before accepting clients."""
-    guard: Guard
+    interceptors: Interceptors
     """Used by front ends that register their own methods, such as ext_authz."""
-    mesh: Mesh | None
+    mesh: MeshComponents | None
     """None if the registry is disabled."""
-    members: AllMembers | None
+    members: MemberBarrier | None
     """Used by the quota service. None if the registry is disabled."""
 
 
-class Mesh(NamedTuple):
+class MeshComponents(NamedTuple):
     """Mesh components shared by several front ends."""
 
-    documents: Documents
-    proxies: Proxies
+    config: MeshConfigSource
+    proxies: ProxyCollector
 
 
 def build_api(
     node: Node,
     registry: RegistryService | None = None,
     logins: LoginConfig | None = None,
-    vault: Vault | None = None,
-    identities: IdentityConfig | None = None,
-) -> Api:
+    vault: SecretCipher | None = None,
+    identity_config: IdentityConfig | None = None,
+) -> GrpcApi:
     """Creates all services of a node, including the registry's if there is one.
 
     `logins` configures authentication and defaults to etcd's behavior. `vault` decrypts stored
-    secrets; without it, secrets and service identities are unavailable. Raises BadKey if the token
-    signing key is unusable.
+    secrets; without it, secrets and service identities are unavailable. Raises BadKeyError if the
+    token signing key is unusable.
     """
     table = MethodTable(RULES)
     config = logins or LoginConfig()
-    identities = identities or IdentityConfig()
-    guard = Guard(node, config)
-    health = HealthService(node, guard)
+    identity_config = identity_config or IdentityConfig()
+    interceptors = Interceptors(node, config)
+    health = HealthService(node, interceptors)
     authorities = AuthorityStore(node, vault)
     mesh = members = None
     if registry is not None:
-        members = AllMembers(node)
-        mesh = Mesh(Documents(registry.catalog, identities.domain), Proxies(node))
+        members = MemberBarrier(node)
+        mesh = MeshComponents(
+            MeshConfigSource(registry.catalog, identity_config.domain), ProxyCollector(node)
+        )
     for service in (
-        KVService(node, guard),
-        WatchService(node, guard),
-        LeaseService(node, guard),
-        ClusterService(node, guard),
-        MaintenanceService(node, guard),
-        AuthService(node, guard, Logins(node, guard.identities, config)),
-        TokenService(node, guard),
-        SecretService(node, guard, vault, authorities),
-        IdentityService(node, guard, authorities, identities),
-        LockService(node, guard),
-        ElectionService(node, guard),
+        KVService(node, interceptors),
+        WatchService(node, interceptors),
+        LeaseService(node, interceptors),
+        ClusterService(node, interceptors),
+        MaintenanceService(node, interceptors),
+        AuthService(node, interceptors, PasswordLogin(node, interceptors.authenticator, config)),
+        TokenService(node, interceptors),
+        SecretService(node, interceptors, vault, authorities),
+        IdentityService(node, interceptors, authorities, identity_config),
+        LockService(node, interceptors),
+        ElectionService(node, interceptors),
         health,
-        *(() if registry is None else (RegistryApi(registry, guard),)),
-        *(() if registry is None or mesh is None else (MeshApi(registry, guard, *mesh),)),
-        *(() if members is None else (GatewayService(node, guard, members),)),
+        *(() if registry is None else (RegistryApi(registry, interceptors),)),
+        *(() if registry is None or mesh is None else (MeshApi(registry, interceptors, *mesh),)),
+        *(() if members is None else (GatewayService(node, interceptors, members),)),
         ReflectionService(),
     ):
         service.register(table)
-    table.know = guard.identities.know
-    node.answer_first(table.write_answers)
-    return Api(table, health, GrpcCollector(table, guard), guard.identities, guard, mesh, members)
+    table.authenticate = interceptors.authenticator.authenticate
+    node.enable_early_responses(table.flush_responses)
+    return GrpcApi(
+        table,
+        health,
+        GrpcCollector(table, interceptors),
+        interceptors.authenticator,
+        interceptors,
+        mesh,
+        members,
+    )

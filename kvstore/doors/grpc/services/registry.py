@@ -7,16 +7,20 @@ from typing import Any
 
 from kvstore.doors.grpc import validation
 from kvstore.doors.grpc.call import Call, MethodTable
-from kvstore.doors.grpc.delayed_calls import forwarded
-from kvstore.doors.grpc.encoding import encoded
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.service import Answering, Service, answers
+from kvstore.doors.grpc.delayed_calls import await_handler
+from kvstore.doors.grpc.encoding import serialize
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.service import GrpcService, RpcHandler, rpc
 from kvstore.doors.grpc.services import registry_messages as messages
-from kvstore.doors.grpc.services.registry_heartbeats import HeartbeatSession, answer_heartbeat
-from kvstore.doors.grpc.services.registry_rights import NEEDS, Needed, need_to_watch
+from kvstore.doors.grpc.services.registry_heartbeats import HeartbeatSession, handle_heartbeat
+from kvstore.doors.grpc.services.registry_rights import (
+    REQUIRED_PERMISSIONS,
+    RequiredPermission,
+    watch_range,
+)
 from kvstore.errors import EtcdError
-from kvstore.model.checks.places import BadPlace, place
-from kvstore.model.instances import Invalid
+from kvstore.model.checks.places import BadAddressError, split_address
+from kvstore.model.instances import ValidationError
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     InstanceName,
@@ -31,9 +35,9 @@ from kvstore.registry.errors import invalid
 from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress
 from kvstore.registry.history import History
 from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
-from kvstore.registry.rights import ASKER
+from kvstore.registry.rights import PRINCIPAL
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.users import Asker
+from kvstore.store.node.users import Principal
 
 __all__ = ("RegistryApi",)
 
@@ -41,34 +45,36 @@ _HISTORY_LIMIT = 100
 _HISTORY_LIMIT_MAX = 10_000
 
 
-class RegistryApi(Service):
+class RegistryApi(GrpcService):
     """Implements kvstore.registry.v1.Registry."""
 
     path = "/kvstore.registry.v1.Registry/"
-    speaker = "registry"
+    error_prefix = "registry"
 
-    def __init__(self, registry: RegistryService, guard: Guard) -> None:
-        super().__init__(registry.node, guard)
+    def __init__(self, registry: RegistryService, interceptors: Interceptors) -> None:
+        super().__init__(registry.node, interceptors)
         self._registry = registry
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods. Learners serve only the read-only ones."""
         super().register(table)
-        self._guard.unary(table, self.path + "Heartbeat", self.heartbeat)
-        self._guard.session(
+        self._interceptors.unary(table, self.path + "Heartbeat", self.heartbeat)
+        self._interceptors.session(
             table,
             self.path + "HeartbeatStream",
             lambda outlet: HeartbeatSession(
-                self._registry, self.header, outlet, self._guard, self._beating
+                self._registry, self.header, outlet, self._interceptors, self._authorize_heartbeat
             ),
         )
 
     def _add(
-        self, table: MethodTable, name: str, answering: Answering, *, learner: bool = False
+        self, table: MethodTable, name: str, handler: RpcHandler, *, learner: bool = False
     ) -> None:
-        super()._add(table, name, self._permitted(NEEDS.get(name), answering), learner=learner)
+        super()._add(
+            table, name, self._permitted(REQUIRED_PERMISSIONS.get(name), handler), learner=learner
+        )
 
-    def _permitted(self, needed: Needed | None, answering: Answering) -> Answering:
+    def _permitted(self, required: RequiredPermission | None, handler: RpcHandler) -> RpcHandler:
         """Wraps a handler so that it records the principal and checks permissions on the keys
         involved.
 
@@ -77,19 +83,19 @@ class RegistryApi(Service):
         Writes are checked again at apply time.
         """
         users = self._node.users
-        permit = users.permit_writing if needed and needed.writes else users.permit_range
+        permit = users.permit_writing if required and required.writes else users.permit_range
 
-        async def answered(request: Any, call: Call) -> Any:
+        async def authorized(request: Any, call: Call) -> Any:
             if users.state.enabled:
-                ASKER.set(call.asker)
-                if needed:
-                    permit(call.asker, *needed.need(request))
-            answer = await answering(request, call)
-            if needed and not needed.writes and users.state.enabled:
-                permit(call.asker, *needed.need(request))
-            return answer
+                PRINCIPAL.set(call.principal)
+                if required:
+                    permit(call.principal, *required.key_range(request))
+            result = await handler(request, call)
+            if required and not required.writes and users.state.enabled:
+                permit(call.principal, *required.key_range(request))
+            return result
 
-        return answered
+        return authorized
 
     def header(self, revision: int = 0) -> Any:
         """Returns a response header. Revision 0 means the current revision."""
@@ -103,56 +109,56 @@ class RegistryApi(Service):
 
     # ---- instances -------------------------------------------------------------------------
 
-    @answers("Register")
+    @rpc("Register")
     async def register_instance(self, request: pb.RegisterRequest, _call: Call) -> bytes:
         """Registers an instance."""
         if not request.HasField("instance"):
-            raise Invalid("the request has no instance")
+            raise ValidationError("the request has no instance")
         instance = messages.instance_of(request.instance)
         done = await self._registry.register(
-            instance, lasting=request.instance.lasting, owner=_owner(request)
+            instance, persistent=request.instance.lasting, owner=_owner(request)
         )
         # The encoded instance is cached and reused for watchers and later responses.
         body = pb.RegisterResponse(header=self.header(), created=done.created)
-        return encoded(body) + messages.encoded_instances(2, (done.entry,))
+        return serialize(body) + messages.encoded_instances(2, (done.entry,))
 
-    async def _beating(self, request: Any, asker: Asker | None) -> None:
+    async def _authorize_heartbeat(self, request: Any, principal: Principal | None) -> None:
         """Raises unless the user currently has write permission on every instance in a
         heartbeat."""
         registry = self._registry
         named = [messages.instance_name(each) for each in request.instances]
-        with registry.keeping_alive(request.leases, named, asker):
+        with registry.keeping_alive(request.leases, named, principal):
             await registry.node.linearize()
         entries = [registry.catalog.on_lease(lease) for lease in request.leases]
         names = [entry.name for entry in entries if entry is not None]
         for name in (*names, *named):
-            registry.node.users.permit_writing(asker, instance_key(name))
-        self._guard.identify(asker)
+            registry.node.users.permit_writing(principal, instance_key(name))
+        self._interceptors.require_user(principal)
 
     def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
         """Renews instances. Responds by callback, because there can be thousands of heartbeats per
         second."""
         request = validation.parse(pb.HeartbeatRequest, call.payload)
-        if self._guard.identities.auth.enabled:
+        if self._interceptors.authenticator.auth.enabled:
             return self._checked_heartbeat(call, request)
         self._beat(call, request, permitted=False)
         return None
 
     async def _checked_heartbeat(self, call: Call, request: Any) -> bytes:
-        await self._beating(request, call.asker)
-        return await forwarded(lambda inner: self._beat(inner, request, permitted=True), call)
+        await self._authorize_heartbeat(request, call.principal)
+        return await await_handler(lambda inner: self._beat(inner, request, permitted=True), call)
 
     def _beat(self, call: Call, request: Any, *, permitted: bool) -> None:
 
-        def done(answer: bytes, error: EtcdError | None) -> None:
+        def done(result: bytes, error: EtcdError | None) -> None:
             if error is None:
-                call.reply(answer)
+                call.reply(result)
             else:
                 call.fail(error)
 
-        answer_heartbeat(self._registry, request, self.header, done, permitted)
+        handle_heartbeat(self._registry, request, self.header, done, permitted)
 
-    @answers("Deregister")
+    @rpc("Deregister")
     async def deregister(self, request: pb.DeregisterRequest, _call: Call) -> pb.DeregisterResponse:
         """Deregisters an instance."""
         name = _instance(request.name)
@@ -167,7 +173,7 @@ class RegistryApi(Service):
             acknowledged=messages.acknowledged_message(done.acknowledged),
         )
 
-    @answers("SetStatus")
+    @rpc("SetStatus")
     async def set_status(self, request: pb.SetStatusRequest, _call: Call) -> pb.SetStatusResponse:
         """Sets an instance's reported status, override or check result."""
         name = _instance(request.name)
@@ -175,7 +181,7 @@ class RegistryApi(Service):
         owner = _owner(request)
         match request.WhichOneof("what"):
             case "override" | "release" if owner is not None:
-                raise Invalid("owner cannot be combined with override or release; omit it")
+                raise ValidationError("owner cannot be combined with override or release; omit it")
             case "reported":
                 status = messages.status_of(request.reported, "reported")
                 entry = await registry.report(name, status, request.reason, owner=owner)
@@ -191,10 +197,12 @@ class RegistryApi(Service):
                     name, status, result, request.reason, owner=owner
                 )
             case _:
-                raise Invalid("one of reported, override, release (true) or check is required")
+                raise ValidationError(
+                    "one of reported, override, release (true) or check is required"
+                )
         return pb.SetStatusResponse(header=self.header(), instance=messages.instance_message(entry))
 
-    @answers("Drain")
+    @rpc("Drain")
     async def drain(self, request: pb.DrainRequest, _call: Call) -> bytes:
         """Drains an instance or a whole service, or undoes a drain."""
         name = messages.instance_name(request.name)
@@ -211,62 +219,62 @@ class RegistryApi(Service):
         body = pb.DrainResponse(
             header=self.header(), acknowledged=messages.acknowledged_message(done.acknowledged)
         )
-        return encoded(body) + messages.encoded_instances(2, done.entries)
+        return serialize(body) + messages.encoded_instances(2, done.entries)
 
     # ---- queries ---------------------------------------------------------------------------
 
-    @answers("GetInstances", learner=True)
+    @rpc("GetInstances", learner=True)
     async def get_instances(self, request: pb.GetInstancesRequest, _call: Call) -> bytes:
         """Returns the selected instances of a service."""
-        answer = await self._registry.instances(
+        result = await self._registry.instances(
             messages.service_name(request.service),
             messages.selection_of(request.selection),
             linearizable=request.linearizable,
         )
-        await messages.encode_entries(answer.entries)
+        await messages.encode_entries(result.entries)
         body = pb.GetInstancesResponse(
-            header=self.header(answer.revision),
-            service_revision=answer.service_revision,
-            guard=messages.guard_message(answer.guard),
-            strays=messages.stray_messages(answer.strays),
-            fell_back=answer.fell_back,
+            header=self.header(result.revision),
+            service_revision=result.service_revision,
+            guard=messages.self_preservation_message(result.guard),
+            strays=messages.invalid_entry_messages(result.strays),
+            fell_back=result.fell_back,
         )
-        return encoded(body) + messages.encoded_instances(2, answer.entries, answer.standby)
+        return serialize(body) + messages.encoded_instances(2, result.entries, result.standby)
 
-    @answers("ListServices", learner=True)
+    @rpc("ListServices", learner=True)
     async def list_services(
         self, request: pb.ListServicesRequest, call: Call
     ) -> pb.ListServicesResponse:
         """Returns a summary of each service."""
-        found = await self._registry.services(request.namespace, request.prefix)
+        summaries = await self._registry.services(request.namespace, request.prefix)
         strays = self._registry.strays(request.namespace)
-        told = self._registry.node.users.readable(call.asker, strays)
+        readable_keys = self._registry.node.users.readable(call.principal, strays)
         return pb.ListServicesResponse(
             header=self.header(),
-            services=[messages.summary_message(each) for each in found],
-            strays=messages.stray_messages({key: strays[key] for key in told}),
+            services=[messages.summary_message(each) for each in summaries],
+            strays=messages.invalid_entry_messages({key: strays[key] for key in readable_keys}),
         )
 
-    @answers("Explain", learner=True)
+    @rpc("Explain", learner=True)
     async def explain(self, request: pb.ExplainRequest, _call: Call) -> pb.ExplainResponse:
         """Explains why an instance is or is not routable."""
-        found = await self._registry.explain(
+        explanation = await self._registry.explain(
             _instance(request.name), messages.selection_of(request.selection)
         )
-        entry = found.entry
+        entry = explanation.entry
         return pb.ExplainResponse(
             header=self.header(),
             instance=None if entry is None else messages.instance_message(entry),
-            routable=found.routable,
+            routable=explanation.routable,
             findings=[
                 pb.Finding(rule=each.rule, passes=each.passes, text=each.text)
-                for each in found.findings
+                for each in explanation.findings
             ],
-            recent=[messages.past_event(what) for what in found.recent],
-            verdict=found.verdict,
+            recent=[messages.past_event(event) for event in explanation.recent],
+            verdict=explanation.verdict,
         )
 
-    @answers("History", learner=True)
+    @rpc("History", learner=True)
     async def history(self, request: pb.HistoryRequest, _call: Call) -> pb.HistoryResponse:
         """Returns past events, or the instances at a past time or revision."""
         history = self._registry.history
@@ -282,30 +290,30 @@ class RegistryApi(Service):
 
     # ---- watching --------------------------------------------------------------------------
 
-    @answers("Watch", learner=True)
+    @rpc("Watch", learner=True)
     async def watch(self, request: pb.WatchRequest, call: Call) -> AsyncIterator[bytes]:
         """Streams the current state and then every change, until the client disconnects."""
         registry = self._registry
         users = registry.node.users
         permitted = None
         try:
-            need = need_to_watch(request.service)
-            users.permit_range(call.asker, *need)
+            key_range = watch_range(request.service)
+            users.permit_range(call.principal, *key_range)
             scope = messages.scope_of(request.service)
             if isinstance(scope, ServiceName):
                 check_label(scope.service, "service")
             if len(request.subscriber_id) > limits.SUBSCRIBER_ID_CHARS_MAX:
-                raise Invalid(
+                raise ValidationError(
                     f"the subscriber ID has {len(request.subscriber_id)} characters; the maximum "
                     f"is {limits.SUBSCRIBER_ID_CHARS_MAX}"
                 )
             if request.after_revision < 0:
-                raise Invalid("after_revision must not be negative")
+                raise ValidationError("after_revision must not be negative")
             selection = messages.selection_of(request.selection)
             namespace = scope.namespace if isinstance(scope, ServiceName) else scope
             if namespace != ALL_NAMESPACES:
-                await registry.must_know(namespace)
-        except Invalid as error:
+                await registry.require_known_namespace(namespace)
+        except ValidationError as error:
             raise invalid(str(error)) from None
         subscriber = await registry.watching.subscribe(
             scope,
@@ -315,17 +323,17 @@ class RegistryApi(Service):
         )
         try:
             while True:
-                told = await subscriber.next()
+                update = await subscriber.next()
                 if permitted is not users.state:
                     permitted = users.state
-                    users.permit_watch(call.asker, *need)
-                if isinstance(told, Progress):
-                    yield self._progress(told)
+                    users.permit_watch(call.principal, *key_range)
+                if isinstance(update, Progress):
+                    yield self._progress(update)
                     continue
-                if told.encoded is None:
-                    await messages.encode_entries(told.entries)
-                    told.encoded = self._batch(told)
-                yield told.encoded
+                if update.encoded is None:
+                    await messages.encode_entries(update.entries)
+                    update.encoded = self._batch(update)
+                yield update.encoded
         finally:
             subscriber.close()
 
@@ -334,76 +342,79 @@ class RegistryApi(Service):
             header=self.header(batch.revision),
             is_snapshot=batch.is_snapshot,
             revision=batch.revision,
-            guard=messages.guard_message(batch.guard),
+            guard=messages.self_preservation_message(batch.guard),
         )
         events = b"".join(messages.event_field(4, event) for event in batch.events)
-        return encoded(response) + messages.encoded_instances(3, batch.entries) + events
+        return serialize(response) + messages.encoded_instances(3, batch.entries) + events
 
     def _progress(self, progress: Progress) -> bytes:
-        return encoded(
+        return serialize(
             pb.WatchResponse(
                 header=self.header(progress.revision),
                 is_progress=True,
                 revision=progress.revision,
-                guard=messages.guard_message(progress.guard),
+                guard=messages.self_preservation_message(progress.guard),
             )
         )
 
-    @answers("Ack", learner=True)
+    @rpc("Ack", learner=True)
     async def ack(self, request: pb.AckRequest, _call: Call) -> pb.AckResponse:
         """Records that a subscriber has processed a revision."""
         if not request.subscriber_id:
-            raise Invalid("subscriber_id is required")
+            raise ValidationError("subscriber_id is required")
         scope = messages.scope_of(request.service)
         known = self._registry.subscribers.ack(request.subscriber_id, scope, request.revision)
         return pb.AckResponse(header=self.header(), known=known)
 
     # ---- self-preservation, settings, namespaces -------------------------------------------
 
-    @answers("EndGuard")
-    async def end_guard(self, request: pb.EndGuardRequest, _call: Call) -> pb.EndGuardResponse:
+    @rpc("EndGuard")
+    async def end_self_preservation(
+        self, request: pb.EndGuardRequest, _call: Call
+    ) -> pb.EndGuardResponse:
         """Ends self-preservation for a service."""
         service = messages.service_name(request.service)
         held = await self._registry.end_guard(service, confirm=request.confirm)
         return pb.EndGuardResponse(header=self.header(), held=held)
 
-    @answers("SetSettings")
+    @rpc("SetSettings")
     async def set_settings(
         self, request: pb.SetSettingsRequest, _call: Call
     ) -> pb.SetSettingsResponse:
         await self._registry.set_settings(
-            messages.service_name(request.service), messages.guard_settings(request.settings)
+            messages.service_name(request.service),
+            messages.self_preservation_settings(request.settings),
         )
         return pb.SetSettingsResponse(header=self.header())
 
-    @answers("GetSettings", learner=True)
+    @rpc("GetSettings", learner=True)
     async def get_settings(
         self, request: pb.GetSettingsRequest, _call: Call
     ) -> pb.GetSettingsResponse:
         service = _service(request.service)
         catalog = self._registry.catalog
-        await self._registry.must_know(service.namespace)
+        await self._registry.require_known_namespace(service.namespace)
         return pb.GetSettingsResponse(
             header=self.header(),
             settings=messages.settings_message(catalog.settings(service)),
             stored=catalog.has_settings(service),
         )
 
-    @answers("CreateNamespace")
+    @rpc("CreateNamespace")
     async def create_namespace(
         self, request: pb.CreateNamespaceRequest, _call: Call
     ) -> pb.CreateNamespaceResponse:
         created = await self._registry.create_namespace(request.namespace)
         return pb.CreateNamespaceResponse(header=self.header(), created=created)
 
-    @answers("DeleteNamespace")
+    @rpc("DeleteNamespace")
     async def delete_namespace(
         self, request: pb.DeleteNamespaceRequest, _call: Call
     ) -> pb.DeleteNamespaceResponse:
         existed = await self._registry.delete_namespace(request.namespace)
         return pb.DeleteNamespaceResponse(header=self.header(), existed=existed)
 
-    @answers("ListNamespaces", learner=True)
+    @rpc("ListNamespaces", learner=True)
     async def list_namespaces(
         self, _request: pb.ListNamespacesRequest, _call: Call
     ) -> pb.ListNamespacesResponse:
@@ -413,7 +424,7 @@ class RegistryApi(Service):
 
 
 def _service(message: Any) -> ServiceName:
-    """Returns the validated service name in a request. Raises Invalid."""
+    """Returns the validated service name in a request. Raises ValidationError."""
     name = messages.service_name(message)
     check_label(name.namespace, "namespace")
     check_label(name.service, "service")
@@ -421,28 +432,29 @@ def _service(message: Any) -> ServiceName:
 
 
 def _instance(message: Any) -> InstanceName:
-    """Returns the validated instance name in a request. Raises Invalid."""
+    """Returns the validated instance name in a request. Raises ValidationError."""
     service = _service(message)
     return InstanceName(*service, check_instance_id(message.id))
 
 
 def _owner(request: Any) -> Owner | None:
-    """Returns the request's owner, or None if the request names only an ID. Raises Invalid."""
+    """Returns the request's owner, or None if the request names only an ID. Raises
+    ValidationError."""
     if not request.HasField("owner"):
         return None
     owner = request.owner
     if not 0 < len(owner.token) <= TOKEN_CHARS_MAX:
-        raise Invalid(
+        raise ValidationError(
             f"the owner token has {len(owner.token)} characters; 1 to {TOKEN_CHARS_MAX} are allowed"
         )
     try:
-        address, _ = place(owner.address, {})
-    except BadPlace as error:
-        raise Invalid(str(error)) from None
+        address, _ = split_address(owner.address, {})
+    except BadAddressError as error:
+        raise ValidationError(str(error)) from None
     return Owner(owner.token, address, owner.port, owner.lease)
 
 
-def _about(message: Any) -> InstanceName | ServiceName | str | None:
+def _history_scope(message: Any) -> InstanceName | ServiceName | str | None:
     """Returns the scope of a history query: an instance, a service, a namespace, or None for
     everything."""
     if message.id:
@@ -456,16 +468,16 @@ def _about(message: Any) -> InstanceName | ServiceName | str | None:
 
 async def _add_events(history: History, request: Any, response: Any) -> None:
     if request.limit > _HISTORY_LIMIT_MAX:
-        raise Invalid(f"limit {request.limit} exceeds the maximum of {_HISTORY_LIMIT_MAX}")
+        raise ValidationError(f"limit {request.limit} exceeds the maximum of {_HISTORY_LIMIT_MAX}")
     events = await history.since(
-        _about(request.name),
+        _history_scope(request.name),
         revision=max(request.from_revision, 0),
         until=request.until_revision or None,
         limit=request.limit or _HISTORY_LIMIT,
         newest_first=request.newest_first,
     )
-    for what in events:
-        response.events.add(time_ms=what.time_ms, event=messages.past_event(what))
+    for event in events:
+        response.events.add(time_ms=event.time_ms, event=messages.past_event(event))
 
 
 async def _add_state(history: History, request: Any, response: Any) -> None:
@@ -475,12 +487,14 @@ async def _add_state(history: History, request: Any, response: Any) -> None:
     else:
         past = await history.at(service, revision=request.revision)
     response.as_of_revision, response.as_of_ms = past.revision, past.time_ms
-    for then in past.instances:
-        if request.name.id not in ("", then.name.id):
+    for past_instance in past.instances:
+        if request.name.id not in ("", past_instance.name.id):
             continue
-        if then.instance is None:
+        if past_instance.instance is None:
             response.unknown.add(
-                namespace=then.name.namespace, service=then.name.service, id=then.name.id
+                namespace=past_instance.name.namespace,
+                service=past_instance.name.service,
+                id=past_instance.name.id,
             )
         else:
-            messages.fill_instance(response.instances.add(), then.instance)
+            messages.fill_instance(response.instances.add(), past_instance.instance)

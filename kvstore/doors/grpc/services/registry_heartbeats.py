@@ -6,39 +6,39 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvstore.doors.grpc import validation
-from kvstore.doors.grpc.call import Outlet
-from kvstore.doors.grpc.encoding import encoded
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.ordered_session import Answer, OrderedSession
+from kvstore.doors.grpc.call import StreamWriter
+from kvstore.doors.grpc.encoding import serialize
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.ordered_session import OrderedSession, ResponseSlot
 from kvstore.doors.grpc.services.registry_messages import instance_name
 from kvstore.errors import EtcdError
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.users import Asker
+from kvstore.store.node.users import Principal
 
-__all__ = ("HeartbeatSession", "answer_heartbeat")
+__all__ = ("HeartbeatSession", "handle_heartbeat")
 
-Answered = Callable[[bytes, EtcdError | None], None]
+HeartbeatCallback = Callable[[bytes, EtcdError | None], None]
 """Receives the encoded response or an error."""
 
 
-def answer_heartbeat(
+def handle_heartbeat(
     registry: RegistryService,
     request: Any,
     header: Callable[[], Any],
-    answered: Answered,
+    callback: HeartbeatCallback,
     permitted: bool = False,
 ) -> None:
-    """Renews the leases in a request and calls `answered` once.
+    """Renews the leases in a request and calls `callback` once.
 
     `permitted` indicates that the caller has already been authorized.
     """
 
     def done(ttls: list[int] | None, error: EtcdError | None) -> None:
         if ttls is None:
-            answered(b"", error)
+            callback(b"", error)
         else:
-            answered(encoded(pb.HeartbeatResponse(header=header(), ttl_s=ttls)), None)
+            callback(serialize(pb.HeartbeatResponse(header=header(), ttl_s=ttls)), None)
 
     names = [instance_name(each) for each in request.instances]
     registry.beat(request.leases, names, done, permitted)
@@ -51,32 +51,32 @@ class HeartbeatSession(OrderedSession):
         self,
         registry: RegistryService,
         header: Callable[[], Any],
-        outlet: Outlet,
-        guard: Guard,
-        permit: Callable[[Any, Asker | None], Coroutine[Any, Any, None]],
+        writer: StreamWriter,
+        interceptors: Interceptors,
+        permit: Callable[[Any, Principal | None], Coroutine[Any, Any, None]],
     ) -> None:
         """`permit` raises unless the caller is authorized for a request."""
-        super().__init__(guard.identities, outlet)
+        super().__init__(interceptors.authenticator, writer)
         self._permit = permit
         self._registry = registry
         self._header = header
 
     def received(self, payload: bytes) -> None:
         request = validation.parse_streamed(pb.HeartbeatRequest, payload)
-        beat = Answer()
-        self._line.append(beat)
+        slot = ResponseSlot()
+        self._queue.append(slot)
 
-        def answered(response: bytes, error: EtcdError | None) -> None:
+        def callback(response: bytes, error: EtcdError | None) -> None:
             if error is not None:
                 self.fail(error)
                 return
-            beat.response = response
-            self.answered(beat)
+            slot.response = response
+            self.complete(slot)
 
-        def begin(permitted: bool) -> None:
-            answer_heartbeat(self._registry, request, self._header, answered, permitted)
+        def start(permitted: bool) -> None:
+            handle_heartbeat(self._registry, request, self._header, callback, permitted)
 
-        if self._named or self._identities.auth.enabled:
-            self.enter(lambda asker: self._permit(request, asker), begin)
+        if self._has_token or self._authenticator.auth.enabled:
+            self.authorize(lambda principal: self._permit(request, principal), start)
         else:
-            begin(False)
+            start(False)

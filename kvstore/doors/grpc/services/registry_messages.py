@@ -11,24 +11,32 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from kvstore.doors.grpc.encoding import encoded, length_delimited
+from kvstore.doors.grpc.encoding import length_delimited, serialize
 from kvstore.model import fields
-from kvstore.model.checks.spec import BadCheck, check_of_json
+from kvstore.model.checks.spec import BadCheckError, check_from_json
 from kvstore.model.checks.spec import to_json as check_to_json
-from kvstore.model.instances import FIELDS, ROUTABLE, Instance, Invalid, Reason, Status, results_of
+from kvstore.model.instances import (
+    FIELDS,
+    ROUTABLE,
+    Instance,
+    Reason,
+    Status,
+    ValidationError,
+    results_of,
+)
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry import limits
-from kvstore.registry.catalog import Entry, GuardNote
-from kvstore.registry.feeds import ALL_NAMESPACES, Event, Scope
-from kvstore.registry.guard import GuardSettings
-from kvstore.registry.history import What
+from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
+from kvstore.registry.feeds import ALL_NAMESPACES, FeedEvent, Scope
+from kvstore.registry.guard import SelfPreservationSettings
+from kvstore.registry.history import HistoryEvent
 from kvstore.registry.lookups import Summary
-from kvstore.registry.selection import Health, Selection
-from kvstore.registry.subscribers import Acknowledged
+from kvstore.registry.selection import HealthFilter, Selection
+from kvstore.registry.subscribers import AckResult
 
 __all__ = (
     "acknowledged_message",
@@ -36,8 +44,8 @@ __all__ = (
     "encoded_instances",
     "event_field",
     "fill_instance",
-    "guard_message",
-    "guard_settings",
+    "self_preservation_message",
+    "self_preservation_settings",
     "instance_message",
     "instance_name",
     "instance_of",
@@ -48,7 +56,7 @@ __all__ = (
     "service_name",
     "settings_message",
     "status_of",
-    "stray_messages",
+    "invalid_entry_messages",
     "summary_message",
 )
 
@@ -73,24 +81,28 @@ def scope_of(message: Any) -> Scope:
     if not message.service:
         return message.namespace or DEFAULT_NAMESPACE
     if message.namespace == ALL_NAMESPACES:
-        raise Invalid("cannot watch a service across all namespaces; specify a namespace")
+        raise ValidationError("cannot watch a service across all namespaces; specify a namespace")
     return service_name(message)
 
 
-def status_of(number: int, what: str) -> Status:
-    """Converts a status enum value. Raises Invalid."""
+def status_of(number: int, field_name: str) -> Status:
+    """Converts a status enum value. Raises ValidationError."""
     status = _STATUSES.get(number)
     if status is None:
-        raise Invalid(f"{what}: status is required and must be one of {', '.join(Status)}")
+        raise ValidationError(
+            f"{field_name}: status is required and must be one of {', '.join(Status)}"
+        )
     return status
 
 
 def selection_of(message: Any) -> Selection:
-    """Converts a Selection message. Raises Invalid."""
+    """Converts a Selection message. Raises ValidationError."""
     try:
-        health = Health(message.health)
+        health = HealthFilter(message.health)
     except ValueError:
-        raise Invalid(f"invalid selection.health {message.health}: must be 0, 1 or 2") from None
+        raise ValidationError(
+            f"invalid selection.health {message.health}: must be 0, 1 or 2"
+        ) from None
     return Selection(
         health,
         tuple(sorted(set(message.tags))),
@@ -109,13 +121,13 @@ def instance_of(message: Any) -> Instance:
     ports: dict[str, int] = {}
     for port in message.ports:
         if port.name in ports:
-            raise Invalid(f"duplicate port name {port.name!r}")
+            raise ValidationError(f"duplicate port name {port.name!r}")
         ports[port.name] = port.number
     reported = status_of(message.reported, "reported") if message.reported else Status.UP
     try:
-        checks = tuple(check_of_json(_check_json(check)) for check in message.checks)
-    except BadCheck as error:
-        raise Invalid(str(error)) from None
+        checks = tuple(check_from_json(_check_json(check)) for check in message.checks)
+    except BadCheckError as error:
+        raise ValidationError(str(error)) from None
     return Instance(
         namespace=name.namespace,
         service=name.service,
@@ -139,23 +151,25 @@ def instance_of(message: Any) -> Instance:
 
 
 def _extra(text: str) -> dict[str, Any]:
-    """Parses the `extra` JSON object of an instance. Raises Invalid."""
+    """Parses the `extra` JSON object of an instance. Raises ValidationError."""
     try:
-        told = json.loads(text)
+        extra = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"extra is not valid JSON: {error}") from None
-    if not isinstance(told, dict):
-        raise Invalid("extra must be a JSON object")
-    known = told.keys() & FIELDS
-    if known:
-        raise Invalid(f"extra must not contain {min(known)!r}, which is a standard field")
-    return told
+        raise ValidationError(f"extra is not valid JSON: {error}") from None
+    if not isinstance(extra, dict):
+        raise ValidationError("extra must be a JSON object")
+    reserved = extra.keys() & FIELDS
+    if reserved:
+        raise ValidationError(
+            f"extra must not contain {min(reserved)!r}, which is a standard field"
+        )
+    return extra
 
 
 def result_of(message: Any) -> dict[str, Any]:
     """Returns a check result without its status."""
     if not message.name:
-        raise Invalid("check: name is required")
+        raise ValidationError("check: name is required")
     output = message.output.encode()[:CHECK_OUTPUT_BYTES_MAX].decode(errors="ignore")
     return {
         "name": message.name,
@@ -164,7 +178,7 @@ def result_of(message: Any) -> dict[str, Any]:
     }
 
 
-def guard_settings(message: Any) -> dict[str, Any]:
+def self_preservation_settings(message: Any) -> dict[str, Any]:
     """Returns the settings present in a message, in their stored form."""
     fields = {
         "guard_enabled": "enabled",
@@ -184,7 +198,7 @@ def _check_json(message: Any) -> dict[str, Any]:
     """Converts a check message to its stored JSON form."""
     kind = message.WhichOneof("kind")
     if kind is None:
-        raise Invalid("a check must set exactly one of http, tcp or grpc")
+        raise ValidationError("a check must set exactly one of http, tcp or grpc")
     probe = getattr(message, kind)
     return fields.check_to_json(message, kind, probe, message.interval_ms, message.timeout_ms)
 
@@ -192,7 +206,7 @@ def _check_json(message: Any) -> dict[str, Any]:
 # ---- responses -----------------------------------------------------------------------------
 
 
-def instance_message(entry: Entry) -> Any:
+def instance_message(entry: CatalogEntry) -> Any:
     """Returns an Instance message. If the stored value is invalid, it has only a name and
     revisions."""
     message = pb.Instance(lease=entry.lease, mod_revision=entry.revision)
@@ -255,31 +269,31 @@ def fill_instance(message: Any, instance: Instance) -> None:
 def _time_ms(text: Any) -> int:
     try:
         return milliseconds(str(text))
-    except Invalid:
+    except ValidationError:
         return 0
 
 
-def _encoded_instance(entry: Entry) -> bytes:
+def _encoded_instance(entry: CatalogEntry) -> bytes:
     if entry.encoded is None:
-        entry.encoded = encoded(instance_message(entry))
+        entry.encoded = serialize(instance_message(entry))
     return entry.encoded
 
 
-async def encode_entries(entries: Sequence[Entry]) -> None:
+async def encode_entries(entries: Sequence[CatalogEntry]) -> None:
     """Encodes and caches instances, yielding to the event loop between batches. Each instance takes
     about 25 µs."""
-    left = limits.READING_SLICE_INSTANCES
+    remaining = limits.READING_SLICE_INSTANCES
     for entry in entries:
         if entry.encoded is None:
             _encoded_instance(entry)
-            left -= 1
-            if not left:
-                left = limits.READING_SLICE_INSTANCES
+            remaining -= 1
+            if not remaining:
+                remaining = limits.READING_SLICE_INSTANCES
                 await asyncio.sleep(0)
 
 
 def encoded_instances(
-    field: int, entries: Iterable[Entry], standby: StandbyRule | None = None
+    field: int, entries: Iterable[CatalogEntry], standby: StandbyRule | None = None
 ) -> bytes:
     """Encodes a repeated field of instances. Those that `standby` excludes are marked as not
     routable."""
@@ -288,7 +302,8 @@ def encoded_instances(
     return b"".join(
         length_delimited(
             field,
-            _encoded_instance(entry) + (_NOT_ROUTABLE if standby.excludes(entry.known) else b""),
+            _encoded_instance(entry)
+            + (_NOT_ROUTABLE if standby.excludes(entry.valid_instance) else b""),
         )
         for entry in entries
     )
@@ -302,51 +317,51 @@ def _reason(reason: Reason) -> Any:
     return pb.Reason(code=reason.code, text=reason.text)
 
 
-def event_field(field: int, event: Event) -> bytes:
+def event_field(field: int, event: FeedEvent) -> bytes:
     """Encodes an InstanceEvent as the given field."""
     message = pb.InstanceEvent(
         event=event.event, reason=_reason(event.reason), revision=event.revision, left=event.left
     )
-    body = encoded(message) + length_delimited(4, _encoded_instance(event.entry))
+    body = serialize(message) + length_delimited(4, _encoded_instance(event.entry))
     return length_delimited(field, body)
 
 
-def past_event(what: What) -> Any:
+def past_event(record: HistoryEvent) -> Any:
     """Returns the InstanceEvent message for a history event."""
     event = pb.InstanceEvent(
-        event=what.event,
-        reason=_reason(what.reason),
-        revision=what.revision,
-        left=what.event in ("deregistered", "expired"),
-        time_ms=what.time_ms,
+        event=record.event,
+        reason=_reason(record.reason),
+        revision=record.revision,
+        left=record.event in ("deregistered", "expired"),
+        time_ms=record.time_ms,
     )
-    if what.instance is None:
-        _set_name(event.instance.name, what.name)
+    if record.instance is None:
+        _set_name(event.instance.name, record.name)
     else:
-        fill_instance(event.instance, what.instance)
-    event.instance.mod_revision = what.revision
+        fill_instance(event.instance, record.instance)
+    event.instance.mod_revision = record.revision
     return event
 
 
-def guard_message(note: GuardNote | None) -> Any:
+def self_preservation_message(note: SelfPreservationRecord | None) -> Any:
     """Returns the Guard message for a self-preservation record, or None if there is none."""
     if note is None:
         return None
-    told = note.told
+    state = note.fields
     return pb.Guard(
-        since_ms=_time_ms(told.get("since")),
-        until_ms=_time_ms(told.get("until")),
-        held=_count(told.get("silent")),
-        total=_count(told.get("of")),
-        state=str(told.get("state", "")),
+        since_ms=_time_ms(state.get("since")),
+        until_ms=_time_ms(state.get("until")),
+        held=_count(state.get("silent")),
+        total=_count(state.get("of")),
+        state=str(state.get("state", "")),
     )
 
 
-def _count(told: Any) -> int:
-    return told if type(told) is int and 0 <= told < 1 << 32 else 0
+def _count(value: Any) -> int:
+    return value if type(value) is int and 0 <= value < 1 << 32 else 0
 
 
-def stray_messages(strays: Mapping[bytes, str]) -> list[Any]:
+def invalid_entry_messages(strays: Mapping[bytes, str]) -> list[Any]:
     """Returns messages for invalid keys under the registry's prefix, each with the reason."""
     return [
         pb.Stray(key=key.decode("utf-8", "backslashreplace"), problem=problem)
@@ -365,11 +380,11 @@ def summary_message(summary: Summary) -> Any:
         tags=summary.tags,
         versions=summary.versions,
         service_revision=summary.revision,
-        guard=guard_message(summary.guard),
+        guard=self_preservation_message(summary.guard),
     )
 
 
-def acknowledged_message(acknowledged: Acknowledged | None) -> Any:
+def acknowledged_message(acknowledged: AckResult | None) -> Any:
     """Returns the Acknowledged message, or None if the request did not wait."""
     if acknowledged is None:
         return None
@@ -391,7 +406,7 @@ def acknowledged_message(acknowledged: Acknowledged | None) -> Any:
     )
 
 
-def settings_message(settings: GuardSettings) -> Any:
+def settings_message(settings: SelfPreservationSettings) -> Any:
     """Returns a Settings message with every field set."""
     return pb.Settings(
         guard_enabled=settings.enabled,

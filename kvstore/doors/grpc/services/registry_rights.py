@@ -22,75 +22,85 @@ from kvstore.model.names import (
 )
 from kvstore.registry.feeds import ALL_NAMESPACES
 
-__all__ = ("NEEDS", "Need", "Needed", "need_to_be", "need_to_watch")
+__all__ = (
+    "REQUIRED_PERMISSIONS",
+    "KeyRange",
+    "RequiredPermission",
+    "identity_range",
+    "watch_range",
+)
 
 
-class Need(NamedTuple):
+class KeyRange(NamedTuple):
     """A key or key range, as in etcd requests."""
 
     key: bytes
     range_end: bytes = b""
 
 
-def _below(prefix: bytes) -> Need:
+def _prefix_range(prefix: bytes) -> KeyRange:
     """Returns the range of all keys with this prefix."""
-    return Need(prefix, prefix[:-1] + bytes((prefix[-1] + 1,)))
+    return KeyRange(prefix, prefix[:-1] + bytes((prefix[-1] + 1,)))
 
 
-def _services(namespace: str, prefix: str = "") -> Need:
+def _services(namespace: str, prefix: str = "") -> KeyRange:
     if namespace in ("", ALL_NAMESPACES):
-        return _below(SERVICES_PREFIX)
-    return _below(SERVICES_PREFIX + f"{namespace}/{prefix}".encode())
+        return _prefix_range(SERVICES_PREFIX)
+    return _prefix_range(SERVICES_PREFIX + f"{namespace}/{prefix}".encode())
 
 
-def _about(message: Any) -> Need:
+def _named_range(message: Any) -> KeyRange:
     """Returns the keys of the named instance, service or namespace, or of all services."""
     if message.id:
-        return Need(instance_key(instance_name(message)))
+        return KeyRange(instance_key(instance_name(message)))
     if message.service:
-        return _below(service_prefix(service_name(message)))
+        return _prefix_range(service_prefix(service_name(message)))
     return _services(message.namespace)
 
 
-def need_to_watch(message: Any) -> Need:
-    """Returns the keys that a watch reads. Raises Invalid."""
+def watch_range(message: Any) -> KeyRange:
+    """Returns the keys that a watch reads. Raises ValidationError."""
     scope = scope_of(message)
     if isinstance(scope, ServiceName):
-        return _below(service_prefix(scope))
+        return _prefix_range(service_prefix(scope))
     return _services(scope)
 
 
-def need_to_be(service: ServiceName) -> Need:
+def identity_range(service: ServiceName) -> KeyRange:
     """Returns the keys that a caller must be able to write to obtain a service's identity: those of
     all its instances."""
-    return _below(service_prefix(service))
+    return _prefix_range(service_prefix(service))
 
 
-class Needed(NamedTuple):
+class RequiredPermission(NamedTuple):
     """The permission that a method requires."""
 
     writes: bool
-    need: Callable[[Any], Need]
+    key_range: Callable[[Any], KeyRange]
     """Returns the keys that a request accesses."""
 
 
-NEEDS: Final[Mapping[str, Needed]] = {
-    "Deregister": Needed(True, lambda it: _about(it.name)),
-    "SetStatus": Needed(True, lambda it: _about(it.name)),
-    "Drain": Needed(True, lambda it: _about(it.name)),
-    "EndGuard": Needed(True, lambda it: Need(guard_key(service_name(it.service)))),
-    "SetSettings": Needed(True, lambda it: Need(settings_key(service_name(it.service)))),
-    "CreateNamespace": Needed(True, lambda it: Need(namespace_key(it.namespace))),
-    "DeleteNamespace": Needed(True, lambda it: Need(namespace_key(it.namespace))),
-    "GetInstances": Needed(
-        False,
-        lambda it: _below(service_prefix(service_name(it.service))),
+REQUIRED_PERMISSIONS: Final[Mapping[str, RequiredPermission]] = {
+    "Deregister": RequiredPermission(True, lambda it: _named_range(it.name)),
+    "SetStatus": RequiredPermission(True, lambda it: _named_range(it.name)),
+    "Drain": RequiredPermission(True, lambda it: _named_range(it.name)),
+    "EndGuard": RequiredPermission(True, lambda it: KeyRange(guard_key(service_name(it.service)))),
+    "SetSettings": RequiredPermission(
+        True, lambda it: KeyRange(settings_key(service_name(it.service)))
     ),
-    "ListServices": Needed(False, lambda it: _services(it.namespace, it.prefix)),
-    "Ack": Needed(False, lambda it: need_to_watch(it.service)),
-    "Explain": Needed(False, lambda it: _about(it.name)),
-    "History": Needed(False, lambda it: _about(it.name)),
-    "GetSettings": Needed(False, lambda it: Need(settings_key(service_name(it.service)))),
-    "ListNamespaces": Needed(False, lambda _: _below(NAMESPACES_PREFIX)),
+    "CreateNamespace": RequiredPermission(True, lambda it: KeyRange(namespace_key(it.namespace))),
+    "DeleteNamespace": RequiredPermission(True, lambda it: KeyRange(namespace_key(it.namespace))),
+    "GetInstances": RequiredPermission(
+        False,
+        lambda it: _prefix_range(service_prefix(service_name(it.service))),
+    ),
+    "ListServices": RequiredPermission(False, lambda it: _services(it.namespace, it.prefix)),
+    "Ack": RequiredPermission(False, lambda it: watch_range(it.service)),
+    "Explain": RequiredPermission(False, lambda it: _named_range(it.name)),
+    "History": RequiredPermission(False, lambda it: _named_range(it.name)),
+    "GetSettings": RequiredPermission(
+        False, lambda it: KeyRange(settings_key(service_name(it.service)))
+    ),
+    "ListNamespaces": RequiredPermission(False, lambda _: _prefix_range(NAMESPACES_PREFIX)),
 }
 """Requirements by method name. Register and the heartbeat methods check their own keys."""

@@ -5,19 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.doors.grpc.call import Call
-from kvstore.doors.grpc.guard import Guard
-from kvstore.doors.grpc.keys import Keys, putting, unchanged
-from kvstore.doors.grpc.service import Service, answers
+from kvstore.doors.grpc.guard import Interceptors
+from kvstore.doors.grpc.keys import AsyncKV, put_op, unchanged
+from kvstore.doors.grpc.service import GrpcService, rpc
 from kvstore.errors import Code, EtcdError
-from kvstore.model.names import Invalid
+from kvstore.model.names import ValidationError
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.pb import secrets_pb2 as pb
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
-    from kvstore.security.vault import Vault
+    from kvstore.security.vault import SecretCipher
 
-__all__ = ("PREFIX", "SecretService", "key_id", "unsealed")
+__all__ = ("PREFIX", "SecretService", "key_id", "decrypt_value")
 
 PREFIX: Final = b"/kvstore/secrets/"
 _PAGE: Final = 16
@@ -36,65 +36,69 @@ class _EncryptedStore(Protocol):
     async def reseal(self) -> int: ...
 
 
-class SecretService(Service):
+class SecretService(GrpcService):
     """Implements the Secrets RPCs. Permissions are checked on the underlying key reads and
     writes."""
 
     path = "/kvstore.secrets.v1.Secrets/"
 
     def __init__(
-        self, node: Node, guard: Guard, vault: Vault | None, others: _EncryptedStore
+        self,
+        node: Node,
+        interceptors: Interceptors,
+        vault: SecretCipher | None,
+        others: _EncryptedStore,
     ) -> None:
         """`others` holds further records encrypted with the same keys, which Reseal also
         re-encrypts."""
-        super().__init__(node, guard)
+        super().__init__(node, interceptors)
         self._vault = vault
         self._others = others
 
-    async def _opened(self) -> Vault:
+    async def _require_vault(self) -> SecretCipher:
         if self._vault is None:
             raise _NO_KEYS
-        await self._vault.renew()
+        await self._vault.reload()
         return self._vault
 
-    @answers("Put")
+    @rpc("Put")
     async def put(self, request: pb.PutSecretRequest, call: Call) -> bytes:
         """Stores a secret. It is encrypted here, so the plaintext is never replicated."""
         key = _key(request.name)
-        vault = await self._opened()
-        write = putting(key, vault.seal(key, request.text))
-        await Keys(self._node, call).txn(rpc_pb2.TxnRequest(success=[write]))
+        vault = await self._require_vault()
+        write = put_op(key, vault.encrypt(key, request.text))
+        await AsyncKV(self._node, call).txn(rpc_pb2.TxnRequest(success=[write]))
         return b""
 
-    @answers("Get")
+    @rpc("Get")
     async def get(self, request: pb.GetSecretRequest, call: Call) -> pb.GetSecretResponse:
         """Returns a secret's plaintext."""
         key = _key(request.name)
-        vault = await self._opened()
-        found = await Keys(self._node, call).get(key)
-        if found is None:
+        vault = await self._require_vault()
+        kv = await AsyncKV(self._node, call).get(key)
+        if kv is None:
             raise EtcdError(Code.NOT_FOUND, "kvstore: secret not found")
-        return pb.GetSecretResponse(text=_text(vault, found))
+        return pb.GetSecretResponse(text=_plaintext(vault, kv))
 
-    @answers("List")
+    @rpc("List")
     async def list(self, _request: pb.ListSecretsRequest, call: Call) -> pb.ListSecretsResponse:
         """Lists all secret names, each with the ID of its encryption key."""
-        vault = await self._opened()
-        response = pb.ListSecretsResponse(newest_key=vault.newest)
-        async for found in Keys(self._node, call).below(PREFIX, _PAGE):
-            response.secrets.add(name=_name(found), key=key_id(found.value))
+        vault = await self._require_vault()
+        response = pb.ListSecretsResponse(newest_key=vault.active_key_id)
+        async for kv in AsyncKV(self._node, call).scan_prefix(PREFIX, _PAGE):
+            response.secrets.add(name=_name(kv), key=key_id(kv.value))
         return response
 
-    @answers("Reseal")
+    @rpc("Reseal")
     async def reseal(self, _request: pb.ResealRequest, call: Call) -> pb.ResealResponse:
         """Re-encrypts all secrets with the newest key. Older keys are then needed only for past
         revisions and backups."""
-        vault = await self._opened()
-        keys = Keys(self._node, call)
-        response = pb.ResealResponse(newest_key=vault.newest)
-        async for found in keys.below(PREFIX, _PAGE):
-            if key_id(found.value) not in ("", vault.newest):
-                await _reseal(keys, vault, found)
+        vault = await self._require_vault()
+        keys = AsyncKV(self._node, call)
+        response = pb.ResealResponse(newest_key=vault.active_key_id)
+        async for kv in keys.scan_prefix(PREFIX, _PAGE):
+            if key_id(kv.value) not in ("", vault.active_key_id):
+                await _reseal(keys, vault, kv)
                 response.resealed += 1
         response.resealed += await self._others.reseal()
         return response
@@ -102,55 +106,55 @@ class SecretService(Service):
 
 def _key(name: str) -> bytes:
     if not name:
-        raise Invalid("the secret name is required")
+        raise ValidationError("the secret name is required")
     return PREFIX + name.encode()
 
 
-def _name(found: kv_pb2.KeyValue) -> str:
-    return found.key.removeprefix(PREFIX).decode(errors="replace")
+def _name(kv: kv_pb2.KeyValue) -> str:
+    return kv.key.removeprefix(PREFIX).decode(errors="replace")
 
 
-def key_id(sealed: bytes) -> str:
+def key_id(ciphertext: bytes) -> str:
     """Returns the ID of the key that decrypts a value, or "" if the value is not encrypted."""
-    from kvstore.security.vault import SealError, key_of
+    from kvstore.security.vault import DecryptionError, key_id_of
 
     try:
-        return key_of(sealed)
-    except SealError:
+        return key_id_of(ciphertext)
+    except DecryptionError:
         return ""
 
 
-def unsealed(vault: Vault, found: kv_pb2.KeyValue, what: str) -> bytes:
-    """Decrypts a key's value. `what` describes it in the error if decryption fails."""
-    from kvstore.security.vault import SealError
+def decrypt_value(vault: SecretCipher, kv: kv_pb2.KeyValue, description: str) -> bytes:
+    """Decrypts a key's value. `description` describes it in the error if decryption fails."""
+    from kvstore.security.vault import DecryptionError
 
     try:
-        return vault.unseal(found.key, found.value)
-    except SealError as error:
-        text = f"kvstore: cannot decrypt the {what}: {error}"
+        return vault.decrypt(kv.key, kv.value)
+    except DecryptionError as error:
+        text = f"kvstore: cannot decrypt the {description}: {error}"
         raise EtcdError(Code.FAILED_PRECONDITION, text) from None
 
 
-def _text(vault: Vault, found: kv_pb2.KeyValue) -> bytes:
-    return unsealed(vault, found, f"secret {_name(found)!r}")
+def _plaintext(vault: SecretCipher, kv: kv_pb2.KeyValue) -> bytes:
+    return decrypt_value(vault, kv, f"secret {_name(kv)!r}")
 
 
-async def _reseal(keys: Keys, vault: Vault, found: kv_pb2.KeyValue) -> None:
+async def _reseal(keys: AsyncKV, vault: SecretCipher, kv: kv_pb2.KeyValue) -> None:
     """Re-encrypts a secret with the newest key, preserving its lease. Retries with the new value
     after a concurrent write."""
     for _ in range(_ATTEMPTS):
-        again = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=found.key))
-        sealed = vault.seal(found.key, _text(vault, found))
+        reread = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=kv.key))
+        ciphertext = vault.encrypt(kv.key, _plaintext(vault, kv))
         change = rpc_pb2.TxnRequest(
-            compare=[unchanged(found.key, found.mod_revision)],
-            success=[putting(found.key, sealed, ignore_lease=True)],
-            failure=[again],
+            compare=[unchanged(kv.key, kv.mod_revision)],
+            success=[put_op(kv.key, ciphertext, ignore_lease=True)],
+            failure=[reread],
         )
-        answer = await keys.txn(change)
-        newer = [] if answer.succeeded else answer.responses[0].response_range.kvs
-        if not newer or key_id(newer[0].value) in ("", vault.newest):
+        response = await keys.txn(change)
+        newer = [] if response.succeeded else response.responses[0].response_range.kvs
+        if not newer or key_id(newer[0].value) in ("", vault.active_key_id):
             return
-        found = newer[0]
+        kv = newer[0]
     raise EtcdError(
         Code.ABORTED,
         "kvstore: other members are still encrypting with an older key; put the newest key first "

@@ -4,35 +4,38 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.mesh.envoy.access import Guards, Rules
+from kvstore.mesh.envoy.access import InboundPolicies, RbacRules
 from kvstore.mesh.envoy.askers import Inbound
-from kvstore.mesh.envoy.gateway.entrances import Entrance
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.gateway.entrances import GatewayPort
+from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.gateway import ServerTlsMode
 from kvstore.mesh.policies import Policies
 
-__all__ = ("guards_of", "is_split", "request_rules_of")
+__all__ = ("policies_of", "is_split", "request_rules_of")
 
 _MUTUAL: Final = frozenset((ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL))
 """The modes that require a client certificate."""
 
 
-def guards_of(inquiry: Inquiry, entrance: Entrance) -> Guards:
+def policies_of(context: TranslationContext, port: GatewayPort) -> InboundPolicies:
     """Returns the authorization and JWT policies for a gateway port."""
-    called = entrance.usual or entrance.called
-    return Guards(inquiry, Inbound(called, entrance.at[0], entrance.at[0]))
+    called = port.well_known or port.called
+    return InboundPolicies(context, Inbound(called, port.at[0], port.at[0]))
 
 
 def request_rules_of(
-    inquiry: Inquiry, entrance: Entrance, table: str, guards: Guards | None = None
-) -> list[Rules]:
+    context: TranslationContext,
+    port: GatewayPort,
+    table: str,
+    inbound_policies: InboundPolicies | None = None,
+) -> list[RbacRules]:
     """Returns the RBAC rules for one route configuration of a gateway port. Pass the port's
-    `guards` to avoid recomputing them."""
-    modes = [each.server.tls.mode for each in entrance.tables[table] if each.server.tls]
-    return (guards or guards_of(inquiry, entrance)).rules(
+    `inbound_policies` to avoid recomputing them."""
+    modes = [each.server.tls.mode for each in port.tables[table] if each.server.tls]
+    return (inbound_policies or policies_of(context, port)).rules(
         sees_requests=True,
         is_strict=bool(modes) and _MUTUAL.issuperset(modes),
-        is_split=is_split(inquiry.world.policies),
+        is_split=is_split(context.world.policies),
     )
 
 

@@ -32,16 +32,16 @@ from envoy.extensions.matching.input_matchers.consistent_hashing.v3.consistent_h
 from xds.core.v3.extension_pb2 import TypedExtensionConfig
 from xds.type.matcher.v3.matcher_pb2 import Matcher
 
-from kvstore.mesh.envoy.access import Guards
+from kvstore.mesh.envoy.access import InboundPolicies
 from kvstore.mesh.envoy.askers import Inbound
 from kvstore.mesh.envoy.backends import port_of
-from kvstore.mesh.envoy.gateway.entrances import Entrance
+from kvstore.mesh.envoy.gateway.entrances import GatewayPort
 from kvstore.mesh.envoy.gateway.routes import services_of
 from kvstore.mesh.envoy.messages import packed, socket_address
 from kvstore.mesh.envoy.names import ClusterName
 from kvstore.mesh.envoy.resources import Reference, ResourceType
-from kvstore.mesh.envoy.world import Inquiry
-from kvstore.mesh.routing import shares
+from kvstore.mesh.envoy.world import TranslationContext
+from kvstore.mesh.routing import weighted_targets
 
 __all__ = ("datagram_listener",)
 
@@ -53,20 +53,20 @@ _ROTATIONS: Final = 20
 
 
 def datagram_listener(
-    inquiry: Inquiry, entrance: Entrance
+    context: TranslationContext, gateway_port: GatewayPort
 ) -> tuple[Listener | None, list[Reference]]:
     """Builds a port's UDP listener and returns its dependencies. The listener is None if no traffic
     is allowed or routed."""
-    at = entrance.at[0]
-    guards = Guards(inquiry, Inbound(entrance.called, at, at))
-    if guards.rules(sees_requests=False) or guards.questions(sees_requests=False):
+    at = gateway_port.at[0]
+    policies = InboundPolicies(context, Inbound(gateway_port.called, at, at))
+    if policies.rules(sees_requests=False) or policies.external_checks(sees_requests=False):
         return None, []
-    routes = (routes.tcp for it in entrance.servers for _, routes in services_of(inquiry, it))
+    routes = (routes.tcp for it in gateway_port.servers for _, routes in services_of(context, it))
     targets = next((found[0].route for found in routes if found), ())
     weights: dict[str, int] = {}
-    for target, weight in shares(targets):
+    for target, weight in weighted_targets(targets):
         host, subset, port = target.destination
-        port = port or port_of(inquiry, host, entrance.called).number
+        port = port or port_of(context, host, gateway_port.called).number
         cluster = str(ClusterName(host.name, port, subset))
         weights[cluster] = weights.get(cluster, 0) + weight
     if not weights:
@@ -74,13 +74,13 @@ def datagram_listener(
     address = socket_address(at)
     address.socket_address.protocol = SocketAddress.UDP
     proxy = packed(UdpProxyConfig(stat_prefix="udp", matcher=_split(weights)))
-    made = Listener(
-        name=entrance.name,
+    listener = Listener(
+        name=gateway_port.name,
         address=address,
         udp_listener_config=UdpListenerConfig(),
         listener_filters=[ListenerFilter(name=_FILTER, typed_config=proxy)],
     )
-    return made, [Reference(ResourceType.CLUSTER, cluster) for cluster in weights]
+    return listener, [Reference(ResourceType.CLUSTER, cluster) for cluster in weights]
 
 
 def _split(weights: Mapping[str, int]) -> Matcher:

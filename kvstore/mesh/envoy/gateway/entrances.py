@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore.mesh.envoy.askers import Address, Asker, GatewaySettings, Listening
+from kvstore.mesh.envoy.askers import Address, GatewaySettings, ListenAddress, XdsClient
 from kvstore.mesh.envoy.names import EDGE
 from kvstore.mesh.gateway import Gateway, Server, ServerTlsMode
 from kvstore.mesh.model import Document
@@ -19,14 +19,14 @@ from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import selected
 from kvstore.mesh.shapes import Protocol
 
-__all__ = ("Entrance", "Served", "entrances_of")
+__all__ = ("GatewayPort", "BoundServer", "gateway_ports_of")
 
-_USUAL: Final = {80: False, 443: True}
+_WELL_KNOWN_PORTS: Final = {80: False, 443: True}
 """The well-known ports, and whether each uses TLS."""
 _SOCKET_FILE: Final = "unix://"
 
 
-class Served(NamedTuple):
+class BoundServer(NamedTuple):
     """A server together with its Gateway resource."""
 
     gateway: Document[Gateway]
@@ -47,19 +47,19 @@ class Served(NamedTuple):
 
 
 @dataclass(slots=True)
-class Entrance:
+class GatewayPort:
     """A gateway port and the servers on it."""
 
     name: str
     """The listener name."""
     at: tuple[Address, ...]
-    own: Listening | None = None
+    own: ListenAddress | None = None
     """The `--listen` entry, if this is one. Built-in service host names are served there."""
-    usual: int = 0
+    well_known: int = 0
     """80 or 443 if this port also serves that well-known port, otherwise 0."""
     socket_file: str = ""
     """The path of a Unix socket, used instead of the addresses."""
-    servers: list[Served] = field(default_factory=list)
+    servers: list[BoundServer] = field(default_factory=list)
     """Sorted by Gateway, oldest first."""
 
     @property
@@ -73,70 +73,70 @@ class Entrance:
         return self.servers[0].server.port if self.servers else self.port
 
     @property
-    def takes_datagrams(self) -> bool:
+    def is_udp(self) -> bool:
         """Whether this is a UDP port."""
         return bool(self.servers) and self.servers[0].server.protocol is Protocol.UDP
 
     @property
-    def tables(self) -> dict[str, list[Served]]:
+    def tables(self) -> dict[str, list[BoundServer]]:
         """The HTTP servers by route configuration name. Each server that terminates TLS has its
         own, because a client certificate verified for one host is not valid for another."""
-        found: dict[str, list[Served]] = {self.name: []}
+        found: dict[str, list[BoundServer]] = {self.name: []}
         for each in self.servers:
             if each.is_http:
                 found.setdefault(self.table_of(each), []).append(each)
         return found
 
-    def table_of(self, served: Served) -> str:
+    def table_of(self, served: BoundServer) -> str:
         """Returns the name of a server's route configuration."""
         if not served.decrypts:
             return self.name
         return f"{self.name}|{served.gateway.name}|{served.server.port_name}"
 
 
-def entrances_of(policies: Policies, asker: Asker) -> dict[str, Entrance]:
+def gateway_ports_of(policies: Policies, client: XdsClient) -> dict[str, GatewayPort]:
     """Returns all ports of a gateway by listener name."""
-    settings = asker.gateway
+    settings = client.gateway
     if settings is None:
         return {}
-    found: dict[str, Entrance] = {}
+    found: dict[str, GatewayPort] = {}
     for each in settings.listen:
         name = f"{EDGE}|{each.at.port}"
-        entrance = found.setdefault(name, Entrance(name, (), each))
-        entrance.at += (each.at,)
-    for number, is_secure in _USUAL.items():
-        for entrance in found.values() if f"{EDGE}|{number}" not in found else ():
-            if entrance.own and entrance.own.is_secure is is_secure:
-                entrance.usual = number
-    for gateway in selected(policies, dict(asker.labels)):
+        gateway_port = found.setdefault(name, GatewayPort(name, (), each))
+        gateway_port.at += (each.at,)
+    for number, is_secure in _WELL_KNOWN_PORTS.items():
+        for gateway_port in found.values() if f"{EDGE}|{number}" not in found else ():
+            if gateway_port.own and gateway_port.own.is_secure is is_secure:
+                gateway_port.well_known = number
+    for gateway in selected(policies, dict(client.labels)):
         for server in gateway.spec.servers:
-            for entrance in _wanted(server, settings, found):
-                entrance.servers.append(Served(gateway, server))
+            for gateway_port in _ports_for(server, settings, found):
+                gateway_port.servers.append(BoundServer(gateway, server))
     return found
 
 
-def _wanted(
-    server: Server, settings: GatewaySettings, found: dict[str, Entrance]
-) -> list[Entrance]:
+def _ports_for(
+    server: Server, settings: GatewaySettings, found: dict[str, GatewayPort]
+) -> list[GatewayPort]:
     """Returns the ports on which a server is served, adding one if necessary."""
     name = f"{EDGE}|{server.port}"
     if server.protocol is Protocol.UDP:  # a TCP port may have the same number
         name = f"{EDGE}|udp|{server.port}"
         at = Address(settings.listen[0].at.ip, server.port)
-        return [found.setdefault(name, Entrance(name, (at,)))]
+        return [found.setdefault(name, GatewayPort(name, (at,)))]
     if server.bind:
         name += f"|{server.bind}"
-    elif name not in found and server.protocol.is_encrypted is _USUAL.get(server.port):
-        alike = [each for each in found.values() if each.usual == server.port]
-        if alike:
-            return alike
+    elif name not in found and server.protocol.is_encrypted is _WELL_KNOWN_PORTS.get(server.port):
+        equivalent = [each for each in found.values() if each.well_known == server.port]
+        if equivalent:
+            return equivalent
     if name not in found:
         is_file = server.bind.startswith(_SOCKET_FILE)
         ip = settings.listen[0].at.ip if is_file or not server.bind else server.bind
         file = server.bind.removeprefix(_SOCKET_FILE) if is_file else ""
         at = Address(ip, server.port)
         for each in () if is_file else found.values():
-            if at in each.at and not each.socket_file and not each.takes_datagrams:
+            if at in each.at and not each.socket_file and not each.is_udp:
                 return [each]  # Envoy rejects a second listener on this address
-        found[name] = Entrance(name, (at,), socket_file=file)
+        found[name] = GatewayPort(name, (at,), socket_file=file)
     return [found[name]]

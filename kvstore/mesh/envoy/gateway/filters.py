@@ -44,10 +44,10 @@ from xds.core.v3.extension_pb2 import TypedExtensionConfig as Extension
 from xds.type.matcher.v3 import regex_pb2, string_pb2
 from xds.type.matcher.v3.matcher_pb2 import Matcher
 
-from kvstore.mesh.envoy.askers import Asker
-from kvstore.mesh.envoy.authorizers import NOT_ASKED
+from kvstore.mesh.envoy.askers import XdsClient
+from kvstore.mesh.envoy.authorizers import NOT_CHECKED
 from kvstore.mesh.envoy.filters import http_filter, manager
-from kvstore.mesh.envoy.gateway.visitors import TOO_OFTEN
+from kvstore.mesh.envoy.gateway.visitors import RATE_LIMITED_REPLY
 from kvstore.mesh.envoy.lasting import request_reports
 from kvstore.mesh.envoy.limits import GATEWAY_HEADERS_MS, GATEWAY_IDLE_MS, HEADERS_KIB
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed, struct
@@ -56,21 +56,23 @@ __all__ = (
     "BODY_FILTER",
     "BODY_SIZE_FILTER",
     "NO_ROUTE",
-    "REPEATED",
+    "RETRY_HEADER",
     "REPLIES",
     "body_limit",
     "body_size_check",
     "gateway_manager",
-    "repeating",
+    "retry_filter",
 )
 
 BODY_FILTER: Final = "envoy.filters.http.buffer"
 BODY_SIZE_FILTER: Final = "body_size"
-REPEATED: Final = "x-envoy-retry-on"
+RETRY_HEADER: Final = "x-envoy-retry-on"
 """The header that makes Envoy retry a request. A route that removes it uses only its own retry
 policy."""
 _METHODS: Final = "GET|HEAD|OPTIONS|TRACE|PUT|DELETE"
-_OURS: Final = r"x[-_]api[-_](client|plan)|x_forwarded[-_].*|x-forwarded_.*|x-forwarded-.*_.*"
+_RESERVED_HEADERS: Final = (
+    r"x[-_]api[-_](client|plan)|x_forwarded[-_].*|x-forwarded_.*|x-forwarded-.*_.*"
+)
 """Headers that identify the client to the application and must not be set by external clients. The
 pattern also matches underscores, which CGI and WSGI treat as hyphens."""
 _NOT_FOUND: Final = 404
@@ -109,12 +111,12 @@ def body_size_check() -> http.HttpFilter:
 # ---- retries ------------------------------------------------------------------------------------
 
 
-def repeating() -> http.HttpFilter:
+def retry_filter() -> http.HttpFilter:
     """Builds the filter that enables retries on connection reset for idempotent methods."""
     method = HttpRequestHeaderMatchInput(header_name=":method")
     pattern = regex_pb2.RegexMatcher(google_re2=regex_pb2.RegexMatcher.GoogleRE2(), regex=_METHODS)
     predicate = Matcher.MatcherList.Predicate
-    repeatable = predicate(
+    is_idempotent = predicate(
         single_predicate=predicate.SinglePredicate(
             input=Extension(name="method", typed_config=packed(method)),
             value_match=string_pb2.StringMatcher(safe_regex=pattern),
@@ -122,13 +124,13 @@ def repeating() -> http.HttpFilter:
     )
     skipped = Extension(name="skip", typed_config=packed(SkipFilter()))
     others = Matcher.MatcherList.FieldMatcher(
-        predicate=predicate(not_matcher=repeatable), on_match=Matcher.OnMatch(action=skipped)
+        predicate=predicate(not_matcher=is_idempotent), on_match=Matcher.OnMatch(action=skipped)
     )
-    told = HeaderValueOption(
-        header=HeaderValue(key=REPEATED, value="reset"),
+    header = HeaderValueOption(
+        header=HeaderValue(key=RETRY_HEADER, value="reset"),
         append_action=HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD,
     )
-    mutations = late.Mutations(request_mutations=[HeaderMutation(append=told)])
+    mutations = late.Mutations(request_mutations=[HeaderMutation(append=header)])
     config = ExtensionWithMatcher(
         xds_matcher=Matcher(matcher_list=Matcher.MatcherList(matchers=[others])),
         extension_config=TypedExtensionConfig(
@@ -146,23 +148,23 @@ def _reply(
     flags: str,
     error: str,
     message: str,
-    todo: str = "retry after a short delay",
+    remedy: str = "retry after a short delay",
     status: int = 503,
     more: Iterable[AccessLogFilter] = (),
 ) -> http.ResponseMapper:
     """Builds a mapper for local replies with this status and one of these response flags. `more`
     adds conditions."""
-    body = {"error": error, "message": message, "do": todo}
-    again = HeaderValueOption(header=HeaderValue(key="retry-after", value="1"))
+    body = {"error": error, "message": message, "do": remedy}
+    retry_after = HeaderValueOption(header=HeaderValue(key="retry-after", value="1"))
     same = ComparisonFilter(
         op=ComparisonFilter.EQ,
         value=RuntimeUInt32(default_value=status, runtime_key=f"kvstore.{error}"),
     )
     why = AccessLogFilter(response_flag_filter=ResponseFlagFilter(flags=flags.split()))
-    is_so = AccessLogFilter(status_code_filter=StatusCodeFilter(comparison=same))
+    has_status = AccessLogFilter(status_code_filter=StatusCodeFilter(comparison=same))
     return http.ResponseMapper(
-        filter=AccessLogFilter(and_filter=AndFilter(filters=[why, is_so, *more])),
-        headers_to_add=[] if status == _NOT_FOUND else [again],
+        filter=AccessLogFilter(and_filter=AndFilter(filters=[why, has_status, *more])),
+        headers_to_add=[] if status == _NOT_FOUND else [retry_after],
         body_format_override=SubstitutionFormatString(
             json_format=struct(body), content_type="application/json"
         ),
@@ -176,12 +178,12 @@ REPLIES: Final = http.LocalReplyConfig(
             "UAEX",
             "not_counted",
             "the API key could not be verified: the kvstore cluster is unavailable",
-            more=(NOT_ASKED,),
+            more=(NOT_CHECKED,),
         ),
         _reply("UH", "no_instance", "the service has no healthy instance"),
         _reply("UF UC LR UR", "no_answer", "the connection to the service failed or was reset"),
         _reply("UO", "too_busy", "the service has reached its limit of concurrent requests"),
-        TOO_OFTEN,
+        RATE_LIMITED_REPLY,
         _reply("UT", "too_late", "the request to the service timed out", status=504),
         _reply("NR", *NO_ROUTE, status=_NOT_FOUND),
     ]
@@ -196,14 +198,14 @@ _CLEANED: Final = TypedExtensionConfig(
             mutations=[
                 HeaderMutation(
                     remove_on_match=HeaderMutation.RemoveOnMatch(
-                        key_matcher=StringMatcher(safe_regex=RegexMatcher(regex=_OURS))
+                        key_matcher=StringMatcher(safe_regex=RegexMatcher(regex=_RESERVED_HEADERS))
                     )
                 )
             ]
         )
     ),
 )
-_REPEATING: Final = repeating()
+_RETRY_FILTER: Final = retry_filter()
 _CERTIFICATE: Final = http.HttpConnectionManager.SetCurrentClientCertDetails(
     subject=boolean(True), dns=True, uri=True
 )
@@ -211,16 +213,16 @@ _CERTIFICATE: Final = http.HttpConnectionManager.SetCurrentClientCertDetails(
 
 
 def gateway_manager(
-    asker: Asker, name: str, filters: Iterable[http.HttpFilter], options: Mapping[str, Message]
+    client: XdsClient, name: str, filters: Iterable[http.HttpFilter], options: Mapping[str, Message]
 ) -> Filter:
     """Builds a gateway's HTTP connection manager for the route configuration with this name."""
-    settings = asker.gateway
+    settings = client.gateway
     assert settings is not None
     return manager(
-        asker,
+        client,
         name,
         name,
-        (*filters, _REPEATING),
+        (*filters, _RETRY_FILTER),
         use_remote_address=boolean(True),
         xff_num_trusted_hops=settings.trusted_hops or 0,
         max_request_headers_kb=number(settings.headers_kib or HEADERS_KIB),
@@ -231,6 +233,6 @@ def gateway_manager(
         stream_idle_timeout=duration(GATEWAY_IDLE_MS),
         forward_client_cert_details=http.HttpConnectionManager.SANITIZE_SET,
         set_current_client_cert_details=_CERTIFICATE,
-        **request_reports(asker, name),
+        **request_reports(client, name),
         **options,
     )

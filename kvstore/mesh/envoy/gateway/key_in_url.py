@@ -70,9 +70,9 @@ def key_from_url() -> http.HttpFilter:
 
 def take_from_url(route: Route, parameter: str, header: str = "") -> None:
     """Configures a route to accept API keys in this query parameter or header."""
-    places = {"parameter": parameter, "header": header}
-    told = LuaPerRoute(filter_context=struct({name: it for name, it in places.items() if it}))
-    route.typed_per_filter_config[URL_FILTER].CopyFrom(packed(told))
+    sources = {"parameter": parameter, "header": header}
+    config = LuaPerRoute(filter_context=struct({name: it for name, it in sources.items() if it}))
+    route.typed_per_filter_config[URL_FILTER].CopyFrom(packed(config))
     # also needed on a route that requires no key
     if KEY_HEADER not in route.request_headers_to_remove:
         route.request_headers_to_remove.append(KEY_HEADER)

@@ -3,8 +3,8 @@
 The check takes longer than proxying the request, so requests with a busy key need not wait for it
 every time. The member's response pre-authorizes a number of further requests
 (`kvstore/doors/quotas/account.py`), which pass immediately. They are reported to the member with
-the next upstream response, or once there are `AHEAD_TOLD` of them. Every request is therefore
-counted, and a revoked key works for at most `AHEAD_MS`.
+the next upstream response, or once there are `AHEAD_REPORT_BATCH` of them. Every request is
+therefore counted, and a revoked key works for at most `AHEAD_MS`.
 
 A Lua script implements this. Each Envoy worker thread has its own copy, which keeps keys only in
 memory.
@@ -45,9 +45,9 @@ from kvstore.mesh.envoy.limits import (
     AHEAD_BUSY_MS,
     AHEAD_KEYS_MAX,
     AHEAD_MS,
-    AHEAD_TOLD,
-    KEY_ANSWER_MS,
-    KEY_PAUSE_MS,
+    AHEAD_REPORT_BATCH,
+    KEY_BACKOFF_MS,
+    KEY_CHECK_TIMEOUT_MS,
     KEY_TRIES,
     KEY_TRY_MS,
 )
@@ -56,14 +56,14 @@ from kvstore.mesh.envoy.names import KEY_FILTER
 
 __all__ = (
     "AHEAD_FILTER",
-    "IS_ASKED",
+    "NEEDS_CHECK",
     "KEY_HEADER",
     "NEVER_AHEAD",
     "NO_KEY",
     "ahead",
-    "key_questions",
-    "key_wanted",
-    "want_no_key",
+    "key_check_filters",
+    "require_key",
+    "require_no_key",
 )
 
 _MEMBERS: Final = "discovery"
@@ -71,35 +71,35 @@ _MEMBERS: Final = "discovery"
 KEY_HEADER: Final = "x-api-key"
 """The API key header. It is removed after the check so that applications never see a key that is
 valid for other services."""
-_ASKED_AGAIN: Final = "connect-failure,refused-stream,reset,unavailable"
+_RETRY_ON: Final = "connect-failure,refused-stream,reset,unavailable"
 """Errors after which the check is retried on another member. A member that crashes during a check
 may already have counted the request, but counting twice is better than rejecting it."""
-_ELSEWHERE: Final = RetryPolicy.RetryPriority(
+_NEXT_MEMBER: Final = RetryPolicy.RetryPriority(
     name="envoy.retry_priorities.previous_priorities",
     typed_config=packed(PreviousPrioritiesConfig(update_frequency=1)),
 )
 """Sends retries to the next member in the gateway's priority order."""
 
 
-def key_questions(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
+def key_check_filters(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
     """Builds the filters that check API keys with a member. At an open gateway, only some routes
     enable them."""
-    asked = GrpcService(
+    service = GrpcService(
         envoy_grpc=GrpcService.EnvoyGrpc(cluster_name=_MEMBERS),
-        timeout=duration(KEY_ANSWER_MS),
+        timeout=duration(KEY_CHECK_TIMEOUT_MS),
         retry_policy=RetryPolicy(
-            retry_on=_ASKED_AGAIN,
+            retry_on=_RETRY_ON,
             num_retries=number(KEY_TRIES - 1),
-            retry_priority=_ELSEWHERE,
+            retry_priority=_NEXT_MEMBER,
             # Envoy's default backoff is up to a second. The maximum interval also limits each
             # attempt.
             retry_back_off=BackoffStrategy(
-                base_interval=duration(KEY_PAUSE_MS), max_interval=duration(KEY_TRY_MS)
+                base_interval=duration(KEY_BACKOFF_MS), max_interval=duration(KEY_TRY_MS)
             ),
         ),
     )
     config = ExtAuthz(
-        grpc_service=asked,
+        grpc_service=service,
         transport_api_version=ApiVersion.V3,
         failure_mode_allow=settings.allows_without_cluster,
         status_on_error=HttpStatus(code=StatusCode.ServiceUnavailable),
@@ -109,28 +109,28 @@ def key_questions(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
         ),
     )
     if not settings.is_open:
-        config.filter_enabled_metadata.CopyFrom(IS_ASKED)
+        config.filter_enabled_metadata.CopyFrom(NEEDS_CHECK)
         yield ahead(_MEMBERS, KEY_HEADER)
     found = http_filter("ext_authz", config)
     found.disabled = settings.is_open
     yield found
 
 
-def key_wanted(service: str, route: str) -> Any:
+def require_key(service: str, route: str) -> Any:
     """Returns the per-route configuration that requires an API key for this service."""
     found = ExtAuthzPerRoute()
     # This runs once per service, and is three times faster than a nested constructor.
-    told = found.check_settings.context_extensions
-    told["route"] = route
+    extensions = found.check_settings.context_extensions
+    extensions["route"] = route
     if service:
-        told["service"] = service
+        extensions["service"] = service
     return Any(type_url=NO_KEY.type_url, value=found.SerializeToString(deterministic=True))
 
 
 NO_KEY: Final = packed(ExtAuthzPerRoute(disabled=True))
 
 
-def want_no_key(route: Route) -> None:
+def require_no_key(route: Route) -> None:
     """Configures a route to require no API key. A key that is sent anyway is removed."""
     route.typed_per_filter_config[KEY_FILTER].CopyFrom(NO_KEY)
     route.typed_per_filter_config[AHEAD_FILTER].CopyFrom(NEVER_AHEAD)
@@ -139,12 +139,12 @@ def want_no_key(route: Route) -> None:
 
 
 AHEAD_FILTER: Final = "envoy.filters.http.lua"
-_NOTES: Final = "kvstore.ahead"
+_METADATA_NAMESPACE: Final = "kvstore.ahead"
 """The dynamic metadata namespace for the script's per-request state."""
 NEVER_AHEAD: Final = packed(LuaPerRoute(disabled=True))
 """Disables the script on a route that requires no key."""
-IS_ASKED: Final = MetadataMatcher(
-    filter=_NOTES,
+NEEDS_CHECK: Final = MetadataMatcher(
+    filter=_METADATA_NAMESPACE,
     path=[MetadataMatcher.PathSegment(key="passes")],
     value=ValueMatcher(bool_match=True),
     invert=True,
@@ -274,14 +274,14 @@ def ahead(members: str, header: str) -> http.HttpFilter:
     source = _SCRIPT.substitute(
         members=members,
         header=header,
-        notes=_NOTES,
+        notes=_METADATA_NAMESPACE,
         answer=KEY_FILTER,
-        timeout_ms=KEY_ANSWER_MS,
+        timeout_ms=KEY_CHECK_TIMEOUT_MS,
         keys=AHEAD_KEYS_MAX,
         busy_ms=AHEAD_BUSY_MS,
         busy_calls=AHEAD_BUSY_CALLS,
         valid_ms=AHEAD_MS,
-        report_after=AHEAD_TOLD,
+        report_after=AHEAD_REPORT_BATCH,
     )
     # By default Envoy selects the route again after a script changes headers. A request must keep
     # the route for which the limits were applied, as it does when a member checks its key.

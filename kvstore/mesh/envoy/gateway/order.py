@@ -13,15 +13,15 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvstore.mesh.routing import HttpMatch, HttpRoute
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
-__all__ = ("longest_first", "takes_all")
-
-
-_ANY: Final = TextMatch(Match.PREFIX, "/")
+__all__ = ("longest_first", "is_catch_all")
 
 
-class _Way(NamedTuple):
+_ANY: Final = StringMatch(Match.PREFIX, "/")
+
+
+class _SingleMatch(NamedTuple):
     """A route with a single match."""
 
     route: HttpRoute
@@ -33,10 +33,10 @@ class _Way(NamedTuple):
     """Whether it has no condition other than the path."""
 
 
-def takes_all(match: HttpMatch) -> bool:
+def is_catch_all(match: HttpMatch) -> bool:
     """Returns whether a match accepts every request. Its port and gateway have already been
     checked."""
-    return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").takes_all
+    return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").is_catch_all
 
 
 def longest_first(documents: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
@@ -45,66 +45,69 @@ def longest_first(documents: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, H
     if len(documents) == 1:
         return [(0, route) for route in documents[0]]
     found = [
-        (-rank, number, at, way.route)
+        (-rank, number, at, single.route)
         for number, routes in enumerate(documents)
-        for at, (rank, way) in enumerate(_ranked(way for route in routes for way in _ways(route)))
+        for at, (rank, single) in enumerate(
+            _ranked(single for route in routes for single in _split_matches(route))
+        )
     ]
     found.sort(key=lambda each: each[:3])
     return [(number, route) for _, number, _, route in found]
 
 
-def _ways(route: HttpRoute) -> Iterator[_Way]:
+def _split_matches(route: HttpRoute) -> Iterator[_SingleMatch]:
     for match in route.match or (HttpMatch(),):
         uri = match.uri or _ANY
         is_known = uri.how in (Match.EXACT, Match.PREFIX, Match.PATH)
         others = replace(match, uri=None, ignore_uri_case=False)
-        yield _Way(
+        yield _SingleMatch(
             replace(route, match=(match,)),
             uri.text if is_known and uri != _ANY else "",
             uri.how is Match.EXACT,
             match.ignore_uri_case,
-            takes_all(match) or (uri.how in (Match.EXACT, Match.PREFIX) and takes_all(others)),
+            is_catch_all(match)
+            or (uri.how in (Match.EXACT, Match.PREFIX) and is_catch_all(others)),
         )
 
 
-def _ranked(ways: Iterable[_Way]) -> list[tuple[int, _Way]]:
+def _ranked(singles: Iterable[_SingleMatch]) -> list[tuple[int, _SingleMatch]]:
     """Ranks the routes of one resource by path length. A rank is raised where necessary so that a
     route stays ahead of later overlapping routes of the same resource."""
-    beginnings: dict[str, int] = defaultdict(int)
+    prefixes: dict[str, int] = defaultdict(int)
     """The highest rank of the prefix routes for each path."""
-    whole: dict[str, int] = defaultdict(int)
+    exact: dict[str, int] = defaultdict(int)
     """The highest rank of the exact routes for each path."""
     below: dict[str, int] = defaultdict(int)
     """The highest rank of all routes whose path starts with each string."""
-    found: list[tuple[int, _Way]] = []
-    for way in reversed(_live(ways)):
-        path = way.text.lower()
-        met = whole if way.is_exact else below
-        length = 2 * len(path) + way.is_exact
-        rank = max(length, met[path], *(beginnings[each] for each in _starts(path)))
-        for each in _starts(path):
+    found: list[tuple[int, _SingleMatch]] = []
+    for single in reversed(_reachable(singles)):
+        path = single.text.lower()
+        overlapping = exact if single.is_exact else below
+        length = 2 * len(path) + single.is_exact
+        rank = max(length, overlapping[path], *(prefixes[each] for each in _prefixes(path)))
+        for each in _prefixes(path):
             below[each] = max(below[each], rank)
-        kept = whole if way.is_exact else beginnings
-        kept[path] = max(kept[path], rank)
-        found.append((rank, way))
+        ranks = exact if single.is_exact else prefixes
+        ranks[path] = max(ranks[path], rank)
+        found.append((rank, single))
     return found[::-1]
 
 
-def _live(ways: Iterable[_Way]) -> list[_Way]:
+def _reachable(singles: Iterable[_SingleMatch]) -> list[_SingleMatch]:
     """Drops routes that are unreachable because an earlier route captures all their requests."""
-    found: list[_Way] = []
+    found: list[_SingleMatch] = []
     taken: set[tuple[str, bool]] = set()
     """Captured paths, and whether each is a prefix."""
-    for way in ways:
-        is_taken = any((each, True) in taken for each in _starts(way.text))
-        is_taken = is_taken or (way.is_exact and (way.text, False) in taken)
-        if is_taken and not way.ignores_case:
+    for single in singles:
+        is_taken = any((each, True) in taken for each in _prefixes(single.text))
+        is_taken = is_taken or (single.is_exact and (single.text, False) in taken)
+        if is_taken and not single.ignores_case:
             continue
-        found.append(way)
-        if way.takes_path:
-            taken.add((way.text, not way.is_exact))
+        found.append(single)
+        if single.takes_path:
+            taken.add((single.text, not single.is_exact))
     return found
 
 
-def _starts(path: str) -> Iterator[str]:
+def _prefixes(path: str) -> Iterator[str]:
     return (path[:end] for end in range(len(path) + 1))

@@ -23,30 +23,30 @@ from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import Buffer, BufferPer
 from envoy.extensions.filters.http.lua.v3.lua_pb2 import LuaPerRoute
 
 from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
-from kvstore.mesh.envoy.gateway.entrances import Served
-from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, BODY_SIZE_FILTER, NO_ROUTE, REPEATED
+from kvstore.mesh.envoy.gateway.entrances import BoundServer
+from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, BODY_SIZE_FILTER, NO_ROUTE, RETRY_HEADER
 from kvstore.mesh.envoy.gateway.key_in_url import take_from_url
-from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, key_wanted, want_no_key
-from kvstore.mesh.envoy.gateway.order import longest_first, takes_all
-from kvstore.mesh.envoy.gateway.visitors import limit_visitors
+from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
+from kvstore.mesh.envoy.gateway.order import is_catch_all, longest_first
+from kvstore.mesh.envoy.gateway.visitors import add_rate_limits
 from kvstore.mesh.envoy.limits import MAINTENANCE_S
 from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import number, packed, struct
 from kvstore.mesh.envoy.names import KEY_FILTER, by_grpc
 from kvstore.mesh.envoy.principals import claim
-from kvstore.mesh.envoy.routes import RouteMaker
-from kvstore.mesh.envoy.world import Inquiry
-from kvstore.mesh.gateway import EdgeNotes
+from kvstore.mesh.envoy.routes import RouteBuilder
+from kvstore.mesh.envoy.world import TranslationContext
+from kvstore.mesh.gateway import GatewayAnnotations
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
 from kvstore.mesh.precedence import Routes, bound_to, hosts_of, virtual_service_of
 from kvstore.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, VirtualService
-from kvstore.mesh.shapes import Match, TextMatch
+from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = (
     "GatewayRoutes",
-    "Entry",
-    "joined",
+    "RouteEntry",
+    "merged_routes",
     "misdirected",
     "no_route",
     "no_route_for_head",
@@ -57,12 +57,12 @@ __all__ = (
     "unknown_host",
 )
 
-_UNTOLD: Final = (
+_UNKNOWN_LENGTH: Final = (
     HeaderMatcher(name="content-length", present_match=True, invert_match=True),
     HeaderMatcher(name="upgrade", present_match=True, invert_match=True),
     HeaderMatcher(
         name="content-type",
-        string_match=header_match("", TextMatch(Match.PREFIX, "application/grpc")).string_match,
+        string_match=header_match("", StringMatch(Match.PREFIX, "application/grpc")).string_match,
         invert_match=True,
         treat_missing_header_as_empty=True,
     ),
@@ -73,13 +73,13 @@ _UNTOLD: Final = (
 class GatewayRoutes:
     """A builder for the routes on one port that records the clusters they use."""
 
-    def __init__(self, inquiry: Inquiry, port: int) -> None:
-        settings = inquiry.asker.gateway
+    def __init__(self, context: TranslationContext, port: int) -> None:
+        settings = context.client.gateway
         assert settings is not None
         self._is_open = settings.is_open
-        self._inquiry = inquiry
-        self._maker = RouteMaker(inquiry, port)
-        self._certificates = ClientCertificates(inquiry.world.policies)
+        self._context = context
+        self._maker = RouteBuilder(context, port)
+        self._certificates = ClientCertificates(context.world.policies)
         self._closed: dict[Host, str] = {}
 
     @property
@@ -88,7 +88,7 @@ class GatewayRoutes:
         found = (*self._maker.clusters, *self._maker.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
-    def of(self, entries: Iterable[Entry]) -> list[Route]:
+    def of(self, entries: Iterable[RouteEntry]) -> list[Route]:
         """Builds routes in evaluation order. The first catch-all route is placed last and any
         others are dropped, as are routes that follow one in the same resource."""
         found: list[Route] = []
@@ -98,16 +98,16 @@ class GatewayRoutes:
             if document.key == ended:
                 continue
             matches = route.match or (HttpMatch(),)
-            for match, made in zip(matches, self._maker.routes(route), strict=True):
-                _look_at_claims(made, match)
-                self._certificates.add_to_route(document, made)
-                finished = [*self._finished(Entry(document, route), made)]
-                notes = Entry(document, route).notes
+            for match, built in zip(matches, self._maker.routes(route), strict=True):
+                _match_claims(built, match)
+                self._certificates.add_to_route(document, built)
+                finished = [*self._finished(RouteEntry(document, route), built)]
+                notes = RouteEntry(document, route).notes
                 if notes.key_parameter or notes.key_header:
                     parameter = notes.key_parameter or parameter
                     for each in finished:
                         take_from_url(each, notes.key_parameter, notes.key_header)
-                if not takes_all(match):
+                if not is_catch_all(match):
                     found += finished
                     continue
                 ended = document.key
@@ -119,30 +119,30 @@ class GatewayRoutes:
             take_from_url(rest[0], parameter)
         return found + rest
 
-    def _finished(self, entry: Entry, made: Route) -> Iterator[Route]:
+    def _finished(self, entry: RouteEntry, built: Route) -> Iterator[Route]:
         notes = entry.notes
-        if sentence := notes.maintenance or self._why_closed(entry.route):
-            yield under_maintenance(made.match, sentence)
+        if message := notes.maintenance or self._maintenance_message(entry.route):
+            yield under_maintenance(built.match, message)
             return
         is_open = entry.route.name in notes.open_routes or notes.is_open
-        asks = not (self._is_open if is_open is None else is_open)
-        if asks:
-            wanted = key_wanted(_service(entry.route), made.name or "default")
-            made.typed_per_filter_config[KEY_FILTER].CopyFrom(wanted)
-            made.request_headers_to_remove.append(KEY_HEADER)
+        requires_key = not (self._is_open if is_open is None else is_open)
+        if requires_key:
+            key_config = require_key(_service(entry.route), built.name or "default")
+            built.typed_per_filter_config[KEY_FILTER].CopyFrom(key_config)
+            built.request_headers_to_remove.append(KEY_HEADER)
         elif not self._is_open:
-            want_no_key(made)
-        if made.HasField("route"):
-            if not asks:
-                limit_visitors(made, entry.document, notes)
+            require_no_key(built)
+        if built.HasField("route"):
+            if not requires_key:
+                add_rate_limits(built, entry.document, notes)
             if entry.route.retries != DEFAULT_RETRIES:
-                made.request_headers_to_remove.append(REPEATED)
-            yield _for_grpc(made)
+                built.request_headers_to_remove.append(RETRY_HEADER)
+            yield _for_grpc(built)
             if notes.body_bytes_max:
-                yield from _limits(made, notes.body_bytes_max)
-        yield made
+                yield from _limits(built, notes.body_bytes_max)
+        yield built
 
-    def _why_closed(self, route: HttpRoute) -> str:
+    def _maintenance_message(self, route: HttpRoute) -> str:
         """Returns the maintenance message if all of a route's destinations are under
         maintenance."""
         found = [self._maintenance(each.destination.host) for each in route.route]
@@ -150,29 +150,29 @@ class GatewayRoutes:
 
     def _maintenance(self, host: Host) -> str:
         if host not in self._closed:
-            policies, caller = self._inquiry.world.policies, self._inquiry.caller
+            policies, caller = self._context.world.policies, self._context.caller
             document = virtual_service_of(policies, host, caller).document
             self._closed[host] = document.spec.notes.maintenance if document else ""
         return self._closed[host]
 
 
-def _limits(made: Route, most: int) -> Iterator[Route]:
+def _limits(built: Route, max_bytes: int) -> Iterator[Route]:
     """Builds the routes that precede a route with a body size limit."""
-    yield too_large(made.match, most)
+    yield too_large(built.match, max_bytes)
     counted = Route()
-    counted.CopyFrom(made)
-    counted.match.headers.extend(_UNTOLD)
-    held = BufferPerRoute(buffer=Buffer(max_request_bytes=number(most)))
+    counted.CopyFrom(built)
+    counted.match.headers.extend(_UNKNOWN_LENGTH)
+    held = BufferPerRoute(buffer=Buffer(max_request_bytes=number(max_bytes)))
     counted.typed_per_filter_config[BODY_FILTER].CopyFrom(packed(held))
-    size = LuaPerRoute(filter_context=struct({"most": str(most)}))
+    size = LuaPerRoute(filter_context=struct({"most": str(max_bytes)}))
     counted.typed_per_filter_config[BODY_SIZE_FILTER].CopyFrom(packed(size))
     yield counted
 
 
-def _for_grpc(made: Route) -> Route:
+def _for_grpc(built: Route) -> Route:
     """Returns a copy of a route for gRPC, which needs HTTP/2 end to end."""
     found = Route()
-    found.CopyFrom(made)
+    found.CopyFrom(built)
     found.match.grpc.SetInParent()
     action = found.route
     if action.cluster:
@@ -190,35 +190,37 @@ def _service(route: HttpRoute) -> str:
     return str(service) if service else ""
 
 
-def _look_at_claims(made: Route, match: HttpMatch) -> None:
+def _match_claims(built: Route, match: HttpMatch) -> None:
     for claims, is_absent in ((match.claims, False), (match.without_claims, True)):
-        for path, wanted in claims.items():
-            matcher = claim(path, wanted).sourced_metadata.metadata_matcher
+        for path, expected in claims.items():
+            matcher = claim(path, expected).sourced_metadata.metadata_matcher
             matcher.invert = is_absent
-            made.match.dynamic_metadata.append(matcher)
+            built.match.dynamic_metadata.append(matcher)
 
 
-class Entry(NamedTuple):
+class RouteEntry(NamedTuple):
     """A route together with its resource."""
 
     document: Document[VirtualService]
     route: HttpRoute
 
     @property
-    def notes(self) -> EdgeNotes:
+    def notes(self) -> GatewayAnnotations:
         """The annotations that apply to this route."""
         return self.route.notes or self.document.spec.notes
 
 
-def joined(inquiry: Inquiry, servers: Iterable[Served]) -> dict[str, list[Entry]]:
+def merged_routes(
+    context: TranslationContext, servers: Iterable[BoundServer]
+) -> dict[str, list[RouteEntry]]:
     """Merges the routes of these servers by host name."""
-    found: dict[str, dict[bytes, list[Entry]]] = {}
+    found: dict[str, dict[bytes, list[RouteEntry]]] = {}
     for each in servers:
-        for document, routes in services_of(inquiry, each):
+        for document, routes in services_of(context, each):
             for host in hosts_of(each.server, document) if routes.http else ():
                 # A resource may be bound to several Gateways that share a port.
                 known = found.setdefault(host, {}).setdefault(document.key, [])
-                new = (Entry(document, route) for route in routes.http)
+                new = (RouteEntry(document, route) for route in routes.http)
                 known += [entry for entry in new if entry not in known]
     return {
         host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].document.age))
@@ -226,27 +228,27 @@ def joined(inquiry: Inquiry, servers: Iterable[Served]) -> dict[str, list[Entry]
     }
 
 
-def _ordered(documents: list[list[Entry]]) -> list[Entry]:
+def _ordered(documents: list[list[RouteEntry]]) -> list[RouteEntry]:
     routes = [[entry.route for entry in entries] for entries in documents]
-    return [Entry(documents[at][0].document, route) for at, route in longest_first(routes)]
+    return [RouteEntry(documents[at][0].document, route) for at, route in longest_first(routes)]
 
 
 def services_of(
-    inquiry: Inquiry, served: Served
+    context: TranslationContext, served: BoundServer
 ) -> Iterator[tuple[Document[VirtualService], Routes]]:
     """Yields the VirtualServices bound to a server, with their routes for it."""
-    for found in bound_to(inquiry.world.policies, served.gateway, served.server, inquiry.caller):
-        inquiry.note(found[0])
+    for found in bound_to(context.world.policies, served.gateway, served.server, context.caller):
+        context.depend_on(found[0])
         yield found
 
 
 _ANYTHING: Final = RouteMatch(prefix="/")
-_HAS_PORT: Final = header_match(":authority", TextMatch(Match.REGEX, ".*:[0-9]+"))
+_HAS_PORT: Final = header_match(":authority", StringMatch(Match.REGEX, ".*:[0-9]+"))
 
 
 def unknown_host(suffix: str) -> Route:
     """Builds the 404 route for hosts that are not configured."""
-    return _answer(
+    return _error_route(
         404,
         "unknown_host",
         "this gateway has no route for host %REQ(:AUTHORITY)%",
@@ -257,7 +259,7 @@ def unknown_host(suffix: str) -> Route:
 
 def no_route() -> Route:
     """Builds the 404 route for requests that match no other route of their host."""
-    return _answer(404, *NO_ROUTE)
+    return _error_route(404, *NO_ROUTE)
 
 
 def no_route_for_head() -> Route:
@@ -272,7 +274,7 @@ def no_route_for_head() -> Route:
 def misdirected() -> Route:
     """Builds the 421 route for hosts that need another certificate. Browsers then retry on a new
     connection."""
-    return _answer(
+    return _error_route(
         421,
         "misdirected",
         "%REQ(:AUTHORITY)% is not served on this connection",
@@ -280,55 +282,57 @@ def misdirected() -> Route:
     )
 
 
-def under_maintenance(match: RouteMatch, sentence: str) -> Route:
+def under_maintenance(match: RouteMatch, message: str) -> Route:
     """Builds the 503 route for a service under maintenance."""
-    todo = f"try again in {MAINTENANCE_S} seconds"
-    found = _answer(503, "maintenance", _plain(sentence), todo, match)
+    remedy = f"try again in {MAINTENANCE_S} seconds"
+    found = _error_route(503, "maintenance", _escaped(message), remedy, match)
     found.response_headers_to_add.append(
         HeaderValueOption(header=HeaderValue(key="retry-after", value=str(MAINTENANCE_S)))
     )
     return found
 
 
-def too_large(match: RouteMatch, most: int) -> Route:
+def too_large(match: RouteMatch, max_bytes: int) -> Route:
     """Builds the 413 route for requests whose `Content-Length` exceeds the limit."""
-    made = RouteMatch()
-    made.CopyFrom(match)
-    size = made.headers.add(name="content-length")
-    size.range_match.start, size.range_match.end = most + 1, 2**63 - 1
-    text = f"the request has %REQ(CONTENT-LENGTH)% bytes; {most} are allowed"
-    return _answer(413, "too_large", text, "send a smaller request body", made)
+    built = RouteMatch()
+    built.CopyFrom(match)
+    size = built.headers.add(name="content-length")
+    size.range_match.start, size.range_match.end = max_bytes + 1, 2**63 - 1
+    text = f"the request has %REQ(CONTENT-LENGTH)% bytes; {max_bytes} are allowed"
+    return _error_route(413, "too_large", text, "send a smaller request body", built)
 
 
-def to_https(port: int, *, is_usual: bool) -> list[Route]:
-    """Builds the routes that redirect to HTTPS. With `is_usual`, the new URL has a port only if the
-    request had one."""
+def to_https(port: int, *, is_default_port: bool) -> list[Route]:
+    """Builds the routes that redirect to HTTPS. With `is_default_port`, the new URL has a port only
+    if the request had one."""
     with_port = Route(name="https", match=RouteMatch(prefix="/", headers=[_HAS_PORT]))
     with_port.redirect.CopyFrom(RedirectAction(https_redirect=True, port_redirect=port))
     without = Route(name="https", match=_ANYTHING)
     without.redirect.CopyFrom(
-        RedirectAction(https_redirect=True, port_redirect=0 if is_usual else port)
+        RedirectAction(https_redirect=True, port_redirect=0 if is_default_port else port)
     )
     for each in (with_port, without):
-        want_no_key(each)
+        require_no_key(each)
     return [with_port, without]
 
 
-def _answer(
-    status: int, error: str, message: str, todo: str, match: RouteMatch = _ANYTHING
+def _error_route(
+    status: int, error: str, message: str, remedy: str, match: RouteMatch = _ANYTHING
 ) -> Route:
     """Builds a route with a JSON error response that requires no API key."""
-    body = {"error": error, "message": message, "do": todo}
-    told = SubstitutionFormatString(json_format=struct(body), content_type="application/json")
+    body = {"error": error, "message": message, "do": remedy}
+    body_format = SubstitutionFormatString(
+        json_format=struct(body), content_type="application/json"
+    )
     found = Route(
         name=error,
         match=match,
-        direct_response=DirectResponseAction(status=status, body_format=told),
+        direct_response=DirectResponseAction(status=status, body_format=body_format),
     )
-    want_no_key(found)
+    require_no_key(found)
     return found
 
 
-def _plain(text: str) -> str:
+def _escaped(text: str) -> str:
     """Escapes percent signs, which Envoy treats as command operators."""
     return text.replace("%", "%%")

@@ -26,23 +26,23 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.mesh.envoy.access import Guards
+from kvstore.mesh.envoy.access import InboundPolicies
 from kvstore.mesh.envoy.askers import GatewaySettings
-from kvstore.mesh.envoy.gateway.access import guards_of, request_rules_of
-from kvstore.mesh.envoy.gateway.entrances import Entrance
+from kvstore.mesh.envoy.gateway.access import policies_of, request_rules_of
+from kvstore.mesh.envoy.gateway.entrances import GatewayPort
 from kvstore.mesh.envoy.gateway.filters import (
     BODY_FILTER,
     BODY_SIZE_FILTER,
     body_limit,
     body_size_check,
 )
-from kvstore.mesh.envoy.gateway.keys import NO_KEY, key_questions
+from kvstore.mesh.envoy.gateway.keys import NO_KEY, key_check_filters
 from kvstore.mesh.envoy.gateway.routes import no_route, no_route_for_head
-from kvstore.mesh.envoy.gateway.visitors import visitor_limits
+from kvstore.mesh.envoy.gateway.visitors import rate_limit_filter
 from kvstore.mesh.envoy.messages import packed
 from kvstore.mesh.envoy.names import KEY_FILTER
 from kvstore.mesh.envoy.request_rules import (
-    add_questions,
+    add_external_checks,
     add_rules,
     add_tokens,
     authorizer_filters,
@@ -50,7 +50,7 @@ from kvstore.mesh.envoy.request_rules import (
     rule_filters,
     token_filter,
 )
-from kvstore.mesh.envoy.world import Inquiry
+from kvstore.mesh.envoy.world import TranslationContext
 
 __all__ = ("secure_table", "security_filters")
 
@@ -58,10 +58,10 @@ _ANY_REQUEST: Final = RouteMatch(prefix="/")
 _NO_ROUTE: Final = (no_route_for_head(), no_route())
 
 
-def security_filters(guards: Guards, settings: GatewaySettings) -> list[http.HttpFilter]:
+def security_filters(policies: InboundPolicies, settings: GatewaySettings) -> list[http.HttpFilter]:
     """Builds the listener's filters that can reject a request, in order."""
-    questions = guards.questions(sees_requests=True)
-    tokens, _ = _tokens(guards)
+    checks = policies.external_checks(sees_requests=True)
+    tokens, _ = _tokens(policies)
     # Older members leave tokens out of the table, and an open connection may get their table after
     # a failover. The listener has a fallback for that, which fetches keys only when it is used.
     for provider in tokens.providers.values() if tokens else ():
@@ -69,44 +69,52 @@ def security_filters(guards: Guards, settings: GatewaySettings) -> list[http.Htt
             provider.remote_jwks.ClearField("async_fetch")
     verifying = token_filter(tokens)
     verifying.disabled = tokens is None
-    filters = [*authorizer_filters(len(questions)), verifying]
+    filters = [*authorizer_filters(len(checks)), verifying]
     # Rate limits come first, and so protect authorizers too, unless the route can still change.
-    may_reroute = tokens or any(each.authorizer.clear_route_cache for each in questions)
-    filters.insert(len(filters) if may_reroute else 0, visitor_limits())
-    return [*filters, *key_questions(settings), *rule_filters(), body_limit(), body_size_check()]
+    may_reroute = tokens or any(each.authorizer.clear_route_cache for each in checks)
+    filters.insert(len(filters) if may_reroute else 0, rate_limit_filter())
+    return [
+        *filters,
+        *key_check_filters(settings),
+        *rule_filters(),
+        body_limit(),
+        body_size_check(),
+    ]
 
 
-def secure_table(table: RouteConfiguration, inquiry: Inquiry, entrance: Entrance) -> list[str]:
+def secure_table(
+    table: RouteConfiguration, context: TranslationContext, port: GatewayPort
+) -> list[str]:
     """Configures those filters in a table that has all its routes. Returns the clusters that the
     filters call."""
     for host in table.virtual_hosts:
         if not host.routes or host.routes[-1].match != _ANY_REQUEST:
             host.routes.extend(_NO_ROUTE)
-    _enable_route_filters(table, inquiry)
-    guards = guards_of(inquiry, entrance)
-    add_rules(table, request_rules_of(inquiry, entrance, table.name, guards))
-    questions = guards.questions(sees_requests=True)
-    add_questions(table, questions)
-    tokens, key_servers = _tokens(guards)
+    _enable_route_filters(table, context)
+    policies = policies_of(context, port)
+    add_rules(table, request_rules_of(context, port, table.name, policies))
+    checks = policies.external_checks(sees_requests=True)
+    add_external_checks(table, checks)
+    tokens, key_servers = _tokens(policies)
     if tokens:
         add_tokens(table, tokens)
     else:
         disable_tokens(table)
-    return [*(each.cluster for each in questions), *key_servers]
+    return [*(each.cluster for each in checks), *key_servers]
 
 
-def _tokens(guards: Guards) -> tuple[JwtAuthentication | None, list[str]]:
-    tokens, key_servers = guards.tokens()
+def _tokens(policies: InboundPolicies) -> tuple[JwtAuthentication | None, list[str]]:
+    tokens, key_servers = policies.tokens()
     for provider in tokens.providers.values() if tokens else ():
         provider.clear_route_cache = True  # routes may match claims
     return tokens, key_servers
 
 
-def _enable_route_filters(table: RouteConfiguration, inquiry: Inquiry) -> None:
+def _enable_route_filters(table: RouteConfiguration, context: TranslationContext) -> None:
     """Enables the filters that only some routes need. Any setting in the table enables a filter for
     all requests; these settings make it do nothing unless the final route overrides them."""
     defaults = table.typed_per_filter_config
-    if inquiry.asker.gateway and inquiry.asker.gateway.is_open:
+    if context.client.gateway and context.client.gateway.is_open:
         defaults[KEY_FILTER].CopyFrom(NO_KEY)
     routes = (route for host in table.virtual_hosts for route in host.routes)
     if any(BODY_FILTER in route.typed_per_filter_config for route in routes):

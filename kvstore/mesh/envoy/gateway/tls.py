@@ -31,12 +31,12 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 )
 
 from kvstore.mesh.credentials import Credential
-from kvstore.mesh.envoy.askers import Listening
+from kvstore.mesh.envoy.askers import ListenAddress
 from kvstore.mesh.envoy.messages import ADS, boolean, packed
-from kvstore.mesh.envoy.tls import AUTHORITIES, kept_by, named
+from kvstore.mesh.envoy.tls import AUTHORITIES, agent_secret, named
 from kvstore.mesh.gateway import ServerTls, ServerTlsMode
 
-__all__ = ("SECRET", "decrypting", "secret_of")
+__all__ = ("SECRET", "downstream_tls", "secret_of")
 
 SECRET: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
 _CERTIFICATE: Final = "certificate"
@@ -50,9 +50,9 @@ _VERSIONS: Final = {
 }
 
 
-def decrypting(
+def downstream_tls(
     tls: ServerTls,
-    own: Listening | None,
+    own: ListenAddress | None,
     protocols: Iterable[str],
     credentials: str = "",
     files: str = "",
@@ -76,21 +76,21 @@ def decrypting(
     certificates = [*filter(None, map(secret, tls.server_credentials(namespace)))]
     if not certificates and own and own.certificate:
         certificates = [_secret(f"{_CERTIFICATE}|{own.certificate}|{own.key}")]
-    signers = secret(tls.ca_credential(namespace))
-    if not certificates or (tls.mode in _MUTUAL and signers is None):
+    client_ca = secret(tls.ca_credential(namespace))
+    if not certificates or (tls.mode in _MUTUAL and client_ca is None):
         return None
     common = CommonTlsContext(
         tls_params=_parameters(tls),
         alpn_protocols=protocols,
         tls_certificate_sds_secret_configs=certificates,
     )
-    made = DownstreamTlsContext(common_tls_context=common)
-    if signers:
-        made.require_client_certificate.CopyFrom(boolean(tls.mode is ServerTlsMode.MUTUAL))
-        checked = made.common_tls_context.combined_validation_context
+    message = DownstreamTlsContext(common_tls_context=common)
+    if client_ca:
+        message.require_client_certificate.CopyFrom(boolean(tls.mode is ServerTlsMode.MUTUAL))
+        checked = message.common_tls_context.combined_validation_context
         checked.default_validation_context.CopyFrom(_checks(tls))
-        checked.validation_context_sds_secret_config.CopyFrom(signers)
-    return TransportSocket(name="envoy.transport_sockets.tls", typed_config=packed(made))
+        checked.validation_context_sds_secret_config.CopyFrom(client_ca)
+    return TransportSocket(name="envoy.transport_sockets.tls", typed_config=packed(message))
 
 
 def _parameters(tls: ServerTls) -> TlsParameters:
@@ -105,14 +105,14 @@ def _parameters(tls: ServerTls) -> TlsParameters:
 
 def _checks(tls: ServerTls) -> CertificateValidationContext:
     """Returns the client certificate checks other than the CA signature."""
-    made = CertificateValidationContext(
+    message = CertificateValidationContext(
         match_typed_subject_alt_names=map(named, tls.subject_alt_names),
         verify_certificate_spki=tls.verify_certificate_spki,
         verify_certificate_hash=tls.verify_certificate_hash,
     )
     if tls.insecure_skip_verify:
-        made.trust_chain_verification = CertificateValidationContext.ACCEPT_UNTRUSTED
-    return made
+        message.trust_chain_verification = CertificateValidationContext.ACCEPT_UNTRUSTED
+    return message
 
 
 # ---- secrets ------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ def _secret(name: str, cluster: str = "") -> SdsSecretConfig:
     the file paths."""
     if not cluster:
         return SdsSecretConfig(name=name, sds_config=ADS)
-    return kept_by(cluster, name)
+    return agent_secret(cluster, name)
 
 
 def secret_of(name: str) -> Secret | None:
@@ -132,18 +132,18 @@ def secret_of(name: str) -> Secret | None:
     if len(files) != 2:
         return None
     first, second = files
-    made = Secret(name=name)
+    message = Secret(name=name)
     if kind == _CERTIFICATE:
-        made.tls_certificate.CopyFrom(
+        message.tls_certificate.CopyFrom(
             TlsCertificate(
                 certificate_chain=DataSource(filename=first),
                 private_key=DataSource(filename=second),
             )
         )
-        return made
+        return message
     if kind == AUTHORITIES:
-        made.validation_context.trusted_ca.filename = first
+        message.validation_context.trusted_ca.filename = first
         if second:
-            made.validation_context.crl.filename = second
-        return made
+            message.validation_context.crl.filename = second
+        return message
     return None

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 
-from kvstore.mesh.envoy.askers import Asker
-from kvstore.mesh.envoy.gateway.entrances import Entrance, Served, entrances_of
+from kvstore.mesh.envoy.askers import XdsClient
+from kvstore.mesh.envoy.gateway.entrances import BoundServer, GatewayPort, gateway_ports_of
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of
 
@@ -13,7 +13,7 @@ __all__ = ("unserved_listeners",)
 
 
 def unserved_listeners(
-    policies: Policies, client: Asker, rejected: Mapping[str, str], active: Container[str]
+    policies: Policies, client: XdsClient, rejected: Mapping[str, str], active: Container[str]
 ) -> dict[str, str]:
     """Returns an error message by the name of each translated listener that is not served.
 
@@ -21,9 +21,9 @@ def unserved_listeners(
     names of the xDS listeners that it has accepted.
     """
     errors: dict[str, str] = {}
-    for port in entrances_of(policies, client).values():
+    for port in gateway_ports_of(policies, client).values():
         is_denied = (
-            port.takes_datagrams
+            port.is_udp
             and port.name not in active
             and authorization_policies_of(policies, client.namespace, dict(client.labels))
         )
@@ -38,7 +38,7 @@ def unserved_listeners(
     return errors
 
 
-def _is_shadowed(server: Served, port: Entrance, older: list[Served]) -> bool:
+def _is_shadowed(server: BoundServer, port: GatewayPort, older: list[BoundServer]) -> bool:
     """Whether `--listen` or an older Gateway gets the connections that a server asks for."""
     if server.server.protocol.is_encrypted:
         hosts = {

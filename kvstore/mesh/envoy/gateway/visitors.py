@@ -29,12 +29,12 @@ from envoy.type.v3.token_bucket_pb2 import TokenBucket
 
 from kvstore.mesh.envoy.filters import http_filter
 from kvstore.mesh.envoy.messages import boolean, duration, number, packed, struct
-from kvstore.mesh.gateway import EdgeNotes, Rate
-from kvstore.mesh.limits import VISITORS_MAX
+from kvstore.mesh.gateway import GatewayAnnotations, Rate
+from kvstore.mesh.limits import RATE_LIMIT_ADDRESSES_MAX
 from kvstore.mesh.model import Document
 from kvstore.mesh.routing import VirtualService
 
-__all__ = ("TOO_OFTEN", "limit_visitors", "limits_of_visitors", "visitor_limits")
+__all__ = ("RATE_LIMITED_REPLY", "add_rate_limits", "add_token_buckets", "rate_limit_filter")
 
 _FILTER: Final = "envoy.filters.http.local_ratelimit"
 _ALL, _EACH = "document", "document_by_address"
@@ -44,7 +44,7 @@ _MANY: Final = 2**32 - 1
 _SECOND_MS: Final = 1_000
 
 
-def _too_often() -> http.ResponseMapper:
+def _rate_limited_reply() -> http.ResponseMapper:
     """Builds the local reply mapper for rate-limited requests. Their response flag is not yet set
     at that point."""
     body = {
@@ -52,11 +52,11 @@ def _too_often() -> http.ResponseMapper:
         "message": "rate limit exceeded for requests without an API key",
         "do": "retry later, or send an API key",
     }
-    is_so = ExpressionFilter(expression='response.code_details == "local_rate_limited"')
+    is_limited = ExpressionFilter(expression='response.code_details == "local_rate_limited"')
     return http.ResponseMapper(
         filter=AccessLogFilter(
             extension_filter=ExtensionFilter(
-                name="envoy.access_loggers.extension_filters.cel", typed_config=packed(is_so)
+                name="envoy.access_loggers.extension_filters.cel", typed_config=packed(is_limited)
             )
         ),
         body_format_override=SubstitutionFormatString(
@@ -65,34 +65,36 @@ def _too_often() -> http.ResponseMapper:
     )
 
 
-TOO_OFTEN: Final = _too_often()
+RATE_LIMITED_REPLY: Final = _rate_limited_reply()
 
 
-def visitor_limits() -> http.HttpFilter:
+def rate_limit_filter() -> http.HttpFilter:
     """Builds the rate limit filter. It is disabled unless a route configuration has limits."""
     found = http_filter("local_ratelimit", LocalRateLimit(stat_prefix="visitors"))
     found.disabled = True
     return found
 
 
-def limit_visitors(made: Route, document: Document[VirtualService], notes: EdgeNotes) -> None:
+def add_rate_limits(
+    route: Route, document: Document[VirtualService], notes: GatewayAnnotations
+) -> None:
     """Adds rate limit actions to a route that requires no API key."""
     for key, _ in _limits(notes):
         name = {"descriptor_key": key, "descriptor_value": _owner(document, notes)}
         actions = [RateLimit.Action(generic_key=name)]
         if key == _EACH:
             actions.append(RateLimit.Action(masked_remote_address=_one_caller()))
-        made.route.rate_limits.add(actions=actions)
+        route.route.rate_limits.add(actions=actions)
 
 
-def _limits(notes: EdgeNotes) -> Iterator[tuple[str, Rate]]:
+def _limits(notes: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
     if notes.limit:
         yield _ALL, notes.limit
     if notes.limit_by_address:
         yield _EACH, notes.limit_by_address
 
 
-def _owner(document: Document[VirtualService], notes: EdgeNotes) -> str:
+def _owner(document: Document[VirtualService], notes: GatewayAnnotations) -> str:
     return notes.owner or document.key.decode()
 
 
@@ -103,7 +105,7 @@ def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
     )
 
 
-def limits_of_visitors(
+def add_token_buckets(
     table: RouteConfiguration, documents: Iterable[Document[VirtualService]]
 ) -> None:
     """Adds the token buckets of all resources to a route configuration."""
@@ -123,7 +125,7 @@ def limits_of_visitors(
             filter_enabled=_ALWAYS,
             filter_enforced=_ALWAYS,
             descriptors=[_descriptor(*name, rate) for name, rate in sorted(buckets.items())],
-            max_dynamic_descriptors=number(VISITORS_MAX),
+            max_dynamic_descriptors=number(RATE_LIMIT_ADDRESSES_MAX),
         )
         table.typed_per_filter_config[_FILTER].CopyFrom(packed(config))
 

@@ -13,10 +13,10 @@ from typing import Final
 
 from kvstore.store.machine.command import CommandError
 
-__all__ = ("MEMBER", "Asker", "Proof", "split", "unpack")
+__all__ = ("MEMBER", "Principal", "AuthMethod", "split", "unpack")
 
 
-class Proof(IntEnum):
+class AuthMethod(IntEnum):
     """The authentication method. The values are persisted."""
 
     MEMBER = 0
@@ -36,41 +36,41 @@ _HEAD: Final = struct.Struct(">BBQI")
 _HEAD_BYTES: Final = _HEAD.size
 
 
-class Asker:
+class Principal:
     """An authenticated identity."""
 
-    __slots__ = ("at", "packed", "proof", "user")
+    __slots__ = ("at", "method", "packed", "user")
 
-    def __init__(self, proof: Proof, user: str = "", at: int = 0) -> None:
-        self.proof = proof
+    def __init__(self, method: AuthMethod, user: str = "", at: int = 0) -> None:
+        self.method = method
         self.user = user
         self.at = at
         name = user.encode()
-        self.packed = _HEAD.pack(0, proof, at, len(name))[1:] + name
+        self.packed = _HEAD.pack(0, method, at, len(name))[1:] + name
         """The serialized principal, which follows the command kind in a log entry."""
 
     def __repr__(self) -> str:
-        return f"Principal({self.proof.name}, {self.user!r}, {self.at})"
+        return f"Principal({self.method.name}, {self.user!r}, {self.at})"
 
 
-MEMBER: Final = Asker(Proof.MEMBER)
+MEMBER: Final = Principal(AuthMethod.MEMBER)
 
 
 def split(payload: bytes) -> tuple[int, bytes, bytes]:
-    """Splits an AS_USER payload into the command kind, `Asker.packed` and the inner payload."""
+    """Splits an AS_USER payload into the command kind, `Principal.packed` and the inner payload."""
     if len(payload) < _HEAD_BYTES:
         raise CommandError(f"command has no principal: {payload[:100]!r}")
-    behind = _HEAD_BYTES + int.from_bytes(payload[_HEAD_BYTES - 4 : _HEAD_BYTES])
-    return payload[0], payload[1:behind], payload[behind:]
+    payload_start = _HEAD_BYTES + int.from_bytes(payload[_HEAD_BYTES - 4 : _HEAD_BYTES])
+    return payload[0], payload[1:payload_start], payload[payload_start:]
 
 
-def unpack(packed: bytes) -> Asker:
-    """Parses `Asker.packed`. Raises CommandError if it is invalid."""
+def unpack(packed: bytes) -> Principal:
+    """Parses `Principal.packed`. Raises CommandError if it is invalid."""
     try:
-        _, proof, at, length = _HEAD.unpack_from(b"\x00" + packed)
+        _, method, at, length = _HEAD.unpack_from(b"\x00" + packed)
         name = packed[_HEAD_BYTES - 1 :]
         if len(name) != length:
             raise ValueError(f"name has {len(name)} bytes, expected {length}")
-        return Asker(Proof(proof), name.decode(), at)
+        return Principal(AuthMethod(method), name.decode(), at)
     except (ValueError, struct.error) as error:
         raise CommandError(f"cannot decode the principal of a command: {error}") from error

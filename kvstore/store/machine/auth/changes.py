@@ -20,16 +20,16 @@ from kvstore.store.machine.auth.state import ROOT, AuthState, Permission, Role, 
 from kvstore.store.machine.command import CommandError
 
 __all__ = (
-    "Change",
+    "AuthChange",
     "apply_change",
     "change_payload",
     "check_hash",
     "range_is_valid",
-    "settled_hash",
+    "normalize_hash",
 )
 
 
-class Change(IntEnum):
+class AuthChange(IntEnum):
     """The types of auth changes. The values are persisted."""
 
     ENABLE = 1
@@ -49,7 +49,7 @@ class Change(IntEnum):
     """Payload (msgpack): the token's name."""
 
 
-def change_payload(change: Change, request: bytes) -> bytes:
+def change_payload(change: AuthChange, request: bytes) -> bytes:
     """Encodes the payload of an AUTH_CHANGE command."""
     return bytes((change,)) + request
 
@@ -57,7 +57,7 @@ def change_payload(change: Change, request: bytes) -> bytes:
 def apply_change(auth: AuthState, payload: bytes) -> AuthState:
     """Returns the state after a change, or the same object for a no-op. Raises EtcdError."""
     try:
-        kind, handler = _HANDLERS[Change(payload[0])]
+        kind, handler = _HANDLERS[AuthChange(payload[0])]
     except (IndexError, ValueError) as error:
         raise CommandError(f"cannot decode an auth change: {error}") from error
     if kind is None:
@@ -78,7 +78,7 @@ def check_hash(text: str) -> bytes:
         raise errors.NO_PASSWORD_USER from None
 
 
-def settled_hash(text: str) -> str:
+def normalize_hash(text: str) -> str:
     """Normalizes a client's base64 hash before it is proposed.
 
     Python versions differ in what they accept as base64; some allow excess padding. The result is
@@ -220,18 +220,18 @@ def _role_delete(auth: AuthState, request: Any) -> AuthState:
 def _role_grant_permission(auth: AuthState, request: Any) -> AuthState:
     if not request.HasField("perm"):
         raise errors.PERMISSION_NOT_GIVEN
-    given = Permission(request.perm.key, request.perm.range_end, int(request.perm.permType))
-    if not range_is_valid(given.key, given.range_end):
+    granted = Permission(request.perm.key, request.perm.range_end, int(request.perm.permType))
+    if not range_is_valid(granted.key, granted.range_end):
         raise errors.INVALID_AUTH_MANAGEMENT
     role = _role(auth, request.name)
-    others = [each for each in role.permissions if each[:2] != given[:2]]
-    return _with_role(auth, role._replace(permissions=tuple(sorted((*others, given)))))
+    others = [each for each in role.permissions if each[:2] != granted[:2]]
+    return _with_role(auth, role._replace(permissions=tuple(sorted((*others, granted)))))
 
 
 def _role_revoke_permission(auth: AuthState, request: Any) -> AuthState:
     role = _role(auth, request.role)
-    taken = (request.key, request.range_end)
-    others = tuple(each for each in role.permissions if each[:2] != taken)
+    revoked = (request.key, request.range_end)
+    others = tuple(each for each in role.permissions if each[:2] != revoked)
     if len(others) == len(role.permissions):
         raise errors.PERMISSION_NOT_GRANTED
     return _with_role(auth, role._replace(permissions=others))
@@ -267,30 +267,32 @@ def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
     return {key: value for key, value in mapping.items() if key != name}
 
 
-class _Handled(NamedTuple):
+class _ChangeHandler(NamedTuple):
     request: Any
     """The protobuf class of the payload; None for msgpack."""
     handler: Callable[[AuthState, Any], AuthState]
 
 
-_HANDLERS: Final[Mapping[Change, _Handled]] = {
-    Change.ENABLE: _Handled(rpc_pb2.AuthEnableRequest, _enable),
-    Change.DISABLE: _Handled(rpc_pb2.AuthDisableRequest, _disable),
-    Change.USER_ADD: _Handled(rpc_pb2.AuthUserAddRequest, _user_add),
-    Change.USER_DELETE: _Handled(rpc_pb2.AuthUserDeleteRequest, _user_delete),
-    Change.USER_CHANGE_PASSWORD: _Handled(
+_HANDLERS: Final[Mapping[AuthChange, _ChangeHandler]] = {
+    AuthChange.ENABLE: _ChangeHandler(rpc_pb2.AuthEnableRequest, _enable),
+    AuthChange.DISABLE: _ChangeHandler(rpc_pb2.AuthDisableRequest, _disable),
+    AuthChange.USER_ADD: _ChangeHandler(rpc_pb2.AuthUserAddRequest, _user_add),
+    AuthChange.USER_DELETE: _ChangeHandler(rpc_pb2.AuthUserDeleteRequest, _user_delete),
+    AuthChange.USER_CHANGE_PASSWORD: _ChangeHandler(
         rpc_pb2.AuthUserChangePasswordRequest, _user_change_password
     ),
-    Change.USER_GRANT_ROLE: _Handled(rpc_pb2.AuthUserGrantRoleRequest, _user_grant_role),
-    Change.USER_REVOKE_ROLE: _Handled(rpc_pb2.AuthUserRevokeRoleRequest, _user_revoke_role),
-    Change.ROLE_ADD: _Handled(rpc_pb2.AuthRoleAddRequest, _role_add),
-    Change.ROLE_DELETE: _Handled(rpc_pb2.AuthRoleDeleteRequest, _role_delete),
-    Change.ROLE_GRANT_PERMISSION: _Handled(
+    AuthChange.USER_GRANT_ROLE: _ChangeHandler(rpc_pb2.AuthUserGrantRoleRequest, _user_grant_role),
+    AuthChange.USER_REVOKE_ROLE: _ChangeHandler(
+        rpc_pb2.AuthUserRevokeRoleRequest, _user_revoke_role
+    ),
+    AuthChange.ROLE_ADD: _ChangeHandler(rpc_pb2.AuthRoleAddRequest, _role_add),
+    AuthChange.ROLE_DELETE: _ChangeHandler(rpc_pb2.AuthRoleDeleteRequest, _role_delete),
+    AuthChange.ROLE_GRANT_PERMISSION: _ChangeHandler(
         rpc_pb2.AuthRoleGrantPermissionRequest, _role_grant_permission
     ),
-    Change.ROLE_REVOKE_PERMISSION: _Handled(
+    AuthChange.ROLE_REVOKE_PERMISSION: _ChangeHandler(
         rpc_pb2.AuthRoleRevokePermissionRequest, _role_revoke_permission
     ),
-    Change.TOKEN_CREATE: _Handled(None, _token_create),
-    Change.TOKEN_REVOKE: _Handled(None, _token_revoke),
+    AuthChange.TOKEN_CREATE: _ChangeHandler(None, _token_create),
+    AuthChange.TOKEN_REVOKE: _ChangeHandler(None, _token_revoke),
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.store.machine.auth.rights import Ranges, Rights
+from kvstore.store.machine.auth.rights import KeyRanges, UserPermissions
 from kvstore.store.machine.command import BatchAction, BatchItem
 from kvstore.store.machine.limits import SLICE_OPERATIONS
 from kvstore.store.machine.tables import LEASE_KEYS, lease_id
@@ -30,35 +30,35 @@ __all__ = (
 _LEASE_ID_BYTES: Final = 8
 
 
-def check_range(rights: Rights, request: Any) -> None:
+def check_range(permissions: UserPermissions, request: Any) -> None:
     """Checks a RangeRequest."""
-    rights.read(request.key, request.range_end)
+    permissions.read(request.key, request.range_end)
 
 
-def check_put(rights: Rights, txn: ReadTxn, request: Any) -> None:
+def check_put(permissions: UserPermissions, txn: ReadTxn, request: Any) -> None:
     """Checks a PutRequest. Using a lease requires write access to all keys attached to it."""
-    rights.write(request.key)
+    permissions.write(request.key)
     if request.prev_kv:
-        rights.read(request.key)
+        permissions.read(request.key)
     if request.lease:
-        check_lease_writing(rights, txn, request.lease)
+        check_lease_writing(permissions, txn, request.lease)
 
 
-def check_delete(rights: Rights, request: Any) -> None:
+def check_delete(permissions: UserPermissions, request: Any) -> None:
     """Checks a DeleteRangeRequest."""
-    rights.write(request.key, request.range_end)
+    permissions.write(request.key, request.range_end)
     if request.prev_kv:
-        rights.read(request.key, request.range_end)
+        permissions.read(request.key, request.range_end)
 
 
-def check_txn(rights: Rights, txn: ReadTxn, request: Any) -> Job[None]:
+def check_txn(permissions: UserPermissions, txn: ReadTxn, request: Any) -> Job[None]:
     """Checks a TxnRequest, yielding between time slices."""
     left = SLICE_OPERATIONS
     todo = [request]
     while todo:
         part = todo.pop()
         for compare in part.compare:
-            rights.read(compare.key, compare.range_end)
+            permissions.read(compare.key, compare.range_end)
         left -= len(part.compare)
         for branch in (part.success, part.failure):
             for op in branch:
@@ -68,45 +68,47 @@ def check_txn(rights: Rights, txn: ReadTxn, request: Any) -> Job[None]:
                     yield
                 which = op.WhichOneof("request")
                 if which == "request_put":
-                    check_put(rights, txn, op.request_put)
+                    check_put(permissions, txn, op.request_put)
                 elif which == "request_range":
-                    check_range(rights, op.request_range)
+                    check_range(permissions, op.request_range)
                 elif which == "request_delete_range":
-                    check_delete(rights, op.request_delete_range)
+                    check_delete(permissions, op.request_delete_range)
                 elif which == "request_txn":
                     todo.append(op.request_txn)
 
 
-def may_change(rights: Rights, txn: ReadTxn, item: BatchItem) -> bool:
+def may_change(permissions: UserPermissions, txn: ReadTxn, item: BatchItem) -> bool:
     """Returns whether an item of a BATCH is permitted."""
-    if item.action == BatchAction.PUT_LEASE and not _hold(rights.writing, txn, item.lease):
+    if item.action == BatchAction.PUT_LEASE and not _covers_lease(
+        permissions.writable, txn, item.lease
+    ):
         return False
-    return rights.writing.covers(item.key, b"")
+    return permissions.writable.covers(item.key, b"")
 
 
-def check_lease_writing(rights: Rights, txn: ReadTxn, number: int) -> None:
+def check_lease_writing(permissions: UserPermissions, txn: ReadTxn, number: int) -> None:
     """Requires write access to all keys of a lease, as needed to revoke or renew it."""
-    if not _hold(rights.writing, txn, number):
-        raise rights.refusal
+    if not _covers_lease(permissions.writable, txn, number):
+        raise permissions.error
 
 
-def check_lease_reading(rights: Rights, txn: ReadTxn, number: int) -> None:
+def check_lease_reading(permissions: UserPermissions, txn: ReadTxn, number: int) -> None:
     """Requires read access to all keys of a lease, as needed to list them."""
-    if not _hold(rights.reading, txn, number):
-        raise rights.refusal
+    if not _covers_lease(permissions.readable, txn, number):
+        raise permissions.error
 
 
-def _hold(ranges: Ranges, txn: ReadTxn, number: int) -> bool:
+def _covers_lease(ranges: KeyRanges, txn: ReadTxn, number: int) -> bool:
     """Returns whether `ranges` cover all keys of a lease, with one seek per range that has any."""
     prefix = lease_id(number)
-    place = prefix
+    position = prefix
     while True:
-        found = txn.seek(LEASE_KEYS, place)
+        found = txn.seek(LEASE_KEYS, position)
         if found is None or not found[0].startswith(prefix):
             return True
-        end = ranges.end_behind(found[0][_LEASE_ID_BYTES:])
+        end = ranges.range_end_at(found[0][_LEASE_ID_BYTES:])
         if end is None:
             return False
         if not end:
             return True
-        place = prefix + end
+        position = prefix + end

@@ -17,11 +17,11 @@ from kvstore.store.machine.command import CommandKind, read_login
 from kvstore.store.machine.results import Login
 
 if TYPE_CHECKING:
-    from kvstore.store.machine.draft import Draft
+    from kvstore.store.machine.draft import PendingState
 
-__all__ = ("change", "enter", "login")
+__all__ = ("change", "authorize_entry", "login")
 
-_BY_MEMBERS: Final = frozenset(
+_MEMBER_COMMANDS: Final = frozenset(
     (
         CommandKind.LEASE_EXPIRE,
         CommandKind.LEASE_CHECKPOINT,
@@ -33,46 +33,46 @@ _BY_MEMBERS: Final = frozenset(
 )
 
 
-def enter(draft: Draft, kind: int, payload: bytes) -> tuple[int, bytes]:
+def authorize_entry(pending: PendingState, kind: int, payload: bytes) -> tuple[int, bytes]:
     """Sets the entry's permissions and returns the kind and payload of its inner command.
 
     Raises INVALID_AUTH_TOKEN if the credential is no longer valid.
     """
-    draft.rights = None
+    pending.permissions = None
     if kind == CommandKind.AS_USER:
-        kind, asker, payload = split(payload)
-        if draft.guarded:
-            draft.rights = draft.state.auth.rights_of(asker)
-    elif kind not in _BY_MEMBERS:
-        draft.rights = ANONYMOUS
+        kind, principal, payload = split(payload)
+        if pending.auth_enabled:
+            pending.permissions = pending.state.auth.permissions_of(principal)
+    elif kind not in _MEMBER_COMMANDS:
+        pending.permissions = ANONYMOUS
     return kind, payload
 
 
-def change(draft: Draft, payload: bytes) -> bytes:
+def change(pending: PendingState, payload: bytes) -> bytes:
     """Changes users, roles or tokens, or enables or disables authentication."""
-    if draft.rights is not None:
-        draft.rights.administer()
-    auth = apply_change(draft.state.auth, payload)
-    if auth is not draft.state.auth:
-        draft.state = draft.state._replace(auth=auth)
-        draft.guarded = auth.enabled
-        draft.rights = None
+    if pending.permissions is not None:
+        pending.permissions.require_admin()
+    auth = apply_change(pending.state.auth, payload)
+    if auth is not pending.state.auth:
+        pending.state = pending.state._replace(auth=auth)
+        pending.auth_enabled = auth.enabled
+        pending.permissions = None
     return b""
 
 
-def login(draft: Draft, payload: bytes) -> bytes:
+def login(pending: PendingState, payload: bytes) -> bytes:
     """Records a login whose password was verified. Returns the entry's index as eight bytes.
 
     Raises AUTH_OLD_REVISION if the password has since changed or the user was deleted, in which
     case the login must be retried.
     """
     name, digest, at = read_login(payload)
-    auth = draft.state.auth
+    auth = pending.state.auth
     if not auth.enabled:
         raise AUTH_NOT_ENABLED
     user = auth.users.get(name)
     if user is None or at < max(user.since, auth.since):
         raise AUTH_OLD_REVISION
-    index = draft.applied[0] + 1
-    draft.logins.append(Login(index, digest, name, auth.revision))
+    index = pending.applied[0] + 1
+    pending.logins.append(Login(index, digest, name, auth.revision))
     return index.to_bytes(8)

@@ -17,7 +17,7 @@ from kvstore.store.storage.store import ReadTxn, WriteTxn
 
 __all__ = (
     "auth_records",
-    "forget_auth",
+    "delete_auth",
     "hashed_auth",
     "load_auth",
     "put_auth_records",
@@ -25,7 +25,7 @@ __all__ = (
 )
 
 _FIRST: Final = b"auth"
-_BEHIND: Final = b"auti"
+_END: Final = b"auti"
 _USER: Final = b"auth/user/"
 _ROLE: Final = b"auth/role/"
 _TOKEN: Final = b"auth/token/"
@@ -40,11 +40,11 @@ def load_auth(txn: ReadTxn) -> AuthState:
     users: dict[str, User] = {}
     roles: dict[str, Role] = {}
     tokens: dict[str, Token] = {}
-    for key, stored in txn.scan(META, _FIRST + b"/", _BEHIND):
+    for key, stored in txn.scan(META, _FIRST + b"/", _END):
         name, *fields = msgpack.unpackb(stored)
         if key.startswith(_USER):
-            password, held, *rest = fields
-            users[name] = User(name, password, tuple(held), *rest)
+            password, user_roles, *rest = fields
+            users[name] = User(name, password, tuple(user_roles), *rest)
         elif key.startswith(_ROLE):
             roles[name] = Role(name, tuple(Permission(*each) for each in fields[0]))
         elif key.startswith(_TOKEN):
@@ -78,12 +78,12 @@ def _key(kind: bytes, name: str) -> bytes:
 
 def hashed_auth(txn: ReadTxn) -> bytes:
     """Returns all auth records concatenated, for the state hash."""
-    return b"".join(record for _, record in txn.scan(META, _FIRST, _BEHIND))
+    return b"".join(record for _, record in txn.scan(META, _FIRST, _END))
 
 
 def auth_records(txn: ReadTxn) -> list[tuple[bytes, bytes]]:
     """Returns all auth records with their keys."""
-    return list(txn.scan(META, _FIRST, _BEHIND))
+    return list(txn.scan(META, _FIRST, _END))
 
 
 def put_auth_records(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
@@ -91,18 +91,18 @@ def put_auth_records(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
 
     Enabling authentication does not change the revision, so the current enabled flag is preserved.
     """
-    here = load_auth(txn)
-    if _FIRST not in records or msgpack.unpackb(records[_FIRST])[1] != here.revision:
+    current = load_auth(txn)
+    if _FIRST not in records or msgpack.unpackb(records[_FIRST])[1] != current.revision:
         return
     since = msgpack.unpackb(records[_FIRST])[2]
-    forget_auth(txn)
+    delete_auth(txn)
     for key, record in records.items():
         if key.startswith(_FIRST):
             txn.put(META, key, record)
-    txn.put(META, _FIRST, msgpack.packb([here.enabled, here.revision, since]))
+    txn.put(META, _FIRST, msgpack.packb([current.enabled, current.revision, since]))
 
 
-def forget_auth(txn: WriteTxn) -> None:
+def delete_auth(txn: WriteTxn) -> None:
     """Deletes all auth records, as if the cluster had never had users."""
-    for key in [key for key, _ in txn.scan(META, _FIRST, _BEHIND)]:
+    for key in [key for key, _ in txn.scan(META, _FIRST, _END)]:
         txn.delete(META, key)

@@ -21,15 +21,15 @@ from kvstore.errors import (
     EtcdError,
 )
 
-__all__ = ("ANONYMOUS", "NAMELESS", "UNKNOWN", "UNSIGNED", "Ranges", "Rights")
+__all__ = ("ANONYMOUS", "NAMELESS", "UNKNOWN", "UNSIGNED", "KeyRanges", "UserPermissions")
 
 OPEN: Final = b"\x00"
 """The range end of an open-ended range."""
 _NO_END: Final = b""
-"""The equivalent of OPEN inside `Ranges`. Keys are never empty, so it is unambiguous."""
+"""The equivalent of OPEN inside `KeyRanges`. Keys are never empty, so it is unambiguous."""
 
 
-class Ranges:
+class KeyRanges:
     """A set of keys, stored as sorted, disjoint ranges."""
 
     __slots__ = ("_ends", "_starts")
@@ -48,19 +48,19 @@ class Ranges:
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
         """Returns whether the set contains a whole range. An empty range is tested by its key."""
-        end = self.end_behind(key)
+        end = self.range_end_at(key)
         if end is None:
             return False
         if not range_end or end == _NO_END:
             return True
         return range_end != OPEN and range_end <= end
 
-    def end_behind(self, key: bytes) -> bytes | None:
+    def range_end_at(self, key: bytes) -> bytes | None:
         """Returns the end of the range that contains `key`: b"" if open-ended, None if absent."""
-        place = bisect_right(self._starts, key) - 1
-        if place < 0:
+        position = bisect_right(self._starts, key) - 1
+        if position < 0:
             return None
-        end = self._ends[place]
+        end = self._ends[position]
         return end if end == _NO_END or key < end else None
 
     def within(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes | None]]:
@@ -80,68 +80,68 @@ def _end(key: bytes, range_end: bytes) -> bytes:
     return _NO_END if range_end == OPEN else range_end
 
 
-_NOTHING: Final = Ranges()
+_NOTHING: Final = KeyRanges()
 
 
-class Rights:
+class UserPermissions:
     """The permissions of a non-administrator. Administrators are represented by None."""
 
-    __slots__ = ("_admin_refusal", "reading", "refusal", "somebody", "writing")
+    __slots__ = ("_admin_error", "authenticated", "error", "readable", "writable")
 
     def __init__(
         self,
-        reading: Ranges = _NOTHING,
-        writing: Ranges = _NOTHING,
+        readable: KeyRanges = _NOTHING,
+        writable: KeyRanges = _NOTHING,
         *,
-        refusal: EtcdError = PERMISSION_DENIED,
-        admin_refusal: EtcdError | None = PERMISSION_DENIED,
-        somebody: bool = True,
+        error: EtcdError = PERMISSION_DENIED,
+        admin_error: EtcdError | None = PERMISSION_DENIED,
+        authenticated: bool = True,
     ) -> None:
         """Creates a permission set.
 
-        `refusal` is raised for keys outside the ranges. `admin_refusal` is raised for
+        `error` is raised for keys outside the ranges. `admin_error` is raised for
         administrative requests, which are allowed if it is None.
         """
-        self.reading = reading
+        self.readable = readable
         """The readable keys."""
-        self.writing = writing
+        self.writable = writable
         """The writable keys."""
-        self.refusal = refusal
+        self.error = error
         """The error that `read` and `write` raise."""
-        self._admin_refusal = admin_refusal
-        self.somebody = somebody
+        self._admin_error = admin_error
+        self.authenticated = authenticated
         """False for an anonymous request."""
 
     def read(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is readable."""
-        if not self.reading.covers(key, range_end):
-            raise self.refusal
+        if not self.readable.covers(key, range_end):
+            raise self.error
 
     def write(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is writable."""
-        if not self.writing.covers(key, range_end):
-            raise self.refusal
+        if not self.writable.covers(key, range_end):
+            raise self.error
 
-    def administer(self) -> None:
+    def require_admin(self) -> None:
         """Raises unless administrative requests are allowed."""
-        if self._admin_refusal is not None:
-            raise self._admin_refusal
+        if self._admin_error is not None:
+            raise self._admin_error
 
-    def identify(self) -> None:
+    def require_authenticated(self) -> None:
         """Raises if the request is anonymous."""
-        if not self.somebody:
+        if not self.authenticated:
             raise USER_EMPTY
 
-    def outdated(self, *, admin: bool) -> Rights:
+    def outdated(self, *, admin: bool) -> UserPermissions:
         """Returns the permissions for a credential from an older auth revision: no key access."""
-        refused = None if admin else self._admin_refusal
-        return Rights(refusal=AUTH_OLD_REVISION, admin_refusal=refused)
+        admin_error = None if admin else self._admin_error
+        return UserPermissions(error=AUTH_OLD_REVISION, admin_error=admin_error)
 
 
-ANONYMOUS: Final = Rights(refusal=USER_EMPTY, admin_refusal=USER_EMPTY, somebody=False)
-UNSIGNED: Final = Rights(refusal=USER_EMPTY, admin_refusal=USER_EMPTY)
+ANONYMOUS: Final = UserPermissions(error=USER_EMPTY, admin_error=USER_EMPTY, authenticated=False)
+UNSIGNED: Final = UserPermissions(error=USER_EMPTY, admin_error=USER_EMPTY)
 """The permissions of a token with auth revision 0."""
-NAMELESS: Final = Rights(admin_refusal=USER_EMPTY)
+NAMELESS: Final = UserPermissions(admin_error=USER_EMPTY)
 """The permissions of a certificate or token without a user name."""
-UNKNOWN: Final = Rights(admin_refusal=USER_NOT_FOUND)
+UNKNOWN: Final = UserPermissions(admin_error=USER_NOT_FOUND)
 """The permissions of an unknown or deleted user."""

@@ -7,8 +7,15 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError
-from kvstore.store.machine.auth.asker import Asker, Proof, unpack
-from kvstore.store.machine.auth.rights import ANONYMOUS, NAMELESS, UNKNOWN, UNSIGNED, Ranges, Rights
+from kvstore.store.machine.auth.asker import AuthMethod, Principal, unpack
+from kvstore.store.machine.auth.rights import (
+    ANONYMOUS,
+    NAMELESS,
+    UNKNOWN,
+    UNSIGNED,
+    KeyRanges,
+    UserPermissions,
+)
 
 __all__ = ("EMPTY", "ROOT", "AuthState", "Permission", "Role", "Token", "User")
 
@@ -20,7 +27,7 @@ WRITE: Final = 1
 READ_WRITE: Final = 2
 """The permission types. Other values are stored but grant nothing."""
 
-_KNOWN_MAX: Final = 10_000
+_CACHE_MAX: Final = 10_000
 """The maximum number of principals whose permissions are cached."""
 
 
@@ -65,7 +72,7 @@ class Token(NamedTuple):
     """The SHA-256 of the secret."""
 
     @property
-    def mark(self) -> int:
+    def fingerprint(self) -> int:
         """A fingerprint that distinguishes tokens of the same name without revealing the secret."""
         return int.from_bytes(self.digest[:8])
 
@@ -76,7 +83,7 @@ _FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens")
 class AuthState:
     """All users, roles and tokens. The mappings are never modified in place."""
 
-    __slots__ = (*_FIELDS, "_known", "_rights", "_tokens_by_digest")
+    __slots__ = (*_FIELDS, "_by_principal", "_by_user", "_tokens_by_digest")
 
     def __init__(
         self,
@@ -97,21 +104,21 @@ class AuthState:
         self.users = users
         self.roles = roles
         self.tokens = tokens
-        self._rights: dict[str, Rights | None] = {}
-        self._known: dict[bytes, Rights | EtcdError | None] = {}
+        self._by_user: dict[str, UserPermissions | None] = {}
+        self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
         self._tokens_by_digest: dict[bytes, Token] | None = None
 
     def changed(self, **fields: Any) -> AuthState:
         """Returns a copy with some fields replaced."""
-        kept = {name: getattr(self, name) for name in _FIELDS}
-        after = AuthState(**{**kept, **fields})
+        current = {name: getattr(self, name) for name in _FIELDS}
+        after = AuthState(**{**current, **fields})
         if after.roles is self.roles:
             # Reuse the object for users whose roles are unchanged, so that callers can detect
             # changes by identity.
-            for name, rights in self._rights.items():
+            for name, permissions in self._by_user.items():
                 user = after.users.get(name)
                 if user is not None and user.roles == self.users[name].roles:
-                    after._rights[name] = rights
+                    after._by_user[name] = permissions
         return after
 
     # Principals and their permissions
@@ -127,82 +134,89 @@ class AuthState:
         user = self.users.get(name)
         return user is not None and ROOT in user.roles
 
-    def rights(self, asker: Asker | None) -> Rights | None:
+    def permissions(self, principal: Principal | None) -> UserPermissions | None:
         """Returns a principal's permissions, or None for full access.
 
-        If `asker` is None, the request is anonymous. Raises INVALID_AUTH_TOKEN if the login is no
-        longer valid.
+        If `principal` is None, the request is anonymous. Raises INVALID_AUTH_TOKEN if the login is
+        no longer valid.
         """
-        return ANONYMOUS if asker is None else self.rights_of(asker.packed)
+        return ANONYMOUS if principal is None else self.permissions_of(principal.packed)
 
-    def rights_to_watch(self, asker: Asker | None) -> Rights | None:
+    def watch_permissions(self, principal: Principal | None) -> UserPermissions | None:
         """Returns the permissions for an established watch, whose credential was already verified.
 
         Only the user's current permissions apply. A later user with the same name grants none.
         """
-        if asker is None or asker.proof is Proof.MEMBER:
-            return self.rights(asker)
-        user = self.users.get(asker.user)
+        if principal is None or principal.method is AuthMethod.MEMBER:
+            return self.permissions(principal)
+        user = self.users.get(principal.user)
         if user is None:
             return UNKNOWN
-        by_revision = asker.proof in (Proof.LOGIN, Proof.SIGNED)
-        return UNKNOWN if by_revision and asker.at < user.created else self._of(asker.user)
+        by_revision = principal.method in (AuthMethod.LOGIN, AuthMethod.SIGNED)
+        return (
+            UNKNOWN
+            if by_revision and principal.at < user.created
+            else self._user_permissions(principal.user)
+        )
 
-    def rights_of(self, packed: bytes) -> Rights | None:
-        """Like `rights`, for a principal serialized as in a log entry."""
-        if packed in self._known:
-            found = self._known[packed]
+    def permissions_of(self, packed: bytes) -> UserPermissions | None:
+        """Like `permissions`, for a principal serialized as in a log entry."""
+        if packed in self._by_principal:
+            found = self._by_principal[packed]
         else:
-            found = self._judge(unpack(packed))
-            if len(self._known) >= _KNOWN_MAX:
-                self._known.clear()
-            self._known[packed] = found
+            found = self._resolve(unpack(packed))
+            if len(self._by_principal) >= _CACHE_MAX:
+                self._by_principal.clear()
+            self._by_principal[packed] = found
         if isinstance(found, EtcdError):
             raise found
         return found
 
-    def _judge(self, asker: Asker) -> Rights | EtcdError | None:
-        user = self.users.get(asker.user)
-        match asker.proof:
-            case Proof.MEMBER:
+    def _resolve(self, principal: Principal) -> UserPermissions | EtcdError | None:
+        user = self.users.get(principal.user)
+        match principal.method:
+            case AuthMethod.MEMBER:
                 return None
-            case Proof.LOGIN:
-                if user is None or asker.at < max(user.since, self.since):
+            case AuthMethod.LOGIN:
+                if user is None or principal.at < max(user.since, self.since):
                     return INVALID_AUTH_TOKEN
-            case Proof.TOKEN:
+            case AuthMethod.TOKEN:
                 tokens = self.tokens.values()
-                if all((each.user, each.mark) != (asker.user, asker.at) for each in tokens):
+                if all(
+                    (each.user, each.fingerprint) != (principal.user, principal.at)
+                    for each in tokens
+                ):
                     return INVALID_AUTH_TOKEN
-            case Proof.SIGNED if not asker.at:
+            case AuthMethod.SIGNED if not principal.at:
                 return UNSIGNED
-        if not asker.user:
+        if not principal.user:
             return NAMELESS
-        rights = self._of(asker.user)
-        if asker.proof is Proof.SIGNED and asker.at < self.revision:
-            return (rights or UNKNOWN).outdated(admin=rights is None)
-        return rights
+        permissions = self._user_permissions(principal.user)
+        if principal.method is AuthMethod.SIGNED and principal.at < self.revision:
+            return (permissions or UNKNOWN).outdated(admin=permissions is None)
+        return permissions
 
-    def _of(self, name: str) -> Rights | None:
+    def _user_permissions(self, name: str) -> UserPermissions | None:
         """Returns a user's permissions."""
         user = self.users.get(name)
         if user is None:
             return UNKNOWN
-        if name not in self._rights:
-            self._rights[name] = None if ROOT in user.roles else self._merged(user.roles)
-        return self._rights[name]
+        if name not in self._by_user:
+            self._by_user[name] = None if ROOT in user.roles else self._merged(user.roles)
+        return self._by_user[name]
 
-    def _merged(self, roles: Iterable[str]) -> Rights:
+    def _merged(self, roles: Iterable[str]) -> UserPermissions:
         permissions = [
             permission
             for name in roles
             if name in self.roles
             for permission in self.roles[name].permissions
         ]
-        reading, writing = (
-            Ranges((each.key, each.range_end) for each in permissions if each.kind in kinds)
+        readable, writable = (
+            KeyRanges((each.key, each.range_end) for each in permissions if each.kind in kinds)
             for kinds in ((READ, READ_WRITE), (WRITE, READ_WRITE))
         )
-        return Rights(reading, writing)
+        return UserPermissions(readable, writable)
 
 
 EMPTY: Final = AuthState()

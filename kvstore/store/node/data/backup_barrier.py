@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.data.free_space import DiskSpace
+from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.interfaces import RaftMember
 
 __all__ = (
@@ -43,7 +43,7 @@ _BEHIND: Final = EtcdError(
 class BackupSource(RaftMember, Protocol):
     """A running member and the state of its disk."""
 
-    space: DiskSpace
+    space: DiskMonitor
 
 
 async def catch_up(running: BackupSource) -> str:
@@ -84,7 +84,7 @@ async def _confirm(running: BackupSource) -> asyncio.Future[EtcdError | None] | 
     """
     clock = running.core.clock
     deadline = clock() + QUORUM_WAIT_ELECTIONS * running.timing.election_s
-    while not running.space.aside and (left_s := deadline - clock()) > 0:
+    while not running.space.fenced and (left_s := deadline - clock()) > 0:
         # Both share one round of heartbeats. Waiting separately distinguishes a lost quorum from a
         # slow member, for which a warning is not enough.
         confirmed = _read_index(running, applied=False)

@@ -41,11 +41,11 @@ Warn = Callable[[str], None]
 def in_chunks(chunk: int) -> Pack[tuple[bytes, int]]:
     """Returns a `Pack` that yields (data, remaining bytes) pairs of `chunk` bytes each."""
 
-    def pack(piece: memoryview, remaining: int) -> list[tuple[bytes, int]]:
-        end = remaining + len(piece)
+    def pack(block: memoryview, remaining: int) -> list[tuple[bytes, int]]:
+        end = remaining + len(block)
         return [
-            (bytes(piece[start : start + chunk]), max(end - start - chunk, remaining))
-            for start in range(0, len(piece), chunk)
+            (bytes(block[start : start + chunk]), max(end - start - chunk, remaining))
+            for start in range(0, len(block), chunk)
         ]
 
     return pack
@@ -56,7 +56,7 @@ class _StoreReplacer(Protocol):
 
 
 class _Runtime(StorageContext, BackupSource, Protocol):
-    """The part of `Running` that backups use."""
+    """The part of `MemberRuntime` that backups use."""
 
     @property
     def swaps(self) -> _StoreReplacer: ...
@@ -70,7 +70,7 @@ class Backups:
         self._make_worker = make_worker
         self._streams: dict[SnapshotStream, Worker] = {}
         self._opening: set[asyncio.Task[SnapshotStream]] = set()
-        self._under_way = 0
+        self._in_progress = 0
 
     async def messages(
         self, chunk: int, pack: Pack[T], warn: Warn | None = None
@@ -79,11 +79,11 @@ class Backups:
 
         `pack` receives multiples of `chunk` bytes, except at the end.
         """
-        if self._under_way >= MAX_BACKUPS:
+        if self._in_progress >= MAX_BACKUPS:
             raise TOO_MANY_REQUESTS
         worker = self._make_worker()
         opening: asyncio.Task[SnapshotStream] | None = None
-        self._under_way += 1
+        self._in_progress += 1
         try:
             if reason := await catch_up(self._running):
                 warning = f"the backup may be stale and lack acknowledged writes: {reason}"
@@ -92,13 +92,13 @@ class Backups:
                     warn(warning)
             await self._running.swaps.wait_idle()
             # No await from here until the task is registered: the next swap must wait for it.
-            self._running.core.applier.settle()
+            self._running.core.applier.flush()
             opening = asyncio.create_task(self._open(worker))
             self._opening.add(opening)
             opening.add_done_callback(self._opening.discard)
             stream = await asyncio.shield(opening)
             watching = asyncio.create_task(self._watch(stream))
-            packed = _packed(stream, chunk, pack)
+            packed = _pack_stream(stream, chunk, pack)
             # Read the next chunk while the current one is being sent.
             ahead = asyncio.create_task(worker.run(lambda: next(packed, None)))
             try:
@@ -132,9 +132,9 @@ class Backups:
                     del self._streams[stream]
                     stream.stop()
                     await worker.run(stream.close)
-                    self._running.copies.submit(stream.give_back, lambda _value, _error: None)
+                    self._running.copies.submit(stream.free_space, lambda _value, _error: None)
         finally:
-            self._under_way -= 1
+            self._in_progress -= 1
             await worker.close()
 
     async def wait_opened(self) -> None:
@@ -147,37 +147,37 @@ class Backups:
         if self._opening:
             await asyncio.wait(self._opening)
 
-    async def leave_store(self) -> None:
+    async def detach_from_store(self) -> None:
         """Spools all backups to files, so that none of them reads from the store."""
         await self.wait_opened()
-        await asyncio.gather(*map(self._put_aside, self._streams))
+        await asyncio.gather(*map(self._spool, self._streams))
 
     async def _watch(self, stream: SnapshotStream) -> None:
         sizes = self._running.opened.files.store_sizes
-        most_bytes = sizes().total_bytes + MAX_BACKUP_GROWTH_BYTES
-        while sizes().total_bytes <= most_bytes:  # noqa: ASYNC110  # nobody tells of growth
+        max_bytes = sizes().total_bytes + MAX_BACKUP_GROWTH_BYTES
+        while sizes().total_bytes <= max_bytes:  # noqa: ASYNC110  # nobody tells of growth
             await asyncio.sleep(BACKUP_GROWTH_CHECK_S)
-        await self._put_aside(stream)
+        await self._spool(stream)
 
-    async def _put_aside(self, stream: SnapshotStream) -> None:
+    async def _spool(self, stream: SnapshotStream) -> None:
         files = self._running.opened.files
         worker = self._streams.get(stream)
         if worker is None:
             return  # The backup finished before this task ran.
         try:
-            await worker.run(lambda: files.put_aside(stream))
+            await worker.run(lambda: files.spool(stream))
         except StorageError as error:
             _LOG.warning("cannot spool the rest of a backup to a file: %s", error)
 
 
-def _packed(stream: SnapshotStream, chunk: int, pack: Pack[T]) -> Iterator[Sequence[T]]:
+def _pack_stream(stream: SnapshotStream, chunk: int, pack: Pack[T]) -> Iterator[Sequence[T]]:
     """Yields the messages that `pack` builds from a stream."""
     remaining = stream.size_bytes
     data = b""
     while remaining:
         data += stream.read()
-        whole = len(data) if len(data) == remaining else len(data) // chunk * chunk
-        if whole:
-            remaining -= whole
-            yield pack(memoryview(data)[:whole], remaining)
-            data = data[whole:]
+        aligned = len(data) if len(data) == remaining else len(data) // chunk * chunk
+        if aligned:
+            remaining -= aligned
+            yield pack(memoryview(data)[:aligned], remaining)
+            data = data[aligned:]

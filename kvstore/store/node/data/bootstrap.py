@@ -20,18 +20,24 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.first_member import ConflictMarker, wait_for_former_peers
 from kvstore.store.node.data.force_new_cluster import forced_start
-from kvstore.store.node.data.founding import GENESIS, Beginning, Tell, may_begin, may_join
+from kvstore.store.node.data.founding import (
+    GENESIS,
+    Admission,
+    ReportWaiting,
+    wait_to_bootstrap,
+    wait_to_join,
+)
 from kvstore.store.node.data.joining import ClusterSearch
-from kvstore.store.node.data.recovery import Start, recover
-from kvstore.store.node.errors import BadConfiguration, ForeignDataDir, NotAMember
+from kvstore.store.node.data.recovery import RaftStartState, recover
+from kvstore.store.node.errors import ConfigurationError, ForeignDataDirError, NotAMemberError
 from kvstore.store.node.host import Host
-from kvstore.store.node.limits import JOIN_ATTEMPT_PAUSE_S, JOIN_TIMEOUT_S
+from kvstore.store.node.limits import JOIN_RETRY_S, JOIN_TIMEOUT_S
 from kvstore.store.node.member_checks import cluster_id_of, member_id_of
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import Cluster, PeerNetwork
@@ -40,24 +46,24 @@ from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import ConfState
 
-__all__ = ("Opened", "first_members", "open_member")
+__all__ = ("OpenedMember", "initial_members", "open_member")
 
 _LOG = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Opened:
+class OpenedMember:
     """A member's open files and recovered state."""
 
     files: MemberFiles
     cluster_id: int
     member_id: int
     wal: Wal
-    start: Start
-    machine: Machine
+    start: RaftStartState
+    machine: StateMachine
     seeds: tuple[Member, ...]
     """The peers to connect to until the state machine lists members."""
-    leads: bool = False
+    campaigns_first: bool = False
     """Whether to campaign as soon as a majority of the new cluster is connected."""
 
     @property
@@ -70,15 +76,15 @@ async def open_member(
     host: Host,
     worker: Worker,
     network: PeerNetwork,
-    tell: Tell = lambda _whom: None,
-) -> Opened:
+    report_waiting: ReportWaiting = lambda _status: None,
+) -> OpenedMember:
     """Locks the data directory, and opens or creates its contents.
 
-    `tell` receives a description of the members being waited for. Raises StartupError or
+    `report_waiting` receives a description of the members being waited for. Raises StartupError or
     StorageError.
     """
     if config.initial_cluster_state not in ("new", "existing"):
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"--initial-cluster-state is {config.initial_cluster_state!r}; it must be 'new' or "
             "'existing'."
         )
@@ -88,8 +94,8 @@ async def open_member(
             return await _restart(config, host, files, worker, network)
         own = _own_urls(config)
         if config.initial_cluster_state == "existing":
-            return await _join(config, files, worker, network, own, tell)
-        return await _found(config, host, files, worker, network, own, tell)
+            return await _join(config, files, worker, network, own, report_waiting)
+        return await _bootstrap(config, host, files, worker, network, own, report_waiting)
     except BaseException:
         await worker.run(files.close)
         raise
@@ -101,13 +107,13 @@ def _own_urls(config: NodeConfig) -> tuple[str, ...]:
         return config.advertise_peer_urls
     urls = config.initial_cluster.get(config.name)
     if urls is None:
-        known = ", ".join(sorted(config.initial_cluster))
-        raise BadConfiguration(
-            f"this member is named {config.name!r}, but --initial-cluster lists {known}. Set "
+        names = ", ".join(sorted(config.initial_cluster))
+        raise ConfigurationError(
+            f"this member is named {config.name!r}, but --initial-cluster lists {names}. Set "
             "--name to one of them, or add this member to --initial-cluster."
         )
     if sorted(urls) != sorted(config.advertise_peer_urls):
-        raise BadConfiguration(
+        raise ConfigurationError(
             f"--initial-cluster lists {config.name} at {', '.join(urls)}, but "
             f"--initial-advertise-peer-urls is {', '.join(config.advertise_peer_urls)}. They must "
             "be the same."
@@ -118,13 +124,15 @@ def _own_urls(config: NodeConfig) -> tuple[str, ...]:
 # ---- a new cluster ----------------------------------------------------------------------------
 
 
-def first_members(initial_cluster: Mapping[str, tuple[str, ...]], token: str) -> dict[int, Member]:
+def initial_members(
+    initial_cluster: Mapping[str, tuple[str, ...]], token: str
+) -> dict[int, Member]:
     """Returns the initial members by ID. Every member derives the same IDs."""
     members: dict[int, Member] = {}
     for name, urls in initial_cluster.items():
         member_id = member_id_of(urls, token)
         if member_id in members:
-            raise BadConfiguration(
+            raise ConfigurationError(
                 f"--initial-cluster lists the same peer URLs for {name} and "
                 f"{members[member_id].name}."
             )
@@ -134,42 +142,46 @@ def first_members(initial_cluster: Mapping[str, tuple[str, ...]], token: str) ->
     return members
 
 
-async def _found(
+async def _bootstrap(
     config: NodeConfig,
     host: Host,
     files: MemberFiles,
     worker: Worker,
     network: PeerNetwork,
     own: tuple[str, ...],
-    tell: Tell,
-) -> Opened:
+    report_waiting: ReportWaiting,
+) -> OpenedMember:
     cluster = config.initial_cluster or {config.name: own}
-    members = first_members(cluster, config.initial_cluster_token)
+    members = initial_members(cluster, config.initial_cluster_token)
     member_id = member_id_of(own, config.initial_cluster_token)
     cluster_id = cluster_id_of(members)
 
-    def create(beginning: Beginning) -> Opened:
-        hard_state = beginning.hard_state
-        files.begin(beginning.votes_from_term)
-        machine = Machine(files.open_store(), files.machine_config)
+    def create(admission: Admission) -> OpenedMember:
+        hard_state = admission.hard_state
+        files.begin_bootstrap(admission.votes_from_term)
+        machine = StateMachine(files.open_store(), files.machine_config)
         machine.bootstrap(members.values(), index=GENESIS[0], term=GENESIS[1])
         disk_point("bootstrap.store_made", config.data_dir)
         # Create the WAL last, because its existence marks the directory as initialized.
         files.write_snapshot(cluster_id)
         disk_point("bootstrap.snapshot_made", config.data_dir)
         wal = files.create_log(WalIdentity(cluster_id, member_id), GENESIS, hard_state)
-        voting = beginning.votes_from_term
-        start = Start(hard_state, machine.conf_state(), GENESIS, [], votes_from_term=voting)
+        voting = admission.votes_from_term
+        start = RaftStartState(
+            hard_state, machine.conf_state(), GENESIS, [], votes_from_term=voting
+        )
         seeds = tuple(members.values())
-        return Opened(files, cluster_id, member_id, wal, start, machine, seeds, beginning.leads)
+        return OpenedMember(
+            files, cluster_id, member_id, wal, start, machine, seeds, admission.campaigns_first
+        )
 
     if len(members) == 1:
         marker = ConflictMarker(config, host, worker, member_id)
         await marker.check()
         await wait_for_former_peers(config, network, members[member_id], marker)
-    async with may_begin(config, network, members, member_id, tell) as beginning:
+    async with wait_to_bootstrap(config, network, members, member_id, report_waiting) as admission:
         _LOG.info("bootstrapping cluster %x as member %x", cluster_id, member_id)
-        return await worker.run(lambda: create(beginning))
+        return await worker.run(lambda: create(admission))
 
 
 # ---- joining ----------------------------------------------------------------------------------
@@ -181,28 +193,32 @@ async def _join(
     worker: Worker,
     network: PeerNetwork,
     own: tuple[str, ...],
-    tell: Tell,
-) -> Opened:
+    report_waiting: ReportWaiting,
+) -> OpenedMember:
     # Fetch the member list from the other members.
     others = _other_urls(config)
     if not others:
-        raise BadConfiguration(
+        raise ConfigurationError(
             "--initial-cluster-state is existing, but --initial-cluster lists no other member."
         )
-    cluster, member = await ClusterSearch(config, network, own, others).run(tell, JOIN_TIMEOUT_S)
+    cluster, member = await ClusterSearch(config, network, own, others).run(
+        report_waiting, JOIN_TIMEOUT_S
+    )
     # Create the files. The leader sends the state later.
-    beginning = await may_join(config, network, cluster, member.id, tell)
+    admission = await wait_to_join(config, network, cluster, member.id, report_waiting)
     _LOG.info("joining cluster %x as member %x", cluster.cluster_id, member.id)
 
-    def create() -> Opened:
-        files.begin(beginning.votes_from_term)
-        machine = Machine(files.open_store(), files.machine_config)
+    def create() -> OpenedMember:
+        files.begin_bootstrap(admission.votes_from_term)
+        machine = StateMachine(files.open_store(), files.machine_config)
         disk_point("bootstrap.store_made", config.data_dir)
         identity = WalIdentity(cluster.cluster_id, member.id)
-        hard_state, voting = beginning.hard_state, beginning.votes_from_term
+        hard_state, voting = admission.hard_state, admission.votes_from_term
         wal = files.create_log(identity, (0, 0), hard_state)
-        start = Start(hard_state, ConfState(()), (0, 0), [], votes_from_term=voting)
-        return Opened(files, cluster.cluster_id, member.id, wal, start, machine, cluster.members)
+        start = RaftStartState(hard_state, ConfState(()), (0, 0), [], votes_from_term=voting)
+        return OpenedMember(
+            files, cluster.cluster_id, member.id, wal, start, machine, cluster.members
+        )
 
     return await worker.run(create)
 
@@ -213,20 +229,20 @@ def _other_urls(config: NodeConfig) -> list[str]:
     ]
 
 
-async def _ask_any(network: PeerNetwork, urls: list[str], patience_s: float) -> Cluster | None:
+async def _query_any(network: PeerNetwork, urls: list[str], timeout_s: float) -> Cluster | None:
     """Returns the first response from any of the URLs, or None on timeout."""
 
-    async def ask(url: str) -> Cluster:
+    async def query(url: str) -> Cluster:
         while True:
             try:
                 return await network.fetch_cluster(url)
             except (OSError, EOFError, TimeoutError) as error:
                 _LOG.debug("no response from %s: %s", url, error)
-            await asyncio.sleep(JOIN_ATTEMPT_PAUSE_S)
+            await asyncio.sleep(JOIN_RETRY_S)
 
-    tasks = [asyncio.ensure_future(ask(url)) for url in urls]
+    tasks = [asyncio.ensure_future(query(url)) for url in urls]
     try:
-        done, _ = await asyncio.wait(tasks, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         # Iterate in request order instead of set order, to keep tests deterministic.
         return next((task.result() for task in tasks if task in done), None)
     finally:
@@ -239,13 +255,13 @@ async def _ask_any(network: PeerNetwork, urls: list[str], patience_s: float) -> 
 
 def _after_recovery(config: NodeConfig, files: MemberFiles) -> None:
     if not config.force_new_cluster:
-        files.note_force(obeyed=False)
-    files.glance_at_snapshots()
+        files.record_forced(forced=False)
+    files.check_snapshot_headers()
 
 
 async def _restart(
     config: NodeConfig, host: Host, files: MemberFiles, worker: Worker, network: PeerNetwork
-) -> Opened:
+) -> OpenedMember:
     wal, start, machine = await worker.run(lambda: recover(files, config))
     await ConflictMarker(config, host, worker, wal.identity.member_id).check()
     if config.force_new_cluster:
@@ -253,16 +269,18 @@ async def _restart(
     await worker.run(lambda: _after_recovery(config, files))
     cluster_id, member_id = wal.identity.cluster_id, wal.identity.member_id
     seeds = tuple(machine.members.values())
-    if member_id in machine.removed_members and not await _is_missed(network, member_id, seeds):
-        raise NotAMember(
+    if member_id in machine.removed_members and not await _is_still_listed(
+        network, member_id, seeds
+    ):
+        raise NotAMemberError(
             f"member {member_id:x} was removed from its cluster. To reuse this host, move the "
             f"data directory {config.data_dir} away, run `member add`, and start with "
             "--initial-cluster-state=existing."
         )
-    _refuse_foreign(config, cluster_id, member_id, seeds)
+    _reject_foreign(config, cluster_id, member_id, seeds)
     if not seeds:
         # The member crashed before it received its first snapshot.
-        cluster = await _ask_any(network, _other_urls(config), JOIN_TIMEOUT_S)
+        cluster = await _query_any(network, _other_urls(config), JOIN_TIMEOUT_S)
         if cluster is not None and cluster.cluster_id == cluster_id:
             seeds = cluster.members
     _LOG.info(
@@ -272,21 +290,23 @@ async def _restart(
         machine.applied_index,
         start.hard_state.term,
     )
-    return Opened(files, cluster_id, member_id, wal, start, machine, seeds)
+    return OpenedMember(files, cluster_id, member_id, wal, start, machine, seeds)
 
 
-async def _is_missed(network: PeerNetwork, member_id: int, members: tuple[Member, ...]) -> bool:
+async def _is_still_listed(
+    network: PeerNetwork, member_id: int, members: tuple[Member, ...]
+) -> bool:
     """Returns whether a peer still lists this removed member.
 
     The member may have crashed before its peers learned of the removal. It must then run until they
     do (see `member_news`).
     """
     urls = [url for member in members for url in member.peer_urls]
-    cluster = await _ask_any(network, urls, JOIN_TIMEOUT_S) if urls else None
+    cluster = await _query_any(network, urls, JOIN_TIMEOUT_S) if urls else None
     return cluster is not None and any(member.id == member_id for member in cluster.members)
 
 
-def _refuse_foreign(
+def _reject_foreign(
     config: NodeConfig, cluster_id: int, member_id: int, members: tuple[Member, ...]
 ) -> None:
     """Rejects a data directory that is unrelated to the cluster in --initial-cluster.
@@ -297,14 +317,14 @@ def _refuse_foreign(
     """
     if config.initial_cluster_state != "new" or not config.initial_cluster:
         return
-    wanted = first_members(config.initial_cluster, config.initial_cluster_token)
-    if cluster_id_of(wanted) == cluster_id:
+    configured = initial_members(config.initial_cluster, config.initial_cluster_token)
+    if cluster_id_of(configured) == cluster_id:
         return
     known_urls = {url for member in members for url in member.peer_urls}
-    wanted_urls = {url for urls in config.initial_cluster.values() for url in urls}
-    if known_urls == wanted_urls:
+    configured_urls = {url for urls in config.initial_cluster.values() for url in urls}
+    if known_urls == configured_urls:
         return  # After a restore, the ids also depend on the backup.
-    moved = len(members) == len(wanted) == 1 and members[0].name in config.initial_cluster
+    moved = len(members) == len(configured) == 1 and members[0].name in config.initial_cluster
     if moved or config.force_new_cluster:
         own = [url for member in members if member.id == member_id for url in member.peer_urls]
         _LOG.warning(
@@ -315,8 +335,8 @@ def _refuse_foreign(
             member_id,
         )
         return
-    if members and known_urls.isdisjoint(wanted_urls):
-        raise ForeignDataDir(
+    if members and known_urls.isdisjoint(configured_urls):
+        raise ForeignDataDirError(
             f"the data directory {config.data_dir} belongs to member {member_id:x} of cluster "
             f"{cluster_id:x}, which has none of the peer URLs in --initial-cluster. Start with "
             "the correct --data-dir, or move this directory away to bootstrap a new cluster. If "

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.store.backup.exported import ExportedStore
-from kvstore.store.machine import Machine, MachineConfig
+from kvstore.store.machine import StateMachine, StateMachineConfig
 from kvstore.store.machine.membership import conf_state
 from kvstore.store.machine.meta import load_state
 from kvstore.store.node.config import NodeConfig
@@ -24,13 +24,13 @@ from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.lease_deadlines import minimum_ttl_s
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import StorageError, StoreCorrupt, WalMissing
+from kvstore.store.storage.errors import StorageError, StoreCorruptError, WalMissingError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.layout import Layout, StoreMark
-from kvstore.store.storage.lmdb_engine import refuse_other_engine
+from kvstore.store.storage.lmdb_engine import check_engine
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 from kvstore.store.storage.store import ReadTxn, Store
-from kvstore.store.storage.wal import Recovered, Wal, WalIdentity, log_exists
+from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity, log_exists
 from raft.types import HardState, SnapshotMeta
 
 __all__ = ("MemberFiles", "SnapshotFile", "StoreSizes")
@@ -70,7 +70,7 @@ class MemberFiles:
         self._store: Store | None = None
         self._sizes_before_swap: StoreSizes | None = None
         ticks = max(2, config.election_ms // config.heartbeat_ms)
-        self.machine_config = MachineConfig(
+        self.machine_config = StateMachineConfig(
             min_lease_ttl_s=minimum_ttl_s(ticks, config.heartbeat_ms),
             max_learners=config.max_learners,
             quota_bytes=config.quota_bytes,
@@ -80,17 +80,17 @@ class MemberFiles:
     def lock(cls, config: NodeConfig, host: Host) -> MemberFiles:
         """Locks the data directory for this process.
 
-        Raises DirectoryLocked, DiskFailed or StoreOfOtherProgram before anything is written.
+        Raises DirectoryLockedError, DiskError or IncompatibleStoreError before anything is written.
         """
         disk = host.disk(sync=not config.unsafe_no_fsync)
         layout = Layout(config.data_dir, config.wal_dir)
         layout.reject_etcd_directory(disk)
         lock = host.lock(layout)
         try:
-            refuse_other_engine(disk, layout.store)
+            check_engine(disk, layout.store)
             layout.create(disk)
             files = cls(config, host, disk, layout, lock)
-            files._tidy()
+            files._remove_temporary_files()
         except BaseException:
             lock.release()
             raise
@@ -123,7 +123,7 @@ class MemberFiles:
         directory.mkdir(mode=0o700, exist_ok=True)
         return directory
 
-    def _tidy(self) -> None:
+    def _remove_temporary_files(self) -> None:
         """Removes the temporary files of an interrupted process."""
         snapshot.remove_unfinished(self._disk, self.snapshot_dir)
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
@@ -135,22 +135,22 @@ class MemberFiles:
     def has_log(self) -> bool:
         """Returns whether the directory is initialized. The WAL is created last in a bootstrap.
 
-        Raises WalMissing if the directory was initialized but the WAL is gone: the member has lost
-        its votes and must not start over. A bootstrap may be discarded only while its marker shows
-        that it never created a WAL.
+        Raises WalMissingError if the directory was initialized but the WAL is gone: the member has
+        lost its votes and must not start over. A bootstrap may be discarded only while its marker
+        shows that it never created a WAL.
         """
         if log_exists(self._disk, self.log_dir):
             return True
-        if not self._disk.exists(self._layout.beginning):
+        if not self._disk.exists(self._layout.bootstrap_marker):
             # The store marker is created before the first store and outlives the last one.
             remains = [self._layout.store, self._layout.store_mark]
             remains += snapshot.snapshots(self._disk, self.snapshot_dir)
             for path in remains:
                 if self._disk.exists(path):
-                    raise WalMissing(self.log_dir, path)
+                    raise WalMissingError(self.log_dir, path)
         return False
 
-    def begin(self, votes_from_term: int = 0) -> None:
+    def begin_bootstrap(self, votes_from_term: int = 0) -> None:
         """Durably marks a bootstrap as in progress, and removes the remains of an interrupted one.
 
         Do not use this for a restore: `has_log` must reject an interrupted restore, so that the
@@ -159,13 +159,13 @@ class MemberFiles:
         `votes_from_term` (see `founding`) is recorded too, because it must survive a restart.
         """
         layout = self._layout
-        if self._disk.exists(layout.beginning):
+        if self._disk.exists(layout.bootstrap_marker):
             for path in snapshot.snapshots(self._disk, self.snapshot_dir):
                 self._disk.unlink(path)
             for path in (layout.store, self._lock_of(layout.store)):
                 self._disk.unlink(path)
         else:
-            self._disk.create(layout.beginning).close()
+            self._disk.create(layout.bootstrap_marker).close()
         for name in filter(_ADMITTED.fullmatch, self._disk.list(layout.member)):
             self._disk.unlink(layout.member / name)
         if votes_from_term:
@@ -180,33 +180,33 @@ class MemberFiles:
         self._mark().set_in_use()
 
     def votes_from_term(self) -> int:
-        """Returns the term recorded by `begin`, or 0."""
-        found = map(_ADMITTED.fullmatch, self._disk.list(self._layout.member))
-        return max((int(each[1]) for each in found if each), default=0)
+        """Returns the term recorded by `begin_bootstrap`, or 0."""
+        matches = map(_ADMITTED.fullmatch, self._disk.list(self._layout.member))
+        return max((int(each[1]) for each in matches if each), default=0)
 
-    def _begun(self) -> None:
+    def _finish_bootstrap(self) -> None:
         """Removes the bootstrap marker.
 
         This must happen before a vote or entry is written to the WAL. Otherwise a later start could
         discard them as an interrupted bootstrap.
         """
-        if self._disk.exists(self._layout.beginning):
-            self._disk.unlink(self._layout.beginning)
+        if self._disk.exists(self._layout.bootstrap_marker):
+            self._disk.unlink(self._layout.bootstrap_marker)
             self._disk.sync_dir(self._layout.member)
             disk_point("bootstrap.done", self._layout.member)
 
-    def has_obeyed_force(self) -> bool:
+    def was_forced(self) -> bool:
         """Returns whether the previous start used --force-new-cluster."""
-        return self._disk.exists(self._layout.forced)
+        return self._disk.exists(self._layout.forced_marker)
 
-    def note_force(self, *, obeyed: bool) -> None:
+    def record_forced(self, *, forced: bool) -> None:
         """Durably records whether this start used --force-new-cluster."""
-        if obeyed == self.has_obeyed_force():
+        if forced == self.was_forced():
             return
-        if obeyed:
-            self._disk.create(self._layout.forced).close()
+        if forced:
+            self._disk.create(self._layout.forced_marker).close()
         else:
-            self._disk.unlink(self._layout.forced)
+            self._disk.unlink(self._layout.forced_marker)
         self._disk.sync_dir(self._layout.member)
 
     def create_log(
@@ -222,11 +222,13 @@ class MemberFiles:
             segment_bytes=self._config.wal_segment_bytes,
         )
         disk_point("bootstrap.log_created", self._layout.member)
-        self._begun()
+        self._finish_bootstrap()
         return wal
 
-    def open_log(self, *, keep_after: int, applied: int, settled: int = 0) -> tuple[Wal, Recovered]:
-        """Opens the WAL and returns its entries after `keep_after`. Raises WalCorrupt.
+    def open_log(
+        self, *, keep_after: int, applied: int, settled: int = 0
+    ) -> tuple[Wal, RecoveredLog]:
+        """Opens the WAL and returns its entries after `keep_after`. Raises WalCorruptError.
 
         A WAL that ends before `applied`, the store's applied index, is rejected. Entries up to
         `settled` need not be read.
@@ -239,7 +241,7 @@ class MemberFiles:
             settled=settled,
             segment_bytes=self._config.wal_segment_bytes,
         )
-        self._begun()
+        self._finish_bootstrap()
         return wal, recovered
 
     # ---- the store -------------------------------------------------------------------------
@@ -292,8 +294,8 @@ class MemberFiles:
         self._mark().set_in_use()
         quota = max(self._config.quota_bytes, 0)
         try:
-            self._store = self._host.open_store(path, Machine.TABLES, quota_bytes=quota)
-        except StoreCorrupt:
+            self._store = self._host.open_store(path, StateMachine.TABLES, quota_bytes=quota)
+        except StoreCorruptError:
             # Some corruption is reported only once, so mark the store as untrusted for the next
             # start.
             StoreMark(self._disk, self._layout.store_mark, "").set_in_use()
@@ -304,7 +306,7 @@ class MemberFiles:
         return self._store
 
     def check_written(self) -> None:
-        """Raises StoreCorrupt if writing back any part of the open store has failed."""
+        """Raises StoreCorruptError if writing back any part of the open store has failed."""
         if (store := self._store) is not None:
             store.check_written()
 
@@ -322,18 +324,18 @@ class MemberFiles:
             self.close_store()
             self._mark().set_clean()
 
-    def set_store_aside(self) -> None:
+    def move_store_aside(self) -> None:
         """Renames an unusable store, keeping it for inspection."""
-        aside = self._layout.set_store_aside(self._disk, "aside")
+        aside = self._layout.quarantine_store(self._disk, "aside")
         if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
-    def condemn_store(self) -> None:
+    def quarantine_store(self) -> None:
         """Quarantines a store that was found corrupt at runtime, so that the next start rebuilds
         it."""
-        self.set_store_aside()
+        self.move_store_aside()
 
-    def store_condemned(self) -> bool:
+    def store_quarantined(self) -> bool:
         """Returns whether the store was quarantined and has not been replaced yet."""
         aside = self._layout.store.with_name(f"{self._layout.store.name}.aside")
         return self._disk.exists(aside) and not self._disk.exists(self._layout.store)
@@ -345,12 +347,13 @@ class MemberFiles:
         self._disk.unlink(self._layout.store)
 
     def rebuild_store(self, index: int, term: int) -> Store:
-        """Replaces the store with the image in a snapshot. Raises SnapshotCorrupt."""
+        """Replaces the store with the image in a snapshot. Raises SnapshotCorruptError."""
         self.extract_store(index, term)
         return self.take_next_store()
 
     def extract_store(self, index: int, term: int) -> None:
-        """Extracts and syncs a snapshot's image for `take_next_store`. Raises SnapshotCorrupt."""
+        """Extracts and syncs a snapshot's image for `take_next_store`. Raises
+        SnapshotCorruptError."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
         snapshot.extract_to(self._disk, path, self._next_store)
 
@@ -382,12 +385,12 @@ class MemberFiles:
         """Returns all snapshot files, newest first, without verifying them."""
         return [_snapshot_file(path) for path in snapshot.snapshots(self._disk, self.snapshot_dir)]
 
-    def glance_at_snapshots(self) -> None:
+    def check_snapshot_headers(self) -> None:
         """Logs a warning for each truncated or invalid snapshot file, without reading it in
         full."""
         for path in snapshot.snapshots(self._disk, self.snapshot_dir):
             try:
-                snapshot.glance(self._disk, path)
+                snapshot.quick_check(self._disk, path)
             except StorageError as error:
                 _LOG.warning(
                     "%s The file is not needed while the store is intact; run `kvstore check` for "
@@ -396,38 +399,38 @@ class MemberFiles:
                 )
 
     def check_snapshot(self, file: SnapshotFile, *, just_made: bool = False) -> SnapshotMeta:
-        """Verifies a snapshot and returns its metadata. Raises SnapshotCorrupt.
+        """Verifies a snapshot and returns its metadata. Raises SnapshotCorruptError.
 
         With `just_made`, only the header is read, because the file was verified when it was
         written.
         """
         read = snapshot.read_header if just_made else snapshot.verify
-        header = read(self._disk.gently, file.path)
+        header = read(self._disk.throttled, file.path)
         return SnapshotMeta(header.index, header.term, header.conf)
 
     def write_snapshot(
         self, cluster_id: int, *, stop: Callable[[], bool] = lambda: False, awaited: bool = False
     ) -> SnapshotFile:
-        """Writes and verifies a snapshot of the last commit. Raises CopyStopped.
+        """Writes and verifies a snapshot of the last commit. Raises CopyCanceledError.
 
         `awaited` disables I/O throttling, for a snapshot that a peer or client is waiting for.
         """
         describe = self._describing(cluster_id)
-        disk = self._disk if awaited else self._disk.gently
+        disk = self._disk if awaited else self._disk.throttled
         path = snapshot.write_snapshot(disk, self.snapshot_dir, self.store, describe, stop=stop)
         return _snapshot_file(path)
 
     def stream_backup(self) -> SnapshotStream:
         """Opens a backup stream of the last commit."""
-        return SnapshotStream(ExportedStore(self._layout.store, self._forget_readers))
+        return SnapshotStream(ExportedStore(self._layout.store, self._clear_stale_readers))
 
-    def _forget_readers(self) -> None:
+    def _clear_stale_readers(self) -> None:
         if (store := self._store) is not None:
-            store.forget_readers()
+            store.clear_stale_readers()
 
-    def put_aside(self, stream: SnapshotStream) -> None:
+    def spool(self, stream: SnapshotStream) -> None:
         """Spools the rest of a slow client's backup to a file, which releases the store."""
-        stream.put_aside(self._disk.gently, self.scratch_dir() / f"backup-{id(stream):x}")
+        stream.spill(self._disk.throttled, self.scratch_dir() / f"backup-{id(stream):x}")
 
     def _describing(self, cluster_id: int) -> Callable[[ReadTxn], snapshot.SnapshotHeader]:
         engine = self.store.engine
@@ -444,7 +447,7 @@ class MemberFiles:
 
         return describe
 
-    def refuse_without_room(self) -> None:
+    def require_snapshot_space(self) -> None:
         """Raises StorageError if a snapshot would leave no space for the next WAL segment."""
         needed = self.store_sizes().in_use_bytes
         free = self._disk.free_bytes(self.snapshot_dir)
@@ -468,7 +471,7 @@ class MemberFiles:
 
     def end_bulk(self) -> None:
         """Aborts snapshots in progress, for shutdown."""
-        self._disk.end_bulk()
+        self._disk.cancel_bulk_io()
 
     def close(self, *, clean: bool = False) -> None:
         """Closes the store and unlocks the directory. With `clean`, the store is synced first."""

@@ -19,11 +19,11 @@ from pathlib import Path
 
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.errors import BadConfiguration, NotAMember, how_to_replace
+from kvstore.store.node.errors import ConfigurationError, NotAMemberError, how_to_replace
 from kvstore.store.node.host import Host
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.transport import ANYBODY, Cluster, PeerNetwork, Place, Standing
+from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus, PeerNetwork
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.layout import Layout
 
@@ -65,7 +65,7 @@ class ConflictMarker:
         """Raises NotAMember if the file exists."""
         disk = self._host.disk(sync=not self._config.unsafe_no_fsync)
         if await self._worker.run(lambda: disk.exists(self.path)):
-            raise NotAMember(
+            raise NotAMemberError(
                 f"member {self._member_id:x} has run in this cluster before with different data "
                 f"than {self._config.data_dir} contains, as an earlier start detected. "
                 f"{self.remedy()}"
@@ -101,12 +101,12 @@ async def wait_for_former_peers(
 ) -> None:
     """Listens on the peer port; raises NotAMember if a peer already knows this member."""
     cluster_id = cluster_id_of([member.id])
-    undecided = Cluster(cluster_id, (member,), Place(Standing.UNDECIDED))
+    undecided = Cluster(cluster_id, (member,), JoinStatus(JoinState.UNDECIDED))
     try:
         port = await network.wait(config, lambda _member_id: undecided)
     except OSError as error:
         urls = ", ".join(config.listen_peer_urls)
-        raise BadConfiguration(f"cannot listen for peers at {urls}: {error}") from error
+        raise ConfigurationError(f"cannot listen for peers at {urls}: {error}") from error
     try:
         peer = await port.wait_for_peer(cluster_id, member.id)
     finally:
@@ -118,8 +118,8 @@ async def wait_for_former_peers(
     cluster = None
     with suppress(TimeoutError):
         async with asyncio.timeout(config.election_ms / 1000):
-            cluster = await fetch_from_peer(network, peer.peer_urls, cluster_id, ANYBODY)
-    raise NotAMember(
+            cluster = await fetch_from_peer(network, peer.peer_urls, cluster_id, MEMBERS_QUERY)
+    raise NotAMemberError(
         f"member {member.id:x} has run in this cluster before, but its data directory "
         f"{config.data_dir} is empty: member {peer.id:x} at {', '.join(peer.peer_urls)} still "
         f"connects to it. {marker.remedy(cluster.members if cluster else ())}"

@@ -11,18 +11,18 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.data.recovery import Start, stand_alone
+from kvstore.store.node.data.recovery import RaftStartState, force_single_member
 from kvstore.store.node.limits import (
     FORCED_ELECTIONS,
-    FORCED_SILENCE_S,
-    JOIN_ATTEMPT_PAUSE_S,
+    FORCED_PEER_WAIT_S,
+    JOIN_RETRY_S,
 )
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.transport import WHO_LEADS, Cluster, PeerNetwork
+from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
 from kvstore.store.storage.wal import Wal, WalIdentity
 
 __all__ = ("forced_start",)
@@ -36,89 +36,89 @@ async def forced_start(
     worker: Worker,
     network: PeerNetwork,
     wal: Wal,
-    start: Start,
-    machine: Machine,
-) -> Start:
+    start: RaftStartState,
+    machine: StateMachine,
+) -> RaftStartState:
     """Returns the Raft state to start from: a one-member cluster, unless the flag is ignored."""
-    if await worker.run(files.has_obeyed_force):
+    if await worker.run(files.was_forced):
         _LOG.warning(
             "--force-new-cluster is ignored because it was already used at an earlier start; "
             "remove the flag. To force a new cluster again, first start this member once without "
             "it"
         )
         return start
-    if await _Others(config, network, machine, wal.identity).have_leader():
+    if await _LeaderProbe(config, network, machine, wal.identity).finds_leader():
         _LOG.warning(
             "--force-new-cluster is ignored because the other members have a leader; this member "
             "stays in their cluster. Remove the flag"
         )
     else:
-        start = await worker.run(lambda: stand_alone(wal, start, machine))
+        start = await worker.run(lambda: force_single_member(wal, start, machine))
     # Record this last, so that an interrupted attempt is retried.
-    await worker.run(lambda: files.note_force(obeyed=True))
+    await worker.run(lambda: files.record_forced(forced=True))
     return start
 
 
-class _Others:
+class _LeaderProbe:
     """Polls the other members to find out whether they have a leader."""
 
     def __init__(
         self,
         config: NodeConfig,
         network: PeerNetwork,
-        machine: Machine,
+        machine: StateMachine,
         identity: WalIdentity,
     ) -> None:
         self._network = network
         self._cluster_id, self._own_id = identity.cluster_id, identity.member_id
         self._others = [each for each in machine.members.values() if each.id != self._own_id]
         self._election_s = config.election_ms / 1000
-        self._answered: dict[int, Cluster] = {}
-        self._led = asyncio.Event()
+        self._responses: dict[int, Cluster] = {}
+        self._leader_found = asyncio.Event()
 
-    async def have_leader(self) -> bool:
+    async def finds_leader(self) -> bool:
         """Returns whether another member is the leader.
 
         If any member responds, this allows time for an election, because this member may have been
         the leader until a moment ago.
         """
-        tasks = [asyncio.ensure_future(self._ask(member)) for member in self._others]
+        tasks = [asyncio.ensure_future(self._poll(member)) for member in self._others]
         try:
-            if not await self._is_led_within(FORCED_SILENCE_S) and self._answered:
-                await self._is_led_within(FORCED_ELECTIONS * self._election_s)
-            return self._led.is_set()
+            if not await self._wait_for_leader(FORCED_PEER_WAIT_S) and self._responses:
+                await self._wait_for_leader(FORCED_ELECTIONS * self._election_s)
+            return self._leader_found.is_set()
         finally:
             for task in tasks:
                 task.cancel()
 
-    async def _is_led_within(self, patience_s: float) -> bool:
+    async def _wait_for_leader(self, timeout_s: float) -> bool:
         if self._others:
             try:
-                await asyncio.wait_for(self._led.wait(), patience_s)
+                await asyncio.wait_for(self._leader_found.wait(), timeout_s)
             except TimeoutError:
                 pass
-        return self._led.is_set()
+        return self._leader_found.is_set()
 
-    async def _ask(self, member: Member) -> None:
+    async def _poll(self, member: Member) -> None:
         while True:
             for url in member.peer_urls:
                 try:
-                    cluster = await self._network.fetch_cluster(url, WHO_LEADS)
+                    cluster = await self._network.fetch_cluster(url, LEADER_QUERY)
                 except (OSError, EOFError, TimeoutError) as error:
                     _LOG.debug("no response from %s: %s", url, error)
                     continue
                 if cluster.cluster_id == self._cluster_id:
-                    self._answered[member.id] = cluster
-                    self._look(cluster)
-            await asyncio.sleep(JOIN_ATTEMPT_PAUSE_S)
+                    self._responses[member.id] = cluster
+                    self._evaluate(cluster)
+            await asyncio.sleep(JOIN_RETRY_S)
 
-    def _look(self, cluster: Cluster) -> None:
-        if cluster.place is not None:
-            led = cluster.place.leader_id not in (0, self._own_id)
+    def _evaluate(self, cluster: Cluster) -> None:
+        if cluster.join_status is not None:
+            has_leader = cluster.join_status.leader_id not in (0, self._own_id)
         else:
             # The earliest versions do not report their leader. If a majority is running, it has a
             # leader or will elect one.
             voters = [member for member in cluster.members if not member.is_learner]
-            led = sum(voter.id in self._answered for voter in voters) > len(voters) // 2
-        if led:
-            self._led.set()
+            has_leader = sum(voter.id in self._responses for voter in voters) > len(voters) // 2
+        if has_leader:
+            self._leader_found.set()

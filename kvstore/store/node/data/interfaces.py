@@ -1,4 +1,4 @@
-"""The interfaces through which the components that manage files use `Running`."""
+"""The interfaces through which the components that manage files use `MemberRuntime`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Protocol
 
 from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.bootstrap import Opened
+from kvstore.store.node.data.bootstrap import OpenedMember
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.threads import Worker
@@ -30,5 +30,5 @@ class StorageContext(RaftMember, Protocol):
     """A running member with its open files and the thread that copies them."""
 
     metrics: Metrics
-    opened: Opened
+    opened: OpenedMember
     copies: Worker

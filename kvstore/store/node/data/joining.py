@@ -13,10 +13,15 @@ from collections.abc import Sequence
 
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.founding import Tell, has_run
-from kvstore.store.node.errors import BadConfiguration, ClusterUnreachable, NotAMember, StartupError
-from kvstore.store.node.limits import JOIN_ATTEMPT_PAUSE_S, WAITING_TOLD_S, WAITING_UNTOLD_S
-from kvstore.store.node.transport import WHO_LEADS, Cluster, PeerNetwork
+from kvstore.store.node.data.founding import ReportWaiting, has_run
+from kvstore.store.node.errors import (
+    ClusterUnreachableError,
+    ConfigurationError,
+    NotAMemberError,
+    StartupError,
+)
+from kvstore.store.node.limits import JOIN_RETRY_S, WAITING_LOG_DELAY_S, WAITING_LOG_INTERVAL_S
+from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
 
 __all__ = ("ClusterSearch",)
 
@@ -39,82 +44,82 @@ class ClusterSearch:
         """The latest response from each URL."""
         self._loop = asyncio.get_running_loop()
         self._grace_end = self._loop.time() + _GRACE_ELECTIONS * config.election_ms / 1000
-        self._found: asyncio.Future[tuple[Cluster, Member]] = self._loop.create_future()
+        self._result: asyncio.Future[tuple[Cluster, Member]] = self._loop.create_future()
 
-    async def run(self, tell: Tell, timeout_s: float) -> tuple[Cluster, Member]:
+    async def run(self, report_waiting: ReportWaiting, timeout_s: float) -> tuple[Cluster, Member]:
         """Returns the cluster and this member's record in it.
 
         Raises StartupError if a leader contradicts the flags, or if no peer responds within
         `timeout_s`.
         """
         tasks = [asyncio.ensure_future(self._poll(url)) for url in self._others]
-        tasks.append(asyncio.ensure_future(self._report(tell)))
+        tasks.append(asyncio.ensure_future(self._report(report_waiting)))
         try:
-            await asyncio.wait([self._found], timeout=timeout_s)
+            await asyncio.wait([self._result], timeout=timeout_s)
             if not self._responses:
-                raise ClusterUnreachable(
+                raise ClusterUnreachableError(
                     f"cannot fetch the member list from any of {', '.join(self._others)}. Check "
                     "that these members are running and that this host can reach their peer ports."
                 )
-            return await self._found
+            return await self._result
         finally:
             for task in tasks:
                 task.cancel()
-            tell("")
+            report_waiting("")
 
     async def _poll(self, url: str) -> None:
-        while not self._found.done():
+        while not self._result.done():
             is_late = self._loop.time() >= self._grace_end
             try:
-                self._responses[url] = await self._network.fetch_cluster(url, WHO_LEADS)
+                self._responses[url] = await self._network.fetch_cluster(url, LEADER_QUERY)
             except (OSError, EOFError, TimeoutError) as error:
                 _LOG.debug("no response from %s: %s", url, error)
             else:
                 self._evaluate(url, is_late)
-            await asyncio.sleep(JOIN_ATTEMPT_PAUSE_S)
+            await asyncio.sleep(JOIN_RETRY_S)
 
     def _evaluate(self, url: str, is_late: bool) -> None:
-        if self._found.done():
+        if self._result.done():
             return
         cluster = self._responses[url]
         outcome = self._own_record(cluster)
         if isinstance(outcome, StartupError):
             if is_late and _is_from_leader(url, cluster):
-                self._found.set_exception(outcome)
+                self._result.set_exception(outcome)
         elif not has_run(outcome) or is_late or _is_from_leader(url, cluster):
             # A member that has already run is rejected. A lagging peer may still list the member
             # that this one replaces, so give the other peers time to respond.
-            self._found.set_result((cluster, outcome))
+            self._result.set_result((cluster, outcome))
 
     def _own_record(self, cluster: Cluster) -> Member | StartupError:
         """Returns this member's record in `cluster`, or an error if the flags do not match it."""
         member = next((m for m in cluster.members if sorted(m.peer_urls) == self._own), None)
         if member is None:
-            known = "; ".join(", ".join(m.peer_urls) for m in cluster.members)
-            return NotAMember(
-                f"the cluster has no member at {', '.join(self._own)} (it has {known}). Run "
+            listed = "; ".join(", ".join(m.peer_urls) for m in cluster.members)
+            return NotAMemberError(
+                f"the cluster has no member at {', '.join(self._own)} (it has {listed}). Run "
                 "`member add` for this member first."
             )
         if len(cluster.members) != len(self._config.initial_cluster):
-            return BadConfiguration(
+            return ConfigurationError(
                 f"the cluster has {len(cluster.members)} members, but --initial-cluster has "
                 f"{len(self._config.initial_cluster)}. Use the flags that `member add` printed."
             )
         return member
 
-    async def _report(self, tell: Tell) -> None:
+    async def _report(self, report_waiting: ReportWaiting) -> None:
         logged, logged_at = "", 0.0
         while True:
-            await asyncio.sleep(WAITING_UNTOLD_S)
+            await asyncio.sleep(WAITING_LOG_DELAY_S)
             reason = "waiting for a peer that lists this member as added"
-            if silent := [url for url in self._others if url not in self._responses]:
-                reason += f"; no response from {', '.join(silent)}"
+            if unresponsive := [url for url in self._others if url not in self._responses]:
+                reason += f"; no response from {', '.join(unresponsive)}"
             for url, cluster in self._responses.items():
                 if isinstance(outcome := self._own_record(cluster), StartupError):
                     reason += f"; {url}, which may be out of date, reports: {outcome}"
                     break
-            tell(reason)
-            if reason != logged or self._loop.time() - logged_at >= WAITING_TOLD_S:
+            report_waiting(reason)
+            if reason != logged or self._loop.time() - logged_at >= WAITING_LOG_INTERVAL_S:
                 logged, logged_at = reason, self._loop.time()
                 _LOG.warning("%s", reason)
 
@@ -124,7 +129,7 @@ def _is_from_leader(url: str, cluster: Cluster) -> bool:
 
     The earliest versions do not report the leader, and are trusted.
     """
-    place = cluster.place
-    return place is None or any(
-        member.id == place.leader_id and url in member.peer_urls for member in cluster.members
+    status = cluster.join_status
+    return status is None or any(
+        member.id == status.leader_id and url in member.peer_urls for member in cluster.members
     )

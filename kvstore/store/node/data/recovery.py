@@ -17,36 +17,36 @@ import logging
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
-from kvstore.store.node.errors import DataDirUnusable
+from kvstore.store.node.errors import DataDirUnusableError
 from kvstore.store.node.limits import APPLY_BATCH_BYTES
 from kvstore.store.node.member_checks import conf_change
 from kvstore.store.storage.errors import (
     REPLACE,
-    DiskFailed,
-    SnapshotCorrupt,
+    DiskError,
+    IncompatibleStoreError,
+    SnapshotCorruptError,
     StorageError,
-    StoreCorrupt,
-    StoreFull,
-    StoreOfOtherProgram,
-    WalCorrupt,
+    StoreCorruptError,
+    StoreFullError,
+    WalCorruptError,
 )
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.store import Store
-from kvstore.store.storage.wal import Recovered, Wal
+from kvstore.store.storage.wal import RecoveredLog, Wal
 from kvstore.store.storage.wal_reader import LogReader
 from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Filed, HardState
 
-__all__ = ("Start", "apply_log", "recover", "stand_alone")
+__all__ = ("RaftStartState", "apply_log", "recover", "force_single_member")
 
 _LOG = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class RaftStartState:
     """The state from which Raft starts."""
 
     hard_state: HardState
@@ -62,8 +62,8 @@ class Start:
     """See `raft.config.Config`."""
 
 
-def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine]:
-    """Opens the WAL and the store. Raises DataDirUnusable or StorageError."""
+def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState, StateMachine]:
+    """Opens the WAL and the store. Raises DataDirUnusableError or StorageError."""
     machine = _trusted_machine(files)
     snapshots = files.snapshots()
     oldest_needed = min(
@@ -76,7 +76,7 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine
     applied = 0 if machine is None else machine.applied_index
     try:
         wal, recovered = files.open_log(keep_after=keep_after, applied=applied, settled=applied)
-    except WalCorrupt:
+    except WalCorruptError:
         if machine is not None:
             # The store may be the only evidence of the lost entries. Keep it trusted, so that the
             # next start fails too, even after a reboot.
@@ -91,7 +91,7 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine
             "zeros",
             recovered.refilled_bytes,
         )
-    if machine is not None and not _fits(applied, machine.applied_term, recovered):
+    if machine is not None and not _continues_from(applied, machine.applied_term, recovered):
         machine = None
         wal.close()
         # Recovering from a snapshot needs more of the WAL than recovering from the store.
@@ -102,14 +102,14 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, Start, Machine
     return wal, _start(recovered, machine, files.votes_from_term()), machine
 
 
-def _trusted_machine(files: MemberFiles) -> Machine | None:
+def _trusted_machine(files: MemberFiles) -> StateMachine | None:
     """Returns a state machine on the existing store, or None if the store cannot be trusted."""
     if not files.store_trusted():
         _LOG.warning("the store was not closed cleanly and may be incomplete")
         return None
     try:
-        machine = Machine(files.open_store(), files.machine_config)
-    except (DiskFailed, StoreFull, StoreOfOtherProgram):
+        machine = StateMachine(files.open_store(), files.machine_config)
+    except (DiskError, StoreFullError, IncompatibleStoreError):
         # These errors do not indicate corruption, and a rebuilt store would hit them too.
         raise
     except StorageError as error:
@@ -119,72 +119,74 @@ def _trusted_machine(files: MemberFiles) -> Machine | None:
     return machine
 
 
-def _fits(index: int, term: int, recovered: Recovered) -> bool:
+def _continues_from(index: int, term: int, recovered: RecoveredLog) -> bool:
     """Returns whether the WAL continues from the state at (index, term)."""
     if index == 0:
         return recovered.filed.floor == (0, 0)
     return recovered.term_at(index) == term
 
 
-def _rebuild(files: MemberFiles, snapshots: list[SnapshotFile], recovered: Recovered) -> Machine:
+def _rebuild(
+    files: MemberFiles, snapshots: list[SnapshotFile], recovered: RecoveredLog
+) -> StateMachine:
     """Rebuilds the store from the newest intact snapshot that the WAL continues from."""
     files.close_store()
-    was_condemned = files.store_condemned()
-    damaged: list[Path] = []
-    files.set_store_aside()
+    was_quarantined = files.store_quarantined()
+    corrupt: list[Path] = []
+    files.move_store_aside()
     for snapshot in sorted(snapshots, reverse=True):
-        if not _fits(snapshot.index, snapshot.term, recovered):
+        if not _continues_from(snapshot.index, snapshot.term, recovered):
             continue
         try:
             store = files.rebuild_store(snapshot.index, snapshot.term)
-            if was_condemned:
+            if was_quarantined:
                 _read_all(store)
-        except (SnapshotCorrupt, StoreCorrupt, DiskFailed) as error:
-            if isinstance(error, DiskFailed) and error.path != snapshot.path:
+        except (SnapshotCorruptError, StoreCorruptError, DiskError) as error:
+            if isinstance(error, DiskError) and error.path != snapshot.path:
                 # Writing the store failed; the snapshot may be intact.
                 raise
             _LOG.error("snapshot %s cannot be used: %s", snapshot.path, error)
-            if isinstance(error, StoreCorrupt):
+            if isinstance(error, StoreCorruptError):
                 files.drop_store()
-                damaged.append(snapshot.path)
+                corrupt.append(snapshot.path)
             continue
         _LOG.warning("the store was rebuilt from %s", snapshot.path)
         break
     else:
         if recovered.filed.floor != (0, 0):
-            raise DataDirUnusable(
+            raise DataDirUnusableError(
                 f"cannot recover this member's state: the WAL in {files.log_dir} starts after "
                 f"index {recovered.filed.floor[0]}, and no intact snapshot in "
                 f"{files.snapshot_dir} reaches that index. {REPLACE}"
             )
         # The WAL was never truncated, so it has all entries.
         store = files.open_store()
-    for path in damaged:
+    for path in corrupt:
         # These snapshots are faithful copies of a store that was already corrupt. If they stayed,
         # the WAL would be truncated up to them. They are kept only if recovery fails.
         files.discard(path)
-    return Machine(store, files.machine_config)
+    return StateMachine(store, files.machine_config)
 
 
 def _read_all(store: Store) -> None:
-    """Reads every record. Raises StoreCorrupt if one is corrupt.
+    """Reads every record. Raises StoreCorruptError if one is corrupt.
 
     A snapshot copies the store's pages, so it may include corruption that had not been detected
     yet. The WAL is truncated only up to the older of two snapshots, which predates that.
     """
     txn = store.read()
     try:
-        for table in Machine.TABLES:
+        for table in StateMachine.TABLES:
             for _ in txn.scan(table.name):
                 pass
     finally:
         txn.close()
 
 
-def _start(recovered: Recovered, machine: Machine, votes_from_term: int) -> Start:
+def _start(recovered: RecoveredLog, machine: StateMachine, votes_from_term: int) -> RaftStartState:
     # The commit index is persisted lazily. Raft infers that applied entries are committed, but
     # still needs the hard state as the WAL recorded it.
-    return Start(
+    return RaftStartState(
         recovered.hard_state,
         machine.conf_state(),
         recovered.last,
@@ -194,17 +196,17 @@ def _start(recovered: Recovered, machine: Machine, votes_from_term: int) -> Star
     )
 
 
-def apply_log(machine: Machine, reader: LogReader, last: int) -> None:
+def apply_log(machine: StateMachine, reader: LogReader, last: int) -> None:
     """Applies the log up to index `last` in batches."""
     while machine.applied_index < last:
-        todo = reader.read(machine.applied_index + 1, last, APPLY_BATCH_BYTES)
-        assert todo, f"entry {machine.applied_index + 1} is not in the log"
-        batch = machine.begin(todo, ())
+        entries = reader.read(machine.applied_index + 1, last, APPLY_BATCH_BYTES)
+        assert entries, f"entry {machine.applied_index + 1} is not in the log"
+        batch = machine.begin(entries, ())
         while not batch.step():
             pass
 
 
-def stand_alone(wal: Wal, start: Start, machine: Machine) -> Start:
+def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) -> RaftStartState:
     """Makes this member the only member, keeping its whole log (--force-new-cluster).
 
     The commit index on disk lags by at least one write, and only the other members could determine
@@ -221,7 +223,7 @@ def stand_alone(wal: Wal, start: Start, machine: Machine) -> Start:
     changes: list[ConfChange] = []
     own = machine.members.get(own_id)
     if own is None:
-        raise DataDirUnusable(
+        raise DataDirUnusableError(
             f"--force-new-cluster: member {own_id:x} is not in the member list of its own data."
         )
     if own.is_learner:
@@ -241,10 +243,10 @@ def stand_alone(wal: Wal, start: Start, machine: Machine) -> Start:
     floor, terms, _ = start.filed
     filed = Filed(floor, [first for first in terms if first[0] <= last], [])
     base = (last, filed.terms[-1][1] if filed.terms else floor[1])
-    return Start(hard_state, machine.conf_state(), base, appended, filed)
+    return RaftStartState(hard_state, machine.conf_state(), base, appended, filed)
 
 
-def _last_as_member(wal: Wal, start: Start, own_id: int, commit: int) -> int:
+def _last_as_member(wal: Wal, start: RaftStartState, own_id: int, commit: int) -> int:
     """Returns the index of the last entry to keep.
 
     An uncommitted removal of this member is dropped, along with all later entries, because this

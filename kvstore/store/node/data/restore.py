@@ -23,38 +23,38 @@ from typing import IO, Final
 
 import msgpack
 
-from kvstore.store.backup.etcd_log import log_segments, refuse_behind_log
+from kvstore.store.backup.etcd_log import check_not_behind_wal, log_segments
 from kvstore.store.backup.importing import import_file, last_entry
 from kvstore.store.backup.reading import BoltFile, is_bolt
 from kvstore.store.backup.summary import summary
 from kvstore.store.backup.unpacking import UnpackError, unpack
-from kvstore.store.machine import Machine, MachineConfig
-from kvstore.store.machine.auth.records import forget_auth
+from kvstore.store.machine import StateMachine, StateMachineConfig
+from kvstore.store.machine.auth.records import delete_auth
 from kvstore.store.machine.jobs import run
 from kvstore.store.machine.membership import Member
 from kvstore.store.machine.meta import bump_revision, put_member
 from kvstore.store.machine.tables import ALARMS, MEMBERS, REMOVED, REVISIONS
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.bootstrap import first_members
+from kvstore.store.node.data.bootstrap import initial_members
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.errors import StartupError
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.member_checks import cluster_id_of, member_id_of
-from kvstore.store.storage.backup import checked, is_wrapped, unwrap
+from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import SnapshotCorrupt, StorageError
+from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
 from kvstore.store.storage.lmdb_store import LmdbStore
-from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_pieces
+from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_chunks
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import WalIdentity
 from raft.types import NO_NODE, HardState
 
-__all__ = ("RestoreError", "Restored", "SnapshotStatus", "restore", "snapshot_status")
+__all__ = ("RestoreError", "RestoreResult", "SnapshotStatus", "restore", "snapshot_status")
 
 _BUMP_MAX: Final = 2**62
 """The maximum revision bump, which leaves headroom below the protocol's limit of 2**63."""
 
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 _NO_HASH: Final = (
     "has no SHA-256 at its end. If it is the database file of a stopped etcd, add "
     "--skip-hash-check to `snapshot restore`. If it is a backup, it is incomplete; take another "
@@ -90,7 +90,7 @@ class SnapshotStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoreResult:
     """A restored data directory."""
 
     data_dir: Path
@@ -132,7 +132,7 @@ def _unpacked(backup: Path | IO[bytes], scratch: Path) -> Iterator[Path]:
         raise RestoreError(f"{name} cannot be used: {error}") from None
     try:
         yield path
-    except SnapshotCorrupt as error:
+    except SnapshotCorruptError as error:
         raise _unusable(name, error) from None
     except (RestoreError, StorageError) as error:
         raise RestoreError(str(error).replace(str(path), name)) from None
@@ -144,8 +144,8 @@ def _snapshot_status(backup: Path, scratch: Path) -> SnapshotStatus:
     image = scratch / "store.mdb"
     extract_to(disk, path, image)
     path.unlink()
-    with closing(LmdbStore(image, Machine.TABLES)) as store:
-        machine = Machine(store, MachineConfig())
+    with closing(LmdbStore(image, StateMachine.TABLES)) as store:
+        machine = StateMachine(store, StateMachineConfig())
         with machine.view() as view:
             state_hash = run(view.hash())
         with closing(store.read()) as txn:
@@ -156,20 +156,22 @@ def _snapshot_status(backup: Path, scratch: Path) -> SnapshotStatus:
 
 def _etcd_status(backup: Path, scratch: Path) -> SnapshotStatus:
     """Summarizes a backup in etcd's format with the same values as `etcdutl`."""
-    length, _ = checked(OsDisk(), backup, check_hash=False)
+    length, _ = verify_hash(OsDisk(), backup, check_hash=False)
     warnings = [] if is_wrapped(OsDisk(), backup) else [f"the file {_NO_HASH}"]
     with BoltFile(backup, length) as file:
-        found = summary(file, backup)
+        info = summary(file, backup)
         try:
-            refuse_behind_log(backup, last_entry(file)[0], file)
-        except SnapshotCorrupt as error:
-            warnings.append(f"`snapshot restore` rejects this file: {error.why}")
-        with closing(LmdbStore(scratch / "store.mdb", Machine.TABLES, quota_bytes=length)) as store:
+            check_not_behind_wal(backup, last_entry(file)[0], file)
+        except SnapshotCorruptError as error:
+            warnings.append(f"`snapshot restore` rejects this file: {error.reason}")
+        with closing(
+            LmdbStore(scratch / "store.mdb", StateMachine.TABLES, quota_bytes=length)
+        ) as store:
             import_file(file, backup, store)
-            Machine(store, MachineConfig())
+            StateMachine(store, StateMachineConfig())
     warnings += _log_warnings(backup)
     return SnapshotStatus(
-        found.hash, found.revision, found.keys, length, found.version, "bbolt", tuple(warnings)
+        info.hash, info.revision, info.keys, length, info.version, "bbolt", tuple(warnings)
     )
 
 
@@ -192,7 +194,7 @@ def restore(
     check_hash: bool = True,
     bump_revision: int = 0,
     users: bool = True,
-) -> Restored:
+) -> RestoreResult:
     """Creates `data_dir` from a backup, for a member of a new cluster.
 
     `bump_revision` raises the revision by that amount and marks all earlier revisions as compacted.
@@ -209,7 +211,7 @@ def restore(
                 f'data-dir "{directory}" exists and is not empty; choose another directory'
             )
     try:
-        first_members(initial_cluster, token)  # rejects duplicate peer URLs
+        initial_members(initial_cluster, token)  # rejects duplicate peer URLs
         with ExitStack() as undo:
             _create(data_dir, undo)
             # Take the lock before registering any cleanup of the contents, which may belong to
@@ -225,14 +227,14 @@ def restore(
                 scratch = files.scratch_dir()
                 finish.callback(shutil.rmtree, scratch, ignore_errors=True)
                 with _unpacked(backup, scratch) as path:
-                    made = _fill(
+                    restored = _fill(
                         files, config, path, check_hash=check_hash, bump=bump_revision, users=users
                     )
-                    made = replace(made, warnings=_log_warnings(path))
+                    restored = replace(restored, warnings=_log_warnings(path))
             undo.pop_all()
     except (StartupError, StorageError) as error:
         raise RestoreError(str(error)) from None
-    return made
+    return restored
 
 
 def _contents(directory: Path, targets: Sequence[Path]) -> list[Path]:
@@ -275,10 +277,10 @@ def _config(
 ) -> NodeConfig:
     """Validates the settings and returns the member's configuration."""
     if name not in initial_cluster:
-        known = ", ".join(initial_cluster) or "no members"
+        names = ", ".join(initial_cluster) or "no members"
         raise RestoreError(
             f'couldn\'t find local name "{name}" in the initial cluster configuration, which '
-            f"lists {known}; set --name to one of them"
+            f"lists {names}; set --name to one of them"
         )
     if sorted(initial_cluster[name]) != sorted(own):
         raise RestoreError(
@@ -305,14 +307,14 @@ def _fill(
     check_hash: bool,
     bump: int,
     users: bool,
-) -> Restored:
+) -> RestoreResult:
     cluster = config.initial_cluster
     fill = _fill_from_etcd if is_bolt(OsDisk(), backup) else _fill_from_snapshot
     store, (index, term), content = fill(files, backup, check_hash)
-    token = config.initial_cluster_token + _history(content, cluster, bump, users)
-    members = first_members(cluster, token)
-    _begin_anew(store, members, bump, users=users)
-    revision = Machine(store, files.machine_config).revision
+    token = config.initial_cluster_token + _state_digest(content, cluster, bump, users)
+    members = initial_members(cluster, token)
+    _reset_cluster_state(store, members, bump, users=users)
+    revision = StateMachine(store, files.machine_config).revision
     cluster_id = cluster_id_of(members)
     own_id = member_id_of(cluster[config.name], token)
     # This replaces the snapshot from the backup. Create the WAL last, because its existence marks
@@ -321,7 +323,7 @@ def _fill(
     hard_state = HardState(term=term, vote=NO_NODE, commit=index)
     wal = files.create_log(WalIdentity(cluster_id, own_id), (index, term), hard_state)
     wal.close()
-    return Restored(config.data_dir, own_id, cluster_id, revision)
+    return RestoreResult(config.data_dir, own_id, cluster_id, revision)
 
 
 def _fill_from_etcd(
@@ -333,10 +335,10 @@ def _fill_from_etcd(
     """
     if check_hash and not is_wrapped(OsDisk(), backup):
         raise RestoreError(f"{backup} {_NO_HASH}")
-    length, content = checked(OsDisk(), backup, check_hash=check_hash)
+    length, content = verify_hash(OsDisk(), backup, check_hash=check_hash)
     with BoltFile(backup, length) as file:
         index, term = last_entry(file)
-        refuse_behind_log(backup, index, file)
+        check_not_behind_wal(backup, index, file)
         store = files.open_store()
         import_file(file, backup, store)
         return store, (index, term), content
@@ -349,25 +351,29 @@ def _fill_from_snapshot(
     disk = OsDisk()
     snapshot, header = unwrap(disk, backup, files.snapshot_dir, check_hash=check_hash)
     content = hashlib.sha256()
-    for piece in raw_pieces(disk, snapshot, _PIECE_BYTES):
-        content.update(piece)
+    for chunk in raw_chunks(disk, snapshot, _CHUNK_BYTES):
+        content.update(chunk)
     store = files.rebuild_store(header.index, header.term)
     return store, (header.index, header.term), content.digest()
 
 
-def _unusable(backup: str, error: SnapshotCorrupt) -> RestoreError:
+def _unusable(backup: str, error: SnapshotCorruptError) -> RestoreError:
     where = f" (byte {error.offset:,})" if error.offset else ""
-    return RestoreError(f"{backup} cannot be used: {error.why}{where}; take another backup")
+    return RestoreError(f"{backup} cannot be used: {error.reason}{where}; take another backup")
 
 
-def _history(content: bytes, cluster: Mapping[str, Sequence[str]], bump: int, users: bool) -> str:
+def _state_digest(
+    content: bytes, cluster: Mapping[str, Sequence[str]], bump: int, users: bool
+) -> str:
     """Returns a digest that identifies the restored state."""
     members = sorted((name, sorted(urls)) for name, urls in cluster.items())
     changes = msgpack.packb([members, bump, users])
     return hashlib.sha256(content + changes).hexdigest()
 
 
-def _begin_anew(store: Store, members: Mapping[int, Member], bump: int, *, users: bool) -> None:
+def _reset_cluster_state(
+    store: Store, members: Mapping[int, Member], bump: int, *, users: bool
+) -> None:
     """Replaces the members, clears alarms, and applies the restore options.
 
     The new members have new IDs, so the old members' history is irrelevant.
@@ -380,7 +386,7 @@ def _begin_anew(store: Store, members: Mapping[int, Member], bump: int, *, users
         for number, member in members.items():
             put_member(txn, number, member)
         if not users:
-            forget_auth(txn)
+            delete_auth(txn)
         if bump:
             bump_revision(txn, bump)
         txn.commit()

@@ -28,12 +28,12 @@ from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
     LOG_BEHIND_SNAPSHOT_BYTES,
     SNAPSHOT_CHECK_S,
-    SNAPSHOT_FILES_KEPT,
+    SNAPSHOT_FILES_RETAINED,
     SNAPSHOT_RETRY_S,
     SNAPSHOT_SEND_RETRY_S,
 )
 from kvstore.store.node.transport import PeerTransport
-from kvstore.store.storage.errors import CopyStopped, StorageError, StoreCorrupt
+from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreCorruptError
 from raft.errors import RaftError
 from raft.messages import InstallSnapshot
 from raft.types import SnapshotMeta
@@ -46,11 +46,11 @@ _LOG = logging.getLogger(__name__)
 class _StoreReplacer(Protocol):
     async def prepare(self, meta: SnapshotMeta, /) -> None: ...
 
-    def forget(self, meta: SnapshotMeta, /) -> None: ...
+    def discard_prepared(self, meta: SnapshotMeta, /) -> None: ...
 
 
 class _Runtime(StorageContext, Protocol):
-    """The part of `Running` that snapshots use."""
+    """The part of `MemberRuntime` that snapshots use."""
 
     peers: PeerTransport
 
@@ -64,15 +64,15 @@ class Snapshots:
     def __init__(self, running: _Runtime) -> None:
         self._running = running
         self._files = running.opened.files
-        self._making = asyncio.Lock()
+        self._create_lock = asyncio.Lock()
         self._copies_held = False
         self._sends: dict[int, asyncio.Task[None]] = {}
         self._periodic: asyncio.Task[None] | None = None
-        self._kept: list[SnapshotFile] = []
+        self._retained: list[SnapshotFile] = []
         """The snapshots from which this member may have to recover."""
         self.latest: SnapshotFile | None = None
         """The newest snapshot that is not ahead of the applied state."""
-        self._look()
+        self._rescan()
         self._sent: dict[int, int] = {}
         """The index of the snapshot being sent to each follower, which will need the entries after
         it."""
@@ -110,10 +110,10 @@ class Snapshots:
                 self._files.check_written()
                 if self.due():
                     await self.make()
-            except CopyStopped:
+            except CopyCanceledError:
                 continue
-            except StoreCorrupt as error:
-                self._running.loop.broken(error)
+            except StoreCorruptError as error:
+                self._running.loop.fail(error)
             except StorageError as error:
                 # The WAL keeps growing; a later attempt may find enough space.
                 _LOG.error("cannot create a snapshot: %s", error)
@@ -129,7 +129,9 @@ class Snapshots:
             return False  # The store is being replaced.
         since = self.latest.index if self.latest is not None else 0
         applied = running.core.applier.applied_index
-        if applied > since and (self._lacks_a_second(applied) or faults.maybe("snapshot.now")):
+        if applied > since and (
+            self._needs_second_snapshot(applied) or faults.maybe("snapshot.now")
+        ):
             return True
         config = running.config
         if applied - since < config.snapshot_count:
@@ -138,14 +140,14 @@ class Snapshots:
         in_use_bytes = self._files.store_sizes().in_use_bytes
         return grown >= max(config.snapshot_min_wal_bytes, in_use_bytes // 2)
 
-    def _lacks_a_second(self, applied: int) -> bool:
+    def _needs_second_snapshot(self, applied: int) -> bool:
         """Returns whether recovery depends on a single snapshot, as after a bootstrap or install.
 
         If that file were corrupt, the member would lose its state at the next power failure.
         """
         floor = self._running.core.raft.floor_index
-        usable = [file for file in self._kept if floor <= file.index <= applied]
-        return floor > 0 and len(usable) < SNAPSHOT_FILES_KEPT
+        usable = [file for file in self._retained if floor <= file.index <= applied]
+        return floor > 0 and len(usable) < SNAPSHOT_FILES_RETAINED
 
     async def make(self, *, awaited: bool = False) -> SnapshotFile:
         """Takes a snapshot, and releases the WAL up to the previous one.
@@ -153,35 +155,35 @@ class Snapshots:
         `awaited` means that a follower is waiting for it.
         """
         running = self._running
-        async with self._making:
-            running.core.applier.settle()
-            self._files.refuse_without_room()
+        async with self._create_lock:
+            running.core.applier.flush()
+            self._files.require_snapshot_space()
             with running.metrics.backend_snapshot_seconds.time():
-                made = await running.copies.run(
+                snapshot = await running.copies.run(
                     lambda: self._files.write_snapshot(
                         running.cluster_id, stop=lambda: self._copies_held, awaited=awaited
                     )
                 )
-            self.latest = made
-            _LOG.info("saved snapshot at index %d, term %d", made.index, made.term)
-            await running.copies.run(lambda: self._files.prune(SNAPSHOT_FILES_KEPT))
+            self.latest = snapshot
+            _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
+            await running.copies.run(lambda: self._files.prune(SNAPSHOT_FILES_RETAINED))
             # Another snapshot may have been received meanwhile.
-            self._kept = self._files.snapshots()
+            self._retained = self._files.snapshots()
             unneeded = self._unneeded()
             running.core.raft.compact_log(unneeded)
             try:
                 removed = await running.loop.disk.run(lambda: running.opened.wal.release(unneeded))
-                for give_back in removed:
-                    await running.copies.run(give_back)
+                for release in removed:
+                    await running.copies.run(release)
             except StorageError as error:
-                running.loop.broken(error)
-            return made
+                running.loop.fail(error)
+            return snapshot
 
     def _unneeded(self) -> int:
         """Returns the last index that the WAL may release."""
         raft = self._running.core.raft
         # A snapshot that was received but not installed may be ahead of the state.
-        covered, before = min(min(self._kept).index, raft.applied_index), self._covered
+        covered, before = min(min(self._retained).index, raft.applied_index), self._covered
         self._covered = covered
         needed = [
             follower.match
@@ -212,8 +214,8 @@ class Snapshots:
             _LOG.info("sending snapshot at index %d to %x", file.index, peer_id)
             if await running.peers.send_snapshot(peer_id, message, file.path):
                 sent = file.index
-        except StoreCorrupt as error:
-            running.loop.broken(error)
+        except StoreCorruptError as error:
+            running.loop.fail(error)
         except (StorageError, RaftError, OSError, EOFError, TimeoutError) as error:
             _LOG.warning("could not send a snapshot to %x: %s", peer_id, error)
         except Exception:
@@ -243,9 +245,9 @@ class Snapshots:
         """Returns a recent snapshot that the WAL continues from, creating one if necessary."""
         if self.latest is not None and self._is_usable(self.latest):
             return self.latest
-        if self._making.locked():
+        if self._create_lock.locked():
             # A snapshot that is already in progress may serve this follower too.
-            async with self._making:
+            async with self._create_lock:
                 pass
             if self.latest is not None and self._is_usable(self.latest):
                 return self.latest
@@ -282,10 +284,10 @@ class Snapshots:
         running.loop.turn_now()
         meta = message.meta
         if running.core.raft.wanted_snapshot == meta:
-            self._kept = [*self._kept, SnapshotFile(meta.index, meta.term, path)]
+            self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
             return
         _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)
-        running.swaps.forget(meta)
+        running.swaps.discard_prepared(meta)
         running.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
 
     def _discard(self, path: Path) -> None:
@@ -295,16 +297,16 @@ class Snapshots:
         acknowledgment made the leader resend the snapshot that this member's WAL starts from, or
         when the snapshot has since been received again and accepted.
         """
-        if all(path != file.path for file in self._kept):
+        if all(path != file.path for file in self._retained):
             self._files.discard(path)
 
     def installed(self) -> None:
         """Records that a received snapshot has been installed."""
-        self._look()
+        self._rescan()
 
-    def _look(self) -> None:
-        self._kept = self._files.snapshots()
+    def _rescan(self) -> None:
+        self._retained = self._files.snapshots()
         # A snapshot that was received but never installed may belong to another history, because
         # --force-new-cluster can replace its entries.
         applied = self._running.core.applier.applied_index
-        self.latest = max((file for file in self._kept if file.index <= applied), default=None)
+        self.latest = max((file for file in self._retained if file.index <= applied), default=None)

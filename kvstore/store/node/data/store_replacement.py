@@ -14,7 +14,7 @@ from typing import Protocol
 
 from kvstore.base import faults
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
@@ -32,7 +32,7 @@ _POLL_S = 0.002
 
 
 class _Runtime(StorageContext, Protocol):
-    """The part of `Running` that store replacement uses."""
+    """The part of `MemberRuntime` that store replacement uses."""
 
     snapshots: Snapshots
     backups: Backups
@@ -84,7 +84,7 @@ class StoreSwaps:
             running.snapshots.allow_copies()
         self._prepared = meta
 
-    def forget(self, meta: SnapshotMeta) -> None:
+    def discard_prepared(self, meta: SnapshotMeta) -> None:
         """Discards the store that was prepared for a snapshot that is not needed."""
         if self._prepared == meta:
             self._prepared = None
@@ -111,7 +111,7 @@ class StoreSwaps:
             core.pause()
             await self._quiesce()
             files = running.opened.files
-            hard_state = core.state_behind_snapshot(persist)
+            hard_state = core.hard_state_after_snapshot(persist)
             faults.point("install.before")
             if self._prepared != meta:
                 await self._extract(meta)
@@ -146,7 +146,7 @@ class StoreSwaps:
             if self._closed:
                 raise STOPPED
             self._prepared = None  # The copy overwrites the prepared store.
-            await running.backups.leave_store()
+            await running.backups.detach_from_store()
             running.core.pause()
             await self._quiesce()
             machine = running.core.machine
@@ -162,7 +162,7 @@ class StoreSwaps:
             except StorageError as error:
                 if not files.store_open or files.store is not store:
                     # The old store has been closed, so the swap cannot be rolled back.
-                    running.loop.broken(error)
+                    running.loop.fail(error)
                 raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
             finally:
                 running.core.resume(machine)
@@ -182,13 +182,13 @@ class StoreSwaps:
             await asyncio.sleep(_POLL_S)
         core.hub.restored()  # Makes replaying watchers release their view.
 
-    async def _replace(self, make: Callable[[], Store]) -> Machine:
+    async def _replace(self, make: Callable[[], Store]) -> StateMachine:
         """Runs `make`, which closes the store and opens the next one, in the copy thread."""
         running = self._running
 
-        def replace() -> tuple[Store, Machine]:
+        def replace() -> tuple[Store, StateMachine]:
             store = make()
-            return store, Machine(store, running.opened.files.machine_config)
+            return store, StateMachine(store, running.opened.files.machine_config)
 
         files = running.opened.files
         files.begin_swap()

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.kubernetes.access import from_file, from_pod, pick
-from kvstore.base.documents import BadDocument
-from tests.support.certificates import Authority
+from kvstore.agent.kubernetes.access import from_file, from_pod, load_access
+from kvstore.base.documents import DocumentError
+from tests.support.certificates import CertificateAuthority
 
 FILE = """\
 apiVersion: v1
@@ -44,7 +44,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_current_context_is_the_default(file: Path) -> None:
-    access = pick(str(file), "")
+    access = load_access(str(file), "")
     assert (access.server, access.server_name) == ("https://10.0.0.1:6443", "kubernetes")
     assert access.context.verify_mode is ssl.CERT_REQUIRED
     assert access.credentials() == "Bearer first"
@@ -53,14 +53,14 @@ def test_current_context_is_the_default(file: Path) -> None:
 
 
 def test_context_is_selected_by_name(file: Path) -> None:
-    access = pick("", "by-name", {"KUBECONFIG": str(file), "KUBERNETES_SERVICE_HOST": "h"})
+    access = load_access("", "by-name", {"KUBECONFIG": str(file), "KUBERNETES_SERVICE_HOST": "h"})
     assert access.server == "https://10.0.0.2"
     assert access.context.verify_mode is ssl.CERT_NONE
     assert access.credentials() == "Basic YW5uOnNlY3JldA=="
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "said"),
+    ("before", "after", "message"),
     [
         ("current-context: here", "", "current-context is not set"),
         ("cluster: c,", "cluster: x,", "clusters has no entry 'x'"),
@@ -69,15 +69,15 @@ def test_context_is_selected_by_name(file: Path) -> None:
         ("clusters:", "clusters: [", "invalid YAML"),
     ],
 )
-def test_invalid_kubeconfig_is_reported(file: Path, before: str, after: str, said: str) -> None:
+def test_invalid_kubeconfig_is_reported(file: Path, before: str, after: str, message: str) -> None:
     assert before in FILE
     file.write_text(FILE.replace(before, after, 1))
-    with pytest.raises(BadDocument, match=said):
+    with pytest.raises(DocumentError, match=message):
         from_file(file)
 
 
 def test_a_pod_uses_its_service_account(tmp_path: Path) -> None:
-    Authority(tmp_path, "ca").file.rename(tmp_path / "ca.crt")
+    CertificateAuthority(tmp_path, "ca").file.rename(tmp_path / "ca.crt")
     (tmp_path / "token").write_text("of the pod")
     variables = {"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "443"}
     access = from_pod(variables, tmp_path)

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from kvstore.agent.kubernetes.objects import Name
-from kvstore.agent.kubernetes.publishing import published, with_fields
-from kvstore.agent.kubernetes.registering import Wanted, instances_of
+from kvstore.agent.kubernetes.publishing import desired_objects, with_fields
+from kvstore.agent.kubernetes.registering import ServiceSelector, instances_of
 from kvstore.model.instances import Instance, Status
 
 NAME = Name("shop", "cart")
@@ -16,10 +16,12 @@ READY = {"ready": True, "serving": True, "terminating": False}
 ENDING = {"ready": False, "serving": True, "terminating": True}
 
 
-def seen(endpoints: list[dict[str, Any]], wanted: Wanted | None = None, **fields: Any) -> Any:
+def seen(
+    endpoints: list[dict[str, Any]], selector: ServiceSelector | None = None, **fields: Any
+) -> Any:
     """Returns the snapshot for one Service with these endpoints."""
     labels = fields.pop("labels", {})
-    found = {
+    result = {
         "metadata": {"namespace": "shop", "labels": {"kubernetes.io/service-name": "cart"}},
         "addressType": "IPv4",
         "ports": [{"name": "", "port": 80}, {"name": "dns", "port": 53, "protocol": "UDP"}],
@@ -27,7 +29,9 @@ def seen(endpoints: list[dict[str, Any]], wanted: Wanted | None = None, **fields
         **fields,
     }
     services = {NAME: {"metadata": {"namespace": "shop", "name": "cart", "labels": labels}}}
-    return instances_of(services, [found], {}, "eu", wanted or Wanted(frozenset({"shop"})))
+    return instances_of(
+        services, [result], {}, "eu", selector or ServiceSelector(frozenset({"shop"}))
+    )
 
 
 @pytest.mark.parametrize(
@@ -42,8 +46,8 @@ def seen(endpoints: list[dict[str, Any]], wanted: Wanted | None = None, **fields
 )
 def test_conditions_map_to_statuses(conditions: dict[str, bool], status: Status | None) -> None:
     endpoint = {"addresses": ["10.0.0.1"], "conditions": conditions}
-    found = seen([endpoint]).instances
-    assert [each.status for each in found] == ([status] if status else [])
+    result = seen([endpoint]).instances
+    assert [each.status for each in result] == ([status] if status else [])
 
 
 def test_instance_has_the_endpoint_attributes() -> None:
@@ -55,19 +59,25 @@ def test_instance_has_the_endpoint_attributes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "labels", "registered"),
+    ("selector", "labels", "registered"),
     [
-        (Wanted(frozenset({"shop"})), {}, True),
-        (Wanted(frozenset({""})), {}, True),
-        (Wanted(frozenset({"other"})), {}, False),
-        (Wanted(frozenset({"shop"})), {"kvstore.register": "false"}, False),
-        (Wanted(frozenset({"shop"}), only_labelled=True), {}, False),
-        (Wanted(frozenset({"shop"}), only_labelled=True), {"kvstore.register": "true"}, True),
+        (ServiceSelector(frozenset({"shop"})), {}, True),
+        (ServiceSelector(frozenset({""})), {}, True),
+        (ServiceSelector(frozenset({"other"})), {}, False),
+        (ServiceSelector(frozenset({"shop"})), {"kvstore.register": "false"}, False),
+        (ServiceSelector(frozenset({"shop"}), only_labeled=True), {}, False),
+        (
+            ServiceSelector(frozenset({"shop"}), only_labeled=True),
+            {"kvstore.register": "true"},
+            True,
+        ),
     ],
 )
-def test_service_selection(wanted: Wanted, labels: dict[str, str], registered: bool) -> None:
-    found = seen([{"addresses": ["10.0.0.1"]}], wanted, labels=labels)
-    assert bool(found.instances) is registered
+def test_service_selection(
+    selector: ServiceSelector, labels: dict[str, str], registered: bool
+) -> None:
+    result = seen([{"addresses": ["10.0.0.1"]}], selector, labels=labels)
+    assert bool(result.instances) is registered
 
 
 def test_published_slices_are_not_registered_again() -> None:
@@ -80,9 +90,9 @@ def test_published_slices_are_not_registered_again() -> None:
 
 
 def test_invalid_names_are_skipped_with_a_reason() -> None:
-    found = seen([{"addresses": ["10.0.0.1"], "targetRef": {"name": "x" * 130}}])
-    assert not found.instances
-    assert "is too long" in next(iter(found.left_out.values()))
+    result = seen([{"addresses": ["10.0.0.1"], "targetRef": {"name": "x" * 130}}])
+    assert not result.instances
+    assert "is too long" in next(iter(result.skipped.values()))
 
 
 def instance(id: str, address: str, port: int = 80, **fields: Any) -> Instance:
@@ -90,7 +100,7 @@ def instance(id: str, address: str, port: int = 80, **fields: Any) -> Instance:
 
 
 def test_slices_are_split_by_address_family_and_ports() -> None:
-    found = published(
+    result = desired_objects(
         NAME,
         [
             instance("a", "10.0.0.1"),
@@ -103,8 +113,8 @@ def test_slices_are_split_by_address_family_and_ports() -> None:
             instance("h", "127.0.0.1"),
         ],
     )
-    assert found is not None
-    assert found.service["spec"]["ports"] == [
+    assert result is not None
+    assert result.service["spec"]["ports"] == [
         {"name": "http", "port": 80, "protocol": "TCP", "targetPort": 80}
     ]
     slices = {
@@ -112,34 +122,34 @@ def test_slices_are_split_by_address_family_and_ports() -> None:
             (*endpoint["addresses"], endpoint["conditions"]["ready"])
             for endpoint in each["endpoints"]
         ]
-        for each in found.slices
+        for each in result.slices
     }
     assert slices == {
         ("IPv4", 80): [("10.0.0.1", True), ("10.0.0.2", True), ("10.0.0.5", False)],
         ("IPv4", 8080): [("10.0.0.3", True)],
         ("IPv6", 80): [("fd00::1", True)],
     }
-    assert set(found.left_out) == {"g", "h"}
-    assert len({each["metadata"]["name"] for each in found.slices}) == 3
+    assert set(result.skipped) == {"g", "h"}
+    assert len({each["metadata"]["name"] for each in result.slices}) == 3
 
 
 def test_a_slice_has_a_thousand_addresses_at_most() -> None:
-    found = published(
+    result = desired_objects(
         NAME, [instance(f"{n:04}", f"10.0.{n // 250}.{n % 250 + 1}") for n in range(2500)]
     )
-    assert found is not None
-    assert [len(each["endpoints"]) for each in found.slices] == [1000, 1000, 500]
+    assert result is not None
+    assert [len(each["endpoints"]) for each in result.slices] == [1000, 1000, 500]
 
 
 def test_nothing_is_published_without_an_instance() -> None:
-    assert published(NAME, [instance("a", "10.0.0.1", reported=Status.DOWN)]) is None
+    assert desired_objects(NAME, [instance("a", "10.0.0.1", reported=Status.DOWN)]) is None
 
 
 def test_fields_set_by_kubernetes_are_preserved() -> None:
-    found = published(NAME, [instance("a", "10.0.0.1")])
-    assert found is not None
-    there = with_fields({"spec": {"clusterIP": "10.9.9.9"}, "status": {}}, found.service)
-    assert there is not None
-    assert there["spec"]["clusterIP"] == "10.9.9.9"
-    assert there["status"] == {}
-    assert with_fields(there, found.service) is None
+    result = desired_objects(NAME, [instance("a", "10.0.0.1")])
+    assert result is not None
+    merged = with_fields({"spec": {"clusterIP": "10.9.9.9"}, "status": {}}, result.service)
+    assert merged is not None
+    assert merged["spec"]["clusterIP"] == "10.9.9.9"
+    assert merged["status"] == {}
+    assert with_fields(merged, result.service) is None

@@ -25,11 +25,11 @@ class Registry(FakeRegistry):
 
     def __init__(self) -> None:
         super().__init__()
-        self.asked: list[Any] = []
+        self.requests: list[Any] = []
         self.settings = pb.Settings()
 
     def _ListServices(self, request: Any, context: Any) -> Any:
-        self.asked.append(request)
+        self.requests.append(request)
         summary = pb.ServiceSummary(instances=len(self.instances), routable=1)
         summary.name.namespace, summary.name.service = "default", "payment"
         summary.by_status["UP"] = 1
@@ -37,7 +37,7 @@ class Registry(FakeRegistry):
         return pb.ListServicesResponse(header=self._header(), services=[summary])
 
     def _GetInstances(self, request: Any, context: Any) -> Any:
-        self.asked.append(request)
+        self.requests.append(request)
         response = super()._GetInstances(request, context)
         if request.selection.health == pb.Selection.ALL:
             del response.instances[:]
@@ -45,11 +45,11 @@ class Registry(FakeRegistry):
         return response
 
     def _Drain(self, request: Any, context: Any) -> Any:
-        self.asked.append(request)
+        self.requests.append(request)
         return pb.DrainResponse(header=self._header(), instances=self.instances.values())
 
     def _EndGuard(self, request: Any, context: Any) -> Any:
-        self.asked.append(request)
+        self.requests.append(request)
         return pb.EndGuardResponse(header=self._header(), held=3)
 
     def _GetSettings(self, request: Any, context: Any) -> Any:
@@ -60,11 +60,11 @@ class Registry(FakeRegistry):
         return pb.SetSettingsResponse()
 
     def _History(self, request: Any, context: Any) -> Any:
-        self.asked.append(request)
+        self.requests.append(request)
         return pb.HistoryResponse(header=self._header(), as_of_revision=9, as_of_ms=1_000)
 
     def _Explain(self, request: Any, context: Any) -> Any:
-        self.asked.append(request)
+        self.requests.append(request)
         finding = pb.Finding(rule="heartbeat", passes=False, text="none")
         return pb.ExplainResponse(findings=[finding], verdict="it missed its heartbeat")
 
@@ -110,8 +110,8 @@ def test_one_shot_registration_and_output_formats(shell: Shell) -> None:
     assert done.stdout == "payment/p-1 at 127.0.0.1:8080 is registered\n"
     assert "marked DOWN in 86400s" in done.stderr
     (found,) = shell.json("get", "payment")
-    wanted = {"id": "p-1", "address": "127.0.0.1", "port": 8080, "status": "UP", "tags": ["blue"]}
-    assert wanted.items() <= found.items()
+    expected = {"id": "p-1", "address": "127.0.0.1", "port": 8080, "status": "UP", "tags": ["blue"]}
+    assert expected.items() <= found.items()
     lines = shell.run("get", "payment").stdout.splitlines()
     assert lines[0].split()[:3] == ["ID", "ADDRESS", "STATUS"]
     assert lines[1].split()[:3] == ["p-1", "127.0.0.1:8080", "UP"]
@@ -130,14 +130,14 @@ def test_address_may_include_the_port(shell: Shell, registry: Registry) -> None:
 
 
 def test_flags_override_json_fields(shell: Shell, registry: Registry) -> None:
-    told = '{"port": 1, "zone": "a", "ttl_s": 20, "weight": 5}'
-    shell.run("register", "payment", "--json", "-", "--zone=b", "--weight=0", input=told)
+    data = '{"port": 1, "zone": "a", "ttl_s": 20, "weight": 5}'
+    shell.run("register", "payment", "--json", "-", "--zone=b", "--weight=0", input=data)
     (came,) = registry.registered
     assert (came.zone, came.ttl_s, came.weight, came.ports[0].number) == ("b", 20, 0, 1)
 
 
 @pytest.mark.parametrize(
-    ("argv", "given", "code", "said"),
+    ("argv", "stdin", "code", "message"),
     [
         ([], "", 128, "no port specified"),
         (["--address=a:80", "--port=81"], "", 128, "has port 80, but the main port is 81"),
@@ -154,22 +154,22 @@ def test_flags_override_json_fields(shell: Shell, registry: Registry) -> None:
     ],
 )
 def test_invalid_registration(
-    shell: Shell, registry: Registry, argv: list[str], given: str, code: int, said: str
+    shell: Shell, registry: Registry, argv: list[str], stdin: str, code: int, message: str
 ) -> None:
-    done = shell.run("register", "payment", *argv, code=code, input=given)
-    assert said in done.stderr
+    done = shell.run("register", "payment", *argv, code=code, input=stdin)
+    assert message in done.stderr
     assert registry.registered == []
 
 
 def test_server_error_is_printed_unchanged(shell: Shell, registry: Registry) -> None:
-    sentence = "registry: the port main is 70000; 1 to 65535 are allowed"
-    registry.fail["Register"] = (grpc.StatusCode.INVALID_ARGUMENT, sentence)
-    assert shell.run("register", "a", "--port=70000", code=1).stderr == f"Error: {sentence}\n"
+    message = "registry: the port main is 70000; 1 to 65535 are allowed"
+    registry.fail["Register"] = (grpc.StatusCode.INVALID_ARGUMENT, message)
+    assert shell.run("register", "a", "--port=70000", code=1).stderr == f"Error: {message}\n"
 
 
 def test_unknown_namespace_error_has_a_hint(shell: Shell, registry: Registry) -> None:
-    sentence = "registry: there is no namespace 'shop'; make it first (CreateNamespace)"
-    registry.fail["Register"] = (grpc.StatusCode.NOT_FOUND, sentence)
+    message = "registry: there is no namespace 'shop'; make it first (CreateNamespace)"
+    registry.fail["Register"] = (grpc.StatusCode.NOT_FOUND, message)
     done = shell.run("register", "a", "-n", "shop", "--port=1", code=1)
     advice = "create it with `kvstore service namespace create shop`"
     assert done.stderr == f"Error: there is no namespace 'shop'; {advice}\n"
@@ -180,9 +180,9 @@ def test_get_lists_all_instances_by_default(shell: Shell, registry: Registry) ->
     assert [each["status"] for each in shell.json("get", "payment")] == ["STARTING"]
     assert shell.json("get", "payment", "--healthy") == []
     shell.json("get", "payment", "--healthy-or-else-all", "--tag=a", "--tag=b", "--zone=z")
-    asked = registry.asked[-1].selection
-    assert asked.health == pb.Selection.HEALTHY_OR_ELSE_ALL
-    assert (list(asked.tags), asked.prefer_zone) == (["a", "b"], "z")
+    requests = registry.requests[-1].selection
+    assert requests.health == pb.Selection.HEALTHY_OR_ELSE_ALL
+    assert (list(requests.tags), requests.prefer_zone) == (["a", "b"], "z")
     assert "mutually exclusive" in shell.run("get", "p", "--all", "--healthy", code=128).stderr
     assert "--only-zone requires --zone" in shell.run("get", "p", "--only-zone", code=128).stderr
 
@@ -206,7 +206,7 @@ def test_draining_all_instances_requires_the_flag(shell: Shell, registry: Regist
         "instances": [],
         "acknowledged": None,
     }
-    assert (registry.asked[-1].wait.timeout_ms, registry.asked[-1].reason) == (1000, "moving")
+    assert (registry.requests[-1].wait.timeout_ms, registry.requests[-1].reason) == (1000, "moving")
 
 
 def test_deregister_waits_for_acknowledgments(shell: Shell, registry: Registry) -> None:
@@ -227,12 +227,12 @@ def test_self_preservation_settings_and_namespaces(shell: Shell, registry: Regis
     assert shell.run("guard", "lift", "payment").stdout.startswith(
         "3 instances of payment marked DOWN"
     )
-    assert not registry.asked[-1].confirm
+    assert not registry.requests[-1].confirm
     assert shell.json("guard", "confirm", "payment")["held"] == 3
-    assert registry.asked[-1].confirm
+    assert registry.requests[-1].confirm
     shell.run("settings", "set", "payment", "--percent=50")
-    told = shell.json("settings", "set", "payment", "--window=1m", "--guard=off")
-    assert (told["guard_percent"], told["guard_window_s"], told["guard_enabled"]) == (50, 60, False)
+    data = shell.json("settings", "set", "payment", "--window=1m", "--guard=off")
+    assert (data["guard_percent"], data["guard_window_s"], data["guard_enabled"]) == (50, 60, False)
     assert shell.json("settings", "set", "payment", "--reset")["guard_percent"] is None
     assert "nothing to change" in shell.run("settings", "set", "payment", code=128).stderr
     assert shell.json("namespace", "list") == ["default", "shop"]
@@ -242,14 +242,14 @@ def test_self_preservation_settings_and_namespaces(shell: Shell, registry: Regis
 
 def test_history_and_explain(shell: Shell, registry: Registry) -> None:
     assert shell.json("history", "payment") == []
-    assert registry.asked[-1].newest_first
+    assert registry.requests[-1].newest_first
     then = shell.json("history", "payment", "--at", "2026-01-01T12:00:00Z")
     assert then["revision"] == 9
-    assert registry.asked[-1].time_ms == 1_767_268_800_000
+    assert registry.requests[-1].time_ms == 1_767_268_800_000
     shell.run("history", "payment", "--at=1m", "--revision=3", code=128)
     shell.run("history", "--revision=3", code=128)
     assert "✗ heartbeat  none" in shell.run("explain", "payment", "p-1", "--tag=x").stdout
-    assert list(registry.asked[-1].selection.tags) == ["x"]
+    assert list(registry.requests[-1].selection.tags) == ["x"]
     assert shell.json("explain", "payment", "p-1")["findings"][0]["passes"] is False
 
 
@@ -287,7 +287,7 @@ COMMAND = (sys.executable, "-m", "kvstore.cli.main")
 
 
 @contextlib.contextmanager
-def begun(shell: Shell, *argv: str) -> Iterator[subprocess.Popen[str]]:
+def started(shell: Shell, *argv: str) -> Iterator[subprocess.Popen[str]]:
     process = subprocess.Popen(
         [*COMMAND, shell.where, "service", *argv],
         cwd=ROOT,
@@ -304,7 +304,7 @@ def begun(shell: Shell, *argv: str) -> Iterator[subprocess.Popen[str]]:
 
 def test_watch_streams_one_json_object_per_line(shell: Shell) -> None:
     shell.run("register", "payment", "--id=p-1", "--port=1")
-    with begun(shell, "watch", "payment", "-w", "json") as watch:
+    with started(shell, "watch", "payment", "-w", "json") as watch:
         assert watch.stdout is not None
         first = json.loads(watch.stdout.readline())
         assert (first["event"], first["snapshot"]) == ("registered", True)
@@ -322,7 +322,7 @@ def test_heartbeat_registration_is_removed_on_exit(
     shell: Shell, registry: Registry, number: signal.Signals
 ) -> None:
     flags = ("--id=p-1", "--port=1", "--heartbeat", "--ttl=1s")
-    with begun(shell, "register", "payment", *flags) as running:
+    with started(shell, "register", "payment", *flags) as running:
         assert running.stdout is not None
         assert running.stdout.readline() == "payment/p-1 at 127.0.0.1:1 is registered\n"
         assert registry.instances["p-1"].ttl_s == 1

@@ -15,7 +15,7 @@ from kvstore.cli.exits import CliError
 from kvstore.cli.services import hosts
 from kvstore.client import KvError, PermissionDeniedError
 from kvstore.client.registry import (
-    Acknowledged,
+    AckSummary,
     DrainResult,
     Instance,
     RegistryHeader,
@@ -64,8 +64,8 @@ class Registry:
             raise KvError("gone", code=Code.NOT_FOUND)
         self.drained.append(service)
         found = instance(namespace, service, "h")
-        heard = Acknowledged(complete=True, acknowledged=2, cannot_acknowledge={"dns": 1})
-        return DrainResult(RegistryHeader(), (found,), heard)
+        acks = AckSummary(complete=True, acknowledged=2, cannot_acknowledge={"dns": 1})
+        return DrainResult(RegistryHeader(), (found,), acks)
 
 
 def client(*readable: str) -> Any:
@@ -76,8 +76,8 @@ def test_out_of_service_instances_are_skipped() -> None:
     plain, drained, out = [
         replace(ALL[0], override=each) for each in (None, Status.DRAINING, Status.OUT_OF_SERVICE)
     ]
-    assert hosts.concerned([plain, drained, out], undo=False) == [plain, drained]
-    assert hosts.concerned([plain, drained, out], undo=True) == [drained]
+    assert hosts.drain_targets([plain, drained, out], undo=False) == [plain, drained]
+    assert hosts.drain_targets([plain, drained, out], undo=True) == [drained]
 
 
 def test_host_is_resolved_to_all_its_names(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,14 +85,14 @@ def test_host_is_resolved_to_all_its_names(monkeypatch: pytest.MonkeyPatch) -> N
         raise socket.gaierror("unknown")
 
     monkeypatch.setattr(socket, "gethostbyaddr", lambda _: ("web-1.example", ["Web-1"], []))
-    places = [(0, 0, 0, "", ("10.0.0.7", 0)), (0, 0, 0, "", ("FD00::7", 0, 0, 0))]
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: places)
-    assert hosts.names_of(" 10.0.0.7 ") == ("10.0.0.7", "web-1.example", "web-1")
-    assert hosts.names_of("Web-1.example.") == ("web-1.example", "10.0.0.7", "fd00::7")
+    addresses = [(0, 0, 0, "", ("10.0.0.7", 0)), (0, 0, 0, "", ("FD00::7", 0, 0, 0))]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses)
+    assert hosts.resolve_names(" 10.0.0.7 ") == ("10.0.0.7", "web-1.example", "web-1")
+    assert hosts.resolve_names("Web-1.example.") == ("web-1.example", "10.0.0.7", "fd00::7")
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     monkeypatch.setattr(socket, "gethostbyaddr", unknown)
-    assert hosts.names_of("[FD00:0::7]") == ("fd00::7",)
-    assert hosts.names_of("unknown") == ("unknown",)
+    assert hosts.resolve_names("[FD00:0::7]") == ("fd00::7",)
+    assert hosts.resolve_names("unknown") == ("unknown",)
 
 
 def test_instances_are_found_in_readable_namespaces() -> None:
@@ -112,9 +112,9 @@ def test_instances_are_found_in_readable_namespaces() -> None:
 
 
 def test_failures_are_reported_and_other_instances_drained() -> None:
-    done, refused = hosts.drain_all(client(), ALL, reason="", wait=1, undo=False)
-    assert [str(each.name) for each, _ in refused] == ["shop/cart/1"]
-    result = hosts.together([*done, done[0]])
+    done, failed = hosts.drain_all(client(), ALL, reason="", wait=1, undo=False)
+    assert [str(each.name) for each, _ in failed] == ["shop/cart/1"]
+    result = hosts.merge_results([*done, done[0]])
     assert [each.service for each in result.instances] == ["payment", "six", "payment"]
     assert result.acknowledged is not None
     assert result.acknowledged.complete

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cli.services.sight import Key, Sight, keys_of, pressed
+from kvstore.cli.services.sight import Key, TopState, handle_key, parse_keys
 
 
 @pytest.mark.parametrize(
@@ -24,12 +24,12 @@ from kvstore.cli.services.sight import Key, Sight, keys_of, pressed
     ],
 )
 def test_keys(sent: str, keys: list[str]) -> None:
-    assert list(keys_of(sent)) == keys
+    assert list(parse_keys(sent)) == keys
 
 
 @given(st.text(alphabet=st.sampled_from("\x1b[OABq/r~1;\r\x7f \x00é")))
 def test_arbitrary_input_is_handled(sent: str) -> None:
-    sight = Sight()
-    for key in keys_of(sent):
-        sight = pressed(sight, key, [])
-    assert sight.order
+    state = TopState()
+    for key in parse_keys(sent):
+        state = handle_key(state, key, [])
+    assert state.order

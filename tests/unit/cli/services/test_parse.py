@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.cli.exits import BAD_ARGS, CliError
 from kvstore.cli.services import checks, parse, times
-from kvstore.cli.services.columns import Look, columns, cut, width_of
+from kvstore.cli.services.columns import Style, columns, truncate, width_of
 from kvstore.client.registry.values import (
     Check,
     GrpcCheck,
@@ -21,8 +21,8 @@ from kvstore.client.registry.values import (
 from tests.support import sample_services as sample
 
 
-def from_json(told: object) -> object:
-    return parse.from_json(json.dumps(told), "payment", "default")
+def from_json(data: object) -> object:
+    return parse.from_json(json.dumps(data), "payment", "default")
 
 
 def test_get_output_can_be_registered_again() -> None:
@@ -34,13 +34,13 @@ def test_get_output_can_be_registered_again() -> None:
 
 
 def test_json_port_selects_the_primary_port() -> None:
-    told = {"ports": {"admin": 9000, "http": 80}, "port": 80}
-    assert parse.from_json(json.dumps(told), "payment", "default").port == 80
+    data = {"ports": {"admin": 9000, "http": 80}, "port": 80}
+    assert parse.from_json(json.dumps(data), "payment", "default").port == 80
     assert parse.from_json('{"port": 80}', "payment", "default").ports == {"main": 80}
 
 
 @pytest.mark.parametrize(
-    ("told", "said"),
+    ("data", "message"),
     [
         ([], "expected an object"),
         ({"colour": "blue"}, "unknown JSON field 'colour'"),
@@ -60,17 +60,17 @@ def test_json_port_selects_the_primary_port() -> None:
         ({"ttl_s": -1}, "out of range"),
     ],
 )
-def test_invalid_instance_json(told: object, said: str) -> None:
-    with pytest.raises(CliError) as refused:
-        from_json(told)
-    assert said in refused.value.message
-    assert refused.value.code == BAD_ARGS
+def test_invalid_instance_json(data: object, message: str) -> None:
+    with pytest.raises(CliError) as caught:
+        from_json(data)
+    assert message in caught.value.message
+    assert caught.value.code == BAD_ARGS
 
 
 def test_checks_are_read_as_get_prints_them() -> None:
     checked = replace(
         sample.SET,
-        checks=checks.of_options(
+        checks=checks.from_options(
             ["http://10.0.0.1:8080/healthz", "/alive", "tcp", "grpc://10.0.0.1:9090/pay"]
         ),
     )
@@ -85,7 +85,7 @@ def test_checks_are_read_as_get_prints_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("cmd:true", "require an agent"),
         ("ttl:30s:/tmp/x", "require an agent"),
@@ -93,11 +93,11 @@ def test_checks_are_read_as_get_prints_them() -> None:
         ("tcp://nowhere", "is not host:port"),
     ],
 )
-def test_checks_that_the_cluster_cannot_run(text: str, said: str) -> None:
-    with pytest.raises(CliError) as refused:
-        checks.of_options([text])
-    assert said in refused.value.message
-    assert refused.value.code == BAD_ARGS
+def test_checks_that_the_cluster_cannot_run(text: str, message: str) -> None:
+    with pytest.raises(CliError) as caught:
+        checks.from_options([text])
+    assert message in caught.value.message
+    assert caught.value.code == BAD_ARGS
 
 
 @pytest.mark.parametrize("text", ["", "{", "nul", "[" * 100_000, '{"port": 1e999}'])
@@ -107,25 +107,25 @@ def test_malformed_json(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "found"),
+    ("values", "found"),
     [(["80"], {"main": 80}), (["http=80", "9"], {"http": 80, "main": 9}), ([], {})],
 )
-def test_ports(given: list[str], found: dict[str, int]) -> None:
-    assert list(parse.ports(given).items()) == list(found.items())
+def test_ports(values: list[str], found: dict[str, int]) -> None:
+    assert list(parse.ports(values).items()) == list(found.items())
 
 
 @pytest.mark.parametrize(
-    "given", [["x"], ["http="], ["=80"], ["1", "2"], ["-1"], ["1234567"], ["٣"]]
+    "values", [["x"], ["http="], ["=80"], ["1", "2"], ["-1"], ["1234567"], ["٣"]]
 )
-def test_invalid_ports(given: list[str]) -> None:
+def test_invalid_ports(values: list[str]) -> None:
     with pytest.raises(CliError, match="--port"):
-        parse.ports(given)
+        parse.ports(values)
 
 
 def test_metadata_and_statuses() -> None:
     assert parse.pairs(["a=b=c", "d="]) == {"a": "b=c", "d": ""}
-    assert parse.status_word("out-of-service") is Status.OUT_OF_SERVICE
-    for wrong in (lambda: parse.pairs(["a"]), lambda: parse.status_word("bad")):
+    assert parse.parse_status("out-of-service") is Status.OUT_OF_SERVICE
+    for wrong in (lambda: parse.pairs(["a"]), lambda: parse.parse_status("bad")):
         with pytest.raises(CliError):
             wrong()
 
@@ -161,16 +161,16 @@ def test_invalid_timestamps(text: str) -> None:
 
 
 def test_whole_seconds() -> None:
-    assert times.whole_seconds("ttl", 10.0, least=1) == 10
+    assert times.whole_seconds("ttl", 10.0, minimum=1) == 10
     for seconds in (0.5, 0.0, 1.5):
         with pytest.raises(CliError, match="--ttl must be"):
-            times.whole_seconds("ttl", seconds, least=1)
+            times.whole_seconds("ttl", seconds, minimum=1)
 
 
 def test_wide_characters_take_two_columns() -> None:
     assert width_of("日本") == 4
-    assert cut("日本語", 4) == "日…"
-    assert list(columns(("a", "b"), [["日本", "x"], ["abc", ""]], Look())) == [
+    assert truncate("日本語", 4) == "日…"
+    assert list(columns(("a", "b"), [["日本", "x"], ["abc", ""]], Style())) == [
         "A     B",
         "日本  x",
         "abc   -",

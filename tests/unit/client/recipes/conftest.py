@@ -27,15 +27,15 @@ def server() -> Iterator[Local]:
 @pytest.fixture(params=["blocking", "asyncio"])
 def make_client(request: pytest.FixtureRequest, server: Local) -> Iterator[MakeClient]:
     """Yields a factory for clients, which are closed after the test."""
-    made: list[Any] = []
+    clients: list[Any] = []
 
     def make() -> Any:
         kind: Any = Client if request.param == "blocking" else BridgedClient
-        made.append(kind(server.target))
-        return made[-1]
+        clients.append(kind(server.target))
+        return clients[-1]
 
     yield make
-    for each in made:
+    for each in clients:
         each.close()
 
 

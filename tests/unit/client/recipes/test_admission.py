@@ -24,7 +24,7 @@ from kvstore.client.recipes import (
     SemaphoreRecipe,
     WriteLockRecipe,
 )
-from kvstore.client.recipes.steps import Program
+from kvstore.client.recipes.steps import RecipeGenerator
 from tests.support.programs import Actor, Store
 
 CLIENTS = 6
@@ -124,17 +124,16 @@ def test_read_write_lock_is_exclusive_for_writers_and_fifo(picks: list[int], wri
             assert later > token or not (writes or also_writes)
 
 
-@given(picks=choices, places=st.integers(1, 4))
+@given(picks=choices, limit=st.integers(1, 4))
 @settings(max_examples=50, deadline=None)
-def test_semaphore_never_exceeds_its_limit(picks: list[int], places: int) -> None:
+def test_semaphore_never_exceeds_its_limit(picks: list[int], limit: int) -> None:
     store = Store()
     clients = [
-        Client(store, SemaphoreRecipe("s", clock, max_leases=places, ttl=60))
-        for _ in range(CLIENTS)
+        Client(store, SemaphoreRecipe("s", clock, max_leases=limit, ttl=60)) for _ in range(CLIENTS)
     ]
 
     def check() -> None:
-        assert sum(each.inside for each in clients) <= places
+        assert sum(each.inside for each in clients) <= limit
         # No thundering herd: one client watches the holders, and the others their predecessors.
         watched = [each.actor.waits_for for each in clients]
         assert not [key for key, count in Counter(watched).items() if key and count > 1]
@@ -169,7 +168,7 @@ def test_queues_deliver_each_entry_once(
     ]
     taken: list[bytes] = []
 
-    def consume(queue: Any) -> Program[None]:
+    def consume(queue: Any) -> RecipeGenerator[None]:
         while True:
             value = yield from queue.get()
             if locking:
@@ -178,7 +177,7 @@ def test_queues_deliver_each_entry_once(
                 return
             taken.append(value)
 
-    def produce(queue: Any, number: int) -> Program[None]:
+    def produce(queue: Any, number: int) -> RecipeGenerator[None]:
         for turn in range(3):
             yield from queue.put(b"%d-%d" % (number, turn))
         yield from queue.put_all([b"end"] * (consumers if number == 0 else 0), 999)
@@ -199,7 +198,7 @@ def test_queues_deliver_each_entry_once(
     assert all(each.error is None for each in (*actors, rest))
 
 
-def _rest(queue: Any, locking: bool, taken: list[bytes]) -> Program[None]:
+def _rest(queue: Any, locking: bool, taken: list[bytes]) -> RecipeGenerator[None]:
     while True:
         value = yield from queue.get(timeout=0)
         if value is None:
@@ -216,7 +215,7 @@ def test_double_barrier_rounds_do_not_overlap(picks: list[int], rounds: int) -> 
     store = Store()
     came, went = Counter[int](), Counter[int]()
 
-    def take_part() -> Program[None]:
+    def take_part() -> RecipeGenerator[None]:
         barrier = DoubleBarrierRecipe("b", clock, count=3, ttl=60)
         for turn in range(rounds):
             came[turn] += 1

@@ -61,11 +61,11 @@ def test_guard_rejects_writes_of_a_former_owner(
 def test_lease_loss_is_reported(kind: str, client: Any, other: Any, name: str) -> None:
     held = make(client, kind, name, ttl=2).acquire()
     held.check()
-    told = threading.Event()
-    held.lease.on_lost(told.set)
+    notified = threading.Event()
+    held.lease.on_lost(notified.set)
     other.lease_revoke(held.lease.id)
     assert held.lease.wait_lost(5)
-    assert told.wait(5)
+    assert notified.wait(5)
     assert (held.lost, held.held) == (True, False)
     with pytest.raises(LeaseLostError, match=f"{name}.*was lost"):
         held.check()
@@ -96,9 +96,9 @@ def test_slowly_granted_lease_is_not_lost(
     monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + late[0])
     convert = values.LeaseInfo
 
-    def slow(*answer: Any) -> Any:
+    def slow(*fields: Any) -> Any:
         late[0] = late[0] or 6
-        return convert(*answer)
+        return convert(*fields)
 
     monkeypatch.setattr(operations, "LeaseInfo", slow)
     with client.lock(name, ttl=5) as lock:
@@ -249,8 +249,8 @@ def test_failed_acquire_leaves_no_keys_or_leases(
 
 def test_timeout_error_names_the_predecessor(client: Any, name: str) -> None:
     with client.lock(name, identifier="node-7", ttl=30) as held:
-        wanted = f"waiting for node-7, key {name}/{held.lease.id:x}, lease {held.lease.id:x}"
-        failure(lambda timeout_s: client.lock(name).acquire(timeout_s), LockTimeoutError, wanted)
+        expected = f"waiting for node-7, key {name}/{held.lease.id:x}, lease {held.lease.id:x}"
+        failure(lambda timeout_s: client.lock(name).acquire(timeout_s), LockTimeoutError, expected)
 
 
 def test_wait_is_interrupted_when_lease_is_lost(
@@ -304,7 +304,7 @@ def test_waiters_acquire_in_fifo_order(make_client: MakeClient, spawn: Spawn, na
                 each.result(5)
         else:
             each.result(5)
-    assert [who for who, _ in order] == [b"0", b"1", b"3", b"4", b"5"]
+    assert [identifier for identifier, _ in order] == [b"0", b"1", b"3", b"4", b"5"]
     tokens = [token for _, token in order]
     assert tokens == sorted(set(tokens))
 

@@ -19,8 +19,8 @@ from kvstore.client.errors import (
     PermissionDeniedError,
     UnavailableError,
 )
-from kvstore.client.recipes import Claim, Program, WaitDeleted
-from kvstore.client.recipes.steps import Idle, Revoke, waiting_until
+from kvstore.client.recipes import Claim, RecipeGenerator, WaitDeleted
+from kvstore.client.recipes.steps import Revoke, Sleep, waiting_until
 from kvstore.client.values import (
     Alarm,
     AlarmsResult,
@@ -43,17 +43,17 @@ def found(*kvs: KeyValue, revision: int = 20) -> RangeResult:
     return RangeResult(Header(revision=revision), kvs, False, len(kvs))
 
 
-def drive(program: Program[Any], *answers: Any) -> tuple[list[Any], Any]:
+def drive(generator: RecipeGenerator[Any], *responses: Any) -> tuple[list[Any], Any]:
     """Sends each response, or throws it if it is an exception. Returns the steps and result."""
-    steps = [next(program)]
+    steps = [next(generator)]
     try:
-        for answer in answers:
-            if isinstance(answer, Exception):
-                steps.append(program.throw(answer))
+        for response in responses:
+            if isinstance(response, Exception):
+                steps.append(generator.throw(response))
             else:
-                steps.append(program.send(answer))
+                steps.append(generator.send(response))
     except StopIteration as done:
-        assert len(steps) == len(answers)
+        assert len(steps) == len(responses)
         return steps, done.value
     raise AssertionError(f"the generator needs more responses after {len(steps)} steps")
 
@@ -154,7 +154,7 @@ def test_disarm_clears_only_matching_alarms() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answers", "problem"),
+    ("responses", "problem"),
     [
         ((found(), AlarmsResult(Header(), ())), ""),
         ((UnavailableError("gone"),), "gone"),
@@ -166,9 +166,9 @@ def test_disarm_clears_only_matching_alarms() -> None:
         ((found(), PermissionDeniedError("no")), ""),
     ],
 )
-def test_health_reports_errors_and_alarms(answers: tuple[Any, ...], problem: str) -> None:
+def test_health_reports_errors_and_alarms(responses: tuple[Any, ...], problem: str) -> None:
     times = iter([1.0, 1.5, 9.0])
-    steps, health = drive(recipes.health("e", 1.0, lambda: next(times)), *answers)
+    steps, health = drive(recipes.health("e", 1.0, lambda: next(times)), *responses)
     assert (health.healthy, health.error) == (not problem, problem)
     assert health.took_s == 0.5
     assert all(isinstance(each, Unary) and each.endpoint == "e" for each in steps)
@@ -187,23 +187,23 @@ def test_cleanup_finishes_by_the_deadline_or_continues_in_background(own: bool) 
     """Simulates an unresponsive server."""
     lease = _Lease()
     lock = recipes.LockRecipe("l", lambda: 100.0, ttl=9, lease=None if own else lease)
-    program = lock.acquire(timeout=2)
-    step: Any = next(program)
+    generator = lock.acquire(timeout=2)
+    step: Any = next(generator)
     if own:
-        step = program.send(lease)
+        step = generator.send(lease)
     assert step.limits.deadline == 101.8
-    step = program.throw(LockTimeoutError("time is up"))
+    step = generator.throw(LockTimeoutError("time is up"))
     assert step.limits.deadline == 102.0
     assert isinstance(step.step, Revoke) is own
-    later: Any = program.throw(LockTimeoutError("no answer"))
+    later: Any = generator.throw(LockTimeoutError("no answer"))
     with pytest.raises(LockTimeoutError, match="was not acquired within 2 s"):
-        next(program)
+        next(generator)
     left = next(later.program)
     assert isinstance(left, Revoke) is own
     # A new claim on the same lease waits for the cleanup, which would otherwise delete it.
     again = recipes.LockRecipe("l", lambda: 100.0, ttl=9, lease=lease).acquire(timeout=2)
     waiting: Any = next(again)
-    assert isinstance(waiting.step, Idle)
+    assert isinstance(waiting.step, Sleep)
     stop = waiting.limits.stops[-1]
     assert stop.reason() is None
     with pytest.raises(StopIteration):
@@ -215,48 +215,48 @@ def held_lock(name: str, lease: Any) -> Any:
     lock = recipes.LockRecipe(name, lambda: 100.0, ttl=9, lease=lease)
     place = found(kv(f"{name}/1f".encode(), 8))
     won = TxnResult(Header(revision=8), True, (PutResult(Header(), None), place))
-    program = lock.acquire()
-    next(program)
+    generator = lock.acquire()
+    next(generator)
     with pytest.raises(StopIteration):
-        program.send(won)
+        generator.send(won)
     return lock
 
 
 def test_failed_release_is_retried_in_background() -> None:
     """The caller's lease stays alive, so a leftover key would block all other clients."""
-    program = held_lock("l", _Lease()).release()
-    next(program)
-    later: Any = program.throw(UnavailableError("away"))
+    generator = held_lock("l", _Lease()).release()
+    next(generator)
+    later: Any = generator.throw(UnavailableError("away"))
     with pytest.raises(UnavailableError):
-        next(program)
+        next(generator)
     assert isinstance(next(later.program), Unary)
     for _ in range(100):
-        assert isinstance(later.program.throw(UnavailableError("away")).step, Idle)
+        assert isinstance(later.program.throw(UnavailableError("away")).step, Sleep)
         assert isinstance(later.program.throw(LockTimeoutError("time is up")), Unary)
     with pytest.raises(StopIteration):
         later.program.send(None)
 
 
 def test_canceled_release_continues_in_background() -> None:
-    program = held_lock("l", _Lease()).release()
-    next(program)
-    later: Any = program.throw(CancelledError())
+    generator = held_lock("l", _Lease()).release()
+    next(generator)
+    later: Any = generator.throw(CancelledError())
     assert isinstance(next(later.program), Unary)
     with pytest.raises(CancelledError):
-        next(program)
+        next(generator)
 
 
 def test_acquire_waits_for_all_pending_cleanups_of_its_lease() -> None:
     lease, leaving = _Lease(), []
     for lock in [held_lock(name, lease) for name in "ab"]:
-        program = lock.release()
-        next(program)
-        leaving.append(program.throw(UnavailableError("away")).program)
+        generator = lock.release()
+        next(generator)
+        leaving.append(generator.throw(UnavailableError("away")).program)
         next(leaving[-1])
     again = recipes.LockRecipe("a", lambda: 100.0, ttl=9, lease=lease).acquire()
     step: Any = next(again)
     for each in leaving:
-        assert isinstance(step.step, Idle)
+        assert isinstance(step.step, Sleep)
         with pytest.raises(StopIteration):
             each.send(None)
         step = again.throw(step.limits.stops[-1].reason() or LockTimeoutError("too early"))
@@ -267,26 +267,26 @@ def test_acquire_waits_for_all_pending_cleanups_of_its_lease() -> None:
 def test_consume_succeeds_after_lost_response_if_lease_is_alive(left_s: int) -> None:
     lease = _Lease()
     queue = recipes.LockingQueueRecipe("q", lambda: 100.0, ttl=9, lease=lease)
-    program = queue.get()
+    generator = queue.get()
     entry, place = kv(b"q/entries/1", 3, b"order"), found(kv(b"q/line/1f", 8))
-    next(program)
-    program.send(TxnResult(Header(revision=8), True, (PutResult(Header(), None), place)))
-    program.send(TxnResult(Header(revision=8), True, (found(entry), found())))
+    next(generator)
+    generator.send(TxnResult(Header(revision=8), True, (PutResult(Header(), None), place)))
+    generator.send(TxnResult(Header(revision=8), True, (found(entry), found())))
     with pytest.raises(StopIteration, match="order"):
-        program.send(TxnResult(Header(revision=9), True, ()))
-    program = queue.consume()
-    assert next(program).effect is Effect.REPEATABLE
-    program.send(TxnResult(Header(revision=11), False, ()))
+        generator.send(TxnResult(Header(revision=9), True, ()))
+    generator = queue.consume()
+    assert next(generator).effect is Effect.REPEATABLE
+    generator.send(TxnResult(Header(revision=11), False, ()))
     with pytest.raises(StopIteration if left_s > 0 else LeaseLostError):
-        program.send(LeaseTimes(Header(), lease.id, left_s, 9, ()))
+        generator.send(LeaseTimes(Header(), lease.id, left_s, 9, ()))
 
 
 def test_barrier_create_returns_true_after_lost_response() -> None:
-    program = recipes.BarrierRecipe("b", lambda: 100.0).create()
-    step: Any = next(program)
+    generator = recipes.BarrierRecipe("b", lambda: 100.0).create()
+    step: Any = next(generator)
     written = step.request.success[0].request_put.value
     with pytest.raises(StopIteration) as done:
-        program.send(TxnResult(Header(revision=8), False, (found(kv(b"b", 7, written)),)))
+        generator.send(TxnResult(Header(revision=8), False, (found(kv(b"b", 7, written)),)))
     assert done.value.value is True
 
 
@@ -298,10 +298,10 @@ def test_short_timeout_reserves_only_a_fraction_for_cleanup() -> None:
 
 def test_queue_get_applies_the_timeout_to_its_first_request() -> None:
     queue = recipes.QueueRecipe("q", lambda: 100.0, ttl=9)
-    program = queue.get(timeout=2)
-    step: Any = next(program)
+    generator = queue.get(timeout=2)
+    step: Any = next(generator)
     assert step.limits.deadline == 102.0
-    step = program.send(found(kv(b"q/entries/1", 3, b"mail")))
+    step = generator.send(found(kv(b"q/entries/1", 3, b"mail")))
     with pytest.raises(LockTimeoutError) as caught:
-        program.throw(LockTimeoutError("no answer", outcome=Outcome.UNKNOWN))
+        generator.throw(LockTimeoutError("no answer", outcome=Outcome.UNKNOWN))
     assert caught.value.outcome is Outcome.UNKNOWN  # the entry may have been taken

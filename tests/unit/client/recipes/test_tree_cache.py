@@ -32,8 +32,8 @@ def test_cache_tracks_changes(client: Any, other: Any, name: str) -> None:
         assert cache.children(f"{name}/a/") == (b"1", b"2")
         assert len(cache) == 2
         assert not cache.wait_for(lambda known: False, timeout=0.01)
-    told = [(each.change, each.key.decode().removeprefix(f"{name}/")) for each in events]
-    assert told == [
+    observed = [(each.change, each.key.decode().removeprefix(f"{name}/")) for each in events]
+    assert observed == [
         (TreeChange.ADDED, "a/1"),
         (TreeChange.READY, ""),
         (TreeChange.ADDED, "a/2"),
@@ -115,9 +115,9 @@ def kv(key: bytes, revision: int) -> KeyValue:
 
 def test_wait_for_returns_false_when_cache_closes(client: Any, spawn: Spawn, name: str) -> None:
     with client.tree_cache(name) as cache:
-        asked = threading.Event()
-        waiting = spawn(cache.wait_for, lambda _: asked.set())
-        assert asked.wait(5)
+        called = threading.Event()
+        waiting = spawn(cache.wait_for, lambda _: called.set())
+        assert called.wait(5)
     assert waiting.result(5) is False
 
 

@@ -36,14 +36,14 @@ def picks(balancer: Balancer, instances: Sequence[Instance], count: int) -> list
 
 
 def every_balancer(seed: int) -> list[Balancer]:
-    chance = random.Random(seed).random
+    rng = random.Random(seed).random
     return [
-        RoundRobin(chance),
-        Random(chance),
+        RoundRobin(rng),
+        Random(rng),
         Weighted(),
-        LeastRequests(chance),
-        ZoneAware(RoundRobin(chance), "a"),
-        ConsistentHash(10, chance),
+        LeastRequests(rng),
+        ZoneAware(RoundRobin(rng), "a"),
+        ConsistentHash(10, rng),
     ]
 
 

@@ -43,8 +43,8 @@ def test_rejected_request_raises_typed_error_with_reason(client: Client) -> None
 
 def test_heartbeats_over_a_stream(client: Client) -> None:
     lease = client.registry.register_instance(ONE).instance.lease
-    answers = client.registry.heartbeat_stream([[lease], [lease, 5]])
-    assert [each.ttl_s for each in answers] == [(10,), (10, 0)]
+    results = client.registry.heartbeat_stream([[lease], [lease, 5]])
+    assert [each.ttl_s for each in results] == [(10,), (10, 0)]
 
 
 def test_watch_delivers_snapshot_then_changes(client: Client) -> None:
@@ -88,8 +88,8 @@ def test_asyncio(fake: FakeRegistry) -> None:
                 assert gone.acknowledged is not None
                 assert gone.acknowledged.acknowledged == 1
                 assert (await anext(watch)).events[0].left
-            answers = [each.ttl_s async for each in registry.heartbeat_stream([[1], [2]])]
-            assert answers == [(0,), (0,)]
+            results = [each.ttl_s async for each in registry.heartbeat_stream([[1], [2]])]
+            assert results == [(0,), (0,)]
             open_one = await registry.watch("payment")
             await open_one.get(1)
         left = [each for each in asyncio.all_tasks() if each.get_name().startswith("kvstore")]

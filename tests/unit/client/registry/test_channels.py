@@ -12,7 +12,7 @@ from kvstore.client.registry import (
     RegistryHeader,
     Update,
 )
-from kvstore.client.registry.resolving import ResolverBase, Toolbox
+from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
 
 
 class Channel:
@@ -47,14 +47,14 @@ def instance(id: str, created: int = 1) -> Instance:
 
 
 def resolver_of(*instances: Instance) -> ResolverBase:
-    resolver = ResolverBase("default", "s", HEALTHY, Toolbox.make())
-    tell(resolver, *instances)
+    resolver = ResolverBase("default", "s", HEALTHY, ResolverOptions.make())
+    set_instances(resolver, *instances)
     return resolver
 
 
-def tell(resolver: ResolverBase, *instances: Instance) -> None:
+def set_instances(resolver: ResolverBase, *instances: Instance) -> None:
     revision = resolver.view.revision + 1
-    resolver._take(Update(RegistryHeader(), revision, is_snapshot=True, snapshot=instances))
+    resolver._apply_update(Update(RegistryHeader(), revision, is_snapshot=True, snapshot=instances))
 
 
 def test_channel_is_closed_after_linger_time() -> None:
@@ -65,7 +65,7 @@ def test_channel_is_closed_after_linger_time() -> None:
     channel = pool.channel(a)
     assert channel.target == "h:2"
     assert pool.channel(a) is channel
-    tell(resolver, b)
+    set_instances(resolver, b)
     clock.now = 4.9
     pool.channel(b)
     assert not channel.closed
@@ -80,13 +80,13 @@ def test_returning_instance_keeps_its_channel() -> None:
     resolver = resolver_of(a, b)
     pool = ChannelPool(resolver, Channel, linger_s=5, clock=clock)
     channel = pool.channel(a)
-    tell(resolver, b)
-    tell(resolver, a, b)
+    set_instances(resolver, b)
+    set_instances(resolver, a, b)
     clock.now = 9.0
     assert pool.channel(a) is channel
     # A new registration may be a different process, so it gets a new channel.
     again = instance("a", created=7)
-    tell(resolver, again, b)
+    set_instances(resolver, again, b)
     assert pool.channel(again) is not channel
     pool.close()
     assert channel.closed
@@ -100,7 +100,7 @@ def test_asyncio() -> None:
         resolver = resolver_of(a, b)
         pool = AsyncChannelPool(resolver, AwaitedChannel, linger_s=1, clock=clock)
         first, second = pool.channel(a), pool.channel(b)
-        tell(resolver, b)
+        set_instances(resolver, b)
         clock.now = 2.0
         pool.channel(b)
         await asyncio.sleep(0)

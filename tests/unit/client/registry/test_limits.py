@@ -34,7 +34,7 @@ class Clock:
         self.now += seconds
 
 
-def leaping(work: Callable[[Callable[[], float]], Coroutine[Any, Any, None]]) -> None:
+def run_in_simulated_time(work: Callable[[Callable[[], float]], Coroutine[Any, Any, None]]) -> None:
     """Runs `work` in an event loop with simulated time, passing it the loop's clock."""
     with asyncio.Runner(loop_factory=LeapingLoop) as runner:
         runner.run(work(runner.get_loop().time))
@@ -64,22 +64,22 @@ def test_full_bulkhead_rejects_immediately() -> None:
 def test_bulkhead_admits_waiters_in_order() -> None:
     async def work(clock: Callable[[], float]) -> None:
         bulkhead = Bulkhead(1, wait_s=10.0, clock=clock)
-        told = []
+        log = []
         began = clock()
 
         async def call(name: str, lasts_s: float) -> None:
             try:
                 async with bulkhead.permit():
-                    told.append((name, round(clock() - began)))
+                    log.append((name, round(clock() - began)))
                     await asyncio.sleep(lasts_s)
             except BulkheadFullError:
-                told.append((f"not {name}", round(clock() - began)))
+                log.append((f"not {name}", round(clock() - began)))
 
         await asyncio.gather(call("a", 4), call("b", 7), call("c", 1), call("d", 1))
-        assert told == [("a", 0), ("b", 4), ("not c", 10), ("not d", 10)]
+        assert log == [("a", 0), ("b", 4), ("not c", 10), ("not d", 10)]
         assert (bulkhead.inside, bulkhead.waiting) == (0, 0)
 
-    leaping(work)
+    run_in_simulated_time(work)
 
 
 def test_canceled_waiter_does_not_leak_a_slot() -> None:
@@ -101,7 +101,7 @@ def test_canceled_waiter_does_not_leak_a_slot() -> None:
         await asyncio.wait((first, second, third))
         assert (bulkhead.inside, bulkhead.waiting) == (0, 0)
 
-    leaping(work)
+    run_in_simulated_time(work)
 
 
 def test_threads_and_loops_share_a_bulkhead() -> None:
@@ -182,4 +182,4 @@ def test_rate_limiter_delays_asyncio_calls() -> None:
 
         assert await asyncio.gather(*(call() for _ in range(5))) == [0, 1, 2, -1, -1]
 
-    leaping(work)
+    run_in_simulated_time(work)

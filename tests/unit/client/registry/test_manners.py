@@ -16,7 +16,7 @@ from kvstore.client.registry import (
     RoundRobin,
     ZoneAware,
 )
-from kvstore.client.registry.manners import NO_MANNERS, Split, labels_of, manners_of
+from kvstore.client.registry.manners import NO_MESH_POLICY, TrafficSplit, components_of, labels_of
 from kvstore.client.registry.outliers import OutlierPolicy, Outliers
 from kvstore.mesh import workloads
 from kvstore.model import instances as model
@@ -24,14 +24,14 @@ from kvstore.pb import mesh_pb2 as pb
 from tests.support.fake_registry import FakeRegistry
 from tests.unit.client.registry.helpers import put
 
-CHANCE = random.Random(5).random
+RANDOM = random.Random(5).random
 
 
-def made(id: str, version: str) -> Instance:
+def make_instance(id: str, version: str) -> Instance:
     return Instance(service="payment", id=id, address="h", ports={"p": 1}, version=version)
 
 
-INSTANCES = (made("a", "v1"), made("b", "v1"), made("c", "v2"))
+INSTANCES = (make_instance("a", "v1"), make_instance("b", "v1"), make_instance("c", "v2"))
 
 
 def test_client_and_server_compute_the_same_labels() -> None:
@@ -42,8 +42,8 @@ def test_client_and_server_compute_the_same_labels() -> None:
 
 
 def test_traffic_is_split_by_weight() -> None:
-    split = Split(
-        [({"version": "v1"}, 90), ({"version": "v2"}, 10)], lambda: RoundRobin(CHANCE), CHANCE
+    split = TrafficSplit(
+        [({"version": "v1"}, 90), ({"version": "v2"}, 10)], lambda: RoundRobin(RANDOM), RANDOM
     )
     found = Counter(split.pick(INSTANCES).id for _ in range(2_000))
     assert 130 < found["c"] < 270
@@ -53,10 +53,10 @@ def test_traffic_is_split_by_weight() -> None:
 
 
 def test_default_policy_matches_mesh_defaults() -> None:
-    found = manners_of(pb.CallPolicy(balance=pb.LEAST_REQUEST, attempts=3), "", CHANCE)
+    found = components_of(pb.CallPolicy(balance=pb.LEAST_REQUEST, attempts=3), "", RANDOM)
     assert isinstance(found.balancer, LeastRequests)
     assert found.retry == RetryPolicy()
-    assert found.manners == NO_MANNERS
+    assert found.call_policy == NO_MESH_POLICY
     outliers = Outliers(found.outliers)
     outliers.members("abcd")
     assert not any(outliers.failed("a") for _ in range(100))
@@ -75,17 +75,17 @@ def test_all_policy_fields_are_translated() -> None:
         outliers=pb.Outliers(failures=2, ejection_ms=30_000, max_percent=10),
         requests_max=7,
     )
-    found = manners_of(policy, "eu-1", CHANCE)
-    assert isinstance(found.balancer, Split)
+    found = components_of(policy, "eu-1", RANDOM)
+    assert isinstance(found.balancer, TrafficSplit)
     inner = found.balancer._shares[0][2]
     assert isinstance(inner, ZoneAware)
     assert isinstance(inner._inner, ConsistentHash)
     assert found.retry == RetryPolicy(attempts=5, first_s=0.1, attempt_s=0.5)
     assert found.outliers == OutlierPolicy(2, 30.0, 300.0, 10, least_ejected=1)
-    assert found.manners.timeout_s == 2.5
-    assert found.manners.elsewhere == ("cart.default.svc.cluster.local",)
-    again = manners_of(policy, "eu-1", CHANCE, found.manners)
-    assert again.manners.bulkhead is found.manners.bulkhead, "the bulkhead must be reused"
+    assert found.call_policy.timeout_s == 2.5
+    assert found.call_policy.other_hosts == ("cart.default.svc.cluster.local",)
+    again = components_of(policy, "eu-1", RANDOM, found.call_policy)
+    assert again.call_policy.bulkhead is found.call_policy.bulkhead, "the bulkhead must be reused"
 
 
 def test_least_ejected_overrides_the_percentage_limit() -> None:

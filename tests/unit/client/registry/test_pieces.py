@@ -87,10 +87,10 @@ def test_ejections_respect_the_percentage_limit() -> None:
 
 
 @given(st.integers(1, 20), st.floats(0, 0.999))
-def test_backoff_is_jittered_and_capped(failures: int, chance: float) -> None:
+def test_backoff_is_jittered_and_capped(failures: int, fraction: float) -> None:
     policy = RetryPolicy(first_s=0.1, max_s=2.0)
-    pause = policy.pause_s(failures, lambda: chance)
-    assert 0 <= pause <= min(0.1 * 2 ** (failures - 1), 2.0)
+    backoff = policy.pause_s(failures, lambda: fraction)
+    assert 0 <= backoff <= min(0.1 * 2 ** (failures - 1), 2.0)
 
 
 def test_budget_limits_retries_to_a_fraction_of_calls() -> None:

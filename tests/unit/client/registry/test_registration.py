@@ -18,8 +18,8 @@ import pytest
 from kvstore.client import AsyncClient, Client, InvalidRequestError, KvError, UnavailableError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.registry import RegistrationState, Status
-from kvstore.client.registry.limits import REGISTRATIONS_TOGETHER
-from kvstore.client.registry.registration import RegistrationBase, Schedule, wanted_instance
+from kvstore.client.registry.limits import CONCURRENT_REGISTRATIONS
+from kvstore.client.registry.registration import RegistrationBase, Schedule, desired_instance
 from tests.support.builds import environment
 from tests.support.fake_registry import FakeRegistry
 from tests.support.quiet import failure, until
@@ -238,7 +238,7 @@ def end_a_child():
 """
 
 
-class Program:
+class RegisteredProcess:
     """A process that has registered two instances."""
 
     def __init__(self, source: str, fake: FakeRegistry, before: str, drain: float) -> None:
@@ -263,7 +263,7 @@ class Program:
 @pytest.mark.parametrize("source", [BLOCKING, AWAITED], ids=["blocking", "asyncio"])
 def test_sigterm_deregisters_first(source: str, fake: FakeRegistry) -> None:
     """Without subscribers there is no wait, and the default action terminates the process."""
-    with Program(source, fake, "none", 30.0) as process:
+    with RegisteredProcess(source, fake, "none", 30.0) as process:
         assert len(fake.instances) == 2
         process.send_signal(signal.SIGTERM)
         assert process.wait(10) == -signal.SIGTERM
@@ -275,7 +275,7 @@ def test_sigterm_deregisters_first(source: str, fake: FakeRegistry) -> None:
 def test_sigterm_waits_for_subscribers_then_runs_previous_handler(
     source: str, fake: FakeRegistry
 ) -> None:
-    with Program(source, fake, "handler", 0.5) as process:
+    with RegisteredProcess(source, fake, "handler", 0.5) as process:
         fake.change(lambda: fake.subscribers.add("slow"))
         begun = time.monotonic()
         process.send_signal(signal.SIGTERM)
@@ -288,7 +288,7 @@ def test_sigterm_waits_for_subscribers_then_runs_previous_handler(
 
 @pytest.mark.process
 def test_second_sigterm_terminates_immediately(fake: FakeRegistry) -> None:
-    with Program(BLOCKING, fake, "none", 60.0) as process:
+    with RegisteredProcess(BLOCKING, fake, "none", 60.0) as process:
         fake.change(lambda: fake.subscribers.add("slow"))
         process.send_signal(signal.SIGTERM)
         until(lambda: not fake.instances)
@@ -301,7 +301,7 @@ def test_second_sigterm_terminates_immediately(fake: FakeRegistry) -> None:
 def test_sigterm_terminates_forked_child_immediately(source: str, fake: FakeRegistry) -> None:
     """The child inherits the handler but has no instances to deregister."""
     source = CHILD + source.replace('print("up", flush=True)', "end_a_child()")
-    with Program(source, fake, "none", 60.0) as process:
+    with RegisteredProcess(source, fake, "none", 60.0) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == f"{signal.SIGTERM:d}\n"
         assert len(fake.instances) == 2
@@ -333,12 +333,12 @@ def schedule_of(*ttls: int) -> tuple[Schedule[RegistrationBase], list[Registrati
     schedule: Schedule[RegistrationBase] = Schedule()
     kept = []
     for port, ttl in enumerate(ttls, 1):
-        wanted = wanted_instance(
+        desired = desired_instance(
             "s", endpoint=Endpoint.parse("127.0.0.1:1"), port=port, ports=None, address="h",
             id=f"i{port}", namespace="default", ttl=ttl, grace=0, drain=0, tags=(), zone="",
             region="", version="", weight=1, metadata=None, status=Status.UP, checks=(),
         )  # fmt: skip
-        each = RegistrationBase(wanted, 0.0, lambda: 0.5)
+        each = RegistrationBase(desired, 0.0, lambda: 0.5)
         each._state = RegistrationState.REGISTERED
         each._due = each._next_beat(0.0)
         schedule.add(each)
@@ -352,7 +352,7 @@ def test_heartbeats_are_due_every_third_of_the_ttl() -> None:
     assert not schedule.due(2.99, 1).heartbeats
     work = schedule.due(3.0, 1)
     assert (work.heartbeats, work.registrations, work.timeout_s) == ([each], [], 3.0)
-    each._beat(9, 3.0)
+    each._on_heartbeat(9, 3.0)
     assert schedule.next_wake() == pytest.approx(6.0)
 
 
@@ -377,26 +377,26 @@ def test_heartbeat_groups_merge_within_two_rounds(apart: float) -> None:
         assert now is not None
         calls.append(schedule.due(now, 1).heartbeats)
         for each in calls[-1]:
-            each._beat(9, now)
+            each._on_heartbeat(9, now)
     assert len(calls[-1]) == 4
 
 
 def test_lost_instance_is_registered_with_backoff_and_no_heartbeats() -> None:
     schedule, (each,) = schedule_of(9)
-    each._beat(0, 3.0)
+    each._on_heartbeat(0, 3.0)
     work = schedule.due(3.0, 1)
     assert (work.heartbeats, work.registrations) == ([], [each])
-    pauses = []
+    backoffs = []
     for _ in range(8):
         each._failed(UnavailableError("away"), 10.0)
-        pauses.append(each._due - 10.0)
-    assert pauses[:3] == [0.25, 0.5, 1.0]
-    assert pauses[-1] == 5.0
+        backoffs.append(each._due - 10.0)
+    assert backoffs[:3] == [0.25, 0.5, 1.0]
+    assert backoffs[-1] == 5.0
 
 
 def test_registration_in_flight_is_not_scheduled_again() -> None:
     schedule, (lost, kept) = schedule_of(9, 30)
-    lost._beat(0, 0.0)
+    lost._on_heartbeat(0, 0.0)
     assert schedule.due(0.0).registrations == [lost]
     assert schedule.due(1.0).registrations == []
     assert schedule.next_wake() == kept._due == 10.0
@@ -415,17 +415,17 @@ def _lose_all(fake: FakeRegistry, kept: str) -> None:
     for id_ in list(fake.instances):
         if id_ != kept:
             fake.remove(id_, "expired")
-    until(lambda: fake.registering == REGISTRATIONS_TOGETHER)
-    heard = len(fake.heartbeats)
-    until(lambda: len(fake.heartbeats) >= heard + 3)
-    assert fake.registering == REGISTRATIONS_TOGETHER
+    until(lambda: fake.registering == CONCURRENT_REGISTRATIONS)
+    heartbeats_before = len(fake.heartbeats)
+    until(lambda: len(fake.heartbeats) >= heartbeats_before + 3)
+    assert fake.registering == CONCURRENT_REGISTRATIONS
     fake.change(lambda: setattr(fake, "busy", False))
 
 
 def test_concurrent_reregistrations_do_not_delay_heartbeats(
     fake: FakeRegistry, client: Client
 ) -> None:
-    count = REGISTRATIONS_TOGETHER + 5
+    count = CONCURRENT_REGISTRATIONS + 5
     kept = [client.registry.register("payment", port=n, ttl=1) for n in range(1, count + 1)]
     _lose_all(fake, kept[0].id)
     until(lambda: len(fake.instances) == count)
@@ -437,7 +437,7 @@ def test_concurrent_reregistrations_do_not_delay_heartbeats_with_asyncio(
     fake: FakeRegistry,
 ) -> None:
     async def main() -> None:
-        count = REGISTRATIONS_TOGETHER + 5
+        count = CONCURRENT_REGISTRATIONS + 5
         async with AsyncClient(fake.endpoint) as client:
             kept = [
                 await client.registry.register("payment", port=n, ttl=1)

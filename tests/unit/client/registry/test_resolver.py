@@ -101,7 +101,7 @@ def test_resolver_serves_stale_cache_during_outage_and_recovers(
     assert fake.watches_opened[-1].after_revision == 4
     fake.stop()
     fake.remove("b")
-    fake.kept_deltas = False
+    fake.retains_deltas = False
     fake.start()
     until(lambda: ids(resolver) == ["c"])
 
@@ -117,7 +117,7 @@ def test_older_revision_is_accepted_only_after_repeated_attempts(
     fake: FakeRegistry, resolver: Resolver
 ) -> None:
     fake.stop()
-    fake.kept_deltas = False
+    fake.retains_deltas = False
     fake.revision = 2
     fake.instances.pop("a")
     fake.start()
@@ -132,7 +132,7 @@ def test_lagging_member_is_ignored_but_restored_cluster_is_accepted(
     seen = fake.revision
     fake.stop()
     fake.cluster_revision, fake.revision = seen, 2
-    fake.kept_deltas = False
+    fake.retains_deltas = False
     fake.instances.pop("a")
     fake.start()
     until(lambda: len(fake.watches_opened) >= 3)
@@ -157,7 +157,7 @@ def test_asyncio_watch_detects_restored_cluster(fake: FakeRegistry) -> None:
             assert [each.id for each in update.snapshot] == ["a"]
 
     fake.cluster_revision = fake.revision
-    fake.kept_deltas = False
+    fake.retains_deltas = False
     asyncio.run(main())
     assert fake.watches_opened[0].after_revision == 0
 
@@ -166,7 +166,7 @@ def test_different_cluster_id_is_accepted_immediately(
     fake: FakeRegistry, resolver: Resolver
 ) -> None:
     fake.stop()
-    fake.kept_deltas = False
+    fake.retains_deltas = False
     fake.cluster_id, fake.revision = 8, 1
     fake.instances.clear()
     fake.start()
@@ -207,43 +207,43 @@ def test_selection_falls_back_to_all_instances_if_none_is_healthy(
 
 
 def test_unsent_call_is_retried_on_another_instance(resolver: Resolver) -> None:
-    asked: list[str] = []
+    attempts: list[str] = []
 
     def work(instance: Instance) -> str:
-        asked.append(instance.id)
-        if len(asked) < 3:
+        attempts.append(instance.id)
+        if len(attempts) < 3:
             raise REFUSED
         return instance.id
 
-    assert resolver.call(work) == asked[-1]
-    assert len(set(asked)) == 3
+    assert resolver.call(work) == attempts[-1]
+    assert len(set(attempts)) == 3
 
 
 def test_possibly_executed_call_is_retried_only_if_idempotent(
     resolver: Resolver,
 ) -> None:
-    asked: Counter[bool] = Counter()
+    attempts: Counter[bool] = Counter()
 
     def reset(idempotent: bool) -> None:
-        asked[idempotent] += 1
+        attempts[idempotent] += 1
         raise ConnectionResetError
 
     for idempotent in (False, True):
         with pytest.raises(ConnectionResetError):
             resolver.call(lambda _, i=idempotent: reset(i), idempotent=idempotent)
-    assert asked == {False: 1, True: 3}
+    assert attempts == {False: 1, True: 3}
 
 
 def test_caller_error_or_expired_deadline_stops_retries(resolver: Resolver) -> None:
-    asked: list[str] = []
+    attempts: list[str] = []
 
     def work(instance: Instance) -> None:
-        asked.append(instance.id)
+        attempts.append(instance.id)
         raise KeyError("mine")
 
     with pytest.raises(KeyError):
         resolver.call(work, idempotent=True)
-    assert len(asked) == 1
+    assert len(attempts) == 1
     with pytest.raises(ConnectionRefusedError):
         resolver.call(lambda _: (_ for _ in ()).throw(REFUSED), timeout=0.0)
     with pytest.raises(ConnectionRefusedError):
@@ -263,18 +263,18 @@ def test_work_sees_the_remaining_time(resolver: Resolver) -> None:
 def test_waiting_for_mesh_policy_counts_toward_the_timeout(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[float] = []
+    ready_at: list[float] = []
 
     def wait_ready(timeout: float) -> None:
         assert timeout <= 5.0
         time.sleep(0.1)
-        told.append(time.monotonic())
+        ready_at.append(time.monotonic())
 
-    resolver._awaits_manners = True
+    resolver._awaiting_policy = True
     monkeypatch.setattr(resolver, "wait_ready", wait_ready)
     now, left = resolver.call(lambda _: (time.monotonic(), timeout_s()), timeout=5.0)
     assert left is not None
-    assert now + left < told[0] + 5.0
+    assert now + left < ready_at[0] + 5.0
 
 
 def test_failing_instance_is_ejected(fake: FakeRegistry, client: Client) -> None:
@@ -355,26 +355,26 @@ def test_asyncio(fake: FakeRegistry) -> None:
             AsyncClient(fake.endpoint) as client,
             client.registry.resolver("payment") as resolver,
         ):
-            asked: list[str] = []
+            attempts: list[str] = []
 
             async def work(instance: Instance) -> str:
-                asked.append(instance.id)
-                if len(asked) < 3:
+                attempts.append(instance.id)
+                if len(attempts) < 3:
                     raise REFUSED
                 return instance.id
 
-            assert await resolver.call(work) == asked[-1]
-            assert len(set(asked)) == 3
+            assert await resolver.call(work) == attempts[-1]
+            assert len(set(attempts)) == 3
 
             async def slow(instance: Instance) -> None:
-                asked.append(instance.id)
+                attempts.append(instance.id)
                 await asyncio.sleep(60)
 
-            asked.clear()
+            attempts.clear()
             policy = RetryPolicy(attempt_s=0.05)
             with pytest.raises(TimeoutError):
                 await resolver.call(slow, idempotent=True, retry=policy, timeout=5)
-            assert len(set(asked)) == 3
+            assert len(set(attempts)) == 3
             done = await client.registry.deregister("payment", "a", wait=5)
             assert done.acknowledged is not None
             assert done.acknowledged.everyone

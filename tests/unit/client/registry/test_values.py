@@ -61,7 +61,7 @@ def stored(instance: Instance) -> model.Instance:
     return instance_of(convert.instance_to_pb(instance))
 
 
-def answered(instance: model.Instance) -> Instance:
+def through_response(instance: model.Instance) -> Instance:
     message = pb.Instance()
     fill_instance(message, instance)
     return convert.instance(pb.Instance.FromString(message.SerializeToString()))
@@ -89,24 +89,28 @@ def answered(instance: model.Instance) -> Instance:
     ],
 )
 def test_json_matches_the_servers(changes: dict[str, object]) -> None:
-    kept = stored(FULL).changed(model.Reason("registered"), 5, reported=model.Status.UP)
-    reason = changes.pop("reason", kept.reason)
+    server_instance = stored(FULL).changed(model.Reason("registered"), 5, reported=model.Status.UP)
+    reason = changes.pop("reason", server_instance.reason)
     changed_ms = changes.pop("changed_ms", 6)
     assert isinstance(reason, model.Reason)
     assert isinstance(changed_ms, int)
-    kept = kept.changed(reason, changed_ms, **changes)
-    instance = answered(kept)
+    server_instance = server_instance.changed(reason, changed_ms, **changes)
+    instance = through_response(server_instance)
     # The lease and the revision are not part of the stored value.
-    message = pb.Instance(lease=kept.lease, mod_revision=9)
-    fill_instance(message, kept)
+    message = pb.Instance(lease=server_instance.lease, mod_revision=9)
+    fill_instance(message, server_instance)
     instance = convert.instance(message)
-    told = to_json(instance)
-    assert told == {**model.to_json(kept), "revision": 9, "routable": kept.routable}
-    json.dumps(told)
+    actual = to_json(instance)
+    assert actual == {
+        **model.to_json(server_instance),
+        "revision": 9,
+        "routable": server_instance.routable,
+    }
+    json.dumps(actual)
 
 
 def test_registration_fields_round_trip() -> None:
-    back = answered(stored(FULL))
+    back = through_response(stored(FULL))
     assert [each.probe for each in back.checks] == [each.probe for each in CHECKS]
     assert back.checks[0] == CHECKS[0]  # the other checks receive server defaults
     for name in ("name", "ports", "zone", "region", "version", "weight", "tags", "metadata"):

@@ -12,62 +12,62 @@ from typing import Any
 import aiohttp
 
 from kvstore.doors.consul.app import make_app
-from tests.support.doors import Answered, Doors, doors
+from tests.support.doors import Frontends, HttpResponse, http_frontends
 
-__all__ = ("Api", "loaded", "serving")
-
-
-_AS_LONG_AS_IT_TAKES = aiohttp.ClientTimeout()
+__all__ = ("ConsulClient", "json_of", "serving")
 
 
-def loaded(answer: Answered) -> Any:
+_NO_TIMEOUT = aiohttp.ClientTimeout()
+
+
+def json_of(response: HttpResponse) -> Any:
     """Returns a response's JSON body."""
-    zipped = answer.headers.get("Content-Encoding") == "gzip"
-    return json.loads(gzip.decompress(answer.body) if zipped else answer.body)
+    zipped = response.headers.get("Content-Encoding") == "gzip"
+    return json.loads(gzip.decompress(response.body) if zipped else response.body)
 
 
-class Api:
-    """A Consul API client. `get` returns parsed JSON, and `ask` the full response."""
+class ConsulClient:
+    """A Consul API client. `get` returns parsed JSON, and `request` the full response."""
 
-    def __init__(self, opened: Doors, member: str = "", **headers: str) -> None:
-        self.opened = opened
+    def __init__(self, frontends: Frontends, member: str = "", **headers: str) -> None:
+        self.opened = frontends
         self._member = member
         self._headers = headers
 
-    def __call__(self, member: str = "", **headers: str) -> Api:
+    def __call__(self, member: str = "", **headers: str) -> ConsulClient:
         """Returns a copy for another member or with additional headers."""
-        return Api(self.opened, member or self._member, **{**self._headers, **headers})
+        return ConsulClient(self.opened, member or self._member, **{**self._headers, **headers})
 
-    async def ask(self, method: str, path: str, body: Any = None) -> Answered:
+    async def request(self, method: str, path: str, body: Any = None) -> HttpResponse:
         data = body if isinstance(body, (bytes, type(None))) else json.dumps(body).encode()
-        return await self.opened.ask(
+        return await self.opened.request(
             method,
             f"/v1/{path}",
             member=self._member,
             data=data,
             headers=self._headers,
-            timeout=_AS_LONG_AS_IT_TAKES,
+            timeout=_NO_TIMEOUT,
         )
 
     async def put(self, path: str, body: Any = None) -> None:
         """Sends a write and asserts that it succeeds."""
-        answer = await self.ask("PUT", path, body)
-        assert answer.status == 200, answer.text
+        response = await self.request("PUT", path, body)
+        assert response.status == 200, response.text
 
-    async def refused(self, path: str, body: Any = None, method: str = "PUT") -> tuple[int, str]:
-        answer = await self.ask(method, path, body)
-        assert answer.status != 200
-        assert answer.headers["Content-Type"] == "text/plain; charset=utf-8"
-        return answer.status, answer.text
+    async def rejected(self, path: str, body: Any = None, method: str = "PUT") -> tuple[int, str]:
+        response = await self.request(method, path, body)
+        assert response.status != 200
+        assert response.headers["Content-Type"] == "text/plain; charset=utf-8"
+        return response.status, response.text
 
     async def get(self, path: str) -> Any:
-        answer = await self.ask("GET", path)
-        assert answer.status == 200, answer.text
-        return loaded(answer)
+        response = await self.request("GET", path)
+        assert response.status == 200, response.text
+        return json_of(response)
 
     async def index(self, path: str) -> int:
         """Returns the X-Consul-Index of a path."""
-        return int((await self.ask("GET", path)).headers["X-Consul-Index"])
+        return int((await self.request("GET", path)).headers["X-Consul-Index"])
 
     async def register(self, service: str, **fields: Any) -> None:
         await self.put("agent/service/register", {"Name": service, **fields})
@@ -78,7 +78,7 @@ class Api:
 
 
 @asynccontextmanager
-async def serving(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Api]:
-    """Starts members with `doors` and yields a client."""
-    async with doors(directory, make_app, *names, **fields) as opened:
-        yield Api(opened)
+async def serving(directory: Path, *names: str, **fields: Any) -> AsyncIterator[ConsulClient]:
+    """Starts members with `http_frontends` and yields a client."""
+    async with http_frontends(directory, make_app, *names, **fields) as frontends:
+        yield ConsulClient(frontends)

@@ -23,11 +23,11 @@ BODY = "Request decode failed"
 @on_loop
 async def test_register_service(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
-        answer = await api.ask("PUT", "agent/service/register", {"Name": "web"})
-        assert (answer.status, answer.body) == (200, b"")
+        response = await api.request("PUT", "agent/service/register", {"Name": "web"})
+        assert (response.status, response.body) == (200, b"")
         service = (await api.get("agent/services"))["web"]
         assert (service["ID"], service["Port"], service["Meta"]) == ("web", 0, {})
-        for body, why in (
+        for body, expected_error in (
             ({"Name": "red", "Colour": "red"}, f'{BODY}: json: unknown field "Colour"'),
             ({}, "Missing service name"),
             (b'{"Name":', f"{BODY}: unexpected EOF"),
@@ -39,9 +39,9 @@ async def test_register_service(tmp_path: Path) -> None:
             ({"Name": "a", "Port": "80"}, f"{BODY}: json: cannot unmarshal string into Port"),
             ({"Name": "a", "Port": 70000}, "invalid port main=70000"),
         ):
-            status, text = await api.refused("agent/service/register", body)
+            status, text = await api.rejected("agent/service/register", body)
             assert status == 400
-            assert text.startswith(why)
+            assert text.startswith(expected_error)
         assert list(await api.get("agent/services")) == ["web"]
         # The form that the Python and Go clients send.
         await api.put(
@@ -68,7 +68,7 @@ async def test_registering_again_replaces_everything_but_checks(tmp_path: Path) 
         await api.put("agent/service/register?replace-existing-checks=true", {"Name": "x"})
         assert await api.statuses() == {}
         await api.put("agent/service/deregister/x")
-        status, text = await api.refused("agent/service/deregister/x")
+        status, text = await api.rejected("agent/service/deregister/x")
         assert (status, text[:24]) == (404, 'Unknown service ID "x". ')
 
 
@@ -104,7 +104,7 @@ async def test_a_service_with_several_ports(tmp_path: Path) -> None:
         await api.register("web", Port=8080, Ports=ports)  # in the form that the API returned
         await api.register("one", Port=80, Ports=None)
         assert (await api.get("catalog/service/one"))[0]["ServicePorts"] is None
-        for told, why in (
+        for data, expected_error in (
             ({"Port": 80, "Ports": ports}, "Port 80 conflicts with the default port 8080"),
             (
                 {"Ports": [ports[1], {**ports[0], "Default": True}]},
@@ -112,9 +112,9 @@ async def test_a_service_with_several_ports(tmp_path: Path) -> None:
             ),
             ({"Ports": [ports[0], ports[0]]}, "Ports: each port needs a unique name"),
         ):
-            status, text = await api.refused("agent/service/register", {"Name": "web", **told})
+            status, text = await api.rejected("agent/service/register", {"Name": "web", **data})
             assert status == 400
-            assert text.startswith(why)
+            assert text.startswith(expected_error)
 
 
 @on_loop
@@ -129,7 +129,7 @@ async def test_maintenance(tmp_path: Path) -> None:
         # The other APIs see it too.
         (registry,) = api.opened.world.registries.values()
         entry = registry.catalog.entry(InstanceName("default", "web", "127.0.0.1:web-1"))
-        assert entry.known.status is Status.OUT_OF_SERVICE
+        assert entry.valid_instance.status is Status.OUT_OF_SERVICE
         # Toggling node maintenance does not end the service's own maintenance.
         await api.put("agent/maintenance?enable=true&reason=kernel")
         assert (await api.get("agent/checks"))["_node_maintenance"]["Notes"] == "kernel"
@@ -140,12 +140,12 @@ async def test_maintenance(tmp_path: Path) -> None:
         assert await api.get("health/service/web?passing") == []
         await api.put(f"{path}?enable=false")
         assert len(await api.get("health/service/web?passing")) == 1
-        assert await api.refused(path) == (400, "Missing value for enable")
-        assert await api.refused(f"{path}?enable=maybe") == (
+        assert await api.rejected(path) == (400, "Missing value for enable")
+        assert await api.rejected(f"{path}?enable=maybe") == (
             400,
             'Invalid value for enable: "maybe"',
         )
-        assert (await api.refused("agent/service/maintenance/no?enable=true"))[0] == 404
+        assert (await api.rejected("agent/service/maintenance/no?enable=true"))[0] == 404
 
 
 @on_leaping_loop
@@ -181,8 +181,8 @@ async def test_critical_service_is_deregistered_only_if_configured(tmp_path: Pat
         assert len(await api.get("agent/services")) == 3
         for _ in range(8):
             await asyncio.sleep(5)
-            answer = await api.ask("PUT", "agent/check/fail/service:failing:1")
-        assert answer.status == 404
+            response = await api.request("PUT", "agent/check/fail/service:failing:1")
+        assert response.status == 404
         assert list(await api.get("agent/services")) == ["kept"]
 
 
@@ -237,19 +237,19 @@ async def test_unchanged_check_updates_write_nothing(tmp_path: Path) -> None:
 async def test_invalid_check_requests_get_consul_errors(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         unknown = 'Unknown check ID "nope". Ensure that the check ID is passed, not the check name.'
-        assert await api.refused("agent/check/pass/nope") == (404, unknown)
-        assert await api.refused("agent/check/deregister/nope") == (404, unknown)
-        odd = await api.refused("agent/check/update/x", {"Status": "odd"})
+        assert await api.rejected("agent/check/pass/nope") == (404, unknown)
+        assert await api.rejected("agent/check/deregister/nope") == (404, unknown)
+        odd = await api.rejected("agent/check/update/x", {"Status": "odd"})
         assert odd == (400, "Invalid check status: 'odd'")
-        status, text = await api.refused("agent/check/update/x", b"x")
+        status, text = await api.rejected("agent/check/update/x", b"x")
         assert (status, text[:44]) == (400, f"{BODY}: invalid character 'x'")
         lost = {"Name": "a", "ServiceID": "nope", "TTL": "9s"}
-        assert await api.refused("agent/check/register", lost) == (
+        assert await api.rejected("agent/check/register", lost) == (
             404,
             'ServiceID "nope" does not exist',
         )
         http = {"HTTP": "http://127.0.0.1/", "Interval": "9s"}
-        status, text = await api.refused("agent/service/register", {"Name": "a", "Check": http})
+        status, text = await api.rejected("agent/service/register", {"Name": "a", "Check": http})
         assert status == 500
         assert "--enable-agentless-checks" in text
         assert await api.get("agent/services") == {}

@@ -5,38 +5,38 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.support.doors import Answered
+from tests.support.doors import HttpResponse
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 from .api import Api, loaded, serving
 
 
-class Waiting:
+class BlockingQuery:
     """A blocking query in flight."""
 
     def __init__(self, api: Api, path: str, index: int, wait: str) -> None:
         self.index = index
         sign = "&" if "?" in path else "?"
-        query = api.ask("GET", f"{path}{sign}index={index}&wait={wait}")
+        query = api.request("GET", f"{path}{sign}index={index}&wait={wait}")
         self._task = asyncio.ensure_future(query)
 
-    async def sleeps(self) -> bool:
+    async def is_blocked(self) -> bool:
         """Returns whether the query is still blocked after a short delay."""
         await asyncio.wait((self._task,), timeout=0.03)
         return not self._task.done()
 
-    async def woken(self) -> Answered:
+    async def woken(self) -> HttpResponse:
         """Waits for the response and asserts that its index advanced."""
         async with asyncio.timeout(5):
-            answer = await self._task
-        assert int(answer.headers["X-Consul-Index"]) > self.index
-        return answer
+            response = await self._task
+        assert int(response.headers["X-Consul-Index"]) > self.index
+        return response
 
 
-async def waiting(api: Api, path: str, wait: str = "30s") -> Waiting:
+async def waiting(api: Api, path: str, wait: str = "30s") -> BlockingQuery:
     """Reads the current index and starts a blocking query on it."""
-    found = Waiting(api, path, await api.index(path), wait)
-    assert await found.sleeps(), path
+    found = BlockingQuery(api, path, await api.index(path), wait)
+    assert await found.is_blocked(), path
     return found
 
 
@@ -61,7 +61,7 @@ async def test_only_affected_queries_wake(tmp_path: Path) -> None:
         await api.put("agent/check/pass/service:web-1?note=b")
         await api.register("web", ID="web-1", Tags=["v1"], Check={"TTL": "60s"})
         for each in (health, catalog, services, nodes, node, warning, unknown):
-            assert await each.sleeps()
+            assert await each.is_blocked()
 
         # Another service on the same node.
         await api.register("other")
@@ -69,7 +69,7 @@ async def test_only_affected_queries_wake(tmp_path: Path) -> None:
         assert set(loaded(await node.woken())["Services"]) == {"other", "web-1"}
         services = await waiting(api, "catalog/services")
         for each in (health, catalog, nodes, warning, unknown):
-            assert await each.sleeps()
+            assert await each.is_blocked()
 
         # The list's content is unchanged, but its watchers must wake and reread.
         await api.register("web", ID="web-1", Tags=["v1"], Port=80)
@@ -80,7 +80,7 @@ async def test_only_affected_queries_wake(tmp_path: Path) -> None:
 
         await api.put("agent/check/warn/service:web-1")
         assert len(loaded(await warning.woken())) == 1
-        assert await services.sleeps()
+        assert await services.is_blocked()
         await api.put("catalog/register", {"Node": "n1", "Address": "10.0.0.1"})
         assert len(loaded(await nodes.woken())) == 2
         await api.register("db")
@@ -104,7 +104,7 @@ async def test_tag_change_wakes_check_lists(tmp_path: Path) -> None:
             tags = [row["ServiceTags"] for row in loaded(await each.woken())]
             assert ["urlprefix-/b"] in tags
         for each in others:
-            assert await each.sleeps()
+            assert await each.is_blocked()
 
 
 @on_loop
@@ -112,13 +112,13 @@ async def test_removing_last_instance_wakes_query(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web")
         await api.register("other")
-        gone = await waiting(api, "health/service/web")
+        removed = await waiting(api, "health/service/web")
         await api.put("agent/service/deregister/web")
-        assert loaded(await gone.woken()) == []
+        assert loaded(await removed.woken()) == []
         # Removing another service does not wake a query on the empty one.
         back = await waiting(api, "health/service/web")
         await api.put("agent/service/deregister/other")
-        assert await back.sleeps()
+        assert await back.is_blocked()
         await api.register("web")
         assert len(loaded(await back.woken())) == 1
 
@@ -129,43 +129,43 @@ async def test_wait_time_and_jitter(tmp_path: Path) -> None:
         await api.register("web")
         loop = asyncio.get_running_loop()
 
-        async def ask(query: str) -> tuple[float, int]:
-            began = loop.time()
-            answer = await api.ask("GET", f"health/service/web?{query}")
-            assert len(loaded(answer)) == 1
-            return loop.time() - began, int(answer.headers["X-Consul-Index"])
+        async def timed_query(query: str) -> tuple[float, int]:
+            started = loop.time()
+            response = await api.request("GET", f"health/service/web?{query}")
+            assert len(loaded(response)) == 1
+            return loop.time() - started, int(response.headers["X-Consul-Index"])
 
         index = await api.index("health/service/web")
-        for known in (0, 1, index - 1):
-            assert (await ask(f"index={known}&wait=9s"))[0] < 1
-        for known in (index, index + 1_000_000):
-            took_s, now = await ask(f"index={known}&wait=2s")
+        for client_index in (0, 1, index - 1):
+            assert (await timed_query(f"index={client_index}&wait=9s"))[0] < 1
+        for client_index in (index, index + 1_000_000):
+            took_s, now = await timed_query(f"index={client_index}&wait=2s")
             assert 2 <= took_s <= 2.5
             assert now == index
-        no_time = Waiting(api, "health/service/web", index, "0s")
-        together = await asyncio.gather(*(ask(f"index={index}&wait=8s") for _ in range(12)))
+        no_time = BlockingQuery(api, "health/service/web", index, "0s")
+        together = await asyncio.gather(*(timed_query(f"index={index}&wait=8s") for _ in range(12)))
         ends = [took_s for took_s, _ in together]
         assert 8 <= min(ends) < max(ends) <= 9
         assert max(ends) - min(ends) > 0.1
-        assert await no_time.sleeps(), "wait=0s means the default wait time"
+        assert await no_time.is_blocked(), "wait=0s means the default wait time"
 
 
 @on_loop
 async def test_agent_service_blocks_on_content_hash(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web", Check={"TTL": "60s"})
-        first = await api.ask("GET", "agent/service/web")
-        known = first.headers["X-Consul-Contenthash"]
-        path = f"agent/service/web?hash={known}&wait=30s"
-        task = asyncio.ensure_future(api.ask("GET", path))
+        first = await api.request("GET", "agent/service/web")
+        client_index = first.headers["X-Consul-Contenthash"]
+        path = f"agent/service/web?hash={client_index}&wait=30s"
+        task = asyncio.ensure_future(api.request("GET", path))
         await api.put("agent/check/pass/service:web")
         await api.register("other")
         await asyncio.wait((task,), timeout=0.05)
         assert not task.done()
         await api.register("web", Port=80)
-        answer = await task
-        assert loaded(answer)["Port"] == 80
-        assert answer.headers["X-Consul-Contenthash"] != known
+        response = await task
+        assert loaded(response)["Port"] == 80
+        assert response.headers["X-Consul-Contenthash"] != client_index
 
 
 @on_loop
@@ -174,19 +174,21 @@ async def test_many_blocked_queries_complete_on_change_and_shutdown(tmp_path: Pa
         await api.register("web")
         path = f"health/service/web?index={await api.index('health/service/web')}&wait=60s"
         # Use raw connections, because aiohttp's client opens at most 100 by default.
-        asked = f"GET /v1/{path} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
+        requested = f"GET /v1/{path} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
         place = api.opened.urls["a"].removeprefix("http://").split(":")
         streams = [await asyncio.open_connection(*place) for _ in range(300)]
         for _, writer in streams:
-            writer.write(asked)
+            writer.write(requested)
         await asyncio.sleep(0.1)
         await api.register("web", Port=80)
         heads = await asyncio.gather(*(reader.readuntil(b"\r\n\r\n") for reader, _ in streams))
         assert all(head.startswith(b"HTTP/1.1 200") for head in heads)
         for _, writer in streams:
             writer.close()
-        last = Waiting(api, "health/service/web", await api.index("health/service/web"), "60s")
-        assert await last.sleeps()
+        last = BlockingQuery(
+            api, "health/service/web", await api.index("health/service/web"), "60s"
+        )
+        assert await last.is_blocked()
     assert (await last._task).status == 200
 
 
@@ -194,7 +196,7 @@ async def test_many_blocked_queries_complete_on_change_and_shutdown(tmp_path: Pa
 async def test_index_is_valid_on_another_member(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         await api("a").register("web", Port=80)
-        known = await api("a").index("health/service/web")
-        moved = Waiting(api("b"), "health/service/web", known, "30s")
+        client_index = await api("a").index("health/service/web")
+        moved = BlockingQuery(api("b"), "health/service/web", client_index, "30s")
         await api("c").register("web", Port=81)
         assert loaded(await moved.woken())[0]["Service"]["Port"] == 81

@@ -7,8 +7,12 @@ from typing import Any
 import pytest
 
 from kvstore.doors.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, read
-from kvstore.doors.consul.check_definitions import Asked, of_node, of_service
-from kvstore.doors.http.door import Refusal
+from kvstore.doors.consul.check_definitions import (
+    CheckRequest,
+    parse_agent_check,
+    parse_service_checks,
+)
+from kvstore.doors.http.door import ApiError
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, Probe, TcpProbe, to_json
 
 HTTP = {"http": "http://10.0.0.1/health", "interval": "10s"}
@@ -18,10 +22,10 @@ TCP = {"tcp": "10.0.0.1:90", "interval": "10s"}
 TTL = {"ttl": "10s"}
 
 
-def asked(check: dict[str, Any]) -> Asked:
+def parse_check(check: dict[str, Any]) -> CheckRequest:
     """Parses a check as part of a service registration."""
     body = read(AGENT_SERVICE, {"name": "web", "check": check})
-    (found,) = of_service(body, "web", "web")
+    (found,) = parse_service_checks(body, "web", "web")
     return found
 
 
@@ -39,7 +43,7 @@ def asked(check: dict[str, Any]) -> Asked:
     ],
 )
 def test_fields_without_effect_are_accepted(check: dict[str, Any]) -> None:
-    found = asked(check)
+    found = parse_check(check)
     assert found.definition.id == "service:web"
     assert found.probe is None or not {"tls_server_name", "tls_skip_verify"} & fields_of(
         found.probe
@@ -77,7 +81,7 @@ def fields_of(check: Check) -> set[str]:
     ],
 )
 def test_tls_settings_are_honored(check: dict[str, Any], probe: Probe) -> None:
-    found = asked(check).probe
+    found = parse_check(check).probe
     assert found is not None
     assert found.probe == probe
 
@@ -102,24 +106,26 @@ def test_tls_settings_are_honored(check: dict[str, Any], probe: Probe) -> None:
     ],
 )
 def test_error_names_the_unsupported_field(check: dict[str, Any], field: str) -> None:
-    with pytest.raises(Refusal) as refused:
-        asked(check)
-    assert field in refused.value.text
+    with pytest.raises(ApiError) as rejected:
+        parse_check(check)
+    assert field in rejected.value.text
 
 
 def test_snake_case_fields_are_honored() -> None:
-    found = asked({**HTTP, "disable_redirects": True, "deregister_critical_service_after": "5m"})
+    found = parse_check(
+        {**HTTP, "disable_redirects": True, "deregister_critical_service_after": "5m"}
+    )
     assert found.definition.after_s == 300
     assert found.probe is not None
     assert isinstance(found.probe.probe, HttpProbe)
     assert not found.probe.probe.follow
     body = read(AGENT_CHECK, {"name": "c", "service_id": "web", **TTL})
     assert body["ServiceID"] == "web"
-    assert of_node(body).definition.ttl_s == 10
+    assert parse_agent_check(body).definition.ttl_s == 10
 
 
 @pytest.mark.parametrize("field", ["SidecarService", "sidecar_service"])
 def test_sidecar_service_accepts_both_spellings(field: str) -> None:
-    asked = {"Native": True, field: {}}
-    found = read(AGENT_SERVICE, {"Name": "web", "Connect": asked})["Connect"]
+    connect = {"Native": True, field: {}}
+    found = read(AGENT_SERVICE, {"Name": "web", "Connect": connect})["Connect"]
     assert found == {"Native": True, "SidecarService": {}}

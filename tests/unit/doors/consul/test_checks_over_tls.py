@@ -8,7 +8,7 @@ from pathlib import Path
 from aiohttp import web
 
 from kvstore.model.checks.reach import network
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
@@ -31,7 +31,7 @@ FOUND = {
 
 @on_loop
 async def test_members_run_tls_checks(tmp_path: Path) -> None:
-    issued = Authority(tmp_path / "stranger").issue()
+    issued = CertificateAuthority(tmp_path / "stranger").issue()
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(issued.cert, issued.key)
 
@@ -48,15 +48,17 @@ async def test_members_run_tls_checks(tmp_path: Path) -> None:
         async with serving(tmp_path, check_networks=[network("127.0.0.0/8")]) as api:
             (registry,) = api.opened.world.registries.values()
             await until(lambda: registry.catalog.checkers)
-            for name, asked in CHECKS.items():
+            for name, requested in CHECKS.items():
                 filled = {
-                    field: told.format(place) if isinstance(told, str) else told
-                    for field, told in asked.items()
+                    field: data.format(place) if isinstance(data, str) else data
+                    for field, data in requested.items()
                 }
                 await api.register(name, Check={"Interval": "1s", **filled})
 
-            known = registry.catalog.services
-            await until(lambda: all(x.check for each in known.values() for x in each.instances()))
+            existing = registry.catalog.services
+            await until(
+                lambda: all(x.check for each in existing.values() for x in each.instances())
+            )
             rows = await api.get("health/state/any")
             found = {row["ServiceID"]: row for row in rows if row["ServiceID"]}
             for name, (status, output) in FOUND.items():

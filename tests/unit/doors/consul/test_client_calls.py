@@ -22,23 +22,23 @@ class Call(NamedTuple):
     method: str
     path: str
     body: Any
-    suits: Callable[[Any], bool]
+    accepts: Callable[[Any], bool]
 
 
-def suits(call: Call, told: Any) -> bool:
+def accepts(call: Call, data: Any) -> bool:
     """Returns whether the response has what the client needs."""
     try:
-        return call.suits(told)
+        return call.accepts(data)
     except (LookupError, TypeError):
         return False
 
 
-def _nothing(told: Any) -> bool:
-    return told is None
+def _nothing(data: Any) -> bool:
+    return data is None
 
 
-def _yes(told: Any) -> bool:
-    return told is True
+def _yes(data: Any) -> bool:
+    return data is True
 
 
 def registrations(page: str) -> Iterator[Call]:
@@ -132,16 +132,16 @@ def registrations(page: str) -> Iterator[Call]:
 LOCK = 0x2DDCCBC058A50C18
 """The flag value with which the Go client marks its locks."""
 
-READINGS = (
+READS = (
     Call("Spring Boot", "GET", "health/service/shop?passing=false", None,
          lambda rows: rows[0]["Service"]["Meta"]["secure"] == "false"),
     Call("Spring Boot", "GET", "catalog/services?wait=2s", None, lambda names: "shop" in names),
-    Call("Nomad", "GET", "agent/self", None, lambda told: told["Config"]["Version"] == "1.22.0"),
+    Call("Nomad", "GET", "agent/self", None, lambda data: data["Config"]["Version"] == "1.22.0"),
     Call("Nomad", "GET", "agent/services?filter=", None,
-         lambda told: told["_nomad-task-1-web"]["Meta"] == {"external-source": "nomad"}),
+         lambda data: data["_nomad-task-1-web"]["Meta"] == {"external-source": "nomad"}),
     Call("Nomad", "GET", "agent/checks?filter=", None,
-         lambda told: told["_nomad-check-2"]["ServiceID"] == "_nomad-task-1-web"),
-    Call("Prometheus", "GET", "agent/self", None, lambda told: told["Config"]["Datacenter"]),
+         lambda data: data["_nomad-check-2"]["ServiceID"] == "_nomad-task-1-web"),
+    Call("Prometheus", "GET", "agent/self", None, lambda data: data["Config"]["Datacenter"]),
     Call("Prometheus", "GET",
          "catalog/services?filter=ServiceMeta.scrape+%3D%3D+%22yes%22&stale=&wait=120000ms", None,
          lambda names: names == {"api": ["k8s"]}),
@@ -166,7 +166,7 @@ READINGS = (
          lambda rows: "k8s-sync" in [row["Node"] for row in rows]),
     Call("consul-template", "GET", "catalog/datacenters", None, bool),
     Call("Fabio", "GET", "agent/services", None,
-         lambda told: told["fabio-box-9998"]["Port"] == 9998),
+         lambda data: data["fabio-box-9998"]["Port"] == 9998),
     Call("APISIX", "GET", "catalog/services?wait=60s&index=0", None, lambda names: names["web"]),
     Call("APISIX", "GET", "health/state/any?wait=60s&index=0", None, bool),
     Call("APISIX", "GET", "health/service/web?passing=true", None,
@@ -178,7 +178,7 @@ READINGS = (
     Call("Steeltoe", "GET", "health/checks/orders", None,
          lambda rows: "Service Maintenance Mode" in [row["Name"] for row in rows]),
     Call("Steeltoe", "PUT", "agent/service/maintenance/orders-1?enable=false", None, _nothing),
-    Call("Micronaut", "GET", "status/leader", None, lambda told: ":" in told),
+    Call("Micronaut", "GET", "status/leader", None, lambda data: ":" in data),
     Call("Micronaut", "GET", "health/service/cart?passing=true", None,
          lambda rows: "service:cart:8081" in [each["CheckID"] for each in rows[0]["Checks"]]),
     Call("Micronaut", "GET", "catalog/nodes?dc=dc1", None, bool),
@@ -192,20 +192,20 @@ READINGS = (
                 "Session": ""}},
         {"KV": {"Verb": "delete", "Key": "vault/none", "Value": None, "Flags": 0, "Index": 0,
                 "Session": ""}},
-    ], lambda told: not told["Errors"]),
+    ], lambda data: not data["Errors"]),
     Call("Vault", "GET", "kv/vault/core/?keys=&separator=%2F", None,
          lambda keys: keys == ["vault/core/a"]),
     Call("Vault", "PUT", "session/create", {"Name": "Vault Lock", "TTL": "15s"},
-         lambda told: len(told["ID"]) == 36),
+         lambda data: len(data["ID"]) == 36),
     Call("Vault", "PUT", f"kv/vault/core/lock?acquire=SESSION&flags={LOCK}", b"node-1", _yes),
     Call("Vault", "GET", "kv/vault/core/lock?consistent=", None,
          lambda rows: (rows[0]["Flags"], rows[0]["Value"]) == (LOCK, "bm9kZS0x")),
-    Call("Vault", "PUT", "session/renew/SESSION", None, lambda told: told[0]["TTL"] == "15s"),
+    Call("Vault", "PUT", "session/renew/SESSION", None, lambda data: data[0]["TTL"] == "15s"),
     Call("Vault", "PUT", f"kv/vault/core/lock?flags={LOCK}&release=SESSION", b"node-1", _yes),
     Call("Vault", "PUT", "session/destroy/SESSION", None, _yes),
     Call("Patroni", "PUT", "session/create",
          {"name": "batman-pg1", "lockdelay": "0.001s", "behavior": "delete", "ttl": "15.0s"},
-         lambda told: len(told["ID"]) == 36),
+         lambda data: len(data["ID"]) == 36),
     Call("Patroni", "PUT", "kv/service/batman/initialize?cas=0", b"7", _yes),
     Call("Patroni", "GET", "kv/service/batman/?recurse=1", None,
          lambda rows: rows[0]["Value"] == "Nw=="),
@@ -224,22 +224,22 @@ POSTED = {
 async def test_unsupported_features_are_reported(tmp_path: Path) -> None:
     """No field is dropped silently."""
     async with serving(tmp_path) as api:
-        status, text = await api.refused("agent/service/register", POSTED)
+        status, text = await api.rejected("agent/service/register", POSTED)
         assert (status, "(Body)" in text) == (400, True), text
         assert await api.get("agent/services") == {}
         # Nomad jobs that use Consul Connect are still registered, without their sidecar.
-        answer = await api.ask("PUT", "agent/service/register", SIDECAR)
-        assert (answer.status, "SidecarService" in answer.headers["Warning"]) == (200, True)
+        response = await api.request("PUT", "agent/service/register", SIDECAR)
+        assert (response.status, "SidecarService" in response.headers["Warning"]) == (200, True)
         assert (await api.get("agent/services"))["web"]["Port"] == 80
 
 
 @on_loop
 async def test_responses_satisfy_real_clients(tmp_path: Path) -> None:
-    async def well(_request: web.Request) -> web.Response:
+    async def healthy(_request: web.Request) -> web.Response:
         return web.Response()
 
     app = web.Application()
-    app.router.add_get("/{path:.*}", well)
+    app.router.add_get("/{path:.*}", healthy)
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -249,14 +249,16 @@ async def test_responses_satisfy_real_clients(tmp_path: Path) -> None:
             (registry,) = api.opened.world.registries.values()
             await until(lambda: registry.catalog.checkers)
             wrong, session = [], ""
-            for call in (*registrations(page), *READINGS):
+            for call in (*registrations(page), *READS):
                 path = call.path.replace("SESSION", session)
-                answer = await api.ask(call.method, path, call.body)
-                told = loaded(answer) if answer.status == 200 and answer.body else None
-                if call.path == "session/create" and told:
-                    session = told["ID"]
-                if answer.status != 200 or not suits(call, told):
-                    wrong.append(f"{call.client}: {call.path}: {answer.status} {answer.text:.300}")
+                response = await api.request(call.method, path, call.body)
+                data = loaded(response) if response.status == 200 and response.body else None
+                if call.path == "session/create" and data:
+                    session = data["ID"]
+                if response.status != 200 or not accepts(call, data):
+                    wrong.append(
+                        f"{call.client}: {call.path}: {response.status} {response.text:.300}"
+                    )
             assert not wrong, "\n".join(wrong)
     finally:
         await runner.cleanup()

@@ -22,9 +22,9 @@ class Watch:
     async def next(self) -> Any:
         path = f"{self._path}&index={self.index}" if self.index else self._path
         async with asyncio.timeout(5):
-            answer = await self._api.ask("GET", path)
-        self.index = int(answer.headers["X-Consul-Index"])
-        return loaded(answer)
+            response = await self._api.request("GET", path)
+        self.index = int(response.headers["X-Consul-Index"])
+        return loaded(response)
 
 
 @on_loop

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.doors.consul.filtering import CATALOG_SERVICE, HEALTH_SERVICE, read_filter
-from kvstore.doors.http.door import Refusal
+from kvstore.doors.http.door import ApiError
 
 ROW = {
     "Node": {"Node": "n1", "Meta": {}},
@@ -64,7 +64,7 @@ def test_filter_evaluation(text: str, holds: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "expected_error"),
     [
         ("Service.Port > 1", "no match found"),
         ("service.port == 1", 'Selector "service.port" is not valid'),
@@ -82,12 +82,12 @@ def test_filter_evaluation(text: str, holds: bool) -> None:
         ("not " * 2000, "characters"),
     ],
 )
-def test_invalid_filters_are_rejected(text: str, why: str) -> None:
-    with pytest.raises(Refusal) as refused:
+def test_invalid_filters_are_rejected(text: str, expected_error: str) -> None:
+    with pytest.raises(ApiError) as rejected:
         read_filter(text, HEALTH_SERVICE)
-    assert refused.value.status == 500
-    assert refused.value.text.startswith("Failed to create boolean expression evaluator: ")
-    assert why in refused.value.text
+    assert rejected.value.status == 500
+    assert rejected.value.text.startswith("Failed to create boolean expression evaluator: ")
+    assert expected_error in rejected.value.text
 
 
 def test_empty_filter_and_per_endpoint_selectors() -> None:
@@ -95,5 +95,5 @@ def test_empty_filter_and_per_endpoint_selectors() -> None:
     flat = read_filter("ServiceName == web", CATALOG_SERVICE)
     assert flat is not None
     assert flat({"ServiceName": "web", "ServiceTags": []})
-    with pytest.raises(Refusal, match="is not valid"):
+    with pytest.raises(ApiError, match="is not valid"):
         read_filter("Service.Tags contains v1", CATALOG_SERVICE)

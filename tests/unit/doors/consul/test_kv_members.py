@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.unit.doors.consul.api import Api, loaded, serving
+from tests.unit.doors.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 MEMBERS = ("a", "b", "c")
 
 
-async def said(api: Api, path: str, value: object = b"x") -> bool:
-    answer = await api.ask("PUT", path, value if isinstance(value, bytes) else str(value).encode())
-    assert answer.status == 200, answer.text
-    return loaded(answer)
+async def put_key(api: ConsulClient, path: str, value: object = b"x") -> bool:
+    response = await api.request(
+        "PUT", path, value if isinstance(value, bytes) else str(value).encode()
+    )
+    assert response.status == 200, response.text
+    return json_of(response)
 
 
-async def count_up(api: Api, times: int) -> None:
+async def count_up(api: ConsulClient, times: int) -> None:
     """Increments a counter with check-and-set."""
     while times:
         (entry,) = await api.get("kv/counter")
-        count = int((await api.ask("GET", "kv/counter?raw")).body)
-        times -= await said(api, f"kv/counter?cas={entry['ModifyIndex']}", count + 1)
+        count = int((await api.request("GET", "kv/counter?raw")).body)
+        times -= await put_key(api, f"kv/counter?cas={entry['ModifyIndex']}", count + 1)
 
 
 @on_leaping_loop
@@ -30,16 +32,16 @@ async def test_members_agree(tmp_path: Path) -> None:
     async with serving(tmp_path, *MEMBERS) as first:
         clients = [first(name) for name in MEMBERS]
         # Unconditional writes never conflict.
-        writes = [said(api, "kv/hot", number) for number in range(8) for api in clients]
+        writes = [put_key(api, "kv/hot", number) for number in range(8) for api in clients]
         assert all(await asyncio.gather(*writes))
 
-        await said(first, "kv/counter", 0)
+        await put_key(first, "kv/counter", 0)
         await asyncio.gather(*(count_up(api, 5) for api in clients))
-        assert (await first.ask("GET", "kv/counter?raw")).body == b"15"
+        assert (await first.request("GET", "kv/counter?raw")).body == b"15"
 
-        sessions = [loaded(await api.ask("PUT", "session/create"))["ID"] for api in clients]
+        sessions = [json_of(await api.request("PUT", "session/create"))["ID"] for api in clients]
         takes = [
-            said(api, f"kv/lock?acquire={session}")
+            put_key(api, f"kv/lock?acquire={session}")
             for api, session in zip(clients, sessions, strict=True)
         ]
         got = await asyncio.gather(*takes)
@@ -52,6 +54,6 @@ async def test_members_agree(tmp_path: Path) -> None:
         await first.put(f"session/destroy/{holder}")
         others = [each for each in sessions if each != holder]
         for api in clients:
-            assert not await said(api, f"kv/lock?acquire={others[0]}")
+            assert not await put_key(api, f"kv/lock?acquire={others[0]}")
         await asyncio.sleep(16)
-        assert await said(clients[-1], f"kv/lock?acquire={others[1]}")
+        assert await put_key(clients[-1], f"kv/lock?acquire={others[1]}")

@@ -8,73 +8,73 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.doors.consul.app import make_app
-from tests.support.doors import Doors, doors
-from tests.unit.doors.consul.api import loaded
+from tests.support.doors import Frontends, http_frontends
+from tests.unit.doors.consul.api import json_of
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 LOCK = 3304740253564472344
 SEMAPHORE = 16210313421097356768
 
 
-async def ask(opened: Doors, method: str, path: str, body: Any = None) -> tuple[Any, int]:
+async def ask(frontends: Frontends, method: str, path: str, body: Any = None) -> tuple[Any, int]:
     """Returns a response's JSON, or None for a 404, and its index."""
     data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-    answer = await opened.ask(method, f"/v1/{path}", data=data)
-    assert answer.status in (200, 404), answer.text
-    told = loaded(answer) if answer.status == 200 else None
-    return told, int(answer.headers.get("X-Consul-Index", 0))
+    response = await frontends.request(method, f"/v1/{path}", data=data)
+    assert response.status in (200, 404), response.text
+    parsed = json_of(response) if response.status == 200 else None
+    return parsed, int(response.headers.get("X-Consul-Index", 0))
 
 
 @on_leaping_loop
 async def test_a_lock(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        wanted = {"Name": "Consul API Lock", "TTL": "10s", "LockDelay": 15000000000}
-        session = (await ask(opened, "PUT", "session/create", wanted))[0]["ID"]
-        assert (await ask(opened, "GET", "kv/l?wait=15000ms"))[0] is None
+    async with http_frontends(tmp_path, make_app) as frontends:
+        requested = {"Name": "Consul API Lock", "TTL": "10s", "LockDelay": 15000000000}
+        session = (await ask(frontends, "PUT", "session/create", requested))[0]["ID"]
+        assert (await ask(frontends, "GET", "kv/l?wait=15000ms"))[0] is None
         acquire = f"kv/l?acquire={session}&flags={LOCK}"
-        assert (await ask(opened, "PUT", acquire, b""))[0] is True
+        assert (await ask(frontends, "PUT", acquire, b""))[0] is True
 
         # The holder watches for loss of the lock while it renews its session.
-        (entry,), index = await ask(opened, "GET", "kv/l?consistent=")
+        (entry,), index = await ask(frontends, "GET", "kv/l?consistent=")
         assert (entry["Session"], entry["Flags"]) == (session, LOCK)
-        watching = asyncio.create_task(ask(opened, "GET", f"kv/l?consistent=&index={index}"))
+        watching = asyncio.create_task(ask(frontends, "GET", f"kv/l?consistent=&index={index}"))
         for _ in range(3):
             await asyncio.sleep(5)
-            (renewed,), _ = await ask(opened, "PUT", f"session/renew/{session}")
+            (renewed,), _ = await ask(frontends, "PUT", f"session/renew/{session}")
             assert renewed["TTL"] == "10s"
         assert not watching.done()
 
         # A second client waits for the lock.
-        other = (await ask(opened, "PUT", "session/create", wanted))[0]["ID"]
-        (held,), seen = await ask(opened, "GET", "kv/l?wait=15000ms")
+        other = (await ask(frontends, "PUT", "session/create", requested))[0]["ID"]
+        (held,), seen = await ask(frontends, "GET", "kv/l?wait=15000ms")
         assert held["Session"] == session
-        second = asyncio.create_task(ask(opened, "GET", f"kv/l?index={seen}&wait=15000ms"))
+        second = asyncio.create_task(ask(frontends, "GET", f"kv/l?index={seen}&wait=15000ms"))
 
-        assert (await ask(opened, "PUT", f"kv/l?flags={LOCK}&release={session}", b""))[0] is True
+        assert (await ask(frontends, "PUT", f"kv/l?flags={LOCK}&release={session}", b""))[0] is True
         for waiting in (watching, second):
             (free,), _ = await waiting
             assert "Session" not in free
-        assert (await ask(opened, "PUT", acquire.replace(session, other), b""))[0] is True
-        assert (await ask(opened, "PUT", f"kv/l?flags={LOCK}&release={other}", b""))[0] is True
+        assert (await ask(frontends, "PUT", acquire.replace(session, other), b""))[0] is True
+        assert (await ask(frontends, "PUT", f"kv/l?flags={LOCK}&release={other}", b""))[0] is True
 
-        (entry,), _ = await ask(opened, "GET", "kv/l")
+        (entry,), _ = await ask(frontends, "GET", "kv/l")
         assert entry["Flags"] == LOCK
         for each in (session, other):
-            assert (await ask(opened, "PUT", f"session/destroy/{each}"))[0] is True
-        assert (await ask(opened, "DELETE", f"kv/l?cas={entry['ModifyIndex']}"))[0] is True
-        assert (await ask(opened, "GET", "kv/l"))[0] is None
+            assert (await ask(frontends, "PUT", f"session/destroy/{each}"))[0] is True
+        assert (await ask(frontends, "DELETE", f"kv/l?cas={entry['ModifyIndex']}"))[0] is True
+        assert (await ask(frontends, "GET", "kv/l"))[0] is None
 
 
 class Contender:
     """A contender for a semaphore with two slots."""
 
-    def __init__(self, opened: Doors) -> None:
-        self.opened = opened
+    def __init__(self, frontends: Frontends) -> None:
+        self.opened = frontends
         self.session = ""
 
     async def begin(self) -> None:
-        wanted = {"Name": "Consul API Semaphore", "TTL": "15s"}
-        self.session = (await ask(self.opened, "PUT", "session/create", wanted))[0]["ID"]
+        requested = {"Name": "Consul API Semaphore", "TTL": "15s"}
+        self.session = (await ask(self.opened, "PUT", "session/create", requested))[0]["ID"]
         path = f"kv/s/{self.session}?acquire={self.session}&flags={SEMAPHORE}"
         assert (await ask(self.opened, "PUT", path, b""))[0] is True
 
@@ -94,10 +94,10 @@ class Contender:
         assert (await ask(self.opened, "DELETE", f"kv/s/{self.session}"))[0] is True
 
     async def holders(self) -> tuple[int, list[str]]:
-        answer = await self.opened.get("/v1/kv/s/.lock")
-        if answer.status == 404:
+        response = await self.opened.get("/v1/kv/s/.lock")
+        if response.status == 404:
             return 0, []
-        (entry,) = loaded(answer)
+        (entry,) = json_of(response)
         assert entry["Flags"] == SEMAPHORE
         raw = (await self.opened.get("/v1/kv/s/.lock?raw")).body
         return entry["ModifyIndex"], json.loads(raw)
@@ -109,15 +109,15 @@ class Contender:
 
 @on_leaping_loop
 async def test_a_semaphore(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        one, two, three = contenders = [Contender(opened) for _ in range(3)]
+    async with http_frontends(tmp_path, make_app) as frontends:
+        one, two, three = contenders = [Contender(frontends) for _ in range(3)]
         for each in contenders:
             await each.begin()
         assert (await one.acquire())[0]
         assert (await two.acquire())[0]
         got, index = await three.acquire()
         assert not got
-        waiting = asyncio.create_task(ask(opened, "GET", f"kv/s?index={index}&recurse="))
+        waiting = asyncio.create_task(ask(frontends, "GET", f"kv/s?index={index}&recurse="))
         await asyncio.sleep(1)
         assert not waiting.done()
         await one.release()
@@ -128,7 +128,7 @@ async def test_a_semaphore(tmp_path: Path) -> None:
         await one.begin()
         got, index = await one.acquire()
         assert not got
-        waiting = asyncio.create_task(ask(opened, "GET", f"kv/s?index={index}&recurse="))
-        await ask(opened, "PUT", f"session/destroy/{two.session}")
+        waiting = asyncio.create_task(ask(frontends, "GET", f"kv/s?index={index}&recurse="))
+        await ask(frontends, "PUT", f"session/destroy/{two.session}")
         await waiting
         assert (await one.acquire())[0]

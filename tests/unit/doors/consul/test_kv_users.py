@@ -8,28 +8,28 @@ from typing import Any
 
 from kvstore.doors.consul.app import make_app
 from tests.support.door_users import Users
-from tests.support.doors import doors
+from tests.support.doors import http_frontends
 from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop
 async def test_permissions(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        users = Users(opened)
+    async with http_frontends(tmp_path, make_app) as frontends:
+        users = Users(frontends)
         keys = b"/consul/kv/app/"
         await users.add("al", keys)
-        beside = [b"/kvstore/consul/" + each for each in (b"notes/app/", b"locks/app/")]
-        await users.add("bo", keys, *beside, b"/kvstore/consul/sessions/")
-        await opened.put("/v1/kv/app/x?flags=1", data=b"x")
-        await opened.put("/v1/kv/other", data=b"x")
+        additional = [b"/kvstore/consul/" + each for each in (b"notes/app/", b"locks/app/")]
+        await users.add("bo", keys, *additional, b"/kvstore/consul/sessions/")
+        await frontends.put("/v1/kv/app/x?flags=1", data=b"x")
+        await frontends.put("/v1/kv/other", data=b"x")
         query = {"Name": "secret", "Service": {"Service": "web", "Tags": ["plan-b"]}}
-        await opened.ask("POST", "/v1/query", json=query)
+        await frontends.request("POST", "/v1/query", json=query)
         await users.enable()
 
         async def ask(method: str, path: str, token: str, **options: Any) -> tuple[int, str]:
             headers = {"X-Consul-Token": token} if token else {}
-            answer = await opened.ask(method, f"/v1/{path}", headers=headers, **options)
-            return answer.status, answer.text
+            response = await frontends.request(method, f"/v1/{path}", headers=headers, **options)
+            return response.status, response.text
 
         assert await ask("GET", "kv/app/x", "nonsense") == (403, "ACL not found")
         for method, path in (("GET", "kv/app/x"), ("PUT", "kv/app/x"), ("PUT", "session/create")):

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from kvstore.doors.consul.filtering import BadPattern, Pattern
+from kvstore.doors.consul.filtering import Pattern, PatternError
 from tests.support.quiet import within_s
 
 
@@ -36,30 +36,30 @@ from tests.support.quiet import within_s
 )
 def test_matches_agree_with_re(text: str) -> None:
     pattern, own = Pattern(text), re.compile(text, re.ASCII)
-    chance = random.Random(text)
-    known = ["", "web", "web-12", "my web 3", "abababc", "aab", "a{,2}", "xyxyy", "1.25", "a]"]
+    rng = random.Random(text)
+    existing = ["", "web", "web-12", "my web 3", "abababc", "aab", "a{,2}", "xyxyy", "1.25", "a]"]
     letters = "abcwex_-. 12]"
-    known += ["".join(chance.choices(letters, k=chance.randrange(8))) for _ in range(300)]
-    for each in known:
-        assert pattern.found_in(each) == bool(own.search(each)), each
+    existing += ["".join(rng.choices(letters, k=rng.randrange(8))) for _ in range(300)]
+    for each in existing:
+        assert pattern.search(each) == bool(own.search(each)), each
 
 
 def test_invalid_repetition_is_literal() -> None:
-    assert Pattern("a{,2}").found_in("a{,2}")
-    assert not Pattern("a{x}").found_in("aa")
+    assert Pattern("a{,2}").search("a{,2}")
+    assert not Pattern("a{x}").search("aa")
 
 
 def test_unicode_classes_are_supported() -> None:
-    assert Pattern(r"^\p{Lu}[[:alpha:]]").found_in("Éa")
+    assert Pattern(r"^\p{Lu}[[:alpha:]]").search("Éa")
 
 
 def test_pathological_patterns_take_bounded_time() -> None:
-    began = time.process_time()
-    assert not Pattern("(a*)*b").found_in("a" * 16_000)
-    assert not Pattern("[" + "b" * 250 + "]Z").found_in("a" * 16_000)
-    with pytest.raises(BadPattern, match=r"too large .* 4000 characters"):
-        Pattern("(a?){500}a{500}b").found_in("a" * 4_000)
-    assert time.process_time() - began < within_s(1)
+    started = time.process_time()
+    assert not Pattern("(a*)*b").search("a" * 16_000)
+    assert not Pattern("[" + "b" * 250 + "]Z").search("a" * 16_000)
+    with pytest.raises(PatternError, match=r"too large .* 4000 characters"):
+        Pattern("(a?){500}a{500}b").search("a" * 4_000)
+    assert time.process_time() - started < within_s(1)
 
 
 @pytest.mark.parametrize(
@@ -68,5 +68,5 @@ def test_pathological_patterns_take_bounded_time() -> None:
     + ["(a{100}){100}", "a{9999}", r"\p{Nonsense}", "[[:nonsense:]]"],
 )
 def test_invalid_patterns_are_rejected(text: str) -> None:
-    with pytest.raises(BadPattern):
+    with pytest.raises(PatternError):
         Pattern(text)

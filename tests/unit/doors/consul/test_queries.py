@@ -5,20 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tests.unit.doors.consul.api import Api, loaded, serving
+from tests.unit.doors.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_loop
 
 
-async def create(api: Api, **fields: Any) -> str:
-    answer = await api.ask("POST", "query", fields)
-    assert answer.status == 200, answer.text
-    return loaded(answer)["ID"]
+async def create(api: ConsulClient, **fields: Any) -> str:
+    response = await api.request("POST", "query", fields)
+    assert response.status == 200, response.text
+    return json_of(response)["ID"]
 
 
-async def ids(api: Api, path: str) -> list[str]:
+async def ids(api: ConsulClient, path: str) -> list[str]:
     """Returns the service IDs that a query selects."""
-    told = await api.get(path)
-    return sorted(each["Service"]["ID"] for each in told["Nodes"])
+    data = await api.get(path)
+    return sorted(each["Service"]["ID"] for each in data["Nodes"])
 
 
 @on_loop
@@ -35,8 +35,8 @@ async def test_queries(tmp_path: Path) -> None:
         first = await create(
             api, name="all", service={"service": "web"}, dns={"ttl": "10s"}
         )  # py-consul's spelling
-        told = await api.get("query/all/execute")
-        assert (told["Service"], told["Datacenter"], told["DNS"]) == ("web", "dc1", {"TTL": "10s"})
+        data = await api.get("query/all/execute")
+        assert (data["Service"], data["Datacenter"], data["DNS"]) == ("web", "dc1", {"TTL": "10s"})
         assert await ids(api, f"query/{first}/execute") == ["w1", "w2", "w3"]
         assert len((await api.get("query/all/execute?limit=1"))["Nodes"]) == 1
         for name, fields, found in (
@@ -68,15 +68,15 @@ async def test_queries(tmp_path: Path) -> None:
             ({"Name": "x", "DNS": {"TTL": "-1s"}, **web}, "Bad DNS TTL '-1s'"),
             ({"Name": "x", "Session": "none", **web}, 'invalid session "none"'),
         ):
-            status, told = await api.refused("query", body, "POST")
+            status, data = await api.rejected("query", body, "POST")
             assert status == 500
-            assert text in told
-        assert (await api.refused("query", {"Colour": 1}, "POST"))[0] == 400
+            assert text in data
+        assert (await api.rejected("query", {"Colour": 1}, "POST"))[0] == 400
 
-        assert (await api.ask("DELETE", f"query/{first}")).status == 200
+        assert (await api.request("DELETE", f"query/{first}")).status == 200
         for path in (f"query/{first}", "query/all/execute"):
-            assert await api.refused(path, method="GET") == (404, "Query not found")
-        assert "36 characters" in (await api.refused("query/all", method="GET"))[1]
+            assert await api.rejected(path, method="GET") == (404, "Query not found")
+        assert "36 characters" in (await api.rejected("query/all", method="GET"))[1]
 
 
 @on_loop
@@ -97,7 +97,7 @@ async def test_templates(tmp_path: Path) -> None:
             ({"Template": {**template, "Regexp": "^(a+)+$"}}, "Template.Regexp can only capture"),
             ({"Template": {"Type": "odd"}}, "Bad Template.Type 'odd'"),
         ):
-            told = await api.refused("query", {"Service": {"Service": "x"}, **fields}, "POST")
-            assert text in told[1]
+            data = await api.rejected("query", {"Service": {"Service": "x"}, **fields}, "POST")
+            assert text in data[1]
         unknown = {"Template": template, "Name": "y", "Service": {"Service": "${agent.x}"}}
-        assert "unknown variable ${agent.x}" in (await api.refused("query", unknown, "POST"))[1]
+        assert "unknown variable ${agent.x}" in (await api.rejected("query", unknown, "POST"))[1]

@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 from urllib.parse import quote
 
-from kvstore.doors.consul.response import Packed
+from kvstore.doors.consul.response import SharedBody
 from kvstore.model.consul import service_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
@@ -24,20 +24,20 @@ from .api import loaded, serving
 async def test_unknown_and_missing_names(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         for path in ("health/service/none", "catalog/service/none", "health/service/web/"):
-            answer = await api.ask("GET", path)
-            assert (answer.status, answer.text) == (200, "[]")
-            assert int(answer.headers["X-Consul-Index"]) >= 1
+            response = await api.request("GET", path)
+            assert (response.status, response.text) == (200, "[]")
+            assert int(response.headers["X-Consul-Index"]) >= 1
         assert await api.get("catalog/node/none") is None
         assert await api.get("catalog/node-services/none") == {"Node": None, "Services": None}
         assert await api.get("health/state/odd") == []
         assert await api.get("health/connect/web") == []
-        for path, why in (
+        for path, expected_error in (
             ("health/service/", "Missing service name"),
             ("health/state/", "Missing check state"),
             ("catalog/node/", "Missing node name"),
         ):
-            assert await api.refused(path, method="GET") == (400, why)
-        assert await api.refused("agent/service/none", method="GET") == (
+            assert await api.rejected(path, method="GET") == (400, expected_error)
+        assert await api.rejected("agent/service/none", method="GET") == (
             404,
             "unknown service ID: none",
         )
@@ -48,57 +48,62 @@ async def test_common_methods_and_parameters(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web", Tags=["x" * 100] * 20)
         for method in ("HEAD", "POST"):
-            answer = await api.ask(method, "catalog/services")
-            assert (answer.status, answer.headers["Allow"]) == (405, "OPTIONS,GET")
-        answer = await api.ask("OPTIONS", "agent/service/register")
-        assert (answer.status, answer.headers["Allow"]) == (200, "OPTIONS,PUT")
-        answer = await api.ask("GET", "agent/services/")
-        assert answer.status == 404
+            response = await api.request(method, "catalog/services")
+            assert (response.status, response.headers["Allow"]) == (405, "OPTIONS,GET")
+        response = await api.request("OPTIONS", "agent/service/register")
+        assert (response.status, response.headers["Allow"]) == (200, "OPTIONS,PUT")
+        response = await api.request("GET", "agent/services/")
+        assert response.status == 404
         for path in ("catalog/services", "health/service/web", "agent/services"):
-            assert await api.refused(f"{path}?dc=dc9", method="GET") == (
+            assert await api.rejected(f"{path}?dc=dc9", method="GET") == (
                 500,
                 "No path to datacenter",
             )
-            both = await api.refused(f"{path}?stale&consistent", method="GET")
+            both = await api.rejected(f"{path}?stale&consistent", method="GET")
             assert both[0] == 400
-            plain, pretty = await api.ask("GET", path), await api.ask("GET", f"{path}?pretty")
+            plain, pretty = (
+                await api.request("GET", path),
+                await api.request("GET", f"{path}?pretty"),
+            )
             assert loaded(plain) == loaded(pretty)
-        plain = await api("", **{"Accept-Encoding": "identity"}).ask("GET", "health/service/web")
+        plain = await api("", **{"Accept-Encoding": "identity"}).request(
+            "GET", "health/service/web"
+        )
         assert "\n" not in plain.text
         assert plain.headers["X-Consul-Effective-Consistency"] == "leader"
-        pretty = await api("", **{"Accept-Encoding": "identity"}).ask(
+        pretty = await api("", **{"Accept-Encoding": "identity"}).request(
             "GET", "catalog/services?pretty"
         )
         assert pretty.text.startswith('{\n    "web": [\n        "xxx')
-        stale = await api.ask("GET", "health/service/web?stale")
+        stale = await api.request("GET", "health/service/web?stale")
         assert stale.headers["X-Consul-Effective-Consistency"] == "stale"
         assert stale.headers["Content-Encoding"] == "gzip"
-        known = await api.ask("GET", "health/service/web?consistent&index=1")
-        assert known.headers["X-Consul-Effective-Consistency"] == "consistent"
-        for query, why in (
+        existing = await api.request("GET", "health/service/web?consistent&index=1")
+        assert existing.headers["X-Consul-Effective-Consistency"] == "consistent"
+        for query, expected_error in (
             ("wait=10", "Invalid wait time"),
             ("index=x", "Invalid index"),
             ("index=-1", "Invalid index"),
             ("passing=abc", "Invalid value for ?passing"),
             ("max_stale=abc", 'Invalid max_stale value "abc"'),
         ):
-            refused = await api.refused(f"health/service/web?{query}", method="GET")
-            assert refused == (400, why)
+            rejected = await api.rejected(f"health/service/web?{query}", method="GET")
+            assert rejected == (400, expected_error)
 
 
 @on_leaping_loop
 async def test_response_reports_missing_leader(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         await api.register("web")
-        answer = await api.ask("GET", "health/service/web")
-        assert answer.headers["X-Consul-Knownleader"] == "true"
+        response = await api.request("GET", "health/service/web")
+        assert response.headers["X-Consul-Knownleader"] == "true"
         first, *others = api.opened.world.registries.values()
         for registry in others:
             await registry.stop()
             await registry.node.stop()
         await until(lambda: not first.service.has_leader)
-        old = await api.ask("GET", "health/service/web")
-        assert (old.headers["X-Consul-Knownleader"], old.text) == ("false", answer.text)
+        old = await api.request("GET", "health/service/web")
+        assert (old.headers["X-Consul-Knownleader"], old.text) == ("false", response.text)
 
 
 @on_loop
@@ -112,8 +117,8 @@ async def test_instance_filters(tmp_path: Path) -> None:
             "NodeMeta": {"dc": "north"},
             "Service": {"Service": "web", "ID": "web-3", "Tags": ["v1"]},
         }
-        answer = await api.ask("PUT", "catalog/register", external)
-        assert (answer.status, answer.text) == (200, "true")
+        response = await api.request("PUT", "catalog/register", external)
+        assert (response.status, response.text) == (200, "true")
 
         async def ids(query: str, path: str = "health/service/web") -> list[str]:
             rows = await api.get(f"{path}?{query}")
@@ -131,7 +136,7 @@ async def test_instance_filters(tmp_path: Path) -> None:
         assert await ids('filter=Service.Tags%20contains%20"v1"') == ["web-1", "web-3"]
         flat = "filter=ServiceTags%20contains%20v1"
         assert await ids(flat, "catalog/service/web") == ["web-1", "web-3"]
-        status, text = await api.refused(
+        status, text = await api.rejected(
             "catalog/service/web?filter=Service.Tags%20contains%20v1", method="GET"
         )
         assert status == 500
@@ -158,15 +163,15 @@ async def test_agent_health_status_codes(tmp_path: Path) -> None:
             await api.register("web", ID=status, Check=check)
         codes = {"passing": 200, "warning": 429, "critical": 503, "none": 404}
         for id_, code in codes.items():
-            answer = await api.ask("GET", f"agent/health/service/id/{id_}")
-            told = loaded(answer)["AggregatedStatus"]
-            assert (answer.status, told) == (code, "critical" if id_ == "none" else id_)
-            text = await api.ask("GET", f"agent/health/service/id/{id_}?format=text")
+            response = await api.request("GET", f"agent/health/service/id/{id_}")
+            data = loaded(response)["AggregatedStatus"]
+            assert (response.status, data) == (code, "critical" if id_ == "none" else id_)
+            text = await api.request("GET", f"agent/health/service/id/{id_}?format=text")
             assert text.status == code
             assert text.text == (id_ if id_ != "none" else "ServiceId none not found")
-        answer = await api.ask("GET", "agent/health/service/name/web")
-        assert (answer.status, len(loaded(answer))) == (503, 3)
-        assert (await api.ask("GET", "agent/health/service/name/no")).status == 404
+        response = await api.request("GET", "agent/health/service/name/web")
+        assert (response.status, len(loaded(response))) == (503, 3)
+        assert (await api.request("GET", "agent/health/service/name/no")).status == 404
         states = await api.get("health/state/warning")
         assert [check["ServiceID"] for check in states] == ["warning"]
         assert len(await api.get("health/checks/web")) == 3
@@ -187,7 +192,7 @@ async def test_catalog_registration_of_nodes(tmp_path: Path) -> None:
         await api.put("catalog/register", {**node, "Check": {**check, "Status": "critical"}})
         assert await api.get("health/service/db?passing") == []
         assert await api.get("health/checks/db") == []
-        nowhere = await api.refused("catalog/register", {"Node": "n1", "Address": "no address"})
+        nowhere = await api.rejected("catalog/register", {"Node": "n1", "Address": "no address"})
         assert nowhere[0] == 400
         assert len(await api.get("health/service/db")) == 1
         await api.put("catalog/register", {"Node": "n1", "Address": "10.0.0.2"})
@@ -198,7 +203,7 @@ async def test_catalog_registration_of_nodes(tmp_path: Path) -> None:
         own = {**check, "CheckID": "own", "ServiceID": "db", "Status": "warning"}
         await api.put("catalog/register", {"Node": "n1", "SkipNodeUpdate": True, "Check": own})
         assert [each["Status"] for each in await api.get("health/checks/db")] == ["warning"]
-        for body, why in (
+        for body, expected_error in (
             ({"Node": "n2"}, "Must provide address if SkipNodeUpdate is not set"),
             ({"Address": "10.0.0.1"}, "Must provide node"),
             ({**node, "Service": {}}, "service name (Service.Service) is required"),
@@ -207,22 +212,22 @@ async def test_catalog_registration_of_nodes(tmp_path: Path) -> None:
                 "Unknown service ID 'zzz' for check ID 'up'",
             ),
         ):
-            assert await api.refused("catalog/register", body) == (500, why)
+            assert await api.rejected("catalog/register", body) == (500, expected_error)
         await api.put("catalog/deregister", {"Node": "n1", "CheckID": "up"})
         assert len(await api.get("health/node/n1")) == 1
         for _ in range(2):
             await api.put("catalog/deregister", {"Node": "n1"})
         assert await api.get("catalog/node/n1") is None
         assert await api.get("catalog/services") == {}
-        assert await api.refused("catalog/deregister", {}) == (500, "Must provide node")
+        assert await api.rejected("catalog/deregister", {}) == (500, "Must provide node")
 
 
 @on_loop
 async def test_instances_from_other_apis_are_listed(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
-        wanted = Instance("default", "pay", "pay-1", "10.0.0.3", {"http": 80}, zone="a")
-        await registry.service.register(wanted._replace(reported=Status.DEGRADED, ttl_s=60))
+        requested = Instance("default", "pay", "pay-1", "10.0.0.3", {"http": 80}, zone="a")
+        await registry.service.register(requested._replace(reported=Status.DEGRADED, ttl_s=60))
         (entry,) = await api.get("health/service/pay")
         assert entry["Node"]["Node"] == "10.0.0.3"
         assert (entry["Service"]["ID"], entry["Service"]["Meta"]) == ("pay-1", {"zone": "a"})
@@ -235,8 +240,8 @@ async def test_services_sharing_instance_id_and_address(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
         for service in ("pay", "web"):
-            wanted = Instance("default", service, "host-1", "10.0.0.3", {"http": 80}, ttl_s=60)
-            await registry.service.register(wanted)
+            requested = Instance("default", service, "host-1", "10.0.0.3", {"http": 80}, ttl_s=60)
+            await registry.service.register(requested)
         pay, web = (InstanceName("default", service, "host-1") for service in ("pay", "web"))
         assert len(await api.get("health/node/10.0.0.3")) == 3
         await registry.service.deregister(web)
@@ -268,8 +273,8 @@ async def test_invalid_consul_extra_data_is_tolerated(tmp_path: Path) -> None:
         (registry,) = api.opened.world.registries.values()
         odd = {"tags": [{}, 1], "meta": {"a": []}, "id": 1, "checks": [{"id": "c", "name": []}]}
         results = {"results": {"c": {"status": []}, "_node": {"status": {}}}}
-        wanted = Instance("default", "pay", "pay-1", "10.0.0.3", {"http": 80}, check=results)
-        await registry.service.register(wanted._replace(extra={"consul": odd}), lasting=True)
+        requested = Instance("default", "pay", "pay-1", "10.0.0.3", {"http": 80}, check=results)
+        await registry.service.register(requested._replace(extra={"consul": odd}), persistent=True)
         (entry,) = await api.get("health/service/pay")
         assert (entry["Service"]["ID"], entry["Service"]["Tags"]) == ("pay-1", [])
         assert entry["Service"]["Meta"] == {}
@@ -278,18 +283,18 @@ async def test_invalid_consul_extra_data_is_tolerated(tmp_path: Path) -> None:
 
 @on_loop
 async def test_indexing_error_in_one_instance_does_not_block_others(tmp_path: Path) -> None:
-    def shown(instance: Instance) -> Any:
+    def visible(instance: Instance) -> Any:
         assert instance.service != "odd"
         return service_of(instance)
 
     complaints: list[Any] = []
     async with serving(tmp_path) as api:
         (registry,) = api.opened.world.registries.values()
-        asyncio.get_running_loop().set_exception_handler(lambda _, told: complaints.append(told))
-        with patch("kvstore.doors.consul.view.service_of", shown):
+        asyncio.get_running_loop().set_exception_handler(lambda _, data: complaints.append(data))
+        with patch("kvstore.doors.consul.view.service_of", visible):
             for name in ("odd", "pay"):
-                wanted = Instance("default", name, "1", "10.0.0.3", {"http": 80})
-                await registry.service.register(wanted, lasting=True)
+                requested = Instance("default", name, "1", "10.0.0.3", {"http": 80})
+                await registry.service.register(requested, persistent=True)
             assert await api.get("catalog/services") == {"pay": []}
     assert len(complaints) == 1
 
@@ -303,9 +308,9 @@ async def test_large_response_is_compressed_once_in_a_thread() -> None:
         return gzip.compress(plain)
 
     with patch("kvstore.doors.consul.response.packed", zipping):
-        packed = Packed(b"x" * 100_000)
+        packed = SharedBody(b"x" * 100_000)
         zipped, *others = await asyncio.gather(*(packed.zipped() for _ in range(3)))
-        assert gzip.decompress(zipped) == packed.plain
+        assert gzip.decompress(zipped) == packed.raw
         assert all(each is zipped for each in others)
     (thread,) = threads
     assert thread is not current_thread()
@@ -326,8 +331,8 @@ async def test_cluster_status_endpoints(tmp_path: Path) -> None:
         assert [server["Leader"] for server in raft["Servers"]].count(True) == 1
         assert await api.get("catalog/datacenters") == ["north"]
         assert await api.get("coordinate/nodes") == await api.get("config/service-defaults") == []
-        assert (await api.refused("config/service-defaults/x", method="GET"))[0] == 404
-        assert (await api.refused("acl/tokens", method="GET"))[0] == 401
+        assert (await api.rejected("config/service-defaults/x", method="GET"))[0] == 404
+        assert (await api.rejected("acl/tokens", method="GET"))[0] == 401
         # A consistent read sees a write made through another member.
         await api("a").register("web", ID="web-1", Check={"TTL": "60s"})
         await api("b").put("agent/check/pass/service:web-1")

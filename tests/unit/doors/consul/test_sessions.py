@@ -7,36 +7,36 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.doors.consul.app import make_app
-from tests.support.doors import Doors, doors
-from tests.unit.doors.consul.api import loaded
+from tests.support.doors import Frontends, http_frontends
+from tests.unit.doors.consul.api import json_of
 from tests.unit.store.node.on_loop import on_leaping_loop
 
 
-async def session(opened: Doors, **fields: Any) -> str:
-    answer = await opened.put("/v1/session/create", json=fields)
-    assert answer.status == 200, answer.text
-    return loaded(answer)["ID"]
+async def session(frontends: Frontends, **fields: Any) -> str:
+    response = await frontends.put("/v1/session/create", json=fields)
+    assert response.status == 200, response.text
+    return json_of(response)["ID"]
 
 
-async def write(opened: Doors, path: str, value: bytes = b"x") -> bool:
-    answer = await opened.put(f"/v1/kv/{path}", data=value)
-    assert answer.status == 200, answer.text
-    return loaded(answer)
+async def write(frontends: Frontends, path: str, value: bytes = b"x") -> bool:
+    response = await frontends.put(f"/v1/kv/{path}", data=value)
+    assert response.status == 200, response.text
+    return json_of(response)
 
 
-async def entry(opened: Doors, key: str) -> Any:
-    (found,) = loaded(await opened.get(f"/v1/kv/{key}"))
+async def entry(frontends: Frontends, key: str) -> Any:
+    (found,) = json_of(await frontends.get(f"/v1/kv/{key}"))
     return found
 
 
 @on_leaping_loop
 async def test_session_defaults_and_validation(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        plain = loaded(await opened.put("/v1/session/create"))["ID"]
-        (told,) = loaded(await opened.get(f"/v1/session/info/{plain}"))
-        assert told["CreateIndex"] == told.pop("ModifyIndex") > 0
-        del told["CreateIndex"]
-        assert told == {
+    async with http_frontends(tmp_path, make_app) as frontends:
+        plain = json_of(await frontends.put("/v1/session/create"))["ID"]
+        (data,) = json_of(await frontends.get(f"/v1/session/info/{plain}"))
+        assert data["CreateIndex"] == data.pop("ModifyIndex") > 0
+        del data["CreateIndex"]
+        assert data == {
             "ID": plain,
             "Name": "",
             "Node": "127.0.0.1",
@@ -46,14 +46,14 @@ async def test_session_defaults_and_validation(tmp_path: Path) -> None:
             "NodeChecks": ["serfHealth"],
             "ServiceChecks": None,
         }
-        for delay, shown in (("70s", 70 * 10**9), (15, 15 * 10**9), (2000, 2000), ("0s", 0)):
-            made = await session(opened, lockdelay=delay, colour="red", behavior="delete")
-            (told,) = loaded(await opened.get(f"/v1/session/info/{made}"))
-            assert (told["LockDelay"], told["Behavior"]) == (shown, "delete")
-        listed = loaded(await opened.get("/v1/session/list"))
+        for delay, visible in (("70s", 70 * 10**9), (15, 15 * 10**9), (2000, 2000), ("0s", 0)):
+            created = await session(frontends, lockdelay=delay, color="red", behavior="delete")
+            (data,) = json_of(await frontends.get(f"/v1/session/info/{created}"))
+            assert (data["LockDelay"], data["Behavior"]) == (visible, "delete")
+        listed = json_of(await frontends.get("/v1/session/list"))
         assert len(listed) == 5
-        assert loaded(await opened.get("/v1/session/node/127.0.0.1")) == listed
-        assert loaded(await opened.get("/v1/session/node/other")) == []
+        assert json_of(await frontends.get("/v1/session/node/127.0.0.1")) == listed
+        assert json_of(await frontends.get("/v1/session/node/other")) == []
 
         for fields, text in (
             ({"TTL": "5s"}, "Invalid Session TTL '5000000000', must be between [10s=24h0m0s]"),
@@ -61,95 +61,95 @@ async def test_session_defaults_and_validation(tmp_path: Path) -> None:
             ({"Behavior": "odd"}, "Invalid Behavior setting 'odd'"),
             ({"Checks": ["nope"]}, "Missing check 'nope' registration"),
         ):
-            refused = await opened.put("/v1/session/create", json=fields)
-            assert refused.status == 500
-            assert refused.text.startswith(text)
+            rejected = await frontends.put("/v1/session/create", json=fields)
+            assert rejected.status == 500
+            assert rejected.text.startswith(text)
         for body in ("{", "[]", '{"TTL":5}', '{"Checks":5}', '{"LockDelay":NaN}', '{"Name":[1]}'):
-            assert (await opened.put("/v1/session/create", data=body)).status == 400, body
-        assert (await opened.put("/v1/session/renew/")).text == "Missing session"
+            assert (await frontends.put("/v1/session/create", data=body)).status == 400, body
+        assert (await frontends.put("/v1/session/renew/")).text == "Missing session"
 
 
 @on_leaping_loop
 async def test_session_expires_unless_renewed(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        lasting = await session(opened)
-        made = await session(opened, TTL="10s", Name="worker")
+    async with http_frontends(tmp_path, make_app) as frontends:
+        persistent = await session(frontends)
+        created = await session(frontends, TTL="10s", Name="worker")
         for _ in range(4):
             await asyncio.sleep(11)
-            renewed = loaded(await opened.put(f"/v1/session/renew/{made}"))
-            assert [(each["ID"], each["TTL"]) for each in renewed] == [(made, "10s")]
+            renewed = json_of(await frontends.put(f"/v1/session/renew/{created}"))
+            assert [(each["ID"], each["TTL"]) for each in renewed] == [(created, "10s")]
         await asyncio.sleep(20.5)
-        gone = await opened.put(f"/v1/session/renew/{made}")
-        assert (gone.status, gone.text) == (404, f"Session id '{made}' not found")
-        info = await opened.get(f"/v1/session/info/{made}")
+        removed = await frontends.put(f"/v1/session/renew/{created}")
+        assert (removed.status, removed.text) == (404, f"Session id '{created}' not found")
+        info = await frontends.get(f"/v1/session/info/{created}")
         assert (info.status, info.body) == (200, b"[]")
-        assert len(loaded(await opened.get(f"/v1/session/info/{lasting}"))) == 1
+        assert len(json_of(await frontends.get(f"/v1/session/info/{persistent}"))) == 1
         for _ in range(2):
-            assert (await opened.put(f"/v1/session/destroy/{lasting}")).body == b"true"
-        assert loaded(await opened.get("/v1/session/list")) == []
+            assert (await frontends.put(f"/v1/session/destroy/{persistent}")).body == b"true"
+        assert json_of(await frontends.get("/v1/session/list")) == []
 
 
 @on_leaping_loop
 async def test_one_session_holds_a_lock(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        one, two = await session(opened), await session(opened)
-        assert await write(opened, f"lock?acquire={one}&flags=7")
-        assert not await write(opened, f"lock?acquire={two}")
-        assert await write(opened, f"lock?acquire={one}", b"again")
-        held = await entry(opened, "lock")
+    async with http_frontends(tmp_path, make_app) as frontends:
+        one, two = await session(frontends), await session(frontends)
+        assert await write(frontends, f"lock?acquire={one}&flags=7")
+        assert not await write(frontends, f"lock?acquire={two}")
+        assert await write(frontends, f"lock?acquire={one}", b"again")
+        held = await entry(frontends, "lock")
         assert (held["Session"], held["LockIndex"], held["Value"]) == (one, 1, "YWdhaW4=")
 
-        assert await write(opened, "lock", b"by anyone")
-        held = await entry(opened, "lock")
+        assert await write(frontends, "lock", b"by anyone")
+        held = await entry(frontends, "lock")
         assert (held["Session"], held["LockIndex"]) == (one, 0)
 
-        assert not await write(opened, f"lock?release={two}")
-        assert await write(opened, f"lock?release={one}", b"free")
-        free = await entry(opened, "lock")
+        assert not await write(frontends, f"lock?release={two}")
+        assert await write(frontends, f"lock?release={one}", b"free")
+        free = await entry(frontends, "lock")
         assert ("Session" in free, free["Value"]) == (False, "ZnJlZQ==")
         # A released lock has no lock delay.
-        assert await write(opened, f"lock?acquire={two}")
+        assert await write(frontends, f"lock?acquire={two}")
 
-        unknown = await opened.put("/v1/kv/lock?acquire=missing", data=b"")
+        unknown = await frontends.put("/v1/kv/lock?acquire=missing", data=b"")
         assert unknown.status == 500
         assert 'invalid session "missing"' in unknown.text
 
 
 @on_leaping_loop
 async def test_lost_lock_has_lock_delay(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        one, two = await session(opened, LockDelay="3s"), await session(opened)
-        assert await write(opened, f"lock?acquire={one}", b"kept")
-        await opened.put(f"/v1/session/destroy/{one}")
-        lost = await entry(opened, "lock")
+    async with http_frontends(tmp_path, make_app) as frontends:
+        one, two = await session(frontends, LockDelay="3s"), await session(frontends)
+        assert await write(frontends, f"lock?acquire={one}", b"kept")
+        await frontends.put(f"/v1/session/destroy/{one}")
+        lost = await entry(frontends, "lock")
         assert ("Session" in lost, lost["Value"], lost["LockIndex"]) == (False, "a2VwdA==", 1)
-        assert not await write(opened, f"lock?acquire={two}")
+        assert not await write(frontends, f"lock?acquire={two}")
         await asyncio.sleep(2.5)
-        assert not await write(opened, f"lock?acquire={two}")
+        assert not await write(frontends, f"lock?acquire={two}")
         await asyncio.sleep(0.6)
-        assert await write(opened, f"lock?acquire={two}")
-        assert (await entry(opened, "lock"))["LockIndex"] == 2
-        long = await session(opened, LockDelay="9000h")
-        assert await write(opened, f"other?acquire={long}")
-        await opened.put(f"/v1/session/destroy/{long}")
-        assert not await write(opened, f"other?acquire={two}")
+        assert await write(frontends, f"lock?acquire={two}")
+        assert (await entry(frontends, "lock"))["LockIndex"] == 2
+        long = await session(frontends, LockDelay="9000h")
+        assert await write(frontends, f"other?acquire={long}")
+        await frontends.put(f"/v1/session/destroy/{long}")
+        assert not await write(frontends, f"other?acquire={two}")
         await asyncio.sleep(60)
-        assert await write(opened, f"other?acquire={two}")
+        assert await write(frontends, f"other?acquire={two}")
 
 
 @on_leaping_loop
 async def test_delete_behavior_removes_keys_with_session(tmp_path: Path) -> None:
-    async with doors(tmp_path, make_app) as opened:
-        made = await session(opened, Behavior="delete", TTL="10s")
-        assert await write(opened, f"mine?acquire={made}&flags=1")
-        assert await write(opened, "mine", b"changed by others")
-        assert await write(opened, f"returned?acquire={made}")
-        assert await write(opened, f"returned?release={made}")
+    async with http_frontends(tmp_path, make_app) as frontends:
+        created = await session(frontends, Behavior="delete", TTL="10s")
+        assert await write(frontends, f"mine?acquire={created}&flags=1")
+        assert await write(frontends, "mine", b"changed by others")
+        assert await write(frontends, f"returned?acquire={created}")
+        assert await write(frontends, f"returned?release={created}")
         await asyncio.sleep(20.5)
-        assert (await opened.get("/v1/kv/mine")).status == 404
-        assert (await opened.get("/v1/kv/returned")).status == 200
-        other = await session(opened)
-        assert not await write(opened, f"mine?acquire={other}")
-        assert await write(opened, f"returned?acquire={other}")
+        assert (await frontends.get("/v1/kv/mine")).status == 404
+        assert (await frontends.get("/v1/kv/returned")).status == 200
+        other = await session(frontends)
+        assert not await write(frontends, f"mine?acquire={other}")
+        assert await write(frontends, f"returned?acquire={other}")
         await asyncio.sleep(15)
-        assert await write(opened, f"mine?acquire={other}")
+        assert await write(frontends, f"mine?acquire={other}")

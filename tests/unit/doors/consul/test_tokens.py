@@ -31,7 +31,7 @@ async def test_tokens(tmp_path: Path) -> None:
         al = with_token(api, await users.token("al"))
 
         for method, path in (("GET", "catalog/services"), ("PUT", "agent/service/register")):
-            assert await nonsense.refused(path, {"Name": "x"}, method) == (403, "ACL not found")
+            assert await nonsense.rejected(path, {"Name": "x"}, method) == (403, "ACL not found")
         for path, nothing in (
             ("catalog/services", {}),
             ("agent/services", {}),
@@ -45,16 +45,16 @@ async def test_tokens(tmp_path: Path) -> None:
             assert await api.get(path) == nothing, path
             assert await root.get(path) != nothing, path
         for path in ("agent/service/web", "agent/self"):
-            assert (await api.refused(path, method="GET"))[0] == 403
+            assert (await api.rejected(path, method="GET"))[0] == 403
         for path, body in (
             ("agent/service/register", {"Name": "web", "Port": 1}),
             ("agent/service/deregister/web", None),
             ("agent/check/pass/service:web", None),
             ("catalog/register", {"Node": "n1", "Address": "10.0.0.1"}),
         ):
-            status, text = await api.refused(path, body)
+            status, text = await api.rejected(path, body)
             assert (status, text[: len(DENIED)]) == (403, DENIED), path
-            assert (await al.refused(path, body))[0] == 403, path
+            assert (await al.rejected(path, body))[0] == 403, path
         assert await api.get("status/leader") == await root.get("status/leader")
 
         assert await al.get("catalog/services") == {"pay": []}
@@ -66,7 +66,7 @@ async def test_tokens(tmp_path: Path) -> None:
         # Permissions are checked when the response is built, not when the query starts.
         index = await al.index("health/service/pay")
         path = f"health/service/pay?index={index}&wait=30s"
-        waiting = asyncio.ensure_future(al.ask("GET", path))
+        waiting = asyncio.ensure_future(al.request("GET", path))
         await asyncio.wait((waiting,), timeout=0.05)
         await users("UserRevokeRole", name="al", role="al")
         await root.register("pay", Port=81)

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.model.names import ServiceName
-from kvstore.registry.catalog import Entry
+from kvstore.registry.catalog import CatalogEntry
 from tests.support.door_users import Users
-from tests.unit.doors.consul.api import Api, loaded, serving
+from tests.unit.doors.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_loop
 
 ADDRESS = "10.0.0.9"
@@ -28,21 +28,21 @@ def check(verb: str, id: str, **fields: Any) -> dict[str, Any]:
     return {"Check": {"Verb": verb, "Check": {"Node": "ext", "CheckID": id, **fields}}}
 
 
-async def txn(consul: Api, *operations: Any) -> list[dict[str, Any]]:
-    answer = await consul.ask("PUT", "txn", list(operations))
-    assert answer.status == 200, answer.text
-    results = loaded(answer)["Results"]
+async def txn(consul: ConsulClient, *operations: Any) -> list[dict[str, Any]]:
+    response = await consul.request("PUT", "txn", list(operations))
+    assert response.status == 200, response.text
+    results = json_of(response)["Results"]
     assert isinstance(results, list)
     return results
 
 
-async def errors(consul: Api, *operations: Any) -> list[tuple[int, str]]:
-    answer = await consul.ask("PUT", "txn", list(operations))
-    assert answer.status == 409, answer.text
-    return [(each["OpIndex"], each["What"]) for each in loaded(answer)["Errors"]]
+async def errors(consul: ConsulClient, *operations: Any) -> list[tuple[int, str]]:
+    response = await consul.request("PUT", "txn", list(operations))
+    assert response.status == 409, response.text
+    return [(each["OpIndex"], each["What"]) for each in json_of(response)["Errors"]]
 
 
-async def with_web(consul: Api) -> list[dict[str, Any]]:
+async def with_web(consul: ConsulClient) -> list[dict[str, Any]]:
     return await txn(
         consul,
         node("set", Address=ADDRESS, Meta={"rack": "4"}),
@@ -109,8 +109,10 @@ async def test_failed_transaction_changes_nothing(tmp_path: Path) -> None:
             (13, "address 'no address' is neither an IP address nor a host name"),
         ]
         assert await consul.get("catalog/nodes") == []
-        refused = await consul.refused("txn", [{"Node": {"Verb": "set", "Node": {"Adress": "x"}}}])
-        assert refused == (400, 'Request decode failed: json: unknown field "Adress"')
+        rejected = await consul.rejected(
+            "txn", [{"Node": {"Verb": "set", "Node": {"Adress": "x"}}}]
+        )
+        assert rejected == (400, 'Request decode failed: json: unknown field "Adress"')
 
 
 @on_loop
@@ -120,24 +122,24 @@ async def test_external_monitor_updates_checks_with_cas(tmp_path: Path) -> None:
         await with_web(consul)
         await txn(consul, check("set", "ping", Name="Ping", Status="passing"))
 
-        async def known() -> Any:
+        async def existing() -> Any:
             checks = await consul.get("health/node/ext")
             return next(each for each in checks if each["CheckID"] == "ping")
 
-        before = await known()
-        told = [
+        before = await existing()
+        data = [
             {"Check": {"Verb": "cas", "Check": {**before, "Status": "critical", "Output": str(n)}}}
             for n in range(8)
         ]
         # Of many concurrent updates with the same index, exactly one succeeds.
-        answers = await asyncio.gather(*(consul.ask("PUT", "txn", [each]) for each in told))
+        answers = await asyncio.gather(*(consul.request("PUT", "txn", [each]) for each in data))
         assert sorted(each.status for each in answers) == [200] + 7 * [409]
-        assert (await known())["Status"] == "critical"
+        assert (await existing())["Status"] == "critical"
         assert await consul.get("health/service/Web_App?passing") == []
         stale = (0, 'failed to set check "ping" on node "ext", index is stale')
-        assert await errors(consul, told[0]) == [stale]
-        (gone,) = await errors(consul, check("delete-cas", "ping", ModifyIndex=1))
-        assert gone[1] == 'failed to delete check "ping" on node "ext", index is stale'
+        assert await errors(consul, data[0]) == [stale]
+        (removed,) = await errors(consul, check("delete-cas", "ping", ModifyIndex=1))
+        assert removed[1] == 'failed to delete check "ping" on node "ext", index is stale'
         assert await txn(consul, check("delete", "ping"), check("delete", "ping")) == []
         assert len(await consul.get("health/service/Web_App?passing")) == 1
 
@@ -174,26 +176,30 @@ async def test_transaction_preserves_heartbeat_check(tmp_path: Path) -> None:
         (row,) = await consul.get("catalog/service/pay")
         registry = next(iter(consul.opened.world.registries.values()))
 
-        def stored() -> Entry:
+        def stored() -> CatalogEntry:
             (entry,) = registry.catalog.services[ServiceName("default", "pay")].entries.values()
             return entry
 
-        def gone(number: int) -> Any:
-            told = {"Node": row["Node"], "CheckID": f"service:pay:{number}"}
-            return {"Check": {"Verb": "delete", "Check": told}}
+        def removed(number: int) -> Any:
+            data = {"Node": row["Node"], "CheckID": f"service:pay:{number}"}
+            return {"Check": {"Verb": "delete", "Check": data}}
 
         before = stored()
         assert before.lease
         await txn(consul, service("set", "pay", row["Node"], Service="pay", Port=9))
         after = stored()
-        assert (after.lease, after.known.ttl_s, after.known.port) == (before.lease, 30, 9)
-        assert after.known.check == before.known.check
-        ((_, why),) = await errors(consul, gone(1))
-        assert "the service's heartbeat" in why
-        await txn(consul, gone(2))
-        await txn(consul, gone(1))
+        assert (after.lease, after.valid_instance.ttl_s, after.valid_instance.port) == (
+            before.lease,
+            30,
+            9,
+        )
+        assert after.valid_instance.check == before.valid_instance.check
+        ((_, expected_error),) = await errors(consul, removed(1))
+        assert "the service's heartbeat" in expected_error
+        await txn(consul, removed(2))
+        await txn(consul, removed(1))
         # Without TTL checks, the service stays until it is deregistered.
-        assert (stored().lease, stored().known.ttl_s) == (0, 0)
+        assert (stored().lease, stored().valid_instance.ttl_s) == (0, 0)
         await txn(consul, service("delete", "pay", row["Node"]))
         assert await consul.get("catalog/services") == {}
 
@@ -207,10 +213,10 @@ async def test_denied_transaction_changes_nothing(tmp_path: Path) -> None:
         await users.enable()
         al = consul("", **{"X-Consul-Token": await users.token("al")})
         write = {"KV": {"Verb": "set", "Key": "made", "Value": "eQ=="}}
-        ((place, why),) = await errors(al, write, node("set", Address="10.0.0.10"))
-        assert (place, why.partition(":")[0]) == (1, "Permission denied")
-        ((place, why),) = await errors(consul, service("get", "web-1"))
-        assert (place, why.partition(":")[0]) == (0, "Permission denied")
+        ((place, expected_error),) = await errors(al, write, node("set", Address="10.0.0.10"))
+        assert (place, expected_error.partition(":")[0]) == (1, "Permission denied")
+        ((place, expected_error),) = await errors(consul, service("get", "web-1"))
+        assert (place, expected_error.partition(":")[0]) == (0, "Permission denied")
         root = consul("", **{"X-Consul-Token": await users.token("root")})
         read = {"KV": {"Verb": "get", "Key": "made"}}
         (found,) = await txn(root, read)

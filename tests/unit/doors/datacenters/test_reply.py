@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.doors.datacenters.reply import BadReply, Reply
+from kvstore.doors.datacenters.reply import BadResponseError, ResponseParser
 
 OK = b"HTTP/1.1 200 OK\r\n"
-WHOLE = {
+RESPONSES = {
     "length": (OK + b"Content-Length: 5\r\nX-A: 1\r\nx-a: 2\r\n\r\nhello", b"hello", True),
     "chunks": (
         OK + b"Transfer-Encoding: chunked\r\n\r\n3\r\nhel\r\n2;a=b\r\nlo\r\n0\r\nX-T: 1\r\n\r\n",
@@ -23,13 +23,13 @@ WHOLE = {
 }
 
 
-@pytest.mark.parametrize("name", WHOLE)
+@pytest.mark.parametrize("name", RESPONSES)
 def test_result_is_independent_of_chunking(name: str) -> None:
-    data, body, keeps_alive = WHOLE[name]
+    data, body, keeps_alive = RESPONSES[name]
     for size in (1, 2, 7, len(data)):
-        reply = Reply()
-        told = b"".join(reply.feed(data[at : at + size]) for at in range(0, len(data), size))
-        assert (told, reply.done) == (body, True)
+        reply = ResponseParser()
+        received = b"".join(reply.feed(data[at : at + size]) for at in range(0, len(data), size))
+        assert (received, reply.done) == (body, True)
         if size == len(data):
             assert reply.keeps_alive is keeps_alive
         assert reply.head is not None
@@ -38,22 +38,22 @@ def test_result_is_independent_of_chunking(name: str) -> None:
 
 
 def test_body_without_length_ends_at_eof() -> None:
-    reply = Reply()
+    reply = ResponseParser()
     assert reply.feed(OK + b"\r\nhel") + reply.feed(b"lo") == b"hello"
     assert not reply.done
-    reply.end()
+    reply.feed_eof()
     assert reply.done
     assert not reply.keeps_alive
 
 
 def test_head_response_has_no_body() -> None:
-    reply = Reply(to_head=True)
+    reply = ResponseParser(to_head=True)
     reply.feed(OK + b"Content-Length: 5\r\n\r\n")
     assert reply.done
 
 
 @pytest.mark.parametrize(
-    ("data", "sentence"),
+    ("data", "message"),
     [
         (b"SSH-2.0-x", "not HTTP"),
         (b"\x15\x03\x01\0\x02\x02", "not HTTP"),
@@ -72,14 +72,14 @@ def test_head_response_has_no_body() -> None:
         (b"HTTP/1.1 100 Continue\r\na: " + b"b" * 70_000 + b"\r\n\r\n", "too long"),
     ],
 )
-def test_invalid_responses_are_rejected(data: bytes, sentence: str) -> None:
-    with pytest.raises(BadReply, match=sentence):
-        Reply().feed(data)
+def test_invalid_responses_are_rejected(data: bytes, message: str) -> None:
+    with pytest.raises(BadResponseError, match=message):
+        ResponseParser().feed(data)
 
 
 def test_truncated_response_is_rejected() -> None:
     for data in (b"", OK, OK + b"Content-Length: 5\r\n\r\nhell"):
-        reply = Reply()
+        reply = ResponseParser()
         reply.feed(data)
-        with pytest.raises(BadReply, match="closed before"):
-            reply.end()
+        with pytest.raises(BadResponseError, match="closed before"):
+            reply.feed_eof()

@@ -8,15 +8,15 @@ from typing import Any
 import dns.message
 import dns.rrset
 
-from kvstore.doors.dns.counts import Counts
-from kvstore.doors.dns.responder import Later, Responder
+from kvstore.doors.dns.counts import DnsCounters
+from kvstore.doors.dns.responder import Deferred, Responder
 from kvstore.doors.dns.settings import make_settings
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
-from kvstore.registry.catalog import Delta, Entry, Service, Subscription, Told
-from kvstore.registry.catalog_tables import Documents
+from kvstore.registry.catalog import CatalogEntry, Delta, DeltaCallback, Service, Subscription
+from kvstore.registry.catalog_tables import ResourceTable
 
-__all__ = ("Desk", "Shelf", "instance")
+__all__ = ("ResponderHarness", "FakeCatalog", "instance")
 
 
 def instance(id_: str = "payment-1", address: str = "10.0.1.6", **fields: Any) -> Instance:
@@ -30,7 +30,7 @@ def instance(id_: str = "payment-1", address: str = "10.0.1.6", **fields: Any) -
     return Instance(id=id_, address=address, **more)
 
 
-class Shelf:
+class FakeCatalog:
     """A fake `kvstore.registry.catalog.Catalog`."""
 
     def __init__(self, *instances: Instance) -> None:
@@ -42,7 +42,7 @@ class Shelf:
             ServiceName("default", "payment"): "127.83.12.1",
             ServiceName("team", "mail"): "no address",
         }
-        self.documents = Documents()
+        self.documents = ResourceTable()
         self.nodes: dict[str, tuple[bytes, bytes]] = {}
         self._subscriptions: dict[Subscription, None] = {}
         self.put(*instances)
@@ -56,11 +56,11 @@ class Shelf:
         self.revision += 1
         for name, value in values:
             service = self.services.setdefault(name.of, Service(name.of))
-            after = Entry(name, value, self.revision, 0)
+            after = CatalogEntry(name, value, self.revision, 0)
             deltas.append(Delta(self.revision, service.entries.get(name.id), after, None))
             service.entries[name.id] = after
             service.revision = self.revision
-        self._tell(deltas)
+        self._notify(deltas)
 
     def remove(self, name: InstanceName) -> None:
         self.revision += 1
@@ -69,20 +69,20 @@ class Shelf:
         service.revision = self.revision
         if not service.entries:
             del self.services[name.of]
-        self._tell([Delta(self.revision, before, None, None)])
+        self._notify([Delta(self.revision, before, None, None)])
 
     def replace(self) -> None:
         """Notifies subscribers of a full reload."""
-        self._tell(None)
+        self._notify(None)
 
-    def _tell(self, deltas: list[Delta] | None) -> None:
+    def _notify(self, deltas: list[Delta] | None) -> None:
         for each in list(self._subscriptions):
-            each.told(deltas)
+            each.callback(deltas)
 
     def service(self, name: ServiceName) -> Service | None:
         return self.services.get(name)
 
-    def entries(self, name: ServiceName) -> list[Entry]:
+    def entries(self, name: ServiceName) -> list[CatalogEntry]:
         service = self.services.get(name)
         return list(service.entries.values()) if service is not None else []
 
@@ -90,7 +90,7 @@ class Shelf:
         service = self.services.get(name)
         return service.revision if service is not None else self.revision
 
-    def entry(self, name: InstanceName) -> Entry | None:
+    def entry(self, name: InstanceName) -> CatalogEntry | None:
         service = self.services.get(name.of)
         return service.entries.get(name.id) if service is not None else None
 
@@ -102,61 +102,63 @@ class Shelf:
             name.namespace == namespace for name in self.services
         )
 
-    def subscribe(self, told: Told, service: ServiceName | None = None) -> Subscription:
-        subscription = Subscription(told, self._subscriptions)
+    def subscribe(
+        self, callback: DeltaCallback, service: ServiceName | None = None
+    ) -> Subscription:
+        subscription = Subscription(callback, self._subscriptions)
         self._subscriptions[subscription] = None
         return subscription
 
 
-class Desk:
+class ResponderHarness:
     """A responder backed by a fake catalog. Background jobs run only on request."""
 
-    def __init__(self, shelf: Shelf, **settings: Any) -> None:
-        self.shelf = shelf
-        self.counts = Counts()
-        self.works: list[Iterator[None]] = []
+    def __init__(self, catalog: FakeCatalog, **settings: Any) -> None:
+        self.catalog = catalog
+        self.counts = DnsCounters()
+        self.jobs: list[Iterator[None]] = []
         more: Mapping[str, Any] = {"ttl_s": 5, "consul_domain": "consul", **settings}
-        made = make_settings(
+        created = make_settings(
             more.get("zone", "kv.local"), **{k: more[k] for k in more if k != "zone"}
         )
-        self.responder = Responder(made, shelf, self.works.append, self.counts)  # type: ignore[arg-type]
+        self.responder = Responder(created, catalog, self.jobs.append, self.counts)  # type: ignore[arg-type]
         self.responder.start()
         self.work()
 
     def work(self) -> None:
         """Runs all pending background jobs."""
-        while self.works:
-            for _ in self.works.pop(0):
+        while self.jobs:
+            for _ in self.jobs.pop(0):
                 pass
 
     def send(self, message: bytes, *, udp: bool = True) -> bytes | None:
         """Sends a raw message and returns the raw response."""
-        answer = self.responder.respond(message, udp=udp)
-        if isinstance(answer, Later):
-            assert self.responder.when_read(answer, lambda: None)
+        response = self.responder.respond(message, udp=udp)
+        if isinstance(response, Deferred):
+            assert self.responder.when_loaded(response, lambda: None)
             self.work()
-            answer = self.responder.respond(message, udp=udp)
-        assert not isinstance(answer, Later)
-        return answer
+            response = self.responder.respond(message, udp=udp)
+        assert not isinstance(response, Deferred)
+        return response
 
-    def ask(self, name: str, kind: str = "A", *, udp: bool = False, **how: Any) -> Any:
+    def query(self, name: str, kind: str = "A", *, udp: bool = False, **how: Any) -> Any:
         """Sends a query and returns the response parsed by dnspython."""
         query = dns.message.make_query(name, kind, **how)
         wire = self.send(query.to_wire(), udp=udp)
         assert wire is not None
-        answer = dns.message.from_wire(wire)
-        assert query.is_response(answer)
-        return answer
+        response = dns.message.from_wire(wire)
+        assert query.is_response(response)
+        return response
 
-    def text(self, question: str, **how: Any) -> str:
+    def text(self, name_and_type: str, **how: Any) -> str:
         """Resolves `<name> <type>` and returns the response as text, with sorted records."""
-        name, _, kind = question.partition(" ")
-        answer = self.ask(name, kind or "A", **how)
-        lines = [dns.rcode.to_text(answer.rcode())]
+        name, _, kind = name_and_type.partition(" ")
+        response = self.query(name, kind or "A", **how)
+        lines = [dns.rcode.to_text(response.rcode())]
         for title, section in (
-            ("", answer.answer),
-            ("authority ", answer.authority),
-            ("additional ", answer.additional),
+            ("", response.answer),
+            ("authority ", response.authority),
+            ("additional ", response.additional),
         ):
             lines += sorted(f"{title}{line}" for each in section for line in str(each).split("\n"))
         return "\n".join(lines)

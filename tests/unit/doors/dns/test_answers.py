@@ -11,13 +11,13 @@ import pytest
 
 from kvstore.model.instances import Reason, Status
 from kvstore.model.names import InstanceName
-from tests.unit.doors.dns.shelf import Desk, Shelf, instance
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness, instance
 
 NOTHING = "kv.local. 5 IN SOA ns.kv.local. hostmaster.kv.local. {} 3600 600 86400 5"
 
 
-def shelf() -> Shelf:
-    return Shelf(
+def fake_catalog() -> FakeCatalog:
+    return FakeCatalog(
         instance("payment-1", "10.0.1.6", zone="north", tags=("Blue", "v1.2"), weight=3),
         instance("payment-2", "10.0.1.7", zone="south", ports={"http": 8081, "admin": 9000}),
         instance("Payment:3", "fd00::1", zone="south"),
@@ -211,16 +211,16 @@ GOLDEN = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("question", GOLDEN)
-def test_golden(question: str) -> None:
-    desk = Desk(shelf(), own_addresses=(b"\x7f\0\0\1",))
-    text = desk.text(question)
+@pytest.mark.parametrize("query", GOLDEN)
+def test_golden(query: str) -> None:
+    desk = ResponderHarness(fake_catalog(), own_addresses=(b"\x7f\0\0\1",))
+    text = desk.text(query)
     head, soa, _ = text.partition("authority ")
     if soa:
         # The SOA's owner is tested separately.
         text = head + "authority SOA"
-    assert text == dedent(GOLDEN[question]).strip()
-    assert desk.text(question).split("\n")[0] == text.split("\n")[0], "from the cache"
+    assert text == dedent(GOLDEN[query]).strip()
+    assert desk.text(query).split("\n")[0] == text.split("\n")[0], "from the cache"
 
 
 @pytest.mark.parametrize(
@@ -241,11 +241,11 @@ def test_golden(question: str) -> None:
 )
 def test_ancestors_of_existing_names_exist(name: str) -> None:
     """Resolvers query ancestors first (RFC 9156) and stop at an NXDOMAIN (RFC 8020)."""
-    desk = Desk(shelf())
+    desk = ResponderHarness(fake_catalog())
     labels = name.split(".")
-    assert desk.ask(name, "ANY").answer
+    assert desk.query(name, "ANY").answer
     rcodes = {
-        ".".join(labels[at:]): desk.ask(".".join(labels[at:])).rcode()
+        ".".join(labels[at:]): desk.query(".".join(labels[at:])).rcode()
         for at in range(len(labels) - (2 if name.endswith(("local", "arpa")) else 1))
     }
     assert {each for each, rcode in rcodes.items() if rcode != 0} == set()
@@ -259,11 +259,11 @@ def test_ancestors_of_existing_names_exist(name: str) -> None:
     ],
 )
 def test_other_consul_names_do_not_exist(name: str) -> None:
-    assert Desk(shelf()).ask(name).rcode() == 3
+    assert ResponderHarness(fake_catalog()).query(name).rcode() == 3
 
 
 @pytest.mark.parametrize(
-    ("question", "zone"),
+    ("query", "zone"),
     [
         ("x.kv.local", "kv.local."),
         ("x.consul", "consul."),
@@ -271,10 +271,10 @@ def test_other_consul_names_do_not_exist(name: str) -> None:
         ("x.ip6.arpa PTR", "ip6.arpa."),
     ],
 )
-def test_nxdomain_carries_soa_of_its_zone(question: str, zone: str) -> None:
-    text = Desk(Shelf()).text(question)
-    wanted = f"NXDOMAIN\nauthority {NOTHING.format(2)}".replace("kv.local.", zone, 1)
-    assert text == wanted
+def test_nxdomain_carries_soa_of_its_zone(query: str, zone: str) -> None:
+    text = ResponderHarness(FakeCatalog()).text(query)
+    requested = f"NXDOMAIN\nauthority {NOTHING.format(2)}".replace("kv.local.", zone, 1)
+    assert text == requested
 
 
 @pytest.mark.parametrize(
@@ -289,45 +289,49 @@ def test_nxdomain_carries_soa_of_its_zone(question: str, zone: str) -> None:
 def test_ttl_is_a_third_of_instance_ttl_capped_by_zone_ttl(
     fields: dict[str, Any], ttl: int
 ) -> None:
-    desk = Desk(Shelf(instance("a", "10.0.0.1", **fields), instance("b", "10.0.0.2")))
-    assert {each.ttl for each in desk.ask("payment.default.svc.kv.local").answer} == {ttl}
+    desk = ResponderHarness(
+        FakeCatalog(instance("a", "10.0.0.1", **fields), instance("b", "10.0.0.2"))
+    )
+    assert {each.ttl for each in desk.query("payment.default.svc.kv.local").answer} == {ttl}
 
 
 def test_draining_instance_is_omitted_and_ttl_is_0() -> None:
-    there = Shelf(instance("a", "10.0.0.1"), instance("b", "10.0.0.2", reported=Status.DRAINING))
-    desk = Desk(there)
+    there = FakeCatalog(
+        instance("a", "10.0.0.1"), instance("b", "10.0.0.2", reported=Status.DRAINING)
+    )
+    desk = ResponderHarness(there)
     assert desk.text("payment.default.svc.kv.local A") == (
         "NOERROR\npayment.default.svc.kv.local. 0 IN A 10.0.0.1"
     )
     there.put(instance("a", "10.0.0.1", reported=Status.DRAINING))
-    gone = desk.ask("payment.default.svc.kv.local")
-    assert (gone.rcode(), gone.authority[0].ttl) == (3, 0)
+    removed = desk.query("payment.default.svc.kv.local")
+    assert (removed.rcode(), removed.authority[0].ttl) == (3, 0)
     there.remove(InstanceName("default", "payment", "b"))
     there.put(instance("a", "10.0.0.1"))
-    assert desk.ask("payment.default.svc.kv.local").answer[0].ttl == 5
+    assert desk.query("payment.default.svc.kv.local").answer[0].ttl == 5
 
 
 @pytest.mark.parametrize("status", list(Status))
 def test_only_routable_statuses_are_returned(status: Status) -> None:
-    desk = Desk(Shelf(instance(reported=status)))
-    found = desk.ask("payment.default.svc.kv.local").answer
+    desk = ResponderHarness(FakeCatalog(instance(reported=status)))
+    found = desk.query("payment.default.svc.kv.local").answer
     assert bool(found) == (status in (Status.UP, Status.DEGRADED))
 
 
 def test_override_missed_heartbeat_and_stale_instances() -> None:
-    there = Shelf(instance(override=Status.OUT_OF_SERVICE))
-    desk = Desk(there)
+    there = FakeCatalog(instance(override=Status.OUT_OF_SERVICE))
+    desk = ResponderHarness(there)
     name = "payment.default.svc.kv.local"
-    assert not desk.ask(name).answer
+    assert not desk.query(name).answer
     there.put(instance(silent=True))
-    assert not desk.ask(name).answer
+    assert not desk.query(name).answer
     there.put(instance(stale=True))
-    assert desk.ask(name).answer
+    assert desk.query(name).answer
     assert '"stale=true"' in desk.text(f"{name} TXT")
 
 
 def test_local_zone_comes_first() -> None:
-    desk = Desk(shelf(), own_zone="south")
+    desk = ResponderHarness(fake_catalog(), own_zone="south")
     lines = desk.text("payment.default.svc.kv.local SRV").split("\n")[1:4]
     assert [(line.split()[4], line.split()[7][:8]) for line in lines] == [
         ("1", "fd00--1."),
@@ -335,49 +339,49 @@ def test_local_zone_comes_first() -> None:
         ("2", "10-0-1-6"),
     ]
     for _ in range(4):
-        answer = desk.ask("payment.default.svc.kv.local").answer[0]
-        assert [each.address for each in answer] == ["10.0.1.7", "10.0.1.6"]
+        response = desk.query("payment.default.svc.kv.local").answer[0]
+        assert [each.address for each in response] == ["10.0.1.7", "10.0.1.6"]
 
 
 def test_weight_0_is_omitted_while_other_instances_exist() -> None:
-    there = Shelf(instance("a", "10.0.0.1", weight=0), instance("b", "10.0.0.2"))
-    desk = Desk(there)
+    there = FakeCatalog(instance("a", "10.0.0.1", weight=0), instance("b", "10.0.0.2"))
+    desk = ResponderHarness(there)
     name = "payment.default.svc.kv.local"
-    assert [each.address for each in desk.ask(name).answer[0]] == ["10.0.0.2"]
-    assert {each.weight for each in desk.ask(name, "SRV").answer[0]} == {1}
+    assert [each.address for each in desk.query(name).answer[0]] == ["10.0.0.2"]
+    assert {each.weight for each in desk.query(name, "SRV").answer[0]} == {1}
     there.remove(InstanceName("default", "payment", "b"))
-    assert [each.address for each in desk.ask(name).answer[0]] == ["10.0.0.1"]
+    assert [each.address for each in desk.query(name).answer[0]] == ["10.0.0.1"]
 
 
 def test_instances_at_one_address_are_one_record_and_two_ports() -> None:
-    there = Shelf(
+    there = FakeCatalog(
         instance("a", "10.0.0.1", ports={"http": 1000}),
         instance("b", "10.0.0.1", ports={"http": 2000}),
     )
-    desk = Desk(there)
-    assert len(desk.ask("payment.default.svc.kv.local").answer[0]) == 1
-    answer = desk.ask("payment.default.svc.kv.local", "SRV")
-    assert {each.port for each in answer.answer[0]} == {1000, 2000}
-    assert len(answer.additional) == 1
-    found = desk.ask("1.0.0.10.in-addr.arpa", "PTR").answer[0]
+    desk = ResponderHarness(there)
+    assert len(desk.query("payment.default.svc.kv.local").answer[0]) == 1
+    response = desk.query("payment.default.svc.kv.local", "SRV")
+    assert {each.port for each in response.answer[0]} == {1000, 2000}
+    assert len(response.additional) == 1
+    found = desk.query("1.0.0.10.in-addr.arpa", "PTR").answer[0]
     assert sorted(str(each)[:2] for each in found) == ["a.", "b."]
 
 
 def test_address_takes_precedence_over_similar_id() -> None:
-    there = Shelf(instance("10-0-0-1", "10.0.0.9"), instance("b", "10.0.0.1"))
-    desk = Desk(there)
-    answer = desk.ask("10-0-0-1.payment.default.svc.kv.local").answer[0]
-    assert [each.address for each in answer] == ["10.0.0.1"]
+    there = FakeCatalog(instance("10-0-0-1", "10.0.0.9"), instance("b", "10.0.0.1"))
+    desk = ResponderHarness(there)
+    response = desk.query("10-0-0-1.payment.default.svc.kv.local").answer[0]
+    assert [each.address for each in response] == ["10.0.0.1"]
     there.remove(InstanceName("default", "payment", "b"))
-    answer = desk.ask("10-0-0-1.payment.default.svc.kv.local").answer[0]
-    assert [each.address for each in answer] == ["10.0.0.9"]
+    response = desk.query("10-0-0-1.payment.default.svc.kv.local").answer[0]
+    assert [each.address for each in response] == ["10.0.0.9"]
 
 
 def test_host_names_rotate_and_addresses_take_precedence() -> None:
-    there = Shelf(instance("a", "a.example"), instance("b", "b.example"))
-    desk = Desk(there)
+    there = FakeCatalog(instance("a", "a.example"), instance("b", "b.example"))
+    desk = ResponderHarness(there)
     name = "payment.default.svc.kv.local"
-    seen = {str(desk.ask(name).answer[0][0]) for _ in range(4)}
+    seen = {str(desk.query(name).answer[0][0]) for _ in range(4)}
     assert seen == {"a.example.", "b.example."}
     there.put(instance("c", "10.0.0.1"))
     assert desk.text(f"{name} A").endswith("IN A 10.0.0.1")
@@ -385,48 +389,48 @@ def test_host_names_rotate_and_addresses_take_precedence() -> None:
 
 @pytest.mark.parametrize("address", ["a..b", "-a-.b", "x" * 64, "10.0.0.1:80", "@", "a%b"])
 def test_invalid_host_name_has_no_record(address: str) -> None:
-    desk = Desk(Shelf(instance("a", address), instance("b", "10.0.0.2")))
-    assert len(desk.ask("payment.default.svc.kv.local").answer[0]) == 1
-    assert len(desk.ask("payment.default.svc.kv.local", "SRV").answer[0]) == 1
+    desk = ResponderHarness(FakeCatalog(instance("a", address), instance("b", "10.0.0.2")))
+    assert len(desk.query("payment.default.svc.kv.local").answer[0]) == 1
+    assert len(desk.query("payment.default.svc.kv.local", "SRV").answer[0]) == 1
 
 
 def test_invalid_instance_is_omitted() -> None:
-    there = shelf()
+    there = fake_catalog()
     there.write((InstanceName("default", "payment", "odd"), b"no JSON"))
-    assert len(Desk(there).ask("payment.default.svc.kv.local").answer[0]) == 2
+    assert len(ResponderHarness(there).query("payment.default.svc.kv.local").answer[0]) == 2
 
 
 def test_answer_reflects_changes_immediately() -> None:
-    there = shelf()
-    desk = Desk(there)
+    there = fake_catalog()
+    desk = ResponderHarness(there)
     name = "payment.default.svc.kv.local"
-    assert len(desk.ask(name).answer[0]) == 2
+    assert len(desk.query(name).answer[0]) == 2
     there.put(instance("payment-1", "10.0.1.6", reported=Status.DOWN, reason=Reason("status")))
-    assert [each.address for each in desk.ask(name).answer[0]] == ["10.0.1.7"]
-    assert not desk.ask("6.1.0.10.in-addr.arpa", "PTR").answer
+    assert [each.address for each in desk.query(name).answer[0]] == ["10.0.1.7"]
+    assert not desk.query("6.1.0.10.in-addr.arpa", "PTR").answer
     there.put(instance("payment-9", "10.0.1.99"))
-    assert str(desk.ask("99.1.0.10.in-addr.arpa", "PTR").answer[0][0]).startswith("payment-9.")
+    assert str(desk.query("99.1.0.10.in-addr.arpa", "PTR").answer[0][0]).startswith("payment-9.")
     there.remove(InstanceName("default", "payment", "payment-9"))
-    assert not desk.ask("99.1.0.10.in-addr.arpa", "PTR").answer
+    assert not desk.query("99.1.0.10.in-addr.arpa", "PTR").answer
 
 
 def test_longest_name_has_srv_target_and_ptr() -> None:
     longest = "s" * 63
-    there = Shelf(
+    there = FakeCatalog(
         instance("i" * 63, "2001:db8:1111:2222:3333:4444:5555:6666", service=longest,
                  namespace="n" * 63)
     )  # fmt: skip
     there.namespaces.add("n" * 63)
-    desk = Desk(there, zone="z" * 60 + "." + "y" * 17)
+    desk = ResponderHarness(there, zone="z" * 60 + "." + "y" * 17)
     zone = "z" * 60 + "." + "y" * 17
-    answer = desk.ask(f"{longest}.{'n' * 63}.svc.{zone}", "SRV")
-    target = answer.answer[0][0].target
-    assert desk.ask(target.to_text(), "AAAA").answer
+    response = desk.query(f"{longest}.{'n' * 63}.svc.{zone}", "SRV")
+    target = response.answer[0][0].target
+    assert desk.query(target.to_text(), "AAAA").answer
     reverse = "6.6.6.6.5.5.5.5.4.4.4.4.3.3.3.3.2.2.2.2.1.1.1.1.8.b.d.0.1.0.0.2.ip6.arpa"
-    assert desk.ask(reverse, "PTR").answer[0][0].target == target
+    assert desk.query(reverse, "PTR").answer[0][0].target == target
 
 
 def test_long_txt_values_are_split() -> None:
-    desk = Desk(Shelf(instance(metadata={"long": "é" * 300})))
-    texts = desk.ask("payment-1.payment.default.svc.kv.local", "TXT").answer[0][0].strings
-    assert b"meta.long=" + ("é" * 300).encode() in b"".join(texts)
+    desk = ResponderHarness(FakeCatalog(instance(metadata={"long": "é" * 300})))
+    strings = desk.query("payment-1.payment.default.svc.kv.local", "TXT").answer[0][0].strings
+    assert b"meta.long=" + ("é" * 300).encode() in b"".join(strings)

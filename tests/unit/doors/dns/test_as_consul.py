@@ -10,51 +10,51 @@ import pytest
 
 from kvstore.model.consul import instance_of
 from kvstore.model.instances import Instance, Status
-from tests.unit.doors.dns.shelf import Desk, Shelf, instance
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness, instance
 
 
 def service(name: str, number: int = 1, node: str = "10.0.9.9", **fields: Any) -> Instance:
     """Returns a service on a node. `fields` are instance fields or Consul service fields."""
     ours = {key: fields.pop(key) for key in ("reported",) if key in fields}
-    told = {
+    data = {
         "Service": name,
         "ID": f"{name}-{number}",
         "Address": f"10.0.0.{number}",
         "Port": 8000 + number,
         **fields,
     }
-    return instance_of(told, node, fields.pop("At", ""))._replace(**ours)
+    return instance_of(data, node, fields.pop("At", ""))._replace(**ours)
 
 
-def desk(*instances: Instance) -> Desk:
-    return Desk(Shelf(*instances))
+def desk(*instances: Instance) -> ResponderHarness:
+    return ResponderHarness(FakeCatalog(*instances))
 
 
 def test_udp_truncation_and_full_answer_over_tcp() -> None:
     five = desk(*(service("s5", each) for each in range(1, 6)))
     for edns in (False, 0):
-        answer = five.ask("s5.service.consul", udp=True, use_edns=edns)
-        assert (len(answer.answer[0]), answer.flags & dns.flags.TC) == (5, 0)
-    answer = five.ask("s5.service.consul", "SRV", udp=True, use_edns=0, payload=1232)
-    assert (len(answer.answer[0]), len(answer.additional)) == (5, 5)
+        response = five.query("s5.service.consul", udp=True, use_edns=edns)
+        assert (len(response.answer[0]), response.flags & dns.flags.TC) == (5, 0)
+    response = five.query("s5.service.consul", "SRV", udp=True, use_edns=0, payload=1232)
+    assert (len(response.answer[0]), len(response.additional)) == (5, 5)
     hundred = desk(*(service("s100", each) for each in range(1, 101)))
-    cut = hundred.ask("s100.service.consul", udp=True, use_edns=0, payload=1232)
+    cut = hundred.query("s100.service.consul", udp=True, use_edns=0, payload=1232)
     assert (len(cut.answer[0]) > 70, bool(cut.flags & dns.flags.TC)) == (True, True)
-    assert len(hundred.ask("s100.service.consul").answer[0]) == 100
+    assert len(hundred.query("s100.service.consul").answer[0]) == 100
 
 
 def test_critical_instances_are_omitted_with_negative_ttl_0() -> None:
     there = desk(service("web", 1), service("web", 2, reported=Status.DOWN))
     assert there.text("web.service.consul").endswith("IN A 10.0.0.1")
-    there.shelf.put(service("web", 1, reported=Status.DOWN))
+    there.catalog.put(service("web", 1, reported=Status.DOWN))
     assert there.text("web.service.consul") == (
         "NXDOMAIN\nauthority consul. 0 IN SOA ns.kv.local. hostmaster.kv.local. 3 3600 600 86400 0"
     )
 
 
 def test_other_address_family_returns_no_data() -> None:
-    answer = desk(service("web")).ask("web.service.consul", "AAAA")
-    assert (answer.rcode(), answer.answer, len(answer.authority)) == (0, [], 1)
+    response = desk(service("web")).query("web.service.consul", "AAAA")
+    assert (response.rcode(), response.answer, len(response.authority)) == (0, [], 1)
 
 
 def test_warning_instances_use_warning_weight() -> None:
@@ -65,7 +65,7 @@ def test_warning_instances_use_warning_weight() -> None:
         service("web", 3, Weights={"Passing": 10}, reported=Status.DEGRADED),
         instance("x", "10.0.0.4", service="web", weight=7, reported=Status.DEGRADED),
     )
-    found = there.ask("web.service.consul", "SRV").answer[0]
+    found = there.query("web.service.consul", "SRV").answer[0]
     assert sorted((each.port, each.weight) for each in found) == [
         (8001, 10),
         (8002, 3),
@@ -82,12 +82,12 @@ def test_case_is_preserved_and_underscores_resolve() -> None:
 
 
 @pytest.mark.parametrize(
-    "question",
+    "query",
     ["_s5._t0.service.consul SRV", "t0.s5.service.consul A", "v1.2.s5.service.consul A"],
 )
-def test_tags(question: str) -> None:
+def test_tags(query: str) -> None:
     there = desk(service("s5", 1, Tags=["t0", "v1.2"]), service("s5", 2, Tags=["t1"]))
-    text = there.text(question)
+    text = there.text(query)
     assert "10.0.0.1" in text
     assert "10.0.0.2" not in text
 
@@ -107,9 +107,9 @@ def test_service_without_address_uses_node_address() -> None:
     for name in ("n1.node.dc1.consul", "n1.node.dc1.dc.consul", "N1.node.consul"):
         assert there.text(name).endswith("IN A 10.0.7.7"), name
     assert there.text("10.0.9.9.node.consul").endswith("IN A 10.0.9.9")
-    assert there.ask("n1.node.consul", "AAAA").rcode() == 0
+    assert there.query("n1.node.consul", "AAAA").rcode() == 0
     for name in ("n2.node.consul", "10.0.9.8.node.consul", "n1.node.dc2.consul"):
-        assert there.ask(name).rcode() == 3, name
+        assert there.query(name).rcode() == 3, name
     assert "n1" not in there.text("web.default.svc.kv.local SRV"), (
         "SRV targets must stay in the queried zone"
     )
@@ -117,22 +117,22 @@ def test_service_without_address_uses_node_address() -> None:
 
 def test_node_address_and_metadata() -> None:
     there = desk(service("web", 1, node="N1", At="10.0.7.7", Address=""))
-    told = {"address": "10.0.7.8", "meta": {"rack": "r1", "rfc1035-x": "plain"}}
-    there.shelf.nodes = {
-        "n1": (b"", json.dumps(told).encode()),
+    data = {"address": "10.0.7.8", "meta": {"rack": "r1", "rfc1035-x": "plain"}}
+    there.catalog.nodes = {
+        "n1": (b"", json.dumps(data).encode()),
         "alone": (b"", b'{"address": "fd00::1"}'),
         "odd": (b"", b'{"address": 5, "meta": 7}'),
         "broken": (b"", b"{"),
     }
-    texts = {'n1.node.consul. 5 IN TXT "rack=r1"', 'n1.node.consul. 5 IN TXT "plain"'}
+    strings = {'n1.node.consul. 5 IN TXT "rack=r1"', 'n1.node.consul. 5 IN TXT "plain"'}
     place = "n1.node.consul. 5 IN A 10.0.7.8"
-    assert set(there.text("n1.node.consul TXT").split("\n")) == {"NOERROR", *texts}
-    assert set(there.text("n1.node.consul ANY").split("\n")) == {"NOERROR", place, *texts}
-    beside = {f"additional {text}" for text in texts}
-    assert set(there.text("n1.node.consul").split("\n")) == {"NOERROR", place, *beside}
+    assert set(there.text("n1.node.consul TXT").split("\n")) == {"NOERROR", *strings}
+    assert set(there.text("n1.node.consul ANY").split("\n")) == {"NOERROR", place, *strings}
+    additional = {f"additional {text}" for text in strings}
+    assert set(there.text("n1.node.consul").split("\n")) == {"NOERROR", place, *additional}
     assert there.text("alone.node.consul AAAA").endswith("IN AAAA fd00::1")
-    assert there.ask("alone.node.consul", "TXT").rcode() == 0
-    assert [there.ask(f"{name}.node.consul").rcode() for name in ("odd", "broken")] == [3, 3]
+    assert there.query("alone.node.consul", "TXT").rcode() == 0
+    assert [there.query(f"{name}.node.consul").rcode() for name in ("odd", "broken")] == [3, 3]
 
 
 def test_a_service_with_a_host_name() -> None:
@@ -143,11 +143,11 @@ def test_a_service_with_a_host_name() -> None:
 
 def test_a_service_without_a_port() -> None:
     there = desk(service("job", Port=0), service("job", 2))
-    assert len(there.ask("job.service.consul").answer[0]) == 2
-    ports = {each.port for each in there.ask("job.service.consul", "SRV").answer[0]}
+    assert len(there.query("job.service.consul").answer[0]) == 2
+    ports = {each.port for each in there.query("job.service.consul", "SRV").answer[0]}
     assert ports == {0, 8002}, "Consul returns port 0"
     for name in ("job.default.svc.kv.local", "_main._tcp.job.default.svc.kv.local"):
-        (found,) = there.ask(name, "SRV").answer[0]
+        (found,) = there.query(name, "SRV").answer[0]
         assert found.port == 8002
     there = desk(service("job", Port=0))
     assert there.text("job.default.svc.kv.local SRV").startswith("NOERROR\nauthority")
@@ -161,6 +161,6 @@ def test_reverse_lookups_and_foreign_names() -> None:
     assert there.text("2.0.0.10.in-addr.arpa PTR").endswith(
         "payment-1.payment.default.svc.kv.local."
     )
-    alone = Desk(Shelf(service("web")), consul_domain="")
+    alone = ResponderHarness(FakeCatalog(service("web")), consul_domain="")
     assert alone.text("1.0.0.10.in-addr.arpa PTR").endswith(".web.default.svc.kv.local.")
     assert there.text("example.org") == "REFUSED"

@@ -6,18 +6,18 @@ from textwrap import dedent
 
 import pytest
 
-from kvstore.agent.gateway.ports import documents
+from kvstore.agent.gateway.ports import resources
 from kvstore.model.fixed_names import OPEN_LABEL, TCP_LABEL
 from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName, ServiceName
-from kvstore.registry.catalog_tables import Stored
-from tests.unit.doors.dns.shelf import Desk, Shelf, instance
+from kvstore.registry.catalog_tables import StoredResource
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness, instance
 
 GATEWAY = {"service": "gateway", "ports": {"http": 8080, "https": 8443}}
 
 
-def shelf() -> Shelf:
-    found = Shelf(
+def fake_catalog() -> FakeCatalog:
+    found = FakeCatalog(
         instance("payment-1", "10.0.1.6", reported=Status.DOWN),
         instance("redis-1", "10.0.1.7", service="redis", ports={"tcp": 6379}),
         instance("cart-1", "10.0.1.8", service="cart", namespace="shop"),
@@ -25,9 +25,9 @@ def shelf() -> Shelf:
         instance("gateway-2", "10.0.0.2", metadata=dict((TCP_LABEL,)), **GATEWAY),
         instance("gateway-3", "10.0.0.3", reported=Status.DOWN, **GATEWAY),
     )
-    written = dict(documents(ServiceName("default", "redis"), 6379, 20_017))
+    written = dict(resources(ServiceName("default", "redis"), 6379, 20_017))
     written[b"/kvstore/mesh/service/default/shop"] = b"{}"
-    found.documents.by_key = {key: Stored(value, 1, 1) for key, value in written.items()}
+    found.documents.by_key = {key: StoredResource(value, 1, 1) for key, value in written.items()}
     return found
 
 
@@ -66,22 +66,22 @@ GOLDEN = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("question", GOLDEN)
-def test_golden(question: str) -> None:
-    assert Desk(shelf()).text(question) == dedent(GOLDEN[question]).strip()
+@pytest.mark.parametrize("query", GOLDEN)
+def test_golden(query: str) -> None:
+    assert ResponderHarness(fake_catalog()).text(query) == dedent(GOLDEN[query]).strip()
 
 
 def test_gateways_in_service_namespace_take_precedence() -> None:
-    found = shelf()
+    found = fake_catalog()
     found.put(instance("own", "10.0.9.1", namespace="shop", **GATEWAY))
-    desk = Desk(found)
+    desk = ResponderHarness(found)
     assert "10.0.9.1" in desk.text("cart.shop.lb.kv.local")
     assert "10.0.9.1" not in desk.text("payment.lb.kv.local")
 
 
 def test_gateways_without_api_key_are_preferred() -> None:
-    found = shelf()
-    desk = Desk(found)
+    found = fake_catalog()
+    desk = ResponderHarness(found)
     assert "10.0.0.1" in desk.text("payment.lb.kv.local")
     found.put(instance("inside", "10.0.9.1", metadata=dict((OPEN_LABEL,)), **GATEWAY))
     text = desk.text("payment.lb.kv.local")
@@ -90,8 +90,8 @@ def test_gateways_without_api_key_are_preferred() -> None:
 
 
 def test_name_resolves_to_remaining_gateways() -> None:
-    found = shelf()
-    desk = Desk(found)
+    found = fake_catalog()
+    desk = ResponderHarness(found)
     assert "10.0.0.1" in desk.text("payment.lb.kv.local")
     found.remove(InstanceName("default", "gateway", "gateway-1"))
     text = desk.text("payment.lb.kv.local")
@@ -102,10 +102,10 @@ def test_name_resolves_to_remaining_gateways() -> None:
 
 
 def test_lb_query_is_tracked_as_gateway_client() -> None:
-    desk = Desk(shelf())
-    told = desk.responder.told
+    desk = ResponderHarness(fake_catalog())
+    tracker = desk.responder.ttl_tracker
     gateway = ServiceName("default", "gateway")
-    assert not told.clients(gateway)
+    assert not tracker.clients(gateway)
     desk.text("payment.lb.kv.local A")
-    assert told.clients(gateway)
-    assert not told.clients(ServiceName("default", "payment"))
+    assert tracker.clients(gateway)
+    assert not tracker.clients(ServiceName("default", "payment"))

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from kvstore.doors.dns.answers import Answer
-from kvstore.doors.dns.budget import Budget, Worker
-from kvstore.doors.dns.cache import Cache, Kept
-from kvstore.doors.dns.counts import Counts, DnsCollector, kernel_drops
-from kvstore.doors.dns.limits import UNREAD_MAX, WAITING_MAX
+from kvstore.doors.dns.answers import DnsAnswer
+from kvstore.doors.dns.budget import BackgroundWorker, TimeBudget
+from kvstore.doors.dns.cache import CacheEntry, ResponseCache
+from kvstore.doors.dns.counts import DnsCollector, DnsCounters, kernel_drops
+from kvstore.doors.dns.limits import UNPARSED_MAX, WAITING_MAX
 from kvstore.doors.dns.names import (
     ZoneKind,
     address_label,
@@ -23,29 +23,29 @@ from kvstore.doors.dns.names import (
     packed_address,
 )
 from kvstore.doors.dns.records import address
-from kvstore.doors.dns.responder import Later
+from kvstore.doors.dns.responder import Deferred
 from kvstore.doors.dns.settings import BadZoneError, make_settings
-from kvstore.doors.dns.wire import Finished
+from kvstore.doors.dns.wire import EncodedAnswer
 from kvstore.model.instances import encode
 from kvstore.model.names import InstanceName
-from tests.unit.doors.dns.shelf import Desk, Shelf, instance
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness, instance
 from tests.unit.doors.dns.test_wire import NAME, many, query
 from tests.unit.store.node.on_loop import on_loop
 
 
-def kept(size: int = 1) -> Kept:
+def kept(size: int = 1) -> CacheEntry:
     records = [address(b"\1a\0", 1, number.to_bytes(4, "big")) for number in range(size)]
-    return Kept(Finished(Answer(groups=[records]), b"\1a\0"), None, 1)
+    return CacheEntry(EncodedAnswer(DnsAnswer(groups=[records]), b"\1a\0"), None, 1)
 
 
 def test_the_cache_is_bounded_by_number_and_bytes() -> None:
-    cache = Cache(names_max=10, bytes_max=10**6)
+    cache = ResponseCache(names_max=10, bytes_max=10**6)
     for number in range(100):
         cache.put(b"%d" % number, kept())
     assert len(cache) == 10
     assert cache.get(b"89") is None
     assert cache.get(b"90") is not None
-    small = Cache(names_max=1000, bytes_max=20_000)
+    small = ResponseCache(names_max=1000, bytes_max=20_000)
     for number in range(100):
         small.put(b"%d" % number, kept(50))
         assert small.bytes <= 20_000
@@ -56,19 +56,19 @@ def test_the_cache_is_bounded_by_number_and_bytes() -> None:
 
 
 def test_nonexistent_names_do_not_evict_answers() -> None:
-    desk = Desk(many(1))
-    desk.ask(NAME)
+    desk = ResponderHarness(many(1))
+    desk.query(NAME)
     for number in range(300):
-        desk.ask(f"x{number}.default.svc.kv.local")
+        desk.query(f"x{number}.default.svc.kv.local")
     hits = desk.counts.hits
-    desk.ask(NAME)
+    desk.query(NAME)
     assert desk.counts.hits == hits + 1
     assert desk.responder.cached == 301
 
 
 def test_the_budget_gives_a_fifth_of_every_second() -> None:
     now = [0.0]
-    budget = Budget(lambda: now[0])
+    budget = TimeBudget(lambda: now[0])
     worked: list[float] = []
     while now[0] < 10:
         wait_s = budget.wait_s()
@@ -85,8 +85,8 @@ def test_the_budget_gives_a_fifth_of_every_second() -> None:
 
 @on_loop
 async def test_background_jobs_yield_to_event_loop() -> None:
-    budget = Budget()
-    worker = Worker(budget)
+    budget = TimeBudget()
+    worker = BackgroundWorker(budget)
     done = asyncio.Event()
 
     def work() -> Iterator[None]:
@@ -102,20 +102,20 @@ async def test_background_jobs_yield_to_event_loop() -> None:
     loop = asyncio.get_running_loop()
     worker.run(broken())
     worker.run(work())
-    began, longest = loop.time(), 0.0
+    started, longest = loop.time(), 0.0
     while not done.is_set():
         before = loop.time()
         await asyncio.sleep(0)
         longest = max(longest, loop.time() - before)
-    assert budget.spent_s < 0.25 * (loop.time() - began) + 0.1
+    assert budget.spent_s < 0.25 * (loop.time() - started) + 0.1
     assert longest < 0.5
     worker.run(work())
     worker.stop()
 
 
 def test_reverse_index_stays_in_sync() -> None:
-    there = Shelf(instance("a", "10.0.0.1"), instance("b", "10.0.0.1"))
-    desk = Desk(there)
+    there = FakeCatalog(instance("a", "10.0.0.1"), instance("b", "10.0.0.1"))
+    desk = ResponderHarness(there)
     find = desk.responder._reverse.find
     assert {each.id for each in find(b"\x0a\0\0\1")} == {"a", "b"}
     there.put(instance("a", "fd00::1"))
@@ -137,8 +137,8 @@ def test_reverse_index_stays_in_sync() -> None:
 
 
 def test_servfail_until_catalog_is_loaded() -> None:
-    there = Shelf()
-    desk = Desk(there)
+    there = FakeCatalog()
+    desk = ResponderHarness(there)
     there.ready = False
     assert desk.text(f"{NAME} A") == "SERVFAIL"
     there.ready = True
@@ -146,16 +146,16 @@ def test_servfail_until_catalog_is_loaded() -> None:
 
 
 def test_large_service_is_parsed_in_slices_before_responding() -> None:
-    there = many(UNREAD_MAX + 50)
-    desk = Desk(there)
+    there = many(UNPARSED_MAX + 50)
+    desk = ResponderHarness(there)
     answers = [desk.responder.respond(query(), udp=True) for _ in range(WAITING_MAX + 5)]
     done: list[int] = []
-    for answer in answers:
-        assert isinstance(answer, Later)
-        desk.responder.when_read(answer, lambda: done.append(1))
-    assert len(desk.works) == 1
-    steps = sum(1 for _ in desk.works.pop())
-    assert steps > UNREAD_MAX + 50
+    for response in answers:
+        assert isinstance(response, Deferred)
+        desk.responder.when_loaded(response, lambda: done.append(1))
+    assert len(desk.jobs) == 1
+    steps = sum(1 for _ in desk.jobs.pop())
+    assert steps > UNPARSED_MAX + 50
     assert len(done) == WAITING_MAX
     assert desk.counts.drops["waiting"] == 5
     assert isinstance(desk.responder.respond(query(), udp=True), bytes)
@@ -195,9 +195,9 @@ def test_labels_of_ids_and_host_names() -> None:
 
 
 def test_settings() -> None:
-    made = make_settings("KV.Local.", ttl_s=5, consul_domain="consul")
-    assert made.main.wire == b"\2kv\5local\0"
-    assert [zone.kind for zone in made.zones.values()] == [
+    created = make_settings("KV.Local.", ttl_s=5, consul_domain="consul")
+    assert created.main.wire == b"\2kv\5local\0"
+    assert [zone.kind for zone in created.zones.values()] == [
         ZoneKind.REVERSE_V4,
         ZoneKind.REVERSE_V6,
         ZoneKind.SERVICES,
@@ -207,7 +207,7 @@ def test_settings() -> None:
 
 
 @pytest.mark.parametrize(
-    ("zone", "more", "sentence"),
+    ("zone", "more", "message"),
     [
         ("", {}, "expected a domain name"),
         ("a b", {}, "expected a domain name"),
@@ -220,19 +220,19 @@ def test_settings() -> None:
         ("kv", {"ttl_s": 10**6}, "TTL"),
     ],
 )
-def test_invalid_settings_are_rejected(zone: str, more: dict[str, object], sentence: str) -> None:
-    with pytest.raises(BadZoneError, match=sentence):
+def test_invalid_settings_are_rejected(zone: str, more: dict[str, object], message: str) -> None:
+    with pytest.raises(BadZoneError, match=message):
         make_settings(zone, **{"ttl_s": 5, **more})  # type: ignore[arg-type]
 
 
 def test_counters_are_exported() -> None:
-    desk = Desk(many(200))
+    desk = ResponderHarness(many(200))
     for _ in range(2):
-        desk.ask(NAME, udp=True)
-    desk.ask("x.kv.local", "AAAA")
-    desk.ask(NAME, "TYPE4711")
-    desk.ask("example.org")
-    desk.counts.took(0.000_03)
+        desk.query(NAME, udp=True)
+    desk.query("x.kv.local", "AAAA")
+    desk.query(NAME, "TYPE4711")
+    desk.query("example.org")
+    desk.counts.observe_latency(0.000_03)
     desk.counts.drops["send"] += 1
     registry = CollectorRegistry()
     registry.register(DnsCollector(desk.counts, lambda: 7, lambda: 1.5, lambda: 2, list))
@@ -265,5 +265,5 @@ def test_kernel_drops_are_reported() -> None:
                 sender.sendto(bytes(500), full.getsockname())
         assert kernel_drops([full.fileno()]) > 100
     assert kernel_drops([]) == 0
-    assert Counts().hits == 0
+    assert DnsCounters().hits == 0
     assert encode(instance()).startswith(b'{"address":'), "the reverse index searches for this"

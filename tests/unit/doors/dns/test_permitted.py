@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.store.machine import AuthState
 from kvstore.store.machine.auth.state import Permission, Role, User
-from tests.unit.doors.dns.shelf import Desk, Shelf, instance
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness, instance
 
 PAYMENT = "payment.default.svc.kv.local"
 SECRET = "vault.team.svc.kv.local"
@@ -29,51 +29,51 @@ def users(*roles: str, name: str = "dns", enabled: bool = True) -> AuthState:
 
 
 @pytest.fixture
-def desk() -> Desk:
+def desk() -> ResponderHarness:
     return opened(user="dns")
 
 
-def opened(**settings: Any) -> Desk:
+def opened(**settings: Any) -> ResponderHarness:
     secret = instance("vault-1", "10.0.9.9", namespace="team", service="vault")
-    return Desk(Shelf(instance(), secret), **settings)
+    return ResponderHarness(FakeCatalog(instance(), secret), **settings)
 
 
-def codes(desk: Desk, *questions: str) -> list[str]:
-    return [desk.text(question).partition("\n")[0] for question in questions]
+def codes(desk: ResponderHarness, *queries: str) -> list[str]:
+    return [desk.text(query).partition("\n")[0] for query in queries]
 
 
-def test_unreadable_service_does_not_exist(desk: Desk) -> None:
+def test_unreadable_service_does_not_exist(desk: ResponderHarness) -> None:
     everything = (PAYMENT, SECRET, "team.svc.kv.local", "9.9.0.10.in-addr.arpa PTR")
     assert codes(desk, *everything) == ["NOERROR"] * 4
-    desk.responder.judge(users("finder", enabled=False))
+    desk.responder.update_permissions(users("finder", enabled=False))
     assert codes(desk, *everything) == ["NOERROR"] * 4
-    desk.responder.judge(users("finder"))
+    desk.responder.update_permissions(users("finder"))
     found = codes(desk, *everything, "6.1.0.10.in-addr.arpa PTR", "vault.service.team.ns.consul")
     assert found == ["NOERROR", *["NXDOMAIN"] * 3, "NOERROR", "NXDOMAIN"]
     assert desk.text(SECRET).replace("vault", "missing") == desk.text("missing.team.svc.kv.local")
     for roles in ((), ("writer",), ("half",)):
-        desk.responder.judge(users(*roles))
+        desk.responder.update_permissions(users(*roles))
         assert codes(desk, PAYMENT) == ["NXDOMAIN"], roles
-    desk.shelf.namespaces.add("team")
+    desk.catalog.namespaces.add("team")
     assert codes(desk, "team.svc.kv.local") == ["NXDOMAIN"]
-    desk.responder.judge(users("namespace"))
+    desk.responder.update_permissions(users("namespace"))
     assert codes(desk, "team.svc.kv.local", SECRET) == ["NOERROR", "NXDOMAIN"]
-    desk.responder.judge(users("root"))
+    desk.responder.update_permissions(users("root"))
     assert codes(desk, *everything) == ["NOERROR"] * 4
 
 
 def test_missing_user_rejects_all_queries_and_logs_once(
-    desk: Desk, caplog: pytest.LogCaptureFixture
+    desk: ResponderHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert codes(desk, PAYMENT) == ["NOERROR"]
     for _ in range(2):
-        desk.responder.judge(users("root", name="others"))
+        desk.responder.update_permissions(users("root", name="others"))
         assert codes(desk, PAYMENT, SECRET, "kv.local SOA", "x.kv.local") == ["REFUSED"] * 4
     (record,) = caplog.records
     assert "--dns-user 'dns' does not exist" in record.getMessage()
-    desk.responder.judge(users("finder"))
+    desk.responder.update_permissions(users("finder"))
     assert codes(desk, PAYMENT) == ["NOERROR"]
-    desk.responder.judge(users(name="others"))
+    desk.responder.update_permissions(users(name="others"))
     assert len(caplog.records) == 2, "the user was deleted again"
 
 
@@ -82,24 +82,24 @@ def test_without_dns_user_all_services_are_exposed_with_warning(
 ) -> None:
     caplog.set_level(logging.INFO)
     desk = opened()
-    desk.responder.judge(users(enabled=False))
+    desk.responder.update_permissions(users(enabled=False))
     assert not caplog.records
     for _ in range(2):
-        desk.responder.judge(users())
+        desk.responder.update_permissions(users())
         assert codes(desk, PAYMENT, SECRET) == ["NOERROR"] * 2
     (record,) = caplog.records
     assert "DNS exposes all services" in record.getMessage()
 
 
-def test_cache_survives_while_permissions_are_unchanged(desk: Desk) -> None:
+def test_cache_survives_while_permissions_are_unchanged(desk: ResponderHarness) -> None:
     state = users("finder")
-    desk.responder.judge(state)
+    desk.responder.update_permissions(state)
     desk.text(PAYMENT)
     desk.text(SECRET)
-    desk.responder.judge(state.changed(revision=5))
+    desk.responder.update_permissions(state.changed(revision=5))
     desk.text(PAYMENT)
     assert (desk.counts.hits, desk.responder.cached) == (1, 2)
-    desk.responder.judge(state.changed(revision=6, roles={}))
+    desk.responder.update_permissions(state.changed(revision=6, roles={}))
     assert desk.responder.cached == 0
     desk.work()
     assert codes(desk, PAYMENT) == ["NXDOMAIN"]

@@ -17,56 +17,56 @@ from kvstore.doors.dns.server import DnsServer
 from kvstore.doors.dns.settings import make_settings
 from kvstore.server.dns import bind_dns, consul_checks
 from kvstore.server.urls import ListenUrl
-from tests.support.doors import doors
+from tests.support.doors import http_frontends
 from tests.support.fake_consul import fake_consul
-from tests.unit.doors.consul.api import Api, loaded
+from tests.unit.doors.consul.api import ConsulClient, json_of
 from tests.unit.doors.dns.test_permitted import users
-from tests.unit.doors.dns.test_server import Door
+from tests.unit.doors.dns.test_server import DnsClient
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
 
-class Both(Api):
+class HttpAndDnsClient(ConsulClient):
     """A Consul API client that can also send DNS queries."""
 
-    door: Door
+    dns_client: DnsClient
 
     async def create(self, name: str, service: str = "web", **fields: Any) -> str:
         """Creates a prepared query and waits until DNS has loaded it."""
         more = {key: fields.pop(key) for key in ("Template", "DNS") if key in fields}
-        told = {"Name": name, "Service": {"Service": service, **fields}, **more}
-        queries = self.door.server._queries
+        data = {"Name": name, "Service": {"Service": service, **fields}, **more}
+        queries = self.dns_client.server._queries
         assert queries is not None
         before = queries.version
-        answer = await self.ask("POST", "query", told)
-        assert answer.status == 200, answer.text
+        response = await self.request("POST", "query", data)
+        assert response.status == 200, response.text
         await until(lambda: queries.version > before)
-        id_: str = loaded(answer)["ID"]
+        id_: str = json_of(response)["ID"]
         return id_
 
     async def by_dns(self, name: str) -> list[str]:
-        answer = await self.door.tcp(f"{name}.query.consul")
-        return [each.address for found in answer.answer for each in found]
+        response = await self.dns_client.tcp(f"{name}.query.consul")
+        return [each.address for found in response.answer for each in found]
 
     async def by_http(self, name: str) -> list[str]:
-        told = await self.get(f"query/{name}/execute")
-        return [each["Service"]["Address"] for each in told["Nodes"]]
+        data = await self.get(f"query/{name}/execute")
+        return [each["Service"]["Address"] for each in data["Nodes"]]
 
 
 @asynccontextmanager
 async def serving(
     directory: Path, datacenters: Datacenters | None = None, **more: Any
-) -> AsyncIterator[Both]:
-    async with doors(directory, make_app, datacenters=datacenters) as opened:
-        (registry,) = opened.world.registries.values()
+) -> AsyncIterator[HttpAndDnsClient]:
+    async with http_frontends(directory, make_app, datacenters=datacenters) as frontends:
+        (registry,) = frontends.world.registries.values()
         others = datacenters.remotes if datacenters is not None else ()
         settings = make_settings("kv.local", ttl_s=5, consul_domain="consul", others=others, **more)
         queries = PreparedQueries(registry.node, registry.catalog, consul_checks)
         server = DnsServer(settings, registry.catalog, datacenters, queries)
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         await server.start(bound.udp, bound.tcp)
-        both = Both(opened)
-        both.door = Door(server, bound.udp[0].getsockname()[1])
+        both = HttpAndDnsClient(frontends)
+        both.dns_client = DnsClient(server, bound.udp[0].getsockname()[1])
         await until(lambda: queries.version)
         try:
             yield both
@@ -74,18 +74,18 @@ async def serving(
             await server.stop()
 
 
-async def register(client: Both, number: int, **fields: Any) -> None:
-    told = {"ID": f"w{number}", "Address": f"10.0.0.{number}", "Port": 80, **fields}
-    await client.register("web", **told)
+async def register(client: HttpAndDnsClient, number: int, **fields: Any) -> None:
+    data = {"ID": f"w{number}", "Address": f"10.0.0.{number}", "Port": 80, **fields}
+    await client.register("web", **data)
 
 
 @on_loop
 async def test_prepared_query_names(tmp_path: Path) -> None:
     async with serving(tmp_path) as client:
-        door = client.door
+        dns_client = client.dns_client
         await register(client, 1, Tags=["primary"])
         await register(client, 2, Tags=["replica"])
-        assert (await door.udp("readers.query.consul")).rcode() == dns.rcode.NXDOMAIN
+        assert (await dns_client.udp("readers.query.consul")).rcode() == dns.rcode.NXDOMAIN
         id_ = await client.create("Readers", Tags=["replica"], DNS={"TTL": "1m"})
         for name in (
             "readers.query.consul",
@@ -94,32 +94,32 @@ async def test_prepared_query_names(tmp_path: Path) -> None:
             "_readers._tcp.query.consul",
             f"{id_}.query.consul",
         ):
-            (found,) = (await door.udp(name)).answer
+            (found,) = (await dns_client.udp(name)).answer
             assert (found.ttl, [each.address for each in found]) == (60, ["10.0.0.2"]), name
-        answer = await door.udp("_readers._tcp.query.consul", "SRV")
-        (record,) = answer.answer[0]
+        response = await dns_client.udp("_readers._tcp.query.consul", "SRV")
+        (record,) = response.answer[0]
         assert (record.port, str(record.target)) == (80, "0a000002.addr.dc1.consul.")
-        assert len(answer.additional) == 1
+        assert len(response.additional) == 1
 
         # The answer tracks changes to both the service and the query.
         await register(client, 3, Tags=["replica"])
         assert sorted(await client.by_dns("readers")) == ["10.0.0.2", "10.0.0.3"]
-        hits = door.server.counts.hits
+        hits = dns_client.server.counts.hits
         await client.by_dns("readers")
-        assert door.server.counts.hits == hits + 1, "the response must be cached"
-        assert (await client.ask("DELETE", f"query/{id_}")).status == 200
+        assert dns_client.server.counts.hits == hits + 1, "the response must be cached"
+        assert (await client.request("DELETE", f"query/{id_}")).status == 200
         await until(lambda: _is_gone(client, "readers"))
 
         await client.create("geo.", "${name.suffix}", Template={"Type": "name_prefix_match"})
         assert len(await client.by_dns("geo.web")) == 3
-        (found,) = (await door.udp("geo.web.query.consul")).answer
+        (found,) = (await dns_client.udp("geo.web.query.consul")).answer
         assert found.ttl == 5, "the zone's"
-        assert (await door.udp("query.consul")).rcode() == dns.rcode.NOERROR
+        assert (await dns_client.udp("query.consul")).rcode() == dns.rcode.NOERROR
         for name in ("geo.missing.query.consul", "geo.web.query.dc2.consul", "x.query.a.ns.consul"):
-            assert (await door.udp(name)).rcode() == dns.rcode.NXDOMAIN, name
+            assert (await dns_client.udp(name)).rcode() == dns.rcode.NXDOMAIN, name
 
 
-async def _is_gone(client: Both, name: str) -> bool:
+async def _is_gone(client: HttpAndDnsClient, name: str) -> bool:
     return not await client.by_dns(name)
 
 
@@ -145,9 +145,9 @@ async def test_dns_and_http_select_the_same_instances(tmp_path: Path) -> None:
             )
         ):
             await client.create(f"q{number}", **fields)
-            wanted = [f"10.0.0.{each}" for each in found]
-            assert sorted(await client.by_http(f"q{number}")) == wanted, fields
-            assert sorted(await client.by_dns(f"q{number}")) == wanted, fields
+            requested = [f"10.0.0.{each}" for each in found]
+            assert sorted(await client.by_http(f"q{number}")) == requested, fields
+            assert sorted(await client.by_dns(f"q{number}")) == requested, fields
 
         await client.create("near", Near="n2")
         await client.create("here", Near="_agent")
@@ -157,7 +157,7 @@ async def test_dns_and_http_select_the_same_instances(tmp_path: Path) -> None:
             assert (await client.by_dns("here"))[-1] == "10.0.0.4", (
                 "the other instances are on this host"
             )
-        records = (await client.door.udp("near.query.consul", "SRV")).answer[0]
+        records = (await client.dns_client.udp("near.query.consul", "SRV")).answer[0]
         assert sorted((each.priority, str(each.target)[:8]) for each in records) == [
             (1, "0a000004"),
             (2, "0a000001"),
@@ -184,13 +184,13 @@ async def test_failover_to_another_datacenter(tmp_path: Path) -> None:
             ):
                 assert sorted(await client.by_http(name)) == found, name
                 assert sorted(await client.by_dns(name)) == found, name
-            told = await client.get("query/far/execute")
-            assert (told["Datacenter"], told["Failovers"]) == ("dc3", 2)
-            answer = await client.door.udp("far.query.consul", "SRV")
-            assert {(each.priority, str(each.target)[9:]) for each in answer.answer[0]} == {
+            data = await client.get("query/far/execute")
+            assert (data["Datacenter"], data["Failovers"]) == ("dc3", 2)
+            response = await client.dns_client.udp("far.query.consul", "SRV")
+            assert {(each.priority, str(each.target)[9:]) for each in response.answer[0]} == {
                 (1, "addr.dc3.consul.")
             }
-            assert answer.answer[0].ttl == 7
+            assert response.answer[0].ttl == 7
             await register(client, 1)
             assert await client.by_dns("far") == await client.by_http("far") == ["10.0.0.1"]
         await datacenters.close()
@@ -203,5 +203,5 @@ async def test_dns_user_permissions_apply_to_prepared_queries(tmp_path: Path) ->
         await client.register("payment", Address="10.0.0.2", Port=80)
         for name in ("web", "payment"):
             await client.create(name, name)
-        client.door.server.responder.judge(users("finder"))
+        client.dns_client.server.responder.update_permissions(users("finder"))
         assert (await client.by_dns("web"), await client.by_dns("payment")) == ([], ["10.0.0.2"])

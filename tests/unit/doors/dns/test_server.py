@@ -18,9 +18,9 @@ import dns.message
 import dns.rcode
 import pytest
 
-from kvstore.doors.dns.budget import Budget
-from kvstore.doors.dns.counts import Counts
-from kvstore.doors.dns.limits import UNREAD_MAX
+from kvstore.doors.dns.budget import TimeBudget
+from kvstore.doors.dns.counts import DnsCounters
+from kvstore.doors.dns.limits import UNPARSED_MAX
 from kvstore.doors.dns.responder import Responder
 from kvstore.doors.dns.server import DnsServer
 from kvstore.doors.dns.settings import make_settings
@@ -32,16 +32,16 @@ from kvstore.server.exits import ServerStopError
 from kvstore.server.urls import ListenUrl
 from kvstore.store.machine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.quiet import within_s
-from tests.unit.doors.dns.shelf import Shelf, instance
+from tests.unit.doors.dns.shelf import FakeCatalog, instance
 from tests.unit.doors.dns.test_wire import NAME, many, query
-from tests.unit.registry.world import PAYMENT, deregister, payment, register, world
+from tests.unit.registry.world import PAYMENT, deregister, payment, register, registry_cluster
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
 SETTINGS = make_settings("kv.local", ttl_s=5, consul_domain="consul")
 
 
-class Door:
+class DnsClient:
     """A running DNS server and its address."""
 
     def __init__(self, server: DnsServer, port: int, host: str = "127.0.0.1") -> None:
@@ -50,24 +50,24 @@ class Door:
         self.host = host
 
     async def udp(self, name: str = NAME, kind: str = "A", **how: Any) -> dns.message.Message:
-        asked = dns.message.make_query(name, kind, **how)
-        return await dns.asyncquery.udp(asked, self.host, timeout=5, port=self.port)
+        request = dns.message.make_query(name, kind, **how)
+        return await dns.asyncquery.udp(request, self.host, timeout=5, port=self.port)
 
     async def tcp(self, name: str = NAME, kind: str = "A", **how: Any) -> dns.message.Message:
-        asked = dns.message.make_query(name, kind, **how)
-        return await dns.asyncquery.tcp(asked, self.host, timeout=5, port=self.port)
+        request = dns.message.make_query(name, kind, **how)
+        return await dns.asyncquery.tcp(request, self.host, timeout=5, port=self.port)
 
     async def addresses(self, name: str = NAME) -> set[str]:
         return {each.address for found in (await self.udp(name)).answer for each in found}
 
 
 @asynccontextmanager
-async def open_door(catalog: Any, host: str = "127.0.0.1") -> AsyncIterator[Door]:
+async def serve_dns(catalog: Any, host: str = "127.0.0.1") -> AsyncIterator[DnsClient]:
     bound = bind_dns([ListenUrl(f"{host}:0", host, 0)])
     server = DnsServer(SETTINGS, catalog)
     await server.start(bound.udp, bound.tcp)
     try:
-        yield Door(server, bound.udp[0].getsockname()[1], host)
+        yield DnsClient(server, bound.udp[0].getsockname()[1], host)
     finally:
         await server.stop()
         assert all(each.fileno() < 0 for each in (*bound.udp, *bound.tcp))
@@ -75,44 +75,44 @@ async def open_door(catalog: Any, host: str = "127.0.0.1") -> AsyncIterator[Door
 
 @on_loop
 async def test_udp_tcp_and_fallback_to_tcp() -> None:
-    async with open_door(many(500)) as door:
-        cut = await door.udp()
+    async with serve_dns(many(500)) as client:
+        cut = await client.udp()
         assert cut.flags & dns.flags.TC
-        whole = await door.tcp()
+        whole = await client.tcp()
         assert len(whole.answer[0]) == 500
-        assert len((await door.tcp(NAME, "SRV")).answer[0]) == 500
+        assert len((await client.tcp(NAME, "SRV")).answer[0]) == 500
         both = await dns.asyncquery.udp_with_fallback(
-            dns.message.make_query(NAME, "A"), door.host, port=door.port
+            dns.message.make_query(NAME, "A"), client.host, port=client.port
         )
         assert (both[1], len(both[0].answer[0])) == (True, 500)
 
 
 @on_loop
 async def test_wildcard_socket_responds_from_queried_address() -> None:
-    async with open_door(many(1), "0.0.0.0") as door:
+    async with serve_dns(many(1), "0.0.0.0") as client:
         for host in ("127.0.0.1", "127.0.0.77"):
-            door.host = host
+            client.host = host
             # The client accepts responses only from that address.
-            assert len(await door.addresses()) == 1
+            assert len(await client.addresses()) == 1
 
 
 @on_loop
 async def test_ipv6() -> None:
     try:
-        async with open_door(many(1), "::1") as door:
-            assert len(await door.addresses()) == 1
-        async with open_door(many(1), "::") as door:
+        async with serve_dns(many(1), "::1") as client:
+            assert len(await client.addresses()) == 1
+        async with serve_dns(many(1), "::") as client:
             for host in ("::1", "127.0.0.1"):
-                door.host = host
-                assert len(await door.addresses()) == 1
+                client.host = host
+                assert len(await client.addresses()) == 1
     except ServerStopError as error:
         pytest.skip(f"no IPv6 here: {error}")
 
 
 @on_loop
 async def test_pipelined_and_fragmented_tcp_queries() -> None:
-    async with open_door(many(3)) as door:
-        reader, writer = await asyncio.open_connection(door.host, door.port)
+    async with serve_dns(many(3)) as client:
+        reader, writer = await asyncio.open_connection(client.host, client.port)
         framed = [struct.pack(">HH", len(query()), number) + query()[2:] for number in range(200)]
         writer.write(b"".join(framed))
         ids = [await read_id(reader) for _ in framed]
@@ -130,8 +130,8 @@ async def test_pipelined_and_fragmented_tcp_queries() -> None:
 
 async def read_id(reader: asyncio.StreamReader) -> int:
     (length,) = struct.unpack(">H", await reader.readexactly(2))
-    answer = await reader.readexactly(length)
-    return answer[0] << 8 | answer[1]
+    response = await reader.readexactly(length)
+    return response[0] << 8 | response[1]
 
 
 async def ended(reader: asyncio.StreamReader) -> bool:
@@ -144,11 +144,11 @@ async def ended(reader: asyncio.StreamReader) -> bool:
 
 @on_loop
 async def test_backpressure_for_client_that_does_not_read() -> None:
-    async with open_door(many(900)) as door:
-        reader, writer = await asyncio.open_connection(door.host, door.port, limit=2**16)
+    async with serve_dns(many(900)) as client:
+        reader, writer = await asyncio.open_connection(client.host, client.port, limit=2**16)
         one = struct.pack(">H", len(query())) + query()
         writer.write(one * 1000)  # each response is 15 KB
-        (connection,) = await until_connected(door, 1)
+        (connection,) = await until_connected(client, 1)
         transport = connection._transport
         before = None
         # Poll until the buffer stops changing; there is no event for that.
@@ -161,9 +161,9 @@ async def test_backpressure_for_client_that_does_not_read() -> None:
         writer.close()
 
 
-async def until_connected(door: Door, count: int) -> list[Any]:
+async def until_connected(client: DnsClient, count: int) -> list[Any]:
     async def there() -> list[Any] | None:
-        found = list(door.server._tcp.connections)
+        found = list(client.server._tcp.connections)
         return found if len(found) == count else None
 
     return await until(there)
@@ -171,10 +171,10 @@ async def until_connected(door: Door, count: int) -> list[Any]:
 
 @on_loop
 async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
-    shelf = many(1)
-    counts = Counts()
-    responder = Responder(SETTINGS, shelf, lambda _work: None, counts)  # type: ignore[arg-type]
-    endpoint = TcpEndpoint(responder, Budget(), counts, idle_s=1.0, connections_max=2)
+    fake = many(1)
+    counts = DnsCounters()
+    responder = Responder(SETTINGS, fake, lambda _work: None, counts)  # type: ignore[arg-type]
+    endpoint = TcpEndpoint(responder, TimeBudget(), counts, idle_s=1.0, connections_max=2)
     bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
     await endpoint.start(bound.tcp)
     where = bound.tcp[0].getsockname()
@@ -186,10 +186,10 @@ async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
     third = await asyncio.open_connection(*where)
     assert await ended(third[0])
     assert counts.drops["connections"] == 1
-    began = asyncio.get_running_loop().time()
+    started = asyncio.get_running_loop().time()
     second[1].write(one[:5])  # a partial query does not count as activity
     assert await ended(second[0])
-    assert 0.5 < asyncio.get_running_loop().time() - began < within_s(2)
+    assert 0.5 < asyncio.get_running_loop().time() - started < within_s(2)
     assert await ended(first[0])
     assert not endpoint.connections
     for _, writer in (first, second, third):
@@ -200,8 +200,8 @@ async def test_connections_are_bounded_and_idle_ones_are_closed() -> None:
 
 @on_loop
 async def test_invalid_length_closes_connection() -> None:
-    async with open_door(many(1)) as door:
-        reader, writer = await asyncio.open_connection(door.host, door.port)
+    async with serve_dns(many(1)) as client:
+        reader, writer = await asyncio.open_connection(client.host, client.port)
         writer.write(b"\0\x03abc")
         assert await ended(reader)
         writer.close()
@@ -209,41 +209,41 @@ async def test_invalid_length_closes_connection() -> None:
 
 @on_loop
 async def test_large_unparsed_service_is_served() -> None:
-    async with open_door(many(UNREAD_MAX * 3)) as door:
-        by_udp, by_tcp = await asyncio.gather(door.udp(), door.tcp())
+    async with serve_dns(many(UNPARSED_MAX * 3)) as client:
+        by_udp, by_tcp = await asyncio.gather(client.udp(), client.tcp())
         assert by_udp.flags & dns.flags.TC
-        assert len(by_tcp.answer[0]) == UNREAD_MAX * 3
+        assert len(by_tcp.answer[0]) == UNPARSED_MAX * 3
 
 
 @on_loop
 async def test_queries_wait_while_budget_is_exhausted() -> None:
-    async with open_door(many(1)) as door:
-        began = time.perf_counter()
-        door.server.budget.spend(0.06)
-        await door.udp()
-        assert time.perf_counter() - began > 0.2
-        began = time.perf_counter()
-        door.server.budget.spend(0.06)
-        await door.tcp()
-        assert time.perf_counter() - began > 0.2
+    async with serve_dns(many(1)) as client:
+        started = time.perf_counter()
+        client.server.budget.spend(0.06)
+        await client.udp()
+        assert time.perf_counter() - started > 0.2
+        started = time.perf_counter()
+        client.server.budget.spend(0.06)
+        await client.tcp()
+        assert time.perf_counter() - started > 0.2
 
 
 @on_loop
 async def test_flood_cannot_exceed_event_loop_share() -> None:
-    async with open_door(many(5)) as door:
+    async with serve_dns(many(5)) as client:
         message = query()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-            sender.connect((door.host, door.port))
+            sender.connect((client.host, client.port))
             sender.setblocking(False)
-            began, before = time.perf_counter(), door.server.budget.spent_s
+            started, before = time.perf_counter(), client.server.budget.spent_s
 
             def leaves_most() -> bool:
-                took_s = time.perf_counter() - began
-                return took_s > 1.0 and door.server.budget.spent_s - before < 0.2 * took_s + 0.1
+                took_s = time.perf_counter() - started
+                return took_s > 1.0 and client.server.budget.spent_s - before < 0.2 * took_s + 0.1
 
             # A process stall during a query is charged too, so allow time to make up for it.
             while not leaves_most():
-                assert time.perf_counter() - began < within_s(1.5)
+                assert time.perf_counter() - started < within_s(1.5)
                 for _ in range(200):
                     try:
                         sender.send(message)
@@ -252,7 +252,7 @@ async def test_flood_cannot_exceed_event_loop_share() -> None:
                 await asyncio.sleep(0)
         drops = [
             sample.value
-            for family in door.server.collector().collect()
+            for family in client.server.collector().collect()
             for sample in family.samples
             if sample.labels == {"reason": "kernel"}
         ]
@@ -262,15 +262,15 @@ async def test_flood_cannot_exceed_event_loop_share() -> None:
 
 @on_loop
 async def test_internal_error_drops_only_one_query() -> None:
-    async with open_door(many(1)) as door:
-        with patch.object(door.server.responder, "respond", side_effect=ZeroDivisionError):
-            asked = dns.message.make_query(NAME, "A")
+    async with serve_dns(many(1)) as client:
+        with patch.object(client.server.responder, "respond", side_effect=ZeroDivisionError):
+            request = dns.message.make_query(NAME, "A")
             with pytest.raises(dns.exception.Timeout):
-                await dns.asyncquery.udp(asked, door.host, timeout=0.2, port=door.port)
+                await dns.asyncquery.udp(request, client.host, timeout=0.2, port=client.port)
             with pytest.raises((EOFError, ConnectionResetError)):
-                await door.tcp()
-        assert door.server.counts.drops["error"] == 2
-        assert len(await door.addresses()) == 1
+                await client.tcp()
+        assert client.server.counts.drops["error"] == 2
+        assert len(await client.addresses()) == 1
 
 
 def test_port_in_use_gives_clear_error() -> None:
@@ -286,53 +286,55 @@ def test_port_in_use_gives_clear_error() -> None:
 
 @on_loop
 async def test_change_is_visible_when_write_returns(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        leader, follower = await made.leader(), await made.follower()
-        async with open_door(leader.catalog) as near, open_door(follower.catalog) as far:
+    async with registry_cluster(tmp_path, "a", "b", "c") as created:
+        leader, follower = await created.leader(), await created.follower()
+        async with serve_dns(leader.catalog) as near, serve_dns(follower.catalog) as far:
             await register(leader.node, *(payment(each, ttl_s=30, grace_s=30) for each in range(3)))
             assert await near.addresses() == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}
-            await known(far, {"10.0.0.1", "10.0.0.2", "10.0.0.3"})
+            await wait_for_addresses(far, {"10.0.0.1", "10.0.0.2", "10.0.0.3"})
             longest = 0.0
             for number in range(3):
                 await deregister(leader.node, InstanceName(*PAYMENT, f"payment-{number}"))
-                began = time.perf_counter()
-                gone = f"10.0.0.{number + 1}"
-                assert gone not in await near.addresses()
-                await known(far, {f"10.0.0.{each + 1}" for each in range(number + 1, 3)})
-                longest = max(longest, time.perf_counter() - began)
+                started = time.perf_counter()
+                removed = f"10.0.0.{number + 1}"
+                assert removed not in await near.addresses()
+                await wait_for_addresses(
+                    far, {f"10.0.0.{each + 1}" for each in range(number + 1, 3)}
+                )
+                longest = max(longest, time.perf_counter() - started)
             assert longest < within_s(2.0)
             assert (await near.udp()).rcode() == dns.rcode.NXDOMAIN
 
 
-async def known(door: Door, wanted: set[str]) -> None:
+async def wait_for_addresses(client: DnsClient, requested: set[str]) -> None:
     """Polls until the name resolves to the expected addresses."""
-    while await door.addresses() != wanted:
+    while await client.addresses() != requested:
         pass
 
 
 @on_loop
 async def test_drained_instances_are_omitted_and_ttl_is_0(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
-        leader = await made.leader()
-        async with open_door(leader.catalog) as door:
+    async with registry_cluster(tmp_path, "a") as created:
+        leader = await created.leader()
+        async with serve_dns(leader.catalog) as client:
             one, two = (payment(each, ttl_s=30, grace_s=30) for each in (1, 2))
             await register(leader.node, one, two)
-            await door.udp()
+            await client.udp()
             draining = one.changed(Reason("drained"), 0, reported=Status.DRAINING)
             item = BatchItem(
                 instance_key(one.name), ANY_REVISION, BatchAction.PUT_KEEP, encode(draining)
             )
             await leader.node.submit_batch([item])
-            answer = await door.udp()
-            assert [(each.ttl, str(each[0])) for each in answer.answer] == [(0, "10.0.0.3")]
+            response = await client.udp()
+            assert [(each.ttl, str(each[0])) for each in response.answer] == [(0, "10.0.0.3")]
 
 
 @on_loop
 async def test_dns_keeps_serving_without_quorum(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as made:
-        leader = await made.leader()
+    async with registry_cluster(tmp_path, "a", "b", "c") as created:
+        leader = await created.leader()
         await register(leader.node, payment(1, ttl_s=30, grace_s=30))
-        for registry in list(made.registries.values()):
+        for registry in list(created.registries.values()):
             if registry is not leader:
                 await registry.stop()
                 await registry.node.stop()
@@ -340,19 +342,19 @@ async def test_dns_keeps_serving_without_quorum(tmp_path: Path) -> None:
         async def deposed() -> bool:
             return not leader.node.leader_id
 
-        async with open_door(leader.catalog) as door:
+        async with serve_dns(leader.catalog) as client:
             await until(deposed)
-            assert await door.addresses() == {"10.0.0.2"}
-            assert (await door.udp("x.default.svc.kv.local")).rcode() == dns.rcode.NXDOMAIN
+            assert await client.addresses() == {"10.0.0.2"}
+            assert (await client.udp("x.default.svc.kv.local")).rcode() == dns.rcode.NXDOMAIN
 
 
 @on_loop
 async def test_fake_catalog_matches_real_catalog(tmp_path: Path) -> None:
     """The other tests rely on both giving the same answers for the same values."""
-    async with world(tmp_path, "a") as made:
-        leader = await made.leader()
-        wanted = [instance(f"p-{each}", f"10.0.0.{each}", ttl_s=9) for each in range(1, 4)]
-        await register(leader.node, *wanted)
-        async with open_door(leader.catalog) as real, open_door(Shelf(*wanted)) as shelf:
+    async with registry_cluster(tmp_path, "a") as created:
+        leader = await created.leader()
+        requested = [instance(f"p-{each}", f"10.0.0.{each}", ttl_s=9) for each in range(1, 4)]
+        await register(leader.node, *requested)
+        async with serve_dns(leader.catalog) as real, serve_dns(FakeCatalog(*requested)) as fake:
             for kind in ("A", "SRV", "TXT", "ANY"):
-                assert (await real.tcp(NAME, kind)).answer == (await shelf.tcp(NAME, kind)).answer
+                assert (await real.tcp(NAME, kind)).answer == (await fake.tcp(NAME, kind)).answer

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.doors.dns.told import Told
+from kvstore.doors.dns.told import TtlTracker
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName
-from tests.unit.doors.dns.shelf import Desk, Shelf, instance
+from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness, instance
 
 PAYMENT, CART = ServiceName("default", "payment"), ServiceName("default", "cart")
 
 
-class Asking:
+class TrackerHarness:
     """A responder and its TTL tracker on a fake clock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self.desk = Desk(Shelf(instance(), instance("cart-1", service="cart", ttl_s=6)))
-        self.told = self.desk.responder.told = Told(lambda: self.now)
+        self.desk = ResponderHarness(
+            FakeCatalog(instance(), instance("cart-1", service="cart", ttl_s=6))
+        )
+        self.tracker = self.desk.responder.ttl_tracker = TtlTracker(lambda: self.now)
 
     def clients(self) -> tuple[int, int]:
-        return self.told.clients(PAYMENT), self.told.clients(CART)
+        return self.tracker.clients(PAYMENT), self.tracker.clients(CART)
 
 
 @pytest.mark.parametrize(
@@ -34,28 +36,28 @@ class Asking:
     ],
 )
 def test_answer_is_tracked_for_its_ttl(name: str) -> None:
-    asking = Asking()
-    assert asking.clients() == (0, 0)
+    harness = TrackerHarness()
+    assert harness.clients() == (0, 0)
     for _ in range(2):  # the second answer comes from the cache
-        asking.desk.text(name)
-        asking.now += 5.5
-        assert asking.clients() == (1, 0)
-        asking.now += 1
-        assert asking.clients() == (0, 0)
+        harness.desk.text(name)
+        harness.now += 5.5
+        assert harness.clients() == (1, 0)
+        harness.now += 1
+        assert harness.clients() == (0, 0)
 
 
 def test_short_ttl_does_not_shorten_longer_one() -> None:
-    asking = Asking()
-    asking.desk.text("cart.default.svc.kv.local A")
-    asking.desk.text("payment.default.svc.kv.local A")
-    asking.now += 2.5
-    assert asking.clients() == (1, 1)
-    asking.desk.shelf.put(instance("payment-2", reported=Status.DRAINING))
-    assert " 0 IN A 10.0.1.6" in asking.desk.text("payment.default.svc.kv.local A")
-    asking.now += 2
-    assert asking.clients() == (1, 0), "the TTL of cart was 2 s"
-    asking.now += 2
-    assert asking.clients() == (0, 0)
+    harness = TrackerHarness()
+    harness.desk.text("cart.default.svc.kv.local A")
+    harness.desk.text("payment.default.svc.kv.local A")
+    harness.now += 2.5
+    assert harness.clients() == (1, 1)
+    harness.desk.catalog.put(instance("payment-2", reported=Status.DRAINING))
+    assert " 0 IN A 10.0.1.6" in harness.desk.text("payment.default.svc.kv.local A")
+    harness.now += 2
+    assert harness.clients() == (1, 0), "the TTL of cart was 2 s"
+    harness.now += 2
+    assert harness.clients() == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -68,23 +70,23 @@ def test_short_ttl_does_not_shorten_longer_one() -> None:
     ],
 )
 def test_answer_without_instances_is_not_tracked(name: str) -> None:
-    asking = Asking()
-    asking.desk.text(name)
-    assert asking.clients() == (0, 0)
+    harness = TrackerHarness()
+    harness.desk.text(name)
+    assert harness.clients() == (0, 0)
 
 
 def test_restarted_member_assumes_all_services_are_cached() -> None:
-    asking = Asking()
-    asking.told.assume_all(5)
-    assert asking.clients() == (1, 1)
-    asking.now += 6
-    assert asking.clients() == (0, 0)
+    harness = TrackerHarness()
+    harness.tracker.assume_all(5)
+    assert harness.clients() == (1, 1)
+    harness.now += 6
+    assert harness.clients() == (0, 0)
 
 
 def test_expired_services_are_pruned() -> None:
-    asking = Asking()
-    asking.told._tidy_at = 1
-    asking.desk.text("payment.default.svc.kv.local A")
-    asking.now += 10
-    asking.desk.text("cart.default.svc.kv.local A")
-    assert list(asking.told._until) == [CART]
+    harness = TrackerHarness()
+    harness.tracker._prune_at = 1
+    harness.desk.text("payment.default.svc.kv.local A")
+    harness.now += 10
+    harness.desk.text("cart.default.svc.kv.local A")
+    assert list(harness.tracker._until) == [CART]

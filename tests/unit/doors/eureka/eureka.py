@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.doors.eureka.app import make_app
-from tests.support.doors import Answered, Doors, doors
+from tests.support.doors import Frontends, HttpResponse, http_frontends
 
 MY_OWN = {
     "@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo",
@@ -28,49 +28,51 @@ def record(app: str = "PAY", host: str = "h1", **fields: Any) -> dict[str, Any]:
 class Eureka:
     """A Eureka client. Uses the first member by default."""
 
-    def __init__(self, opened: Doors) -> None:
-        self.doors = opened
+    def __init__(self, frontends: Frontends) -> None:
+        self.frontends = frontends
 
-    async def ask(self, method: str, path: str, **options: Any) -> Answered:
+    async def request(self, method: str, path: str, **options: Any) -> HttpResponse:
         headers = {"Accept-Encoding": "identity", **options.pop("headers", {})}
-        return await self.doors.ask(method, f"/eureka/{path}", headers=headers, **options)
+        return await self.frontends.request(method, f"/eureka/{path}", headers=headers, **options)
 
-    async def post(self, told: dict[str, Any], **options: Any) -> Answered:
-        body = json.dumps({"instance": told}).encode()
+    async def post(self, data: dict[str, Any], **options: Any) -> HttpResponse:
+        body = json.dumps({"instance": data}).encode()
         headers = {"Content-Type": "application/json", **options.pop("headers", {})}
-        return await self.ask("POST", f"apps/{told['app']}", data=body, headers=headers, **options)
+        return await self.request(
+            "POST", f"apps/{data['app']}", data=body, headers=headers, **options
+        )
 
     async def put(self, path: str, **options: Any) -> int:
-        return (await self.ask("PUT", path, **options)).status
+        return (await self.request("PUT", path, **options)).status
 
     async def delete(self, path: str, **options: Any) -> int:
-        return (await self.ask("DELETE", path, **options)).status
+        return (await self.request("DELETE", path, **options)).status
 
     async def json(self, path: str, **options: Any) -> Any:
         headers = {**JSON, **options.pop("headers", {})}
-        answer = await self.ask("GET", path, headers=headers, **options)
-        assert answer.status == 200, answer.text
-        assert answer.headers["Content-Type"] == "application/json"
-        return json.loads(answer.body)
+        response = await self.request("GET", path, headers=headers, **options)
+        assert response.status == 200, response.text
+        assert response.headers["Content-Type"] == "application/json"
+        return json.loads(response.body)
 
     async def instance(self, path: str, **options: Any) -> dict[str, Any]:
         found: dict[str, Any] = (await self.json(f"apps/{path}", **options))["instance"]
         return found
 
 
-class Copy:
+class ClientCache:
     """A client's cached registry: one full fetch followed by deltas."""
 
     def __init__(self, client: Eureka, **options: Any) -> None:
         self._client = client
         self._options = options
         self.instances: dict[tuple[str, str], dict[str, Any]] = {}
-        self.fetched_whole = 0
+        self.full_fetches = 0
 
     async def fetch(self) -> None:
         self.instances.clear()
         self.apply(await self._list("apps/"))
-        self.fetched_whole += 1
+        self.full_fetches += 1
 
     async def catch_up(self) -> None:
         """Applies a delta, as clients do every 30 seconds."""
@@ -81,12 +83,12 @@ class Copy:
 
     async def _list(self, path: str) -> dict[str, Any]:
         headers = {**JSON, "Accept-Encoding": "gzip", **self._options.get("headers", {})}
-        answer = await self._client.ask("GET", path, **{**self._options, "headers": headers})
-        found: dict[str, Any] = json.loads(gzip.decompress(answer.body))["applications"]
+        response = await self._client.request("GET", path, **{**self._options, "headers": headers})
+        found: dict[str, Any] = json.loads(gzip.decompress(response.body))["applications"]
         return found
 
-    def apply(self, told: dict[str, Any]) -> None:
-        for application in told["application"]:
+    def apply(self, data: dict[str, Any]) -> None:
+        for application in data["application"]:
             for each in application["instance"]:
                 assert each["app"] == application["name"]
                 key = each["app"], each["instanceId"]
@@ -103,5 +105,5 @@ class Copy:
 
 @asynccontextmanager
 async def eureka(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Eureka]:
-    async with doors(directory, make_app, *names, **fields) as opened:
+    async with http_frontends(directory, make_app, *names, **fields) as opened:
         yield Eureka(opened)

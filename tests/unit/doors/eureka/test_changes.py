@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ServiceName
-from tests.support.doors import Answered
+from tests.support.doors import HttpResponse
 from tests.unit.doors.eureka.eureka import JSON, MY_OWN, eureka, record
 from tests.unit.store.node.on_loop import on_loop
 
@@ -22,8 +22,8 @@ XML_BODY = b"""<?xml version="1.0" encoding="UTF-8"?>
 @on_loop
 async def test_registered_instance_can_be_fetched(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
-        answer = await client.post(record())
-        assert (answer.status, answer.body) == (204, b"")
+        response = await client.post(record())
+        assert (response.status, response.body) == (204, b"")
         found = await client.instance("PAY/h1")
         assert (found["status"], found["countryId"]) == ("UP", 1)
         assert found["port"] == {"$": 7001, "@enabled": "true"}
@@ -32,8 +32,8 @@ async def test_registered_instance_can_be_fetched(tmp_path: Path) -> None:
 
         # The same as XML.
         headers = {"Content-Type": "application/xml; charset=UTF-8"}
-        answer = await client.ask("POST", "apps/PAY", data=XML_BODY, headers=headers)
-        assert answer.status == 204, answer.text
+        response = await client.request("POST", "apps/PAY", data=XML_BODY, headers=headers)
+        assert response.status == 204, response.text
         other = await client.instance("PAY/h2")
         assert other["metadata"] == {"a b": "1"}
         for name in ("status", "port", "securePort", "dataCenterInfo", "countryId"):
@@ -68,8 +68,8 @@ async def test_minimal_xml_for_amazon_instance(tmp_path: Path) -> None:
         </instance>"""
     async with eureka(tmp_path) as client:
         headers = {"Content-Type": "application/xml"}
-        answer = await client.ask("POST", "apps/PAY", data=body.encode(), headers=headers)
-        assert answer.status == 204, answer.text
+        response = await client.request("POST", "apps/PAY", data=body.encode(), headers=headers)
+        assert response.status == 204, response.text
         assert await client.put("apps/PAY/i-0abc?status=UP") == 200, (
             "the client uses the EC2 instance ID"
         )
@@ -87,19 +87,19 @@ async def test_minimal_xml_for_amazon_instance(tmp_path: Path) -> None:
 async def test_invalid_records_are_rejected(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
 
-        async def post(body: bytes, kind: str = "application/json") -> Answered:
+        async def post(body: bytes, kind: str = "application/json") -> HttpResponse:
             headers = {"Content-Type": kind} if kind else {}
-            return await client.ask("POST", "apps/PAY", data=body, headers=headers)
+            return await client.request("POST", "apps/PAY", data=body, headers=headers)
 
         for body in (b'{"instance":', b"", b"{}", b'{"instance":{}}', b"[]", b"[" * 100_000):
-            answer = await post(body)
-            assert answer.status == 400
-            assert answer.headers["Content-Type"] == "application/json"
-            assert json.loads(answer.body)["error"] == "cannot parse request body"
+            response = await post(body)
+            assert response.status == 400
+            assert response.headers["Content-Type"] == "application/json"
+            assert json.loads(response.body)["error"] == "cannot parse request body"
         for body in (b"<instance>", b"<a/>", b'<!DOCTYPE a [<!ENTITY b "c">]><instance/>'):
-            answer = await post(body, "application/xml")
-            assert answer.status == 400
-            assert "<message>cannot parse request body</message>" in answer.text
+            response = await post(body, "application/xml")
+            assert response.status == 400
+            assert "<message>cannot parse request body</message>" in response.text
         for kind in ("text/plain", "application/octet-stream"):
             assert (await post(b"{}", kind)).status == 415
         assert (await post(b" " * 300_000)).status == 413
@@ -109,14 +109,14 @@ async def test_invalid_records_are_rejected(tmp_path: Path) -> None:
             ("ipAddr", "Missing ip address"),
             ("dataCenterInfo", "Missing dataCenterInfo"),
         ):
-            answer = await client.post(record(**{left_out: None}))
-            assert (answer.status, answer.text) == (400, what)
-        answer = await client.ask("POST", "apps/PAY", json={"instance": record("OTHER")})
-        assert answer.status == 400
-        assert answer.text == "Mismatched appName, expecting PAY but was OTHER"
-        answer = await client.post(record(ipAddr="not an address"))
-        assert answer.status == 400
-        assert "neither an IP address nor a host name" in answer.text
+            response = await client.post(record(**{left_out: None}))
+            assert (response.status, response.text) == (400, what)
+        response = await client.request("POST", "apps/PAY", json={"instance": record("OTHER")})
+        assert response.status == 400
+        assert response.text == "Mismatched appName, expecting PAY but was OTHER"
+        response = await client.post(record(ipAddr="not an address"))
+        assert response.status == 400
+        assert "neither an IP address nor a host name" in response.text
         assert (await client.json("apps"))["applications"]["application"] == []
 
 
@@ -125,21 +125,21 @@ async def test_a_heartbeat_writes_nothing(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
         assert await client.put("apps/PAY/h1") == 404
         assert (await client.post(record(lastDirtyTimestamp="100"))).status == 204
-        node = client.doors.world.registries["a"].node
+        node = client.frontends.world.registries["a"].node
         revision = node.revision
-        answer = await client.ask("PUT", "apps/PAY/h1")
-        assert (answer.status, answer.headers["Content-Length"]) == (200, "0")
+        response = await client.request("PUT", "apps/PAY/h1")
+        assert (response.status, response.headers["Content-Length"]) == (200, "0")
         # A client with newer state must register again. An older timestamp is ignored.
         renewals = {"100": 200, "50": 200, "200": 404}
-        for told, status in renewals.items():
-            path = f"apps/PAY/h1?status=DOWN&lastDirtyTimestamp={told}"
+        for data, status in renewals.items():
+            path = f"apps/PAY/h1?status=DOWN&lastDirtyTimestamp={data}"
             assert await client.put(path) == status
         assert await client.put("apps/PAY/h1?lastDirtyTimestamp=x") == 400
         # Eureka servers use the timestamp to reconcile their replicas.
         peer = {"x-netflix-discovery-replication": "true", **JSON}
-        answer = await client.ask("PUT", "apps/PAY/h1?lastDirtyTimestamp=50", headers=peer)
-        assert answer.status == 409
-        assert json.loads(answer.body)["instance"]["lastDirtyTimestamp"] == "100"
+        response = await client.request("PUT", "apps/PAY/h1?lastDirtyTimestamp=50", headers=peer)
+        assert response.status == 409
+        assert json.loads(response.body)["instance"]["lastDirtyTimestamp"] == "100"
         assert (await client.instance("PAY/h1"))["status"] == "UP"
 
         # An older registration does not replace a newer one.
@@ -230,7 +230,7 @@ async def test_metadata_is_merged(tmp_path: Path) -> None:
 @on_loop
 async def test_instances_are_shared_with_other_apis(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
-        registry = client.doors.world.registries["a"].service
+        registry = client.frontends.world.registries["a"].service
         await client.post(
             record(
                 "MY_PAY", instanceId="x", port={"$": 9090, "@enabled": "true"}, status="STARTING"
@@ -252,8 +252,8 @@ async def test_instances_are_shared_with_other_apis(tmp_path: Path) -> None:
         assert (await client.instance("SHOP/shop-1"))["status"] == "UP"
 
         # A persistent instance gets a 404, or it would outlive its Eureka client.
-        lasting = shop._replace(id="shop-2", ttl_s=0)
-        await registry.register(lasting, lasting=True)
+        persistent = shop._replace(id="shop-2", ttl_s=0)
+        await registry.register(persistent, persistent=True)
         assert await client.put("apps/SHOP/shop-2") == 404
         assert (await client.post(record("SHOP", instanceId="shop-2"))).status == 204
         assert await client.put("apps/SHOP/shop-2") == 200

@@ -30,16 +30,16 @@ class Call(NamedTuple):
     body: Mapping[str, Any] | None = None
 
 
-def instances(told: Any) -> list[dict[str, Any]]:
+def instances(data: Any) -> list[dict[str, Any]]:
     """Returns all instances in a list, validating it as strictly as clients do."""
-    listed = told["applications"]
+    listed = data["applications"]
     assert isinstance(int(listed["versions__delta"]), int)
     assert isinstance(listed["apps__hashcode"], str)
     return [each for application in listed["application"] for each in application["instance"]]
 
 
-def statuses(told: Any) -> list[str]:
-    return [each["status"] for each in instances(told)]
+def statuses(data: Any) -> list[str]:
+    return [each["status"] for each in instances(data)]
 
 
 # ---- Java ---------------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ JAVA = {
 SHOP, DIRTY = "apps/SHOP/10.0.0.5", "lastDirtyTimestamp=1797800890999"
 BEAT, LATER = f"{SHOP}?status=UP&{DIRTY}", {**JAVA, "status": "UP"}
 _JAVA = (
-    Call("GET", "apps/", lambda told: instances(told) == []),
+    Call("GET", "apps/", lambda data: instances(data) == []),
     # The 404 must be empty: the client parses any body as an instance and then never registers
     # again.
     Call("PUT", BEAT, 404),
@@ -77,19 +77,19 @@ _JAVA = (
     Call("POST", "apps/SHOP", 204, {**LATER, "lastDirtyTimestamp": 1797800891000}),
     Call("PUT", f"{BEAT}&overriddenstatus=UNKNOWN", 200),
     Call("PUT", f"{SHOP}?status=UP&lastDirtyTimestamp=1797800892000", 404),
-    Call("GET", "apps/delta", lambda told: statuses(told) == ["UP"]),
-    Call("GET", "apps/delta?regions=us-east-1", lambda told: statuses(told) == ["UP"]),
-    Call("GET", "vips/shop", lambda told: statuses(told) == ["UP"]),
-    Call("GET", "svips/shop", lambda told: statuses(told) == ["UP"]),
-    Call("GET", "apps/SHOP", lambda told: told["application"]["name"] == "SHOP"),
-    Call("GET", "instances/10.0.0.5", lambda told: told["instance"]["app"] == "SHOP"),
+    Call("GET", "apps/delta", lambda data: statuses(data) == ["UP"]),
+    Call("GET", "apps/delta?regions=us-east-1", lambda data: statuses(data) == ["UP"]),
+    Call("GET", "vips/shop", lambda data: statuses(data) == ["UP"]),
+    Call("GET", "svips/shop", lambda data: statuses(data) == ["UP"]),
+    Call("GET", "apps/SHOP", lambda data: data["application"]["name"] == "SHOP"),
+    Call("GET", "instances/10.0.0.5", lambda data: data["instance"]["app"] == "SHOP"),
     Call("PUT", f"{SHOP}/status?value=OUT_OF_SERVICE&{DIRTY}", 200),
-    Call("GET", SHOP, lambda told: told["instance"]["overriddenStatus"] == "OUT_OF_SERVICE"),
+    Call("GET", SHOP, lambda data: data["instance"]["overriddenStatus"] == "OUT_OF_SERVICE"),
     Call("DELETE", f"{SHOP}/status?{DIRTY}", 200),
     Call("PUT", BEAT, 404),
     Call("POST", "apps/SHOP", 204, {**LATER, "lastDirtyTimestamp": 1797800893000}),
     Call("DELETE", SHOP, 200),
-    Call("GET", "apps/delta", lambda told: instances(told)[0]["actionType"] == "DELETED"),
+    Call("GET", "apps/delta", lambda data: instances(data)[0]["actionType"] == "DELETED"),
 )
 
 MICRONAUT = {
@@ -115,12 +115,12 @@ _MICRONAUT = (
     Call("PUT", "apps/my-shop/my-shop:1", 200),
     Call("PUT", "apps/my-shop/my-shop:1/status?value=UP", 200),
     Call("PUT", "apps/my-shop/my-shop:1/metadata?rack=r1", 200),
-    Call("GET", "apps/my-shop", lambda told: len(told["application"]["instance"]) == 1),
-    Call("GET", "apps/my-shop/my-shop:1", lambda told: told["instance"]["metadata"]["rack"]),
-    Call("GET", "apps", lambda told: instances(told)[0]["port"]["$"] == 8080),
-    Call("GET", "vips/my-shop", lambda told: statuses(told) == ["UP"]),
+    Call("GET", "apps/my-shop", lambda data: len(data["application"]["instance"]) == 1),
+    Call("GET", "apps/my-shop/my-shop:1", lambda data: data["instance"]["metadata"]["rack"]),
+    Call("GET", "apps", lambda data: instances(data)[0]["port"]["$"] == 8080),
+    Call("GET", "vips/my-shop", lambda data: statuses(data) == ["UP"]),
     Call("PUT", "apps/my-shop/my-shop:1/status?value=DOWN", 200),
-    Call("GET", "apps/my-shop/my-shop:1", lambda told: told["instance"]["status"] == "DOWN"),
+    Call("GET", "apps/my-shop/my-shop:1", lambda data: data["instance"]["status"] == "DOWN"),
     Call("GET", "apps/missing", 404),
     Call("DELETE", "apps/my-shop/my-shop:1", 200),
 )
@@ -148,12 +148,12 @@ STEELTOE = {
 ORDERS = "apps/ORDERS/box%3Aorders%3A5000"
 _STEELTOE = (
     Call("POST", "apps/ORDERS", 204, STEELTOE),
-    Call("GET", "apps", lambda told: instances(told)[0]["metadata"] in (
+    Call("GET", "apps", lambda data: instances(data)[0]["metadata"] in (
         {}, {"@class": "java.util.Collections$EmptyMap"},
     )),
     Call("PUT", f"{ORDERS}?lastDirtyTimestamp=1797800890386", 200),
-    Call("GET", "apps/delta", lambda told: instances(told)[0]["actionType"] == "ADDED"),
-    Call("GET", "vips/orders", lambda told: instances(told)[0]["securePort"]["@enabled"]),
+    Call("GET", "apps/delta", lambda data: instances(data)[0]["actionType"] == "ADDED"),
+    Call("GET", "vips/orders", lambda data: instances(data)[0]["securePort"]["@enabled"]),
     Call("POST", "apps/ORDERS", 204, {**STEELTOE, "status": "DOWN"}),
     Call("DELETE", ORDERS, 200),
 )  # fmt: skip
@@ -161,9 +161,9 @@ _STEELTOE = (
 # ---- read-only clients ------------------------------------------------------------------------
 
 
-def _prometheus(told: ElementTree.Element) -> bool:
+def _prometheus(data: ElementTree.Element) -> bool:
     """Go's parser rejects the whole list if one number or flag is invalid."""
-    (instance,) = told.iter("instance")
+    (instance,) = data.iter("instance")
     port = instance.find("port")
     assert port is not None and port.get("enabled") in ("true", "false")
     assert int(instance.findtext("countryId", "")) == 1
@@ -171,8 +171,8 @@ def _prometheus(told: ElementTree.Element) -> bool:
     return (instance.findtext("hostName"), port.text) == ("10.0.0.5", "8080")
 
 
-def _apisix(told: Any) -> bool:
-    (instance,) = instances(told)
+def _apisix(data: Any) -> bool:
+    (instance,) = instances(data)
     overridden = instance.get("overriddenstatus") or instance.get("overriddenStatus")
     assert overridden in (None, "UNKNOWN") and instance["status"] == "UP"
     assert instance["securePort"]["@enabled"] == "false", "APISIX would use that port"
@@ -200,13 +200,15 @@ async def test_responses_satisfy_client(name: str, tmp_path: Path) -> None:
             if body is not None:
                 options["headers"] |= BODY
                 options["data"] = json.dumps({"instance": body}).encode()
-            answer = await client.ask(method, path, **options)
-            said = f"{method} {path}: {answer.status} {answer.text:.300}"
+            response = await client.request(method, path, **options)
+            said = f"{method} {path}: {response.status} {response.text:.300}"
             if isinstance(needs, int):
-                assert answer.status == needs, said
-                assert method == "GET" or answer.body == b"", said
+                assert response.status == needs, said
+                assert method == "GET" or response.body == b"", said
             else:
-                assert answer.status == 200, said
+                assert response.status == 200, said
                 is_json = "json" in headers.get("Accept", "")
-                told = json.loads(answer.body) if is_json else ElementTree.fromstring(answer.text)
-                assert needs(told), said
+                data = (
+                    json.loads(response.body) if is_json else ElementTree.fromstring(response.text)
+                )
+                assert needs(data), said

@@ -6,7 +6,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from kvstore.model.names import InstanceName, ServiceName
-from tests.unit.doors.eureka.eureka import MY_OWN, Copy, Eureka, eureka, record
+from tests.unit.doors.eureka.eureka import MY_OWN, ClientCache, Eureka, eureka, record
 from tests.unit.store.node.on_loop import on_loop
 
 SPRING = {"Accept": "application/json, application/*+json", "Accept-Encoding": "gzip"}
@@ -16,7 +16,7 @@ LEASE = {"renewalIntervalInSecs": 1, "durationInSecs": 1}
 
 @on_loop
 async def test_a_spring_boot_application(tmp_path: Path) -> None:
-    told = {
+    data = {
         "instanceId": "10.0.0.5:shop:8080",
         "app": "SHOP",
         "appGroupName": None,
@@ -51,29 +51,29 @@ async def test_a_spring_boot_application(tmp_path: Path) -> None:
         "securePort": {"$": 443, "@enabled": "false"},
     }
     async with eureka(tmp_path) as client:
-        copy = Copy(client, headers=SPRING)
+        copy = ClientCache(client, headers=SPRING)
         await copy.fetch()
-        assert (await client.post(told, headers=SPRING)).status == 204
+        assert (await client.post(data, headers=SPRING)).status == 204
         renewal = "apps/SHOP/10.0.0.5:shop:8080?status=UP&lastDirtyTimestamp=1797800890999"
         for _ in range(2):
             await copy.catch_up()
             assert await client.put(renewal, headers=SPRING) == 200
-        assert copy.fetched_whole == 1
+        assert copy.full_fetches == 1
         (seen,) = copy.instances.values()
         for name in ("instanceId", "hostName", "port", "securePort", "metadata", "statusPageUrl"):
-            assert seen[name] == told[name]
+            assert seen[name] == data[name]
 
-        leaving = {**told, "status": "DOWN", "lastDirtyTimestamp": 1797800899999}
+        leaving = {**data, "status": "DOWN", "lastDirtyTimestamp": 1797800899999}
         assert (await client.post(leaving, headers=SPRING)).status == 204
         assert (await client.instance("SHOP/10.0.0.5:shop:8080"))["status"] == "DOWN"
         assert await client.delete("apps/SHOP/10.0.0.5:shop:8080", headers=SPRING) == 200
         await copy.catch_up()
-        assert (copy.fetched_whole, copy.instances) == (1, {})
+        assert (copy.full_fetches, copy.instances) == (1, {})
 
 
 @on_loop
 async def test_a_python_application(tmp_path: Path) -> None:
-    told = {
+    data = {
         "instanceId": "127.0.0.1:pyapp:9090",
         "hostName": "localhost",
         "app": "PYAPP",
@@ -93,20 +93,20 @@ async def test_a_python_application(tmp_path: Path) -> None:
         "lastDirtyTimestamp": "1797800890386",
     }
     async with eureka(tmp_path) as client:
-        registry = client.doors.world.registries["a"]
+        registry = client.frontends.world.registries["a"]
         # Another application triggers self-preservation, for which one instance is enough here.
         crowd = ServiceName("default", "crowd")
         await registry.service.set_settings(crowd, {"percent": 0, "at_least": 1})
         await client.post(record("CROWD", leaseInfo=LEASE))
 
-        assert (await client.post(told, headers=PYTHON)).status == 204
+        assert (await client.post(data, headers=PYTHON)).status == 204
         assert await statuses(client, "apps/PYAPP") == ["UP"]
         path = "apps/PYAPP/127.0.0.1%3Apyapp%3A9090"
         renewal = f"{path}?status=UP&lastDirtyTimestamp=1797800890386"
         assert await client.put(renewal, headers=PYTHON) == 200
         assert await statuses(client, "apps/delta") == ["UP", "UP"]
 
-        later = {**told, "lastDirtyTimestamp": "1797800890999"}
+        later = {**data, "lastDirtyTimestamp": "1797800890999"}
         assert (await client.post({**later, "status": "DOWN"}, headers=PYTHON)).status == 204
         assert await statuses(client, "apps/") == ["DOWN", "UP"]
         assert await client.delete(path, headers=PYTHON) == 200
@@ -123,16 +123,16 @@ async def test_a_python_application(tmp_path: Path) -> None:
         assert await statuses(client, "apps/") == ["UP"]
         assert (
             "1 of 1 instances of <b>crowd</b> missed their heartbeats"
-            in (await client.doors.get("/")).text
+            in (await client.frontends.get("/")).text
         )
 
 
 async def statuses(client: Eureka, path: str) -> list[str]:
     """Parses a response as the client does, and fails if a field is missing."""
-    answer = await client.ask("GET", path)
-    assert answer.status == 200
+    response = await client.request("GET", path)
+    assert response.status == 200
     found = []
-    for each in ElementTree.fromstring(answer.text).iter("instance"):
+    for each in ElementTree.fromstring(response.text).iter("instance"):
         port, center = each.find("port"), each.find("dataCenterInfo")
         assert port is not None
         assert center is not None

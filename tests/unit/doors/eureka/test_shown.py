@@ -14,17 +14,24 @@ import pytest
 
 from kvstore.doors.eureka import limits
 from kvstore.doors.eureka.forms import JSON
-from kvstore.doors.eureka.lists import Lists, Wanted
-from kvstore.doors.eureka.shown import Follower
+from kvstore.doors.eureka.lists import ListCache, ListVariant
+from kvstore.doors.eureka.shown import ChangeTracker
 from kvstore.model.instances import Instance, Reason, Status, encode
 from kvstore.model.names import InstanceName, ServiceName
-from kvstore.registry.catalog import Catalog, Delta, Entry, Service, Subscription, Told
+from kvstore.registry.catalog import (
+    Catalog,
+    CatalogEntry,
+    Delta,
+    DeltaCallback,
+    Service,
+    Subscription,
+)
 from tests.support.quiet import within_s
-from tests.unit.doors.eureka.eureka import Copy
+from tests.unit.doors.eureka.eureka import ClientCache
 from tests.unit.store.node.on_loop import on_loop
 
 
-class World:
+class FakeCatalog:
     """A fake catalog and clock."""
 
     def __init__(self) -> None:
@@ -32,69 +39,69 @@ class World:
         self.revision = 1
         self.ready = True
         self.services: dict[ServiceName, Service] = {}
-        self._told: dict[Subscription, None] = {}
+        self._subscriptions: dict[Subscription, None] = {}
 
     def clock(self) -> float:
         return self.now
 
-    def subscribe(self, told: Told) -> Subscription:
-        subscription = Subscription(told, self._told)
-        self._told[subscription] = None
+    def subscribe(self, callback: DeltaCallback) -> Subscription:
+        subscription = Subscription(callback, self._subscriptions)
+        self._subscriptions[subscription] = None
         return subscription
 
-    def entry(self, name: InstanceName) -> Entry | None:
+    def entry(self, name: InstanceName) -> CatalogEntry | None:
         service = self.services.get(name.of)
         return None if service is None else service.entries.get(name.id)
 
     def put(self, instance: Instance) -> None:
         self.revision += 1
         name = instance.name
-        after = Entry(name, encode(instance), self.revision, 0)
+        after = CatalogEntry(name, encode(instance), self.revision, 0)
         service = self.services.setdefault(name.of, Service(name.of))
         before = service.entries.get(name.id)
         service.entries[name.id] = after
-        self._tell(Delta(self.revision, before, after, None))
+        self._notify(Delta(self.revision, before, after, None))
 
     def delete(self, name: InstanceName) -> None:
         self.revision += 1
         before = self.services[name.of].entries.pop(name.id)
         if not self.services[name.of].entries:
             del self.services[name.of]
-        self._tell(Delta(self.revision, before, None, Reason("deregistered")))
+        self._notify(Delta(self.revision, before, None, Reason("deregistered")))
 
-    def _tell(self, delta: Delta) -> None:
-        for subscription in self._told:
-            subscription.told([delta])
+    def _notify(self, delta: Delta) -> None:
+        for subscription in self._subscriptions:
+            subscription.callback([delta])
 
-    def tell_all_anew(self) -> None:
-        for subscription in self._told:
-            subscription.told(None)
+    def notify_reload(self) -> None:
+        for subscription in self._subscriptions:
+            subscription.callback(None)
 
-    def start(self) -> Lists:
+    def start(self) -> ListCache:
         """Returns the list cache of a newly started member."""
         catalog = cast("Catalog", self)
-        return Lists(catalog, Follower(catalog, self.clock), self.clock)
+        return ListCache(catalog, ChangeTracker(catalog, self.clock), self.clock)
 
     @property
-    def truth(self) -> dict[tuple[str, str], str]:
+    def expected(self) -> dict[tuple[str, str], str]:
         return {
-            (name.service.upper(), id_): str(entry.known.status)
+            (name.service.upper(), id_): str(entry.valid_instance.status)
             for name, service in self.services.items()
             for id_, entry in service.entries.items()
         }
 
 
-class Near(Copy):
+class DirectClientCache(ClientCache):
     """A client cache that calls the list cache directly instead of using HTTP."""
 
-    def __init__(self, lists: Lists) -> None:
+    def __init__(self, lists: ListCache) -> None:
         super().__init__(cast("Any", None))
         self.lists = lists
 
     async def _list(self, path: str) -> dict[str, Any]:
-        wanted = Wanted(JSON, False, None)
-        ask = self.lists.delta if path == "apps/delta" else self.lists.every
-        found: dict[str, Any] = json.loads(await ask(wanted))["applications"]
+        requested = ListVariant(JSON, False, None)
+        fetch = self.lists.delta if path == "apps/delta" else self.lists.all_applications
+        found: dict[str, Any] = json.loads(await fetch(requested))["applications"]
         return found
 
     @property
@@ -111,61 +118,61 @@ def instance(service: int, number: int, status: Status = Status.UP) -> Instance:
 @on_loop
 @pytest.mark.parametrize("seed", range(3))
 async def test_client_caches_converge(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REST_TIMES", 0)
-    chance = random.Random(seed)
-    world = World()
-    members = [world.start(), world.start()]
+    monkeypatch.setattr(limits, "THROTTLE_FACTOR", 0)
+    rng = random.Random(seed)
+    fake = FakeCatalog()
+    members = [fake.start(), fake.start()]
     await members[1].newest()
     statuses = (Status.UP, Status.UP, Status.DOWN, Status.STARTING)
-    clients: list[Near] = []
+    clients: list[DirectClientCache] = []
     for step in range(250):
-        world.now += chance.random() * 20
-        for _ in range(chance.randrange(4)):
-            wanted = instance(chance.randrange(3), chance.randrange(6), chance.choice(statuses))
-            if world.entry(wanted.name) is None or chance.random() < 0.6:
-                world.put(wanted)
+        fake.now += rng.random() * 20
+        for _ in range(rng.randrange(4)):
+            requested = instance(rng.randrange(3), rng.randrange(6), rng.choice(statuses))
+            if fake.entry(requested.name) is None or rng.random() < 0.6:
+                fake.put(requested)
             else:
-                world.delete(wanted.name)
-        if step > 130 and chance.random() < 0.05:
-            world.tell_all_anew()
+                fake.delete(requested.name)
+        if step > 130 and rng.random() < 0.05:
+            fake.notify_reload()
         if step == 120:
             # One member restarts and loses its change log; the other retains it.
-            members[0] = world.start()
+            members[0] = fake.start()
             for number, client in enumerate(clients):
                 client.lists = members[number % 2]
         if len(clients) < 5:
-            clients.append(Near(members[0]))
+            clients.append(DirectClientCache(members[0]))
             await clients[-1].fetch()
         if step % 4 == 0:
             for client in clients:
                 await client.catch_up()
-                assert client.seen == world.truth
-    assert all(client.fetched_whole == 1 for client in clients[1::2])
-    assert all(client.fetched_whole <= 2 for client in clients)
+                assert client.seen == fake.expected
+    assert all(client.full_fetches == 1 for client in clients[1::2])
+    assert all(client.full_fetches <= 2 for client in clients)
 
 
 @on_loop
 async def test_incomplete_change_log_returns_full_list() -> None:
-    world = World()
+    fake = FakeCatalog()
     for number in range(5):
-        world.put(instance(0, number))
-    before = Near(world.start())
+        fake.put(instance(0, number))
+    before = DirectClientCache(fake.start())
     await before.fetch()
     # The client fails over to a newly started member after an instance was replaced.
-    world.delete(instance(0, 0).name)
-    world.put(instance(0, 5))
-    before.lists = world.start()
+    fake.delete(instance(0, 0).name)
+    fake.put(instance(0, 5))
+    before.lists = fake.start()
     await before.catch_up()
-    assert before.seen == world.truth
-    assert before.fetched_whole == 2, "the count mismatch must trigger a refetch"
+    assert before.seen == fake.expected
+    assert before.full_fetches == 2, "the count mismatch must trigger a refetch"
 
     # Later, the delta contains only the changes, and eventually nothing.
-    world.now += limits.WINDOW_S + 1
-    world.put(instance(1, 1))
+    fake.now += limits.WINDOW_S + 1
+    fake.put(instance(1, 1))
     delta = await before._list("apps/delta")
     assert [each["name"] for each in delta["application"]] == ["APP1"]
     await before.catch_up()
-    world.now += 2 * limits.WINDOW_S
+    fake.now += 2 * limits.WINDOW_S
     delta = await before._list("apps/delta")
     assert delta["application"] == []
     assert delta["apps__hashcode"] == before.statuses == "UP_6_"
@@ -174,35 +181,35 @@ async def test_incomplete_change_log_returns_full_list() -> None:
 @on_loop
 async def test_change_log_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHANGES_MAX", 4)
-    world = World()
-    lists = world.start()
+    fake = FakeCatalog()
+    lists = fake.start()
     await lists.newest()
-    world.now += limits.WINDOW_S
-    client = Near(lists)
-    world.put(instance(0, 0))
+    fake.now += limits.WINDOW_S
+    client = DirectClientCache(lists)
+    fake.put(instance(0, 0))
     await client.fetch()
     for number in range(1, 9):
-        world.put(instance(0, number))
+        fake.put(instance(0, number))
         await lists.newest()
-    world.delete(instance(0, 0).name)
+    fake.delete(instance(0, 0).name)
     await client.catch_up()
-    assert client.seen == world.truth
+    assert client.seen == fake.expected
 
 
 @on_loop
 async def test_large_list_does_not_block_event_loop() -> None:
-    world = World()
+    fake = FakeCatalog()
     for number in range(3_000):
-        world.put(instance(number % 40, number))
-    client = Near(world.start())
+        fake.put(instance(number % 40, number))
+    client = DirectClientCache(fake.start())
     longest_s = 0.0
-    fetching = asyncio.ensure_future(client.lists.every(Wanted(JSON, True, None)))
+    fetching = asyncio.ensure_future(client.lists.all_applications(ListVariant(JSON, True, None)))
     turns = 0
     gc.disable()  # do not measure the collection of other tests' garbage
     while not fetching.done():
-        began = thread_time()
+        started = thread_time()
         await asyncio.sleep(0)
-        longest_s = max(longest_s, thread_time() - began)
+        longest_s = max(longest_s, thread_time() - started)
         turns += 1
     gc.enable()
     assert turns > 20

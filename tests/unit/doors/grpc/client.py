@@ -50,7 +50,7 @@ class Bidi:
             raise response
         return response
 
-    def silent(self, seconds: float = 0.15) -> bool:
+    def receives_nothing(self, seconds: float = 0.15) -> bool:
         """Returns True if no response is received within `seconds`, and fails otherwise."""
         try:
             response = self._responses.get(timeout=seconds)

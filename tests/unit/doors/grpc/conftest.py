@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from kvstore.doors.grpc.services.registration import Api, build_api
+from kvstore.doors.grpc.services.registration import GrpcApi, build_api
 from tests.unit.doors.grpc.client import Client
 from tests.unit.doors.grpc.local_node import LocalNode
 from tests.unit.doors.grpc.serving import UNLIMITED, Served
@@ -24,7 +24,7 @@ class Local(Served):
     """The complete gRPC API on top of a LocalNode."""
 
     node: LocalNode
-    api: Api
+    api: GrpcApi
 
     def __init__(self, **changes: object) -> None:
         def build() -> object:

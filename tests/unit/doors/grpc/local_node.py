@@ -16,13 +16,13 @@ from kvstore import errors
 from kvstore.doors.grpc.call import Call
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import Asker, AuthState, Job, View
+from kvstore.store.machine import AuthState, Job, Principal, StateView
 from kvstore.store.machine.command import CommandKind, encode, encode_as, expiry_payload
 from kvstore.store.machine.features import KNOWN, features_payload
 from kvstore.store.machine.jobs import run
-from kvstore.store.machine.machine import Machine
+from kvstore.store.machine.machine import StateMachine
 from kvstore.store.machine.membership import Member
-from kvstore.store.node.answers import Answer, LeaseTimes, NodeStatus
+from kvstore.store.node.answers import LeaseTimes, NodeStatus, ReadResult
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack
@@ -56,7 +56,7 @@ class LocalUsers(Users):
 
     def __init__(self, node: LocalNode) -> None:
         super().__init__(node, self._allow)  # type: ignore[arg-type]
-        self.told: Callable[[AuthState, Any], None] = lambda _auth, _logins: None
+        self.callback: Callable[[AuthState, Any], None] = lambda _auth, _logins: None
 
     @property
     def applied_index(self) -> int:
@@ -64,8 +64,8 @@ class LocalUsers(Users):
 
     last_index = applied_index
 
-    def follow(self, told: Callable[[AuthState, Any], None]) -> None:
-        self.told = told
+    def subscribe(self, callback: Callable[[AuthState, Any], None]) -> None:
+        self.callback = callback
 
     async def _allow(self, _feature: str) -> None:
         features = features_payload({"auth": KNOWN["auth"]}, [MEMBER_ID])
@@ -81,7 +81,7 @@ class LocalNode:
         self.member_id = MEMBER_ID
         self.leader_id = MEMBER_ID
         self.is_learner = False
-        self.aside_for = None
+        self.fenced_error = None
         self.staleness = SimpleNamespace(error=None)
         self.stopped = False
         self.full = False
@@ -91,7 +91,7 @@ class LocalNode:
         self.moved_to: int | None = None
         self.later_s = 0.0
         """Offset added to both clocks."""
-        self.machine = Machine(MemoryStore(Machine.TABLES))
+        self.machine = StateMachine(MemoryStore(StateMachine.TABLES))
         self.machine.bootstrap(
             [Member(MEMBER_ID, "local", ("http://localhost:2380",), ("http://localhost:2379",))],
             index=1,
@@ -106,7 +106,7 @@ class LocalNode:
             on_behind=self._behind,
         )
         self.users = LocalUsers(self)
-        self.renewals = SimpleNamespace(keeping_alive=lambda _leases, _asker: nullcontext())
+        self.renewals = SimpleNamespace(keeping_alive=lambda _leases, _principal: nullcontext())
         self._pumping = False
         self._deadlines: dict[int, float] = {}
         self._ticker: asyncio.TimerHandle | None = None
@@ -142,28 +142,32 @@ class LocalNode:
 
     # Writes
 
-    def write(self, kind: int, payload: bytes, done: Done, asker: Asker | None = None) -> None:
+    def write(
+        self, kind: int, payload: bytes, done: Done, principal: Principal | None = None
+    ) -> None:
         if self.held_writes is not None:
-            self.held_writes.append(lambda: self._write(kind, payload, done, asker))
+            self.held_writes.append(lambda: self._write(kind, payload, done, principal))
         else:
-            self._write(kind, payload, done, asker)
+            self._write(kind, payload, done, principal)
 
-    async def submit(self, kind: int, payload: bytes, asker: Asker | None = None) -> Any:
-        return await awaited(lambda done: self.write(kind, payload, done, asker))
+    async def submit(self, kind: int, payload: bytes, principal: Principal | None = None) -> Any:
+        return await awaited(lambda done: self.write(kind, payload, done, principal))
 
-    def answer_first(self, write_answers: Callable[[], None]) -> None:
+    def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
         """Does nothing, because this node never responds before applying."""
 
-    def _write(self, kind: int, payload: bytes, done: Done, asker: Asker | None = None) -> None:
+    def _write(
+        self, kind: int, payload: bytes, done: Done, principal: Principal | None = None
+    ) -> None:
         index = self.machine.applied_index + 1
-        if asker is None or "auth" not in self.machine.features:
+        if principal is None or "auth" not in self.machine.features:
             data = encode(CommandKind(kind), index, payload)
         else:
-            data = encode_as(asker.packed, CommandKind(kind), index, payload)
+            data = encode_as(principal.packed, CommandKind(kind), index, payload)
         batch = self.machine.begin([Entry(index, 1, EntryKind.NORMAL, data)])
         while not batch.step():
             pass
-        self.users.told(self.machine.auth, batch.logins)
+        self.users.callback(self.machine.auth, batch.logins)
         self.watches.publish(batch.changes)
         self._sync_leases()
         result = batch.results[0]
@@ -185,22 +189,22 @@ class LocalNode:
     # Reads
 
     def range(self, request: rpc_pb2.RangeRequest, done: Done, caller: Call | None = None) -> None:
-        def reading(view: View) -> bytes:
+        def reading(view: StateView) -> bytes:
             if caller is not None and view.auth.enabled:
-                view.permit_range(caller.asker, request)
+                view.permit_range(caller.principal, request)
             return run(view.range(request)).body
 
         self._read(reading, done)
 
-    async def reading(self, start: Callable[[View], Job[T]], *, linearizable: bool) -> T:
+    async def reading(self, start: Callable[[StateView], Job[T]], *, linearizable: bool) -> T:
         with self.machine.view() as view:
             return run(start(view))
 
     def range_response(
         self, request: rpc_pb2.RangeRequest, done: Done, caller: Call | None = None
     ) -> None:
-        def whole(answer: Answer | None, error: EtcdError | None) -> None:
-            done(None if answer is None else self.header(answer.revision) + answer.body, error)
+        def whole(result: ReadResult | None, error: EtcdError | None) -> None:
+            done(None if result is None else self.header(result.revision) + result.body, error)
 
         self.range(request, whole, caller)
 
@@ -211,9 +215,9 @@ class LocalNode:
         done: Done,
         caller: Call | None = None,
     ) -> None:
-        def reading(view: View) -> bytes:
+        def reading(view: StateView) -> bytes:
             if caller is not None and view.auth.enabled:
-                run(view.permit_txn(caller.asker, request))
+                run(view.permit_txn(caller.principal, request))
             return run(view.read_txn(request))
 
         self._read(reading, done)
@@ -221,25 +225,25 @@ class LocalNode:
     def _read(self, reading: Callable[[Any], bytes], done: Done) -> None:
         with self.machine.view() as view:
             try:
-                answer = Answer(view.revision, reading(view))
+                result = ReadResult(view.revision, reading(view))
             except EtcdError as error:
                 done(None, error)
                 return
-        done(answer, None)
+        done(result, None)
 
     async def range_chunks(
         self, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Call | None = None
     ) -> AsyncIterator[tuple[int, bytes, bool]]:
-        answers: list[Any] = []
-        self.range(request, lambda answer, error: answers.append(error or answer), caller)
-        if isinstance(answers[0], EtcdError):
-            raise answers[0]
-        whole = rpc_pb2.RangeResponse.FromString(answers[0].body)
+        results: list[Any] = []
+        self.range(request, lambda result, error: results.append(error or result), caller)
+        if isinstance(results[0], EtcdError):
+            raise results[0]
+        whole = rpc_pb2.RangeResponse.FromString(results[0].body)
         while len(whole.kvs) > 10:
             piece = rpc_pb2.RangeResponse(kvs=whole.kvs[:10])
             del whole.kvs[:10]
-            yield answers[0].revision, piece.SerializeToString(), False
-        yield answers[0].revision, whole.SerializeToString(), True
+            yield results[0].revision, piece.SerializeToString(), False
+        yield results[0].revision, whole.SerializeToString(), True
 
     async def linearize(self) -> None:
         if not self.leader_id:
@@ -263,9 +267,9 @@ class LocalNode:
         self.start()
 
     def lease_keep_alive(self, lease_id: int, done: Done, permitted: bool = False) -> None:
-        done(self.renew_at_once(lease_id), None)
+        done(self.try_renew(lease_id), None)
 
-    def renew_at_once(self, lease_id: int) -> int:
+    def try_renew(self, lease_id: int) -> int:
         lease = self.machine.leases.get(lease_id)
         if lease is None:
             return 0
@@ -352,8 +356,8 @@ class LocalNode:
         return self.full
 
     @property
-    def duties(self) -> LocalNode:
+    def background_tasks(self) -> LocalNode:
         return self
 
-    async def alarmed(self) -> None:
+    async def wait_for_alarm(self) -> None:
         self.waits_for_alarm += 1

@@ -120,11 +120,11 @@ def test_errors_before_any_user_exists(empty: Client) -> None:
 def test_enabling_again_requires_a_user_and_changes_nothing(world: World) -> None:
     before = world.auth("AuthStatus").authRevision
     assert outcome(world.auth, "AuthEnable") == "OK"
-    assert outcome(world.auth, "AuthEnable", world.nobody) == EMPTY
+    assert outcome(world.auth, "AuthEnable", world.anonymous) == EMPTY
     assert world.auth("AuthStatus").authRevision == before
     assert outcome(world.auth, "RoleGet", role="root") == "9 role name not found"
-    assert world.auth("AuthStatus", world.nobody).enabled
-    assert outcome(world.auth, "AuthStatus", world.bearing("junk")) == BAD_TOKEN
+    assert world.auth("AuthStatus", world.anonymous).enabled
+    assert outcome(world.auth, "AuthStatus", world.with_token("junk")) == BAD_TOKEN
 
 
 def test_passwords(world: World) -> None:
@@ -206,7 +206,7 @@ def test_users_can_query_only_their_own_user_and_roles(world: World) -> None:
 
 def test_calls_open_to_all_users_and_calls_requiring_admin(world: World) -> None:
     rw = world["rw"]
-    for client, expected in ((world["no"], "OK"), (world.nobody, EMPTY)):
+    for client, expected in ((world["no"], "OK"), (world.anonymous, EMPTY)):
         for call in (
             partial(client.maintenance, "Status"),
             partial(client.maintenance, "Alarm"),
@@ -269,7 +269,7 @@ def test_transactions(world: World) -> None:
     ):
         assert outcome(client.txn, *txn) == DENIED, txn
     assert world.root.range(b"a/3").header.revision == revision
-    assert outcome(world.nobody.txn) == "OK"
+    assert outcome(world.anonymous.txn) == "OK"
     assert outcome(rw.txn, [created(b"a/3", 0)], [op_put(b"a/3")]) == "OK"
 
 
@@ -291,7 +291,7 @@ def test_leases(world: World) -> None:
 
 def test_lock_and_election_auth_errors_have_code_unknown(world: World) -> None:
     assert outcome(world["no"].lock, b"a/lk") == "2 permission denied"
-    assert outcome(world.nobody.lock, b"a/lk") == "2 user name is empty"
+    assert outcome(world.anonymous.lock, b"a/lk") == "2 user name is empty"
     held = world["rw"].lock(b"a/lk")
     assert outcome(world["no"].unlock, held.key) == "2 permission denied"
     assert outcome(world["rw"].unlock, held.key) == "OK"
@@ -312,16 +312,16 @@ def test_each_watch_is_authorized_separately(world: World) -> None:
     stream = client.watch_stream()
     for wrong in (create(b"b"), create(b"w/1", b"\0"), create(b"")):
         stream.send(wrong)
-        refused = stream.receive()
-        assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
-        assert refused.cancel_reason == LONG_DENIED
+        rejected = stream.receive()
+        assert (rejected.created, rejected.canceled, rejected.watch_id) == (True, True, -1)
+        assert rejected.cancel_reason == LONG_DENIED
     stream.send(create(b"w/1"))
     assert stream.receive().created
     world.root.put(b"w/2")
     world.root.put(b"w/1", b"x")
     assert [event.kv.value for event in stream.receive().events] == [b"x"]
     stream.cancel()
-    stream = world.nobody.watch_stream()
+    stream = world.anonymous.watch_stream()
     stream.send(create(b"w/1"))
     assert stream.receive().cancel_reason == (
         "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
@@ -344,7 +344,7 @@ def test_watch_survives_token_invalidation_but_not_permission_loss(world: World)
     world.root.put(b"v", b"2")
     ended = stream.receive()
     assert (ended.watch_id, ended.canceled, ended.cancel_reason) == (0, True, LONG_DENIED)
-    assert stream.silent()
+    assert stream.receives_nothing()
     stream.cancel()
 
 
@@ -371,12 +371,12 @@ def test_tokens(world: World) -> None:
     token = dict(client.metadata)["token"]
     world.auth("RoleAdd", name=f"{name}-other")
     assert outcome(client.put, b"t") == "OK"
-    assert outcome(world.bearing(f"Bearer {token}", "authorization").put, b"t") == "OK"
-    assert outcome(world.bearing(f"bearer {token}", "authorization").put, b"t") == BAD_TOKEN
+    assert outcome(world.with_token(f"Bearer {token}", "authorization").put, b"t") == "OK"
+    assert outcome(world.with_token(f"bearer {token}", "authorization").put, b"t") == BAD_TOKEN
     both = Client(world.channel, [("token", "junk"), ("authorization", token)])
     assert outcome(both.put, b"t") == BAD_TOKEN
     for wrong in ("", "junk", "a.b.c", f"{token}0" if len(token) > 30 else "abc.1"):
-        assert outcome(world.bearing(wrong).put, b"t") == BAD_TOKEN, wrong
+        assert outcome(world.with_token(wrong).put, b"t") == BAD_TOKEN, wrong
     world.auth("UserChangePassword", name=name, password="other")
     assert outcome(client.put, b"t") == BAD_TOKEN
     again = world.log_in(name, "other")
@@ -403,15 +403,15 @@ def test_idle_token_expires_but_its_watches_continue() -> None:
             root.put(b"a/1", value)
             assert stream.receive().events[0].kv.value == value
             stream.send(create(b"a/1"))
-            refused = stream.receive()
-            assert (refused.canceled, refused.watch_id) == (True, -1)
-            assert "Unauthenticated desc = etcdserver: invalid" in refused.cancel_reason
+            rejected = stream.receive()
+            assert (rejected.canceled, rejected.watch_id) == (True, -1)
+            assert "Unauthenticated desc = etcdserver: invalid" in rejected.cancel_reason
         stream.cancel()
 
 
 @ours
 def test_token_with_future_login_index_is_rejected_promptly(world: World) -> None:
-    client = world.bearing("abcdefghijklmnop.999999")
+    client = world.with_token("abcdefghijklmnop.999999")
     assert outcome(client.put, b"t") == BAD_TOKEN
     assert outcome(client.maintenance, "Status") == BAD_TOKEN
     stream = client.watch_stream()
@@ -425,12 +425,12 @@ def test_token_with_future_login_index_is_rejected_promptly(world: World) -> Non
 def test_long_lived_token(world: World) -> None:
     name, _ = fresh(world, (READ_WRITE, b"m", b""))
 
-    def call(method: str, request: Any, response: Any, who: Client = world.root) -> Any:
-        return who.unary(f"/kvstore.auth.v1.Tokens/{method}", request, response)
+    def call(method: str, request: Any, response: Any, user: Client = world.root) -> Any:
+        return user.unary(f"/kvstore.auth.v1.Tokens/{method}", request, response)
 
     create_it = ("Create", tokens_pb2.CreateTokenRequest(name=name), tokens_pb2.CreateTokenResponse)
     assert outcome(call, *create_it, world["rw"]) == DENIED
-    holder = world.bearing(call(*create_it).secret)
+    holder = world.with_token(call(*create_it).secret)
     assert outcome(call, *create_it) == "6 kvstore: token name already exists"
     world.auth("UserChangePassword", name=name, password="other")
     assert outcome(holder.put, b"m") == "OK"
@@ -442,9 +442,9 @@ def test_long_lived_token(world: World) -> None:
 
 
 def test_arguments_are_validated_before_authentication(world: World) -> None:
-    assert outcome(world.nobody.range, b"") == "3 key is not provided"
-    assert outcome(world.nobody.put, b"") == "3 key is not provided"
-    assert outcome(world.nobody.cluster, "MemberAdd") == "3 given member URLs are invalid"
+    assert outcome(world.anonymous.range, b"") == "3 key is not provided"
+    assert outcome(world.anonymous.put, b"") == "3 key is not provided"
+    assert outcome(world.anonymous.cluster, "MemberAdd") == "3 given member URLs are invalid"
 
 
 def test_each_change_increments_auth_revision_once(world: World) -> None:
@@ -472,10 +472,10 @@ def test_each_change_increments_auth_revision_once(world: World) -> None:
 
 
 def test_range_stream(world: World) -> None:
-    def read(who: str) -> Any:
+    def read(user: str) -> Any:
         request = rpc_pb2.RangeRequest(key=b"a/", range_end=b"a0")
         path = "/etcdserverpb.KV/RangeStream"
-        return list(world[who].stream(path, request, rpc_pb2.RangeStreamResponse))
+        return list(world[user].stream(path, request, rpc_pb2.RangeStreamResponse))
 
     assert outcome(read, "ro") == outcome(read, "root") == "OK"
     assert (outcome(read, "wo"), outcome(read, "")) == (DENIED, EMPTY)
@@ -498,7 +498,7 @@ def test_signed_token_is_stale_for_keys_after_any_auth_change(tmp_path: Path) ->
     assert old[2:] in stream.receive().cancel_reason
     stream.cancel()
     assert outcome(world.log_in("root").put, b"a") == "OK"
-    assert outcome(world.bearing("a.b.c").put, b"a") == BAD_TOKEN
+    assert outcome(world.with_token("a.b.c").put, b"a") == BAD_TOKEN
     with clients.Client(server.target, user="root", password="root") as client:
         client.put("a", "1")
         world.auth("RoleAdd", name="y")

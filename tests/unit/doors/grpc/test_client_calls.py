@@ -60,9 +60,9 @@ def unchanged(key: bytes, revision: int) -> C:
 def keep_alive(stream: Bidi, lease: int) -> int:
     """Renews a lease and returns its TTL."""
     stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
-    answer = stream.receive()
-    assert lease == answer.ID
-    return int(answer.TTL)
+    response = stream.receive()
+    assert lease == response.ID
+    return int(response.TTL)
 
 
 def cancel(stream: Bidi, watch_id: int) -> None:
@@ -73,9 +73,9 @@ def cancel(stream: Bidi, watch_id: int) -> None:
 
 def progress(stream: Bidi) -> Any:
     stream.send(rpc_pb2.WatchRequest(progress_request={}))
-    told = stream.receive()
-    assert not (told.events or told.created or told.canceled)
-    return told
+    message = stream.receive()
+    assert not (message.events or message.created or message.canceled)
+    return message
 
 
 # ---- Go: etcd's own client 3.8.0-alpha.0 --------------------------------------------------------
@@ -147,9 +147,9 @@ def _go_election(wire: Client) -> None:
     lease = wire.grant(60).ID
     mine = b"election/%x" % lease
     stream = wire.watch_stream()
-    nobody = wire.range(**top(b"election/", R.CREATE))
-    assert nobody.kvs == []
-    from_now = {"start_revision": nobody.header.revision}
+    unclaimed = wire.range(**top(b"election/", R.CREATE))
+    assert unclaimed.kvs == []
+    from_now = {"start_revision": unclaimed.header.revision}
     stream.send(create(b"election/", prefix_end(b"election/"), **from_now))
     assert stream.receive().created
     put = op_put(mine, b"one", lease=lease)
@@ -227,11 +227,11 @@ def _go_leasing(wire: Client) -> None:
         [op_range(b"cached"), op_range(b"leasing/cached")],
     )
     assert taken.succeeded and pairs(taken.responses[0].response_range) == [(b"cached", b"1")]
-    nobody = C(
+    unclaimed = C(
         key=b"leasing/cached", target=C.CREATE, result=C.LESS, create_revision=taken.header.revision
     )
     revoke = op_put(b"leasing/cached", b"REVOKE", ignore_lease=True)
-    assert not wire.txn([nobody], [op_put(b"cached", b"2")], [revoke]).succeeded
+    assert not wire.txn([unclaimed], [op_put(b"cached", b"2")], [revoke]).succeeded
     asked = wire.range(b"leasing/cached").kvs[0]
     assert (asked.value, asked.lease) == (b"REVOKE", lease)
     all_of_them = C(
@@ -259,11 +259,11 @@ def _go_mirror(wire: Client) -> None:
 @calls("Go, etcd 3.8: naming.resolver", **VERSION, **WITH_LEADER)
 def _go_resolver(wire: Client) -> None:
     """gRPC's `etcd:///shop` resolver and the endpoint manager."""
-    told = b'{"Op":0,"Addr":"127.0.0.1:1","Metadata":null}'
-    put = op_put(b"shop/1", told, lease=wire.grant(60).ID)
+    message = b'{"Op":0,"Addr":"127.0.0.1:1","Metadata":null}'
+    put = op_put(b"shop/1", message, lease=wire.grant(60).ID)
     assert wire.txn(success=[put]).succeeded, "a transaction without comparisons"
     found = wire.range(b"shop/", prefix_end(b"shop/"), serializable=True)
-    assert pairs(found) == [(b"shop/1", told)]
+    assert pairs(found) == [(b"shop/1", message)]
     stream = wire.watch_stream()
     after = found.header.revision + 1
     stream.send(create(b"shop/", prefix_end(b"shop/"), start_revision=after))
@@ -305,13 +305,17 @@ def _kubernetes(wire: Client) -> None:
     assert stream.receive().created
     stream.send(rpc_pb2.WatchRequest(progress_request={}))
     # As in etcd since 3.6.2. Older versions send progress below the start revision.
-    assert stream.silent(), "no progress notification may precede the start revision"
+    assert stream.receives_nothing(), "no progress notification may precede the start revision"
     gone = wire.txn(
         [unchanged(pods + b"shop/a", made.header.revision)], [op_delete(pods + b"shop/a")]
     )
     assert gone.succeeded
-    told = stream.receive().events[0]
-    assert (told.type, told.prev_kv.value, told.kv.mod_revision) == (1, b"1", gone.header.revision)
+    message = stream.receive().events[0]
+    assert (message.type, message.prev_kv.value, message.kv.mod_revision) == (
+        1,
+        b"1",
+        gone.header.revision,
+    )
     assert progress(stream).header.revision >= gone.header.revision
 
     key = b"compact_rev_key"
@@ -437,10 +441,10 @@ def _node(wire: Client) -> None:
     mine = created(b"node/lock", 0)
     assert wire.txn([mine], [op_put(b"node/lock", lease=lease)]).succeeded
     assert not wire.txn([mine], [op_put(b"node/lock", lease=lease)]).succeeded
-    assert (told := stream.receive()).watch_id == ids[0] and event(told)[0] == 0
+    assert (message := stream.receive()).watch_id == ids[0] and event(message)[0] == 0
     cancel(stream, ids[0])
     wire.revoke(lease)
-    assert (told := stream.receive()).watch_id == ids[1] and event(told)[0] == 1
+    assert (message := stream.receive()).watch_id == ids[1] and event(message)[0] == 1
     oldest = {"sort_target": R.CREATE, "sort_order": R.ASCEND, "limit": 1}
     assert wire.range(*both, **oldest).kvs == []
     with pytest.raises(grpc.RpcError, match="requested lease not found"):

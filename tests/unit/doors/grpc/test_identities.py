@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.doors.grpc.identities import Identities
+from kvstore.doors.grpc.identities import Authenticator
 from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import digest_of
 from kvstore.store.machine import CommandKind
-from kvstore.store.machine.auth.changes import Change, change_payload
+from kvstore.store.machine.auth.changes import AuthChange, change_payload
 from kvstore.store.machine.command import login_payload
 from tests.unit.doors.grpc.local_node import LocalNode
 
@@ -25,14 +25,14 @@ class Source:
 
 
 @pytest.fixture
-def identities() -> Identities:
+def identities() -> Authenticator:
     """An authenticator with authentication enabled and root as an administrator."""
     node = LocalNode()
-    made = Identities(node, LoginConfig())  # type: ignore[arg-type]
+    made = Authenticator(node, LoginConfig())  # type: ignore[arg-type]
     for change, request in (
-        (Change.USER_ADD, rpc_pb2.AuthUserAddRequest(name="root")),
-        (Change.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root")),
-        (Change.ENABLE, rpc_pb2.AuthEnableRequest()),
+        (AuthChange.USER_ADD, rpc_pb2.AuthUserAddRequest(name="root")),
+        (AuthChange.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root")),
+        (AuthChange.ENABLE, rpc_pb2.AuthEnableRequest()),
     ):
         payload = change_payload(change, request.SerializeToString())
         node.write(CommandKind.AUTH_CHANGE, payload, lambda _result, error: _no(error))
@@ -43,34 +43,34 @@ def _no(error: EtcdError | None) -> None:
     assert error is None, error
 
 
-def told(identities: Identities, source: Source) -> tuple[str, str]:
+def outcomes(identities: Authenticator, source: Source) -> tuple[str, str]:
     """Returns the outcomes of a put and of an administrative call."""
-    answers = []
-    for ask in ("write", "administer"):
-        rights = identities.auth.rights(identities.find(source))
+    results = []
+    for operation in ("write", "administer"):
+        permissions = identities.auth.permissions(identities.find(source))
         try:
-            if rights is not None:
-                getattr(rights, ask)(*((b"k",) if ask == "write" else ()))
+            if permissions is not None:
+                getattr(permissions, operation)(*((b"k",) if operation == "write" else ()))
         except EtcdError as error:
-            answers.append(error.message.removeprefix("etcdserver: "))
+            results.append(error.message.removeprefix("etcdserver: "))
         else:
-            answers.append("OK")
-    return answers[0], answers[1]
+            results.append("OK")
+    return results[0], results[1]
 
 
-def test_certificate_name_is_the_user(identities: Identities) -> None:
+def test_certificate_name_is_the_user(identities: Authenticator) -> None:
     empty = "user name is empty"
-    assert told(identities, Source("root")) == ("OK", "OK")
-    assert told(identities, Source("ghost")) == ("permission denied", "user name not found")
-    assert told(identities, Source("")) == ("permission denied", empty)
-    assert told(identities, Source(None)) == (empty, empty)
+    assert outcomes(identities, Source("root")) == ("OK", "OK")
+    assert outcomes(identities, Source("ghost")) == ("permission denied", "user name not found")
+    assert outcomes(identities, Source("")) == ("permission denied", empty)
+    assert outcomes(identities, Source(None)) == (empty, empty)
 
 
-def test_gateway_certificate_does_not_identify_a_user(identities: Identities) -> None:
+def test_gateway_certificate_does_not_identify_a_user(identities: Authenticator) -> None:
     assert identities.find(Source("root", via_gateway=True)) is None
 
 
-def test_token_takes_precedence_over_certificate_even_if_invalid(identities: Identities) -> None:
+def test_token_takes_precedence_over_certificate_even_if_invalid(identities: Authenticator) -> None:
     tokens = []
     login = login_payload("root", digest_of("letters"), identities.auth.revision)
     identities._node.write(
@@ -78,7 +78,7 @@ def test_token_takes_precedence_over_certificate_even_if_invalid(identities: Ide
         login,
         lambda result, _error: tokens.append(f"letters.{int.from_bytes(result.body)}"),
     )
-    assert told(identities, Source("ghost", tokens[0])) == ("OK", "OK")
+    assert outcomes(identities, Source("ghost", tokens[0])) == ("OK", "OK")
     with pytest.raises(EtcdError) as refused:
         identities.find(Source("root", "junk"))
     assert refused.value == INVALID_AUTH_TOKEN

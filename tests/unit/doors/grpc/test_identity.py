@@ -19,10 +19,10 @@ from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2, secrets_pb2
 from kvstore.security.certificates import make_request, new_key, private_pem
 from kvstore.security.settings import IdentityConfig
-from kvstore.security.vault import Vault
+from kvstore.security.vault import SecretCipher
 from kvstore.store.machine import CommandKind
-from kvstore.store.machine.auth.changes import Change, change_payload
-from tests.support.certificates import Authority
+from kvstore.store.machine.auth.changes import AuthChange, change_payload
+from tests.support.certificates import CertificateAuthority
 from tests.unit.doors.grpc.local_node import LocalNode
 from tests.unit.store.node.on_loop import on_loop
 
@@ -31,7 +31,7 @@ DAY_S = 86_400.0
 RECORD = b"/kvstore/identity/authorities"
 
 
-class Asked(Call):
+class FakeCall(Call):
     """A call with an optional certificate user."""
 
     def __init__(self, request: Any, peer: str, user: str | None) -> None:
@@ -56,19 +56,19 @@ class Member:
     def __init__(self, keys: Path | None, node: LocalNode | None = None, **config: Any) -> None:
         self.node: Any = node or LocalNode()
         self.keys = keys
-        self.vault = None if keys is None else Vault(str(keys))
+        self.vault = None if keys is None else SecretCipher(str(keys))
         self.config = IdentityConfig(**config)
 
     async def open(self) -> Member:
         if self.vault is not None:
             await self.vault.open()
-        self.table = build_api(self.node, vault=self.vault, identities=self.config).table
+        self.table = build_api(self.node, vault=self.vault, identity_config=self.config).table
         return self
 
     async def call(self, path: str, request: Any, answer: Any, peer: str, user: str | None) -> Any:
         method = self.table.get(path)
         assert isinstance(method, UnaryMethod)
-        call = Asked(request, peer, user)
+        call = FakeCall(request, peer, user)
         answered = method.handler(call)
         if not isinstance(answered, bytes):
             answered = await (call.answer if answered is None else answered)
@@ -100,7 +100,7 @@ class Member:
         )
         return (found.kvs[0].value, found.kvs[0].version) if found.kvs else (b"", 0)
 
-    def change(self, change: Change, request: Any) -> None:
+    def change(self, change: AuthChange, request: Any) -> None:
         """Applies a change to users or roles, which must succeed."""
         outcome: list[Any] = []
         payload = change_payload(change, request.SerializeToString())
@@ -120,7 +120,7 @@ def write_keys(path: Path, *numbers: int) -> Path:
     return path
 
 
-async def refused(call: Any) -> EtcdError:
+async def error_of(call: Any) -> EtcdError:
     with pytest.raises(EtcdError) as caught:
         await call
     return caught.value
@@ -136,7 +136,7 @@ def names(certificates: str) -> list[str]:
 async def test_without_auth_only_local_callers_get_certificates(keys: Path) -> None:
     member = await Member(keys).open()
     assert not (await member.authorities()).authorities, "listing must not create a CA"
-    error = await refused(member.sign(peer=THERE))
+    error = await error_of(member.sign(peer=THERE))
     assert error.code is Code.FAILED_PRECONDITION
     assert "authentication is disabled" in error.message
     assert "kvstore auth enable" in error.message
@@ -150,7 +150,7 @@ async def test_without_auth_only_local_callers_get_certificates(keys: Path) -> N
     known = await member.authorities()
     assert (known.signer, known.certificates) == (signed.signer, signed.authorities)
     assert known.domain == "cluster.local"
-    assert (await refused(member.rotate(peer=THERE))).code is Code.FAILED_PRECONDITION
+    assert (await error_of(member.rotate(peer=THERE))).code is Code.FAILED_PRECONDITION
     default = await member.sign(namespace="")
     assert default.identity == "spiffe://cluster.local/ns/default/sa/order"
 
@@ -162,25 +162,25 @@ async def test_identity_requires_write_permission_on_the_service(keys: Path) -> 
     order = {"key": b"/kvstore/services/shop/order/", "range_end": b"/kvstore/services/shop/order0"}
     one = {"key": b"/kvstore/services/shop/order/1"}
     for user, perm in (("root", None), ("order", order), ("reader", order), ("one", one)):
-        member.change(Change.USER_ADD, rpc_pb2.AuthUserAddRequest(name=user))
+        member.change(AuthChange.USER_ADD, rpc_pb2.AuthUserAddRequest(name=user))
         if perm is not None:
             kind = "READ" if user == "reader" else "WRITE"
-            member.change(Change.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name=user))
+            member.change(AuthChange.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name=user))
             granted = rpc_pb2.AuthRoleGrantPermissionRequest(
                 name=user, perm={"permType": kind, **perm}
             )
-            member.change(Change.ROLE_GRANT_PERMISSION, granted)
+            member.change(AuthChange.ROLE_GRANT_PERMISSION, granted)
         role = rpc_pb2.AuthUserGrantRoleRequest(user=user, role=user)
-        member.change(Change.USER_GRANT_ROLE, role)
-    member.change(Change.ENABLE, rpc_pb2.AuthEnableRequest())
+        member.change(AuthChange.USER_GRANT_ROLE, role)
+    member.change(AuthChange.ENABLE, rpc_pb2.AuthEnableRequest())
 
-    assert await refused(member.sign()) == USER_EMPTY, "loopback no longer suffices"
+    assert await error_of(member.sign()) == USER_EMPTY, "loopback no longer suffices"
     for user in ("reader", "one"):
-        assert await refused(member.sign(peer=THERE, user=user)) == PERMISSION_DENIED
-    assert await refused(member.sign("cart", peer=THERE, user="order")) == PERMISSION_DENIED
+        assert await error_of(member.sign(peer=THERE, user=user)) == PERMISSION_DENIED
+    assert await error_of(member.sign("cart", peer=THERE, user="order")) == PERMISSION_DENIED
     assert (await member.sign(peer=THERE, user="order")).signer
     assert (await member.sign("cart", peer=THERE, user="root")).signer
-    assert await refused(member.rotate(user="order")) == PERMISSION_DENIED
+    assert await error_of(member.rotate(user="order")) == PERMISSION_DENIED
     assert len((await member.rotate(peer=THERE, user="root")).authorities) == 2
 
 
@@ -188,25 +188,25 @@ async def test_identity_requires_write_permission_on_the_service(keys: Path) -> 
 async def test_errors_name_the_missing_or_invalid_setting(keys: Path, tmp_path: Path) -> None:
     poor = await Member(None).open()
     for call in (poor.sign(), poor.authorities(), poor.rotate()):
-        assert "--secrets-key-file" in (await refused(call)).message
+        assert "--secrets-key-file" in (await error_of(call)).message
     member = await Member(keys).open()
-    for wrong, told in (
+    for wrong, details in (
         (member.sign("a_b"), "service name 'a_b' is not a DNS label"),
         (member.sign(request=b"junk"), "not a certificate request"),
         (member.rotate(overlap_ms=-1), "invalid overlap -0.001 s"),
         (member.rotate(certificates="junk"), "not valid PEM"),
     ):
-        error = await refused(wrong)
-        assert (error.code, told in error.message) == (Code.INVALID_ARGUMENT, True), error
+        error = await error_of(wrong)
+        assert (error.code, details in error.message) == (Code.INVALID_ARGUMENT, True), error
     await member.sign()
     other = await Member(keys, member.node, domain="b.example").open()
-    error = await refused(other.sign())
+    error = await error_of(other.sign())
     assert "--mesh-domain=b.example, but the cluster's trust domain is cluster" in error.message
     await other.rotate()
     assert (await other.sign()).identity == "spiffe://b.example/ns/shop/sa/order"
 
     strange = write_keys(tmp_path / "strange.keys", 1)
-    error = await refused((await Member(strange, member.node).open()).sign())
+    error = await error_of((await Member(strange, member.node).open()).sign())
     assert "cannot decrypt the mesh CA: encryption key" in error.message
 
 
@@ -253,27 +253,29 @@ async def test_ca_survives_encryption_key_rotation(keys: Path) -> None:
 
 @on_loop
 async def test_external_ca_can_sign(keys: Path, tmp_path: Path) -> None:
-    users = Authority(tmp_path / "users", "users")
+    users = CertificateAuthority(tmp_path / "users", "users")
     member = await Member(keys, users_authorities=(str(users.file),)).open()
 
-    def given(authority: Authority) -> dict[str, Any]:
-        above = authority.above.file.read_text() if authority.above else ""
+    def given(authority: CertificateAuthority) -> dict[str, Any]:
+        above = authority.parent.file.read_text() if authority.parent else ""
         return {
             "certificates": authority.file.read_text() + above,
             "key": private_pem(authority._key),
         }
 
-    for wrong in (users, Authority(tmp_path / "below", "below", above=users)):
-        error = await refused(member.rotate(**given(wrong)))
+    for wrong in (users, CertificateAuthority(tmp_path / "below", "below", parent=users)):
+        error = await error_of(member.rotate(**given(wrong)))
         assert "CN=users already signs user or member certificates" in error.message
-    own = Authority(tmp_path / "own", "services", above=Authority(tmp_path / "root", "company"))
-    told = await member.rotate(**given(own))
+    own = CertificateAuthority(
+        tmp_path / "own", "services", parent=CertificateAuthority(tmp_path / "root", "company")
+    )
+    details = await member.rotate(**given(own))
     signed = await member.sign()
-    assert signed.signer == told.signer, "the first CA signs immediately"
+    assert signed.signer == details.signer, "the first CA signs immediately"
     assert signed.certificates.endswith(own.file.read_text())
-    assert own.above is not None
-    assert signed.authorities == own.above.file.read_text()
-    assert "already" in (await refused(member.rotate(**given(own)))).message
+    assert own.parent is not None
+    assert signed.authorities == own.parent.file.read_text()
+    assert "already" in (await error_of(member.rotate(**given(own)))).message
     record, _ = await member.value(RECORD)
     assert private_pem(own._key)[30:60] not in record
 
@@ -294,14 +296,14 @@ async def test_issuance_is_logged_with_a_rate_limit(
         "issued a certificate to 127.0.0.1 for shop/cart, valid",
     ]
     assert lines[1].unsaid_before == 2  # type: ignore[attr-defined]
-    told = json.loads((await member.value(b"/kvstore/identity/issued/shop/order"))[0])
+    details = json.loads((await member.value(b"/kvstore/identity/issued/shop/order"))[0])
     made = x509.load_pem_x509_certificates(signed.certificates.encode())[0]
-    assert told["to"] == "127.0.0.1"
-    assert int(told["serial"], 16) == made.serial_number
+    assert details["to"] == "127.0.0.1"
+    assert int(details["serial"], 16) == made.serial_number
     full = rpc_pb2.AlarmRequest(action="ACTIVATE", alarm="NOSPACE")
     await member.call("/etcdserverpb.Maintenance/Alarm", full, rpc_pb2.AlarmResponse, HERE, None)
     assert (await member.sign()).certificates
-    assert json.loads((await member.value(b"/kvstore/identity/issued/shop/order"))[0]) == told
+    assert json.loads((await member.value(b"/kvstore/identity/issued/shop/order"))[0]) == details
     member.node.later_s += 3_650 * DAY_S - 20 * DAY_S
     await member.sign()
     assert "run `kvstore mesh ca rotate` before" in caplog.text

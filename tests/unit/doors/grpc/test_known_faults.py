@@ -13,10 +13,10 @@ from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import SignedTokens
-from kvstore.store.node.users import ROOT, Change
+from kvstore.store.node.users import ROOT, AuthChange
 from tests.unit.doors.grpc.local_node import LocalNode
 from tests.unit.doors.grpc.serving import UNLIMITED, served, transport
-from tests.unit.doors.grpc.test_users_on_members import CONFIG, Door, add, put
+from tests.unit.doors.grpc.test_users_on_members import CONFIG, Frontend, add, put
 from tests.unit.doors.grpc.users import World, outcome
 from tests.unit.security.test_signed_tokens import write_keys
 from tests.unit.store.node.nodes import forget_log, get, running, until
@@ -54,20 +54,20 @@ async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None
     """etcd PR 14648: the member kept its old users and had no tokens."""
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=5) as nodes:
         leader = await nodes.leader()
-        door = Door(leader)
-        await add(leader, door, ROOT, ROOT)
+        api = Frontend(leader)
+        await add(leader, api, ROOT, ROOT)
         behind = next(node for node in nodes.by_name.values() if node is not leader)
         await behind.stop()
-        await add(leader, door, "al", "role")
-        await leader.users.change(Change.ENABLE, b"", None)
-        token = await door.log_in("al")
+        await add(leader, api, "al", "role")
+        await leader.users.change(AuthChange.ENABLE, b"", None)
+        token = await api.log_in("al")
         for _ in range(50):
-            await door.put(token)
+            await api.put(token)
         forget_log(leader)
-        back = Door(await nodes.start(behind.config.name, nodes.urls("a", "b", "c")))
+        back = Frontend(await nodes.start(behind.config.name, nodes.urls("a", "b", "c")))
         await until(lambda: back.node.revision == leader.revision)
         assert nodes.network.snapshots == 1
-        assert back.identities.auth.enabled
+        assert back.authenticator.auth.enabled
         await back.put(await back.log_in("al"))
         with pytest.raises(EtcdError) as refused:
             await back.put(await back.log_in("al"), b"other")
@@ -87,9 +87,9 @@ async def test_members_need_no_token_of_their_own(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         (follower,) = (node for node in nodes.by_name.values() if node is not leader)
-        door = Door(leader)
-        await add(leader, door, ROOT, ROOT)
-        await leader.users.change(Change.ENABLE, b"", None)
+        api = Frontend(leader)
+        await add(leader, api, ROOT, ROOT)
+        await leader.users.change(AuthChange.ENABLE, b"", None)
         lease = rpc_pb2.LeaseGrantRequest(ID=7, TTL=1).SerializeToString()
         put_on_lease = rpc_pb2.PutRequest(key=b"k", lease=7).SerializeToString()
         keys = write_keys(tmp_path, "tokens", ec.generate_private_key(ec.SECP256R1()))
@@ -110,8 +110,8 @@ async def test_members_need_no_token_of_their_own(tmp_path: Path) -> None:
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await call("/etcdserverpb.Auth/Authenticate", login)
             assert refused.value.code() is grpc.StatusCode.UNKNOWN
-            said = "auth: token signing attempted with verify-only key"
-            assert refused.value.details() == said
+            expected = "auth: token signing attempted with verify-only key"
+            assert refused.value.details() == expected
             await call("/etcdserverpb.Lease/LeaseGrant", lease)
             await call("/etcdserverpb.KV/Put", put_on_lease)
             unknown = rpc_pb2.MemberPromoteRequest(ID=7).SerializeToString()

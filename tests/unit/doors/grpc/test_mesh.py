@@ -14,9 +14,9 @@ from kvstore.client import users as accounts
 from kvstore.client.errors import KvError
 from kvstore.doors.grpc.services import mesh_changes
 from kvstore.errors import Code
-from kvstore.mesh.applying import File, load
+from kvstore.mesh.applying import Manifest, load
 from kvstore.mesh.names import Scope
-from kvstore.mesh.proxies import Proxy, Refused
+from kvstore.mesh.proxies import Proxy, RejectedResource
 from kvstore.pb import mesh_pb2 as pb
 from tests.support.member_thread import MemberThread, member_thread
 
@@ -45,9 +45,9 @@ def strict() -> str:
     return mode("strict", "istio-system").replace("}}", "}, spec: {mtls: {mode: STRICT}}}")
 
 
-def outcomes(answer: Any) -> list[str]:
-    assert answer.accepted, answer.problems
-    return [pb.Outcome.Name(each.outcome) for each in answer.documents]
+def outcomes(response: Any) -> list[str]:
+    assert response.accepted, response.problems
+    return [pb.Outcome.Name(each.outcome) for each in response.documents]
 
 
 @pytest.fixture(scope="module")
@@ -66,9 +66,9 @@ def client(member: MemberThread) -> Iterator[Client]:
 def test_apply_is_not_limited_by_max_txn_ops(client: Client) -> None:
     text = "---\n".join(mode(f"m{number}") for number in range(200))
     before = client.status().header.revision
-    answer = client.call(mesh.apply({"many.yaml": text}))
-    assert outcomes(answer) == ["CREATED"] * 200
-    assert answer.revision == client.status().header.revision == before + 1
+    response = client.call(mesh.apply({"many.yaml": text}))
+    assert outcomes(response) == ["CREATED"] * 200
+    assert response.revision == client.status().header.revision == before + 1
     assert outcomes(client.call(mesh.apply({"many.yaml": text}))) == ["UNCHANGED"] * 200
     assert client.status().header.revision == before + 1
     gone = client.call(mesh.delete(files={"many.yaml": text}))
@@ -95,7 +95,7 @@ def test_apply_does_not_overwrite_a_concurrent_change(
 
     def overtaken(*arguments: Any) -> Any:
         while others:
-            file = File("other.yaml", routes(timeout=others.pop()).encode())
+            file = Manifest("other.yaml", routes(timeout=others.pop()).encode())
             client.put(KEY, load([file], Scope()).documents[0].value)
         return decide(*arguments)
 
@@ -161,11 +161,11 @@ metadata: {name: api}
 spec: {hosts: [api.example.com], ports: [{number: 80, name: http}], resolution: DNS}
 """
     assert outcomes(client.call(mesh.apply({"a.yaml": entry}))) == ["CREATED"]
-    refused = Refused("listener", "inbound|8080", "no dice", ())
+    refused = RejectedResource("listener", "inbound|8080", "no dice", ())
     member.connect("nobody", Proxy("shop/payment/1", "envoy", "", "", 0, 0, (), (refused,), ()))
-    answer = client.call(mesh.explain("api.example.com"))
-    assert answer.passes
-    assert "no dice" not in str(answer)
+    response = client.call(mesh.explain("api.example.com"))
+    assert response.passes
+    assert "no dice" not in str(response)
 
 
 def test_custom_mesh_domain(tmp_path: Path) -> None:
@@ -177,17 +177,20 @@ spec: {host: payment, subsets: [{name: v1, labels: {version: v1}}]}
 """
     with member_thread(tmp_path) as member, Client(member.address, timeout=30) as client:
         assert member.api.mesh is not None
-        member.api.mesh.documents.domain = "example.org"
+        member.api.mesh.config.domain = "example.org"
         member.register("payment-1", "v1")
         client.call(mesh.apply({"a.yaml": rule}))
         full = routes(namespace="default").replace(
             "host: payment", "host: payment.default.svc.example.org, subset: v1"
         )
-        answer = client.call(mesh.apply({"a.yaml": full}))
-        assert outcomes(answer) == ["CREATED"]
-        assert not answer.problems
-        told = client.call(mesh.explain("payment"))
-        assert {each.kind for each in told.documents} == {"DestinationRule", "VirtualService"}
+        response = client.call(mesh.apply({"a.yaml": full}))
+        assert outcomes(response) == ["CREATED"]
+        assert not response.problems
+        explanation = client.call(mesh.explain("payment"))
+        assert {each.kind for each in explanation.documents} == {
+            "DestinationRule",
+            "VirtualService",
+        }
 
 
 def test_apply_requires_write_permission_on_the_keys(member: MemberThread) -> None:

@@ -50,9 +50,9 @@ def apply(client: Client, subset: str) -> None:
     assert client.call(mesh.apply(files)).accepted
 
 
-def under_way(resolver: Resolver | AsyncResolver) -> int:
+def in_flight(resolver: Resolver | AsyncResolver) -> int:
     """Returns the number of in-flight calls in the resolver's balancer."""
-    (_, _, balancer), *_ = resolver._tools.balancer._shares
+    (_, _, balancer), *_ = resolver._options.balancer._shares
     return sum(map(balancer.under_way, VERSIONS))
 
 
@@ -91,7 +91,7 @@ def test_stubs_are_routed_to_the_configured_subset(client: Client, resolver: Res
         stream = channel.unary_stream(METHOD)(b"", timeout=30)
         assert list(stream) == [b"b"]
         assert channel.stream_unary(METHOD)(iter([b""]), timeout=30) == b"b"
-        until(lambda: under_way(resolver) == 0, "the end of the stream is noticed")
+        until(lambda: in_flight(resolver) == 0, "the end of the stream is noticed")
 
 
 def test_the_first_call_may_be_a_stream(client: Client) -> None:
@@ -106,8 +106,8 @@ def test_timeouts_and_limits_come_from_mesh_policy(client: Client, resolver: Res
     assert left_s() == 0.0
     apply(client, "v1")
     until(lambda: 0 < left_s() <= 3, "a call has a timeout")
-    assert resolver._tools.retry.attempts == 5
-    assert resolver._tools.outliers.policy.consecutive_failures == 2
+    assert resolver._options.retry.attempts == 5
+    assert resolver._options.outliers.policy.consecutive_failures == 2
     with pytest.raises(BulkheadFullError, match="1 calls are in flight"):
         resolver.call(lambda _: left_s())
 
@@ -123,8 +123,8 @@ def test_asyncio(client: Client, address: str) -> None:
             buy = channel.unary_unary(METHOD)
             found = {await buy(b"") for _ in range(5)}
             found |= {each async for each in channel.unary_stream(METHOD)(b"")}
-            told = "the end of the stream is noticed"
-            await asyncio.to_thread(until, lambda: under_way(resolver) == 0, told)
+            description = "the end of the stream is noticed"
+            await asyncio.to_thread(until, lambda: in_flight(resolver) == 0, description)
             with pytest.raises(grpc.RpcError):
                 await channel.unary_unary("/tests.Other/Buy")(b"")
             return found

@@ -18,7 +18,7 @@ from kvstore.pb import pool, reflection_pb2, rpc_pb2
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.registry import Registry
 from tests.unit.doors.grpc.serving import UNLIMITED, transport
-from tests.unit.registry.world import world
+from tests.unit.registry.world import registry_cluster
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
 
@@ -41,7 +41,7 @@ class Caller:
         request = getattr(pb, f"{name}Request")(**fields)
         return await self.unary(SERVICE + name, request, getattr(pb, f"{name}Response"))
 
-    async def refused(self, name: str, /, **fields: Any) -> tuple[grpc.StatusCode, str]:
+    async def error_of(self, name: str, /, **fields: Any) -> tuple[grpc.StatusCode, str]:
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await self(name, **fields)
         return raised.value.code(), raised.value.details() or ""
@@ -76,7 +76,7 @@ class Watch:
 async def served(
     directory: Path, check_networks: Any = None
 ) -> AsyncIterator[tuple[Registry, Caller]]:
-    async with world(directory, "a", check_networks=check_networks) as made:
+    async with registry_cluster(directory, "a", check_networks=check_networks) as made:
         registry = made.registries["a"]
         api = build_api(registry.node, registry.service)
         front = transport(api.table)
@@ -90,7 +90,7 @@ async def served(
 
 
 def instance(number: int = 1, **fields: Any) -> Any:
-    wanted: dict[str, Any] = {
+    values: dict[str, Any] = {
         "name": pb.InstanceName(service="payment", id=f"payment-{number}"),
         "address": f"10.0.0.{number}",
         "ports": [pb.Port(name="http", number=8080), pb.Port(name="admin", number=81)],
@@ -100,7 +100,7 @@ def instance(number: int = 1, **fields: Any) -> Any:
         "ttl_s": 20,
         **fields,
     }
-    return pb.Instance(**wanted)
+    return pb.Instance(**values)
 
 
 @on_loop
@@ -111,24 +111,29 @@ async def test_instance_lifecycle_from_registration_to_history(tmp_path: Path) -
         assert (first.is_snapshot, list(first.snapshot)) == (True, [])
         registered = await call("Register", instance=instance())
         assert registered.created
-        told = registered.instance
-        assert (told.status, told.routable, told.grace_s, told.weight) == (pb.UP, True, 30, 1)
-        assert told.mod_revision == told.create_revision == registered.header.revision
+        result = registered.instance
+        assert (result.status, result.routable, result.grace_s, result.weight) == (
+            pb.UP,
+            True,
+            30,
+            1,
+        )
+        assert result.mod_revision == result.create_revision == registered.header.revision
         (event,) = (await watch.next()).events
-        assert (event.event, event.revision) == ("registered", told.mod_revision)
-        assert event.instance == told
-        beat = await call("Heartbeat", leases=[told.lease, 5], instances=[NAME])
+        assert (event.event, event.revision) == ("registered", result.mod_revision)
+        assert event.instance == result
+        beat = await call("Heartbeat", leases=[result.lease, 5], instances=[NAME])
         assert list(beat.ttl_s) == [20, 0, 20]
         status = await call("SetStatus", name=NAME, override=pb.OUT_OF_SERVICE, reason="disk")
         assert status.instance.override == pb.OUT_OF_SERVICE
-        told = await watch.next()
-        assert (told.events[0].left, told.events[0].reason.text) == (True, "disk")
-        ack = await call("Ack", subscriber_id="me", service=PAYMENT, revision=told.revision)
+        result = await watch.next()
+        assert (result.events[0].left, result.events[0].reason.text) == (True, "disk")
+        ack = await call("Ack", subscriber_id="me", service=PAYMENT, revision=result.revision)
         assert ack.known
         released = await call("SetStatus", name=NAME, release=True)
         assert released.instance.status == pb.UP
-        told = await watch.next()
-        await call("Ack", subscriber_id="me", service=PAYMENT, revision=told.revision)
+        result = await watch.next()
+        await call("Ack", subscriber_id="me", service=PAYMENT, revision=result.revision)
         wait = pb.WaitForSubscribers(timeout_ms=100)
         drained = await call("Drain", name=NAME, wait=wait)
         assert [each.status for each in drained.instances] == [pb.DRAINING]
@@ -164,17 +169,17 @@ async def test_streamed_heartbeats_get_responses_in_order(tmp_path: Path) -> Non
         stream = call.channel.stream_stream(SERVICE + "HeartbeatStream")()
         for turn in range(30):
             # Unknown leases take longer to process, but the responses must stay in order.
-            ask = [leases[turn % 3]] if turn % 5 else [leases[0], 99, leases[2]]
-            await stream.write(pb.HeartbeatRequest(leases=ask).SerializeToString())
+            lease_ids = [leases[turn % 3]] if turn % 5 else [leases[0], 99, leases[2]]
+            await stream.write(pb.HeartbeatRequest(leases=lease_ids).SerializeToString())
         for turn in range(30):
-            answer = pb.HeartbeatResponse.FromString(await asyncio.wait_for(stream.read(), 5))
-            wanted = [11 + turn % 3] if turn % 5 else [11, 0, 13]
-            assert list(answer.ttl_s) == wanted
+            response = pb.HeartbeatResponse.FromString(await asyncio.wait_for(stream.read(), 5))
+            expected = [11 + turn % 3] if turn % 5 else [11, 0, 13]
+            assert list(response.ttl_s) == expected
         await stream.done_writing()
         assert await asyncio.wait_for(stream.read(), 5) is grpc.aio.EOF
 
 
-REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
+INVALID_REQUESTS: list[tuple[str, dict[str, Any], str, str]] = [
     ("Register", {}, "INVALID_ARGUMENT", "the request has no instance"),
     ("Register", {"instance": instance(ports=[])}, "INVALID_ARGUMENT", "has no port"),
     (
@@ -253,9 +258,9 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
 async def test_invalid_requests_are_rejected_and_store_nothing(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
         before = registry.node.revision
-        for name, fields, code, sentence in REFUSED:
-            found, details = await call.refused(name, **fields)
-            assert (found.name, sentence in details) == (code, True), (name, details)
+        for name, fields, code, fragment in INVALID_REQUESTS:
+            found, details = await call.error_of(name, **fields)
+            assert (found.name, fragment in details) == (code, True), (name, details)
         watch = call.watch(service=pb.ServiceName(namespace="nowhere", service="a"))
         with pytest.raises(grpc.aio.AioRpcError, match="there is no namespace"):
             await watch.next()
@@ -280,10 +285,10 @@ async def test_registry_and_kv_apis_return_the_same_instances(tmp_path: Path) ->
         )
         kvs = (await call.get(prefix, prefix[:-1] + "0")).kvs
         selection = pb.Selection(health=pb.Selection.ALL)
-        answer = await call("GetInstances", service=PAYMENT, selection=selection)
-        assert [each.name.id for each in answer.instances] == ["hand", "payment-1"]
+        response = await call("GetInstances", service=PAYMENT, selection=selection)
+        assert [each.name.id for each in response.instances] == ["hand", "payment-1"]
         by_key = {kv.key.decode(): kv for kv in kvs}
-        for each in answer.instances:
+        for each in response.instances:
             kv = by_key[f"{prefix}payment/{each.name.id}"]
             assert (kv.mod_revision, kv.create_revision, kv.lease) == (
                 each.mod_revision,
@@ -293,14 +298,16 @@ async def test_registry_and_kv_apis_return_the_same_instances(tmp_path: Path) ->
             stored = json.loads(kv.value)
             assert stored["status"] == pb.Status.Name(each.status)
             assert stored["address"] == each.address
-        (stray,) = answer.strays
+        (stray,) = response.strays
         assert (stray.key, stray.problem) == (
             f"{prefix}payment/odd",
             "value is not a JSON object",
         )
-        entry = registry.catalog.on_lease(answer.instances[1].lease)
+        entry = registry.catalog.on_lease(response.instances[1].lease)
         assert entry is not None
-        assert json.loads(by_key[f"{prefix}payment/payment-1"].value) == to_json(entry.known)
+        assert json.loads(by_key[f"{prefix}payment/payment-1"].value) == to_json(
+            entry.valid_instance
+        )
         # Watchers see a direct key deletion as a deregistration.
         watch = call.watch(service=PAYMENT)
         await watch.next()
@@ -382,8 +389,8 @@ async def test_registry_appears_in_reflection_and_metrics(tmp_path: Path) -> Non
         )()
         request = reflection_pb2.ServerReflectionRequest(list_services="")
         await stream.write(request.SerializeToString())
-        answer = reflection_pb2.ServerReflectionResponse.FromString(await stream.read())
-        listed = [each.name for each in answer.list_services_response.service]
+        response = reflection_pb2.ServerReflectionResponse.FromString(await stream.read())
+        listed = [each.name for each in response.list_services_response.service]
         assert "kvstore.registry.v1.Registry" in listed
         stream.cancel()
         table = build_api(registry.node, registry.service).table

@@ -14,9 +14,9 @@ from kvstore.doors.grpc.services.registration import build_api
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig
-from kvstore.store.node.users import MEMBER, Change
+from kvstore.store.node.users import MEMBER, AuthChange
 from tests.unit.doors.grpc.serving import UNLIMITED, transport
-from tests.unit.registry.world import world
+from tests.unit.registry.world import registry_cluster
 from tests.unit.store.node.on_loop import on_loop
 
 DENIED = "etcdserver: permission denied"
@@ -33,23 +33,23 @@ class Caller:
         short = name if name.startswith("Auth") else f"Auth{name}"
         request = getattr(rpc_pb2, f"{short}Request")(**fields).SerializeToString()
         method = self.channel.unary_unary(f"/etcdserverpb.Auth/{name}")
-        answer = await method(request, metadata=self.metadata)
-        return getattr(rpc_pb2, f"{short}Response").FromString(answer)
+        response = await method(request, metadata=self.metadata)
+        return getattr(rpc_pb2, f"{short}Response").FromString(response)
 
     async def __call__(self, name: str, /, **fields: Any) -> Any:
         request = getattr(pb, f"{name}Request")(**fields).SerializeToString()
         method = self.channel.unary_unary(f"/kvstore.registry.v1.Registry/{name}")
-        answer = await method(request, metadata=self.metadata, timeout=10)
-        return getattr(pb, f"{name}Response").FromString(answer)
+        response = await method(request, metadata=self.metadata, timeout=10)
+        return getattr(pb, f"{name}Response").FromString(response)
 
     async def register(self, service: str, number: int) -> str:
         """Registers an instance. Returns "OK" or the error message."""
         name = pb.InstanceName(service=service, id=f"{service}-{number}")
-        wanted = pb.Instance(name=name, address=f"10.0.0.{number}:80", ttl_s=60)
-        return await told(self("Register", instance=wanted))
+        instance = pb.Instance(name=name, address=f"10.0.0.{number}:80", ttl_s=60)
+        return await outcome(self("Register", instance=instance))
 
 
-async def told(call: Any) -> str:
+async def outcome(call: Any) -> str:
     try:
         await call
     except grpc.aio.AioRpcError as error:
@@ -78,7 +78,7 @@ async def two_services(channel: Any) -> dict[str, Caller]:
 
 @on_loop
 async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
+    async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]
         table = build_api(registry.node, registry.service, LoginConfig(bcrypt_cost=4)).table
         front = transport(table)
@@ -99,29 +99,29 @@ async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
 
             service = pb.ServiceName(service="payment")
             assert len((await payment("GetInstances", service=service)).instances) == 5
-            assert await told(search("GetInstances", service=service)) == DENIED
-            assert await told(payment("ListServices")) == DENIED
+            assert await outcome(search("GetInstances", service=service)) == DENIED
+            assert await outcome(payment("ListServices")) == DENIED
             assert len((await callers["root"]("ListServices")).services) == 2
             strays = [f"/kvstore/services/default/{each}/no/id" for each in ("payment", "search")]
             put = channel.unary_unary("/etcdserverpb.KV/Put")
             for key in strays:
                 request = rpc_pb2.PutRequest(key=key.encode()).SerializeToString()
                 await put(request, metadata=callers["root"].metadata)
-            for who, seen in (("root", strays), ("payment", strays[:1]), ("search", strays[1:])):
-                listed = await callers[who]("ListServices", namespace="default", prefix=f"{who}/")
+            for user, seen in (("root", strays), ("payment", strays[:1]), ("search", strays[1:])):
+                listed = await callers[user]("ListServices", namespace="default", prefix=f"{user}/")
                 assert [each.key for each in listed.strays] == seen
             name = pb.InstanceName(service="payment", id="payment-1")
             assert list((await payment("Heartbeat", instances=[name])).ttl_s) == [60]
-            assert await told(search("Heartbeat", instances=[name])) == DENIED
-            assert await told(search("Deregister", name=name)) == DENIED
+            assert await outcome(search("Heartbeat", instances=[name])) == DENIED
+            assert await outcome(search("Deregister", name=name)) == DENIED
 
             watching = channel.unary_stream("/kvstore.registry.v1.Registry/Watch")
             request = pb.WatchRequest(service=service).SerializeToString()
             watch = watching(request, metadata=payment.metadata)
             assert pb.WatchResponse.FromString(await watch.read()).is_snapshot
             await callers["root"].auth("UserRevokeRole", name="payment", role="payment")
-            assert await told(payment("Deregister", name=name)) == DENIED
-            assert await told(callers["root"]("Deregister", name=name)) == "OK"
+            assert await outcome(payment("Deregister", name=name)) == DENIED
+            assert await outcome(callers["root"]("Deregister", name=name)) == "OK"
             with pytest.raises(grpc.aio.AioRpcError, match=DENIED):
                 await watch.read()
         await front.stop(0)
@@ -131,14 +131,14 @@ async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
 @on_loop
 async def test_read_that_races_with_enabling_auth_is_denied(tmp_path: Path) -> None:
     """Authentication is disabled when the call starts and enabled by the time it has a result."""
-    async with world(tmp_path, "a") as made:
+    async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]
         service = registry.service
         users = registry.node.users
         read = service.instances
 
         async def read_later(*args: Any, **options: Any) -> Any:
-            await users.change(Change.ENABLE, b"", MEMBER)
+            await users.change(AuthChange.ENABLE, b"", MEMBER)
             return await read(*args, **options)
 
         service.instances = read_later  # type: ignore[method-assign]
@@ -149,6 +149,6 @@ async def test_read_that_races_with_enabling_auth_is_denied(tmp_path: Path) -> N
             caller = Caller(channel)
             await caller.auth("UserAdd", name="root", password="root")
             await caller.auth("UserGrantRole", user="root", role="root")
-            asked = caller("GetInstances", service=pb.ServiceName(service="s"), linearizable=True)
-            assert await told(asked) == "etcdserver: user name is empty"
+            pending = caller("GetInstances", service=pb.ServiceName(service="s"), linearizable=True)
+            assert await outcome(pending) == "etcdserver: user name is empty"
         await front.stop(0)

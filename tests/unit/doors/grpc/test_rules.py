@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from kvstore.doors.grpc.call import BidiMethod, Method, MethodTable, StreamMethod
-from kvstore.doors.grpc.rules import RULES, Rule
+from kvstore.doors.grpc.rules import RULES, AccessRule
 from kvstore.doors.grpc.services.registration import build_api
 from kvstore.pb import (
     gateway_pb2,
@@ -29,10 +29,10 @@ from kvstore.pb import (
     v3lock_pb2,
 )
 from kvstore.security.settings import LoginConfig
-from kvstore.security.vault import Vault
+from kvstore.security.vault import SecretCipher
 from tests.support.quiet import within_s
 from tests.unit.doors.grpc.serving import UNLIMITED, transport
-from tests.unit.registry.world import world
+from tests.unit.registry.world import registry_cluster
 from tests.unit.store.node.on_loop import on_loop
 
 NAME: Final = registry_pb2.InstanceName(service="s", id="i")
@@ -137,13 +137,15 @@ def example(method: Method) -> bytes:
     """Returns an encoded example request, or an empty one for methods that check no keys."""
     service = method.service.rpartition(".")[2]
     found = EXAMPLES.get(f"{service}.{method.name}", EXAMPLES.get(method.name))
-    assert found is not None or RULES[method.path] not in (Rule.CHECKED, Rule.RECIPE), method.path
+    assert found is not None or RULES[method.path] not in (AccessRule.CHECKED, AccessRule.RECIPE), (
+        method.path
+    )
     encoded: bytes = b"" if found is None else found.SerializeToString()
     return encoded
 
 
-async def refusal(
-    channel: Any, method: Method, token: str | None, wanted: tuple[int, str] = (0, "")
+async def auth_error(
+    channel: Any, method: Method, token: str | None, expected_error: tuple[int, str] = (0, "")
 ) -> tuple[int, str]:
     """Returns the code and message of a call's authorization error, or (0, "") if it is allowed.
 
@@ -160,7 +162,7 @@ async def refusal(
         else:
             await channel.unary_unary(method.path)(request, metadata=metadata, timeout=10)
             return 0, ""
-        answer = await asyncio.wait_for(call.read(), within_s(1.0) if wanted[0] else 0.3)
+        response = await asyncio.wait_for(call.read(), within_s(1.0) if expected_error[0] else 0.3)
         call.cancel()
     except TimeoutError:
         return 0, ""
@@ -168,7 +170,7 @@ async def refusal(
         text = (error.details() or "").removeprefix("etcdserver: ")
         return (error.code().value[0], text) if text in (EMPTY, DENIED, BAD) else (0, "")
     if method.path == "/etcdserverpb.Watch/Watch":
-        reason = rpc_pb2.WatchResponse.FromString(answer).cancel_reason.rpartition("server: ")[2]
+        reason = rpc_pb2.WatchResponse.FromString(response).cancel_reason.rpartition("server: ")[2]
         return {EMPTY: 3, DENIED: 7, BAD: 16, "": 0}[reason], reason
     return 0, ""
 
@@ -178,13 +180,13 @@ def expected(method: Method) -> tuple[tuple[int, str], tuple[int, str], tuple[in
     invalid token."""
     free = 0, ""
     match RULES[method.path]:
-        case Rule.OPEN:
+        case AccessRule.OPEN:
             return free, free, free
-        case Rule.OPTIONAL_AUTH:
+        case AccessRule.OPTIONAL_AUTH:
             return free, free, (16, BAD)
-        case Rule.AUTHENTICATED:
+        case AccessRule.AUTHENTICATED:
             return (3, EMPTY), free, (16, BAD)
-        case Rule.RECIPE:
+        case AccessRule.RECIPE:
             return (2, EMPTY), (2, DENIED), (2, BAD)
     user = free if method.name in FOR_EVERY_USER else (7, DENIED)
     return (3, EMPTY), user, (16, BAD)
@@ -207,17 +209,17 @@ async def with_users(channel: Any) -> tuple[str, str]:
     await call("AuthEnable", rpc_pb2.AuthEnableRequest())
     tokens = []
     for name in ("root", "no"):
-        answer = await call("Authenticate", rpc_pb2.AuthenticateRequest(name=name, password=name))
-        tokens.append(rpc_pb2.AuthenticateResponse.FromString(answer).token)
+        response = await call("Authenticate", rpc_pb2.AuthenticateRequest(name=name, password=name))
+        tokens.append(rpc_pb2.AuthenticateResponse.FromString(response).token)
     return tokens[0], tokens[1]
 
 
 @on_loop
 async def test_every_method_enforces_its_rule(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as made:
+    async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]
         (tmp_path / "keys").write_text(base64.b64encode(bytes(32)).decode())
-        vault = Vault(str(tmp_path / "keys"))
+        vault = SecretCipher(str(tmp_path / "keys"))
         await vault.open()
         logins = LoginConfig(bcrypt_cost=4)
         table = build_api(registry.node, registry.service, logins, vault).table
@@ -229,22 +231,22 @@ async def test_every_method_enforces_its_rule(tmp_path: Path) -> None:
             wrong = {}
 
             async def check(method: Method) -> None:
-                wanted = expected(method)
-                told = await asyncio.gather(
-                    refusal(channel, method, None, wanted[0]),
-                    refusal(channel, method, user, wanted[1]),
-                    refusal(channel, method, "junk", wanted[2]),
+                expected_error = expected(method)
+                actual = await asyncio.gather(
+                    auth_error(channel, method, None, expected_error[0]),
+                    auth_error(channel, method, user, expected_error[1]),
+                    auth_error(channel, method, "junk", expected_error[2]),
                 )
-                if tuple(told) != wanted:
-                    wrong[method.path] = told, wanted
+                if tuple(actual) != expected_error:
+                    wrong[method.path] = actual, expected_error
 
             await asyncio.gather(*map(check, table))
-            assert not wrong, "\n".join(f"{path}: {told}" for path, told in wrong.items())
+            assert not wrong, "\n".join(f"{path}: {actual}" for path, actual in wrong.items())
             for method in sorted(table, key=lambda method: method.name in LAST):
                 if method.name in ("MoveLeader", "Snapshot", "Campaign", "Lock", "Defragment"):
                     continue  # these are slow or block on another client
-                if (told := await refusal(channel, method, root)) != (0, ""):
-                    wrong[method.path] = told
+                if (actual := await auth_error(channel, method, root)) != (0, ""):
+                    wrong[method.path] = actual
             assert not wrong
         await front.stop(0)
 

@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from kvstore import errors
 from kvstore.doors.grpc import limits
-from kvstore.doors.grpc.guard import Guard
+from kvstore.doors.grpc.guard import Interceptors
 from kvstore.pb import health_pb2, reflection_pb2, rpc_pb2, v3lock_pb2
 from tests.support.quiet import until
 from tests.unit.doors.grpc.client import Client, create, op_delete, op_put, op_txn
@@ -109,7 +109,7 @@ def test_unavailable_member_closes_all_sessions(impatient: Local) -> None:
     assert watch.receive().created
     keep_alive.send(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     keep_alive.receive()
-    impatient.node.aside_for = errors.STANDS_ASIDE
+    impatient.node.fenced_error = errors.STANDS_ASIDE
     for stream in (watch, keep_alive, client.watch_stream()):
         with raises(errors.STANDS_ASIDE):
             stream.receive()
@@ -132,23 +132,23 @@ def test_client_versions_are_counted(local: Local) -> None:
 
 def test_cached_metadata_of_one_call_does_not_affect_another() -> None:
     node = LocalNode()
-    guard = Guard(node)
+    interceptors = Interceptors(node)
     plain, demanding = {"client-api-version": "3.5"}, {"hasleader": "true"}
-    assert [guard.admit("unary", plain) for _ in range(3)] == [False] * 3
-    assert guard.admit("stream", plain) is False
-    assert [guard.admit("unary", demanding) for _ in range(2)] == [True] * 2
-    assert guard.clients == {
+    assert [interceptors.admit("unary", plain) for _ in range(3)] == [False] * 3
+    assert interceptors.admit("stream", plain) is False
+    assert [interceptors.admit("unary", demanding) for _ in range(2)] == [True] * 2
+    assert interceptors.clients == {
         ("unary", "3.5"): 3,
         ("stream", "3.5"): 1,
         ("unary", "unknown"): 2,
     }
     for metadata, named in ((plain, False), ({"token": "x"}, True), (demanding, False)) * 2:
-        assert guard.admit("unary", metadata) is (metadata is demanding)
-        assert guard._named is named
+        assert interceptors.admit("unary", metadata) is (metadata is demanding)
+        assert interceptors._has_token is named
     node.leader_id = 0
-    assert guard.admit("unary", plain) is False
+    assert interceptors.admit("unary", plain) is False
     with pytest.raises(errors.EtcdError, match=errors.NO_LEADER.message):
-        guard.admit("unary", demanding)
+        interceptors.admit("unary", demanding)
 
 
 def test_calls_are_counted_per_method_and_code(local: Local, wire: Client) -> None:
@@ -198,7 +198,7 @@ def test_quota_rejects_requests_that_add_data(local: Local, wire: Client) -> Non
         lambda: wire.put(b"a"),
         lambda: wire.put(b""),  # the quota is checked first, as in etcd
         lambda: wire.txn([], [op_put(b"a")]),
-        lambda: wire.txn([], [op_put(b"a", bytes(limits.TXN_AT_ONCE_BYTES))]),
+        lambda: wire.txn([], [op_put(b"a", bytes(limits.TXN_INLINE_BYTES))]),
         lambda: wire.txn([], [], [op_txn([], [op_put(b"a")])]),
         lambda: wire.grant(5),
     ):
@@ -312,36 +312,41 @@ def test_keep_alive_stream_fails_with_the_lessors_error(local: Local, wire: Clie
 
 
 def test_keep_alives_completed_out_of_order_are_sent_in_order(local: Local, wire: Client) -> None:
-    asked: list[Any] = []
+    pending: list[Any] = []
     local.node.lease_keep_alive = (  # type: ignore[method-assign]
-        lambda lease_id, done: asked.append((lease_id, done))
+        lambda lease_id, done: pending.append((lease_id, done))
     )
     stream = wire.keep_alive_stream()
     for lease_id in (1, 2, 3):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
     stream.finish()
     deadline = time.monotonic() + 5
-    while len(asked) < 3 and time.monotonic() < deadline:
+    while len(pending) < 3 and time.monotonic() < deadline:
         time.sleep(0.01)
-    for lease_id, done in reversed(asked):
+    for lease_id, done in reversed(pending):
         local.thread.call(done, lease_id * 10, None)
-    answers = [stream.receive() for _ in range(3)]
-    assert [(one.ID, one.TTL) for one in answers] == [(1, 10), (2, 20), (3, 30)]
+    responses = [stream.receive() for _ in range(3)]
+    assert [(one.ID, one.TTL) for one in responses] == [(1, 10), (2, 20), (3, 30)]
     assert stream.receive() is None
 
 
 def test_fast_keep_alive_does_not_overtake_pending_ones(local: Local, wire: Client) -> None:
     quick = wire.grant(60).ID
-    asked: list[Any] = []
-    local.node.lease_keep_alive = lambda lease_id, done: asked.append(done)
+    pending: list[Any] = []
+    local.node.lease_keep_alive = lambda lease_id, done: pending.append(done)
     stream = wire.keep_alive_stream()
     for lease_id in (quick, 404, quick, 405):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
-    until(lambda: len(asked) == 2)
-    for done in asked:
+    until(lambda: len(pending) == 2)
+    for done in pending:
         local.thread.call(done, 7, None)
-    answers = [stream.receive() for _ in range(4)]
-    assert [(one.ID, one.TTL) for one in answers] == [(quick, 60), (404, 7), (quick, 60), (405, 7)]
+    responses = [stream.receive() for _ in range(4)]
+    assert [(one.ID, one.TTL) for one in responses] == [
+        (quick, 60),
+        (404, 7),
+        (quick, 60),
+        (405, 7),
+    ]
 
 
 def test_repeated_keep_alive_returns_current_state(wire: Client) -> None:
@@ -349,8 +354,8 @@ def test_repeated_keep_alive_returns_current_state(wire: Client) -> None:
 
     def renewed(lease_id: int) -> tuple[int, int, int]:
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
-        answer = stream.receive()
-        return answer.ID, answer.TTL, answer.header.revision
+        response = stream.receive()
+        return response.ID, response.TTL, response.header.revision
 
     wire.grant(60, 7)
     wire.grant(60, 8)
@@ -383,8 +388,8 @@ def test_move_leader_is_empty_and_downgrade_unimplemented(local: Local, wire: Cl
 def test_alarms(wire: Client) -> None:
     act = rpc_pb2.AlarmRequest
     wire.maintenance("Alarm", action=act.ACTIVATE, memberID=5, alarm=rpc_pb2.NOSPACE)
-    for wanted in (rpc_pb2.NONE, rpc_pb2.NOSPACE):
-        (alarm,) = wire.maintenance("Alarm", alarm=wanted).alarms
+    for alarm_type in (rpc_pb2.NONE, rpc_pb2.NOSPACE):
+        (alarm,) = wire.maintenance("Alarm", alarm=alarm_type).alarms
         assert (alarm.memberID, alarm.alarm) == (5, rpc_pb2.NOSPACE)
     assert not wire.maintenance("Alarm", alarm=rpc_pb2.CORRUPT).alarms
     with raises(errors.NO_SPACE):
@@ -438,27 +443,27 @@ def test_reflection_describes_every_service(wire: Client, version: str) -> None:
         reflection_pb2.ServerReflectionResponse,
     )
 
-    def ask(**question: Any) -> Any:
-        stream.send(reflection_pb2.ServerReflectionRequest(host="h", **question))
-        answer = stream.receive()
-        assert answer.valid_host == "h"
-        return answer
+    def query(**fields: Any) -> Any:
+        stream.send(reflection_pb2.ServerReflectionRequest(host="h", **fields))
+        response = stream.receive()
+        assert response.valid_host == "h"
+        return response
 
-    listed = ask(list_services="*").list_services_response.service
+    listed = query(list_services="*").list_services_response.service
     names = {service.name for service in listed}
     assert {"etcdserverpb.KV", "v3lockpb.Lock", "grpc.health.v1.Health"} <= names
     for name in names:
-        files = ask(file_containing_symbol=name).file_descriptor_response.file_descriptor_proto
+        files = query(file_containing_symbol=name).file_descriptor_response.file_descriptor_proto
         pool = descriptor_pool.DescriptorPool()
         for content in files:  # imports come first, as the pool requires
             pool.Add(FileDescriptorProto.FromString(content))
         assert pool.FindServiceByName(name)
-    assert ask(file_by_filename="kv.proto").HasField("file_descriptor_response")
-    assert ask(file_containing_symbol="no.Such").error_response.error_code == 5
-    assert ask(file_by_filename="no.proto").error_response.error_code == 5
-    assert ask().error_response.error_code == 3
+    assert query(file_by_filename="kv.proto").HasField("file_descriptor_response")
+    assert query(file_containing_symbol="no.Such").error_response.error_code == 5
+    assert query(file_by_filename="no.proto").error_response.error_code == 5
+    assert query().error_response.error_code == 3
     kind = "etcdserverpb.PutRequest"
-    numbers = ask(all_extension_numbers_of_type=kind).all_extension_numbers_response
+    numbers = query(all_extension_numbers_of_type=kind).all_extension_numbers_response
     assert numbers.base_type_name == kind
     stream.finish()
     assert stream.receive() is None

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from kvstore.doors.grpc.address import ListenError
-from kvstore.doors.grpc.call import Call, MethodTable, Outlet
+from kvstore.doors.grpc.call import Call, MethodTable, StreamWriter
 from kvstore.errors import EMPTY_KEY, Code, EtcdError
 from tests.support.quiet import until, within_s
 from tests.support.servers import free_ports
@@ -56,7 +56,7 @@ def status(call: Callable[[], Any]) -> tuple[grpc.StatusCode, str]:
 def test_handlers_can_respond_directly_by_task_or_by_callback() -> None:
     later: list[Call] = []
 
-    def at_once(call: Call) -> bytes:
+    def direct(call: Call) -> bytes:
         return call.payload[::-1]
 
     async def in_a_task(call: Call) -> bytes:
@@ -72,7 +72,7 @@ def test_handlers_can_respond_directly_by_task_or_by_callback() -> None:
         call.reply(b"twice does no harm")
         call.fail(EMPTY_KEY)
 
-    names = {"A": at_once, "B": in_a_task, "C": keep, "D": reply_inside}
+    names = {"A": direct, "B": in_a_task, "C": keep, "D": reply_inside}
     with served(table(**names)) as server:
         for name in names:
             assert server.unary(PATH + name, b"abc") == b"cba"
@@ -159,8 +159,8 @@ def test_metadata_peer_and_deadline() -> None:
 # Cancellation
 
 
-@pytest.mark.parametrize("way", ["deadline", "cancel"])
-def test_client_cancellation_or_deadline_cancels_the_call(way: str) -> None:
+@pytest.mark.parametrize("mode", ["deadline", "cancel"])
+def test_client_cancellation_or_deadline_cancels_the_call(mode: str) -> None:
     arrived, gone = threading.Event(), threading.Event()
     calls: list[Call] = []
 
@@ -180,10 +180,10 @@ def test_client_cancellation_or_deadline_cancels_the_call(way: str) -> None:
         for name in ("Keeping", "Waiting"):
             arrived.clear()
             gone.clear()
-            timeout = 0.2 if way == "deadline" else 10
+            timeout = 0.2 if mode == "deadline" else 10
             call = server.channel.unary_unary(PATH + name).future(b"", timeout=timeout)
             assert arrived.wait(5)
-            if way == "cancel":
+            if mode == "cancel":
                 call.cancel()
             if name == "Waiting":
                 assert gone.wait(5)
@@ -253,8 +253,8 @@ def test_stalled_reader_blocks_no_other_call_and_loses_nothing() -> None:
 class Echo:
     """An echo session that stops accepting requests while it holds `limit` messages."""
 
-    def __init__(self, outlet: Outlet, limit: int = 4) -> None:
-        self.outlet = outlet
+    def __init__(self, writer: StreamWriter, limit: int = 4) -> None:
+        self.writer = writer
         self.limit = limit
         self.held: list[bytes] = []
         self.most = 0
@@ -270,10 +270,10 @@ class Echo:
             raise EMPTY_KEY
         self.held.append(payload)
         self.most = max(self.most, len(self.held))
-        self.outlet.wake()
+        self.writer.wake()
 
     def half_closed(self) -> None:
-        self.outlet.finish(None)
+        self.writer.finish(None)
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
         if not self.taking:
@@ -287,10 +287,10 @@ class Echo:
 
 def sessions(opened: list[Echo]) -> Callable[[], MethodTable]:
     def build() -> MethodTable:
-        def handler(outlet: Outlet) -> Echo:
-            if outlet.metadata.get("refuse"):
+        def handler(writer: StreamWriter) -> Echo:
+            if writer.metadata.get("refuse"):
                 raise EMPTY_KEY
-            opened.append(Echo(outlet))
+            opened.append(Echo(writer))
             return opened[-1]
 
         methods = MethodTable()
@@ -336,7 +336,7 @@ def test_reading_pauses_while_session_is_not_accepting() -> None:
         time.sleep(0.1)
         assert session.most == session.limit, "reading stops while the session is full"
         server.thread.call(setattr, session, "taking", True)
-        server.thread.call(session.outlet.wake)
+        server.thread.call(session.writer.wake)
         assert len(list(call)) == 50, "reading resumes when there is capacity"
 
 
@@ -424,18 +424,18 @@ def test_localhost_is_every_loopback_address() -> None:
 
 
 def test_more_than_1024_calls_on_one_connection() -> None:
-    wanted = 1_100
+    total = 1_100
     held: list[Call] = []
 
     def handler(call: Call) -> None:
         held.append(call)
-        if len(held) == wanted:
+        if len(held) == total:
             for one in held:
                 one.reply(b"all here")
 
     with served(table(A=handler)) as server:
         method = server.channel.unary_unary(PATH + "A")
-        calls = [method.future(b"", timeout=20) for _ in range(wanted)]
+        calls = [method.future(b"", timeout=20) for _ in range(total)]
         assert {call.result() for call in calls} == {b"all here"}
 
 
@@ -459,19 +459,19 @@ def test_calls_wait_while_the_loop_is_busy() -> None:
 
 
 def test_more_than_1024_streams_on_one_connection() -> None:
-    wanted = 1_100
+    total = 1_100
     opened: list[Echo] = []
 
     def build() -> MethodTable:
-        def handler(outlet: Outlet) -> Echo:
-            session = Echo(outlet)
+        def handler(writer: StreamWriter) -> Echo:
+            session = Echo(writer)
             session.taking = False
             session.half_closed = lambda: None  # type: ignore[method-assign]
             opened.append(session)
-            if len(opened) == wanted:
+            if len(opened) == total:
                 for one in opened:
                     one.taking = True
-                    one.outlet.finish(None)
+                    one.writer.finish(None)
             return session
 
         methods = MethodTable()
@@ -480,10 +480,10 @@ def test_more_than_1024_streams_on_one_connection() -> None:
 
     with served(build) as server:
         method = server.channel.unary_stream(PATH + "Echo")  # sends one message and half-closes
-        calls = [method(b"m", timeout=30) for _ in range(wanted)]
+        calls = [method(b"m", timeout=30) for _ in range(total)]
         for call in calls:
             list(call)
-        assert len(opened) == wanted
+        assert len(opened) == total
 
 
 def test_pings_of_go_clients_are_allowed() -> None:

@@ -10,9 +10,9 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.doors.grpc.gateway_calls import Caller, Calls
-from kvstore.doors.grpc.identities import Identities
-from kvstore.doors.grpc.logins import Logins
+from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
+from kvstore.doors.grpc.identities import Authenticator
+from kvstore.doors.grpc.logins import PasswordLogin
 from kvstore.doors.grpc.services.registration import build_api
 from kvstore.errors import (
     INVALID_AUTH_TOKEN,
@@ -27,7 +27,7 @@ from kvstore.store.machine import CommandKind
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.data.restore import restore
 from kvstore.store.node.node import Node
-from kvstore.store.node.users import Asker, Change
+from kvstore.store.node.users import AuthChange, Principal
 from tests.support.store_reads import snapshot_chunks
 from tests.unit.doors.grpc.serving import UNLIMITED, transport
 from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running, until
@@ -41,72 +41,74 @@ class Call:
 
     def __init__(self, token: str) -> None:
         self.metadata = {"token": token}
-        self.asker: Asker | None = None
-        self.peer, self.waits = "", True
+        self.principal: Principal | None = None
+        self.peer, self.deliverable = "", True
 
 
-class Door:
+class Frontend:
     """The authentication components of one member's front end."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.identities = Identities(node, CONFIG)
-        self.logins = Logins(node, self.identities, CONFIG)
+        self.authenticator = Authenticator(node, CONFIG)
+        self.logins = PasswordLogin(node, self.authenticator, CONFIG)
 
     async def log_in(self, name: str) -> str:
         return await self.logins.log_in(name, name, "ipv4:127.0.0.1:5")
 
     async def put(self, token: str, key: bytes = b"k") -> None:
-        asker = await self.identities.wait(Call(token))
-        await put(self.node, key, asker)
+        principal = await self.authenticator.wait(Call(token))
+        await put(self.node, key, principal)
 
 
-async def put(node: Node, key: bytes, asker: Asker | None = None) -> int:
+async def put(node: Node, key: bytes, principal: Principal | None = None) -> int:
     request = rpc_pb2.PutRequest(key=key).SerializeToString()
-    return int((await node.submit(CommandKind.PUT, request, asker)).revision)
+    return int((await node.submit(CommandKind.PUT, request, principal)).revision)
 
 
-async def change(node: Node, kind: Change, asker: Asker | None = None, **fields: Any) -> None:
+async def change(
+    node: Node, kind: AuthChange, principal: Principal | None = None, **fields: Any
+) -> None:
     words = "".join(word.title() for word in kind.name.split("_"))
     name = f"Auth{words}Request"
-    await node.users.change(kind, getattr(rpc_pb2, name)(**fields).SerializeToString(), asker)
+    await node.users.change(kind, getattr(rpc_pb2, name)(**fields).SerializeToString(), principal)
 
 
-async def add(node: Node, door: Door, name: str, role: str) -> None:
-    hashed = await door.logins.passwords.hash(name, "")
-    await change(node, Change.USER_ADD, name=name, hashedPassword=hashed)
+async def add(node: Node, frontend: Frontend, name: str, role: str) -> None:
+    hashed = await frontend.logins.passwords.hash(name, "")
+    await change(node, AuthChange.USER_ADD, name=name, hashedPassword=hashed)
     if role != "root":
-        await change(node, Change.ROLE_ADD, name=role)
+        await change(node, AuthChange.ROLE_ADD, name=role)
         perm = {"key": b"k", "permType": "READWRITE"}
-        await change(node, Change.ROLE_GRANT_PERMISSION, name=role, perm=perm)
-    await change(node, Change.USER_GRANT_ROLE, user=name, role=role)
+        await change(node, AuthChange.ROLE_GRANT_PERMISSION, name=role, perm=perm)
+    await change(node, AuthChange.USER_GRANT_ROLE, user=name, role=role)
 
 
 @on_loop
 async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
-        doors = {name: Door(node) for name, node in nodes.by_name.items()}
-        first = doors["a"]
+        frontends = {name: Frontend(node) for name, node in nodes.by_name.items()}
+        first = frontends["a"]
         await add(first.node, first, "root", "root")
         await add(first.node, first, "al", "role")
-        await first.node.users.change(Change.ENABLE, b"", None)
+        await first.node.users.change(AuthChange.ENABLE, b"", None)
         token = ""
         for _ in range(10):
             token = await first.log_in("al")
-            await asyncio.gather(*(door.put(token) for door in doors.values()))
+            await asyncio.gather(*(frontend.put(token) for frontend in frontends.values()))
         with pytest.raises(EtcdError) as refused:
-            await doors["b"].put(token, b"other")
+            await frontends["b"].put(token, b"other")
         assert refused.value == PERMISSION_DENIED
         await nodes.by_name["c"].stop()
         meanwhile = await first.log_in("al")
-        again = Door(await nodes.start("c", nodes.urls("a", "b", "c")))
+        again = Frontend(await nodes.start("c", nodes.urls("a", "b", "c")))
         await until(lambda: again.node.leader_id)
-        await again.identities.begin()
+        await again.authenticator.start()
         for old in (token, meanwhile):
             with pytest.raises(EtcdError) as refused:
                 await again.put(old)
             assert refused.value == INVALID_AUTH_TOKEN
-        await doors["b"].put(token)
+        await frontends["b"].put(token)
         await again.put(await again.log_in("al"))
 
 
@@ -117,18 +119,18 @@ async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path
         old = next(node for node in nodes.by_name.values() if node is not leader)
         await until(lambda: old.machine.members[old.member_id].name)
 
-        async def answer_of_an_old_version(_question: Any) -> list[str]:
+        async def old_version_features(_request: Any) -> list[str]:
             return []
 
-        old.answer("features", answer_of_an_old_version)
-        await leader.users.change(Change.DISABLE, b"", None)
+        old.register_rpc("features", old_version_features)
+        await leader.users.change(AuthChange.DISABLE, b"", None)
         with pytest.raises(EtcdError) as refused:
-            await change(leader, Change.USER_ADD, name="root")
+            await change(leader, AuthChange.USER_ADD, name="root")
         assert refused.value.code is Code.FAILED_PRECONDITION
         assert f"member {old.config.name} does not report it" in refused.value.message
         assert not leader.machine.features
-        old.answer("features", old.duties.features.answer_table()["features"])
-        await change(old, Change.USER_ADD, name="root")
+        old.register_rpc("features", old.background_tasks.features.rpc_handlers()["features"])
+        await change(old, AuthChange.USER_ADD, name="root")
         await put(leader, b"a")
         assert "auth" in leader.machine.features
         assert list(leader.users.state.users) == ["root"]
@@ -142,9 +144,9 @@ async def test_lagging_member_catches_up_before_changing_the_first_user(
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
         late.running.core.applier._paused = True
-        await change(leader, Change.USER_ADD, name="root")
+        await change(leader, AuthChange.USER_ADD, name="root")
         granting = asyncio.create_task(
-            change(late, Change.USER_GRANT_ROLE, user="root", role="root")
+            change(late, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         )
         await asyncio.sleep(0.02)
         late.running.core.applier._paused = False
@@ -158,9 +160,9 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members = list(nodes.by_name.values())
         for node in members:
-            node.answer_first(lambda: None)
-        door = Door(members[0])
-        await add(door.node, door, "root", "root")
+            node.enable_early_responses(lambda: None)
+        frontend = Frontend(members[0])
+        await add(frontend.node, frontend, "root", "root")
         written: list[bytes] = []
         refused = 0
 
@@ -178,11 +180,11 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
 
         writers = [asyncio.create_task(write(members[n % 3], n)) for n in range(12)]
         await until(lambda: len(written) > 100)
-        await door.node.users.change(Change.ENABLE, b"", None)
+        await frontend.node.users.change(AuthChange.ENABLE, b"", None)
         await asyncio.gather(*writers)
         assert refused == len(writers)
         assert not any(node.stopped for node in members)
-        root = await door.identities.wait(Call(await door.log_in("root")))
+        root = await frontend.authenticator.wait(Call(await frontend.log_in("root")))
         await put(members[1], b"last", root)
         request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
         answer = await awaited(lambda done: members[2].range(request, done))
@@ -195,21 +197,21 @@ async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> N
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
-        door, behind = Door(leader), Door(late)
-        await add(leader, door, "root", "root")
-        await add(leader, door, "al", "role")
-        await leader.users.change(Change.ENABLE, b"", None)
-        token = await door.log_in("al")
-        root = await door.identities.wait(Call(await door.log_in("root")))
+        frontend, behind = Frontend(leader), Frontend(late)
+        await add(leader, frontend, "root", "root")
+        await add(leader, frontend, "al", "role")
+        await leader.users.change(AuthChange.ENABLE, b"", None)
+        token = await frontend.log_in("al")
+        root = await frontend.authenticator.wait(Call(await frontend.log_in("root")))
         await behind.put(token)
         applier = late.running.core.applier
         applier._paused = True
-        await change(leader, Change.USER_DELETE, root, name="al")
+        await change(leader, AuthChange.USER_DELETE, root, name="al")
         writing = asyncio.create_task(behind.put(token))
         request = rpc_pb2.RangeRequest(key=b"k")
 
         caller = Call(token)
-        caller.asker = await behind.identities.wait(caller)
+        caller.principal = await behind.authenticator.wait(caller)
         reading = asyncio.create_task(awaited(lambda done: late.range(request, done, caller)))
         await asyncio.sleep(0.05)
         assert "al" in late.users.state.users
@@ -226,8 +228,8 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         late, other = (node for node in nodes.by_name.values() if node is not leader)
-        door = Door(leader)
-        await add(leader, door, "root", "root")
+        frontend = Frontend(leader)
+        await add(leader, frontend, "root", "root")
         lease = await grant(leader, 600)
         await asyncio.gather(late.linearize(), other.linearize())
         for node in nodes.by_name.values():
@@ -236,15 +238,15 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
         appliers = [node.running.core.applier for node in (leader, late)]
         for applier in appliers:
             applier._paused = True
-        await other.users.change(Change.ENABLE, b"", None)
-        asked = [asyncio.create_task(keep_alive(node, lease)) for node in (leader, late)]
+        await other.users.change(AuthChange.ENABLE, b"", None)
+        pending = [asyncio.create_task(keep_alive(node, lease)) for node in (leader, late)]
         await asyncio.sleep(0.05)
         assert not leader.users.state.enabled
-        assert leader.renew_at_once(lease) == 0
-        assert not any(task.done() for task in asked), "the leader has not applied the change yet"
+        assert leader.try_renew(lease) == 0
+        assert not any(task.done() for task in pending), "the leader has not applied the change yet"
         appliers[0]._paused = False
         leader.running.loop.wake()
-        for refused in await asyncio.gather(*asked, return_exceptions=True):
+        for refused in await asyncio.gather(*pending, return_exceptions=True):
             assert refused == USER_EMPTY
         assert not late.users.state.enabled
         for node in nodes.by_name.values():
@@ -253,7 +255,7 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
             assert raised.value == USER_EMPTY
             found = await awaited(lambda done, node=node: node.lease_keep_alive(lease, done, True))
             assert found == 600, "already authorized by the receiving member"
-            assert node.renew_at_once(lease) == 0
+            assert node.try_renew(lease) == 0
         appliers[1]._paused = False
         late.running.loop.wake()
 
@@ -263,19 +265,19 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
-        await add(leader, Door(leader), "root", "root")
+        await add(leader, Frontend(leader), "root", "root")
         lease = await grant(leader, 600)
         request = rpc_pb2.PutRequest(key=b"told", lease=lease).SerializeToString()
         await leader.submit(CommandKind.PUT, request)
         await late.linearize()
-        calls = Calls(build_api(late, None, CONFIG).table)
+        calls = InProcessCalls(build_api(late, None, CONFIG).table)
         applier = late.running.core.applier
         applier._paused = True
-        await leader.users.change(Change.ENABLE, b"", None)
+        await leader.users.change(AuthChange.ENABLE, b"", None)
         times = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True).SerializeToString()
-        asked = [
+        pending = [
             asyncio.create_task(
-                calls.ask(f"/etcdserverpb.Lease/{name}", what, Caller({}, "", None))
+                calls.call_raw(f"/etcdserverpb.Lease/{name}", what, CallerInfo({}, "", None))
             )
             for name, what in (("LeaseTimeToLive", times), ("LeaseLeases", b""))
         ]
@@ -283,25 +285,25 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         assert not late.users.state.enabled
         applier._paused = False
         late.running.loop.wake()
-        assert await asyncio.gather(*asked, return_exceptions=True) == [USER_EMPTY, USER_EMPTY]
+        assert await asyncio.gather(*pending, return_exceptions=True) == [USER_EMPTY, USER_EMPTY]
 
 
 @on_loop
 async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         left, *others = nodes.by_name.values()
-        door = Door(left)
-        await add(left, door, "root", "root")
-        await add(left, door, "al", "role")
-        await left.users.change(Change.ENABLE, b"", None)
-        token = await door.log_in("al")
-        await door.put(token)
+        frontend = Frontend(left)
+        await add(left, frontend, "root", "root")
+        await add(left, frontend, "al", "role")
+        await left.users.change(AuthChange.ENABLE, b"", None)
+        token = await frontend.log_in("al")
+        await frontend.put(token)
         await asyncio.gather(*(node.stop() for node in others))
         await until(lambda: not left.leader_id)
         left.running.core.rounds._timeout_s = 0.5
-        logging_in = asyncio.create_task(door.log_in("al"))
+        logging_in = asyncio.create_task(frontend.log_in("al"))
         caller = Call(token)
-        caller.asker = await door.identities.wait(caller)
+        caller.principal = await frontend.authenticator.wait(caller)
 
         async def read(key: bytes) -> list[bytes]:
             request = rpc_pb2.RangeRequest(key=key, serializable=True)
@@ -322,12 +324,12 @@ async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> Non
 async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     async with running(tmp_path / "old", "a") as nodes:
-        door = Door(nodes.by_name["a"])
-        await add(door.node, door, "root", "root")
-        await door.node.users.change(Change.ENABLE, b"", None)
-        token = await door.log_in("root")
-        revision = door.node.users.state.revision
-        chunks = [chunk async for chunk, _ in snapshot_chunks(door.node)]
+        frontend = Frontend(nodes.by_name["a"])
+        await add(frontend.node, frontend, "root", "root")
+        await frontend.node.users.change(AuthChange.ENABLE, b"", None)
+        token = await frontend.log_in("root")
+        revision = frontend.node.users.state.revision
+        chunks = [chunk async for chunk, _ in snapshot_chunks(frontend.node)]
     backup.write_bytes(b"".join(chunks))
     for users in (True, False):
         nodes = Nodes(tmp_path / f"new-{users}")
@@ -345,7 +347,7 @@ async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> N
             users=users,
         )
         try:
-            again = Door(await nodes.start("n", cluster))
+            again = Frontend(await nodes.start("n", cluster))
             state = again.node.users.state
             if users:
                 assert (state.enabled, state.revision) == (True, revision)
@@ -399,10 +401,10 @@ async def test_no_secret_is_on_disk_or_in_the_log(
             token = rpc_pb2.AuthenticateResponse.FromString(answer).token
             create = tokens_pb2.CreateTokenRequest(name="lasting", user="root")
             made = await call("/kvstore.auth.v1.Tokens/Create", create, token)
-            lasting = tokens_pb2.CreateTokenResponse.FromString(made).secret
-            await call("/etcdserverpb.KV/Put", rpc_pb2.PutRequest(key=b"seen"), lasting)
+            long_lived = tokens_pb2.CreateTokenResponse.FromString(made).secret
+            await call("/etcdserverpb.KV/Put", rpc_pb2.PutRequest(key=b"seen"), long_lived)
         await front.stop(0)
-    secrets += [token.partition(".")[0], lasting]
+    secrets += [token.partition(".")[0], long_lived]
     files = contents(tmp_path)
     assert any(b"seen" in content for content in files)
     for secret in secrets:

@@ -16,7 +16,7 @@ from kvstore.store.machine.jobs import run
 from tests.unit.doors.grpc.client import created, op_delete, op_put, op_range, op_txn
 
 
-def refusal(*ops: rpc_pb2.RequestOp, max_ops: int = 128) -> EtcdError | None:
+def txn_error(*ops: rpc_pb2.RequestOp, max_ops: int = 128) -> EtcdError | None:
     """Returns the error of `check_txn` for these operations, which must be the same in both
     branches."""
     outcomes: list[EtcdError | None] = []
@@ -68,15 +68,15 @@ ALLOWED = [
 
 @pytest.mark.parametrize("ops", [case[1] for case in DUPLICATES], ids=[c[0] for c in DUPLICATES])
 def test_a_key_may_not_change_twice(ops: list[rpc_pb2.RequestOp]) -> None:
-    assert refusal(*ops) == errors.DUPLICATE_KEY
+    assert txn_error(*ops) == errors.DUPLICATE_KEY
 
 
 @pytest.mark.parametrize("ops", [case[1] for case in ALLOWED], ids=[c[0] for c in ALLOWED])
 def test_non_overlapping_operations_are_allowed(ops: list[rpc_pb2.RequestOp]) -> None:
-    assert refusal(*ops) is None
+    assert txn_error(*ops) is None
 
 
-class Roomy:
+class FakeNode:
     """A node whose quota allows writes of up to `room_bytes`."""
 
     def __init__(self, room_bytes: int = 10**9) -> None:
@@ -88,10 +88,10 @@ class Roomy:
 
 def outcome(request: rpc_pb2.TxnRequest, room_bytes: int, max_ops: int, *, plain: bool) -> object:
     """Returns the result of validating a transaction by the fast path or by the general one."""
-    node: Any = Roomy(room_bytes)
+    node: Any = FakeNode(room_bytes)
     try:
         if plain:
-            return validation.check_plain_txn(node, request, max_ops)
+            return validation.check_simple_txn(node, request, max_ops)
         validation.check_quota(node, run(validation.txn_cost(request)))
         run(validation.check_txn(request, max_ops))
     except EtcdError as error:
@@ -108,9 +108,9 @@ def test_fast_path_agrees_with_general_validation() -> None:
     for success, failure, compare in itertools.product(lists, lists, compares):
         request = rpc_pb2.TxnRequest(compare=compare, success=success, failure=failure)
         for room_bytes, max_ops in ((10**9, 128), (257, 128), (10**9, 2), (10**9, 0)):
-            said = outcome(request, room_bytes, max_ops, plain=True)
-            assert said == outcome(request, room_bytes, max_ops, plain=False), request
-            found.add(said)
+            result = outcome(request, room_bytes, max_ops, plain=True)
+            assert result == outcome(request, room_bytes, max_ops, plain=False), request
+            found.add(result)
     assert len(found) == 7, "success and every error except duplicate key"
     for ops in ([op_put(A), op_put(A)], [op_txn([], [op_put(b"")])]):
         assert outcome(rpc_pb2.TxnRequest(failure=ops), 0, 0, plain=True) is False
@@ -125,46 +125,46 @@ def test_overlap_detection_agrees_with_brute_force() -> None:
     """Compares the interval set with the definition on random flat transactions."""
     choose = random.Random(11)
     keys = [bytes((letter,)) for letter in b"abcdefgh"]
-    refused = 0
+    rejected = 0
     for _ in range(2000):
         puts = choose.sample(keys, choose.randint(1, 2))
         deletes = [(choose.choice(keys), choose.choice(keys)) for _ in range(choose.randint(1, 4))]
         ops = [op_put(key) for key in puts] + [op_delete(*ends) for ends in deletes]
         choose.shuffle(ops)
         clash = any(start <= key < stop for key, (start, stop) in itertools.product(puts, deletes))
-        assert refusal(*ops) == (errors.DUPLICATE_KEY if clash else None), ops
-        refused += clash
-    assert 400 < refused < 1600
+        assert txn_error(*ops) == (errors.DUPLICATE_KEY if clash else None), ops
+        rejected += clash
+    assert 400 < rejected < 1600
 
 
 def test_nested_transactions_get_the_remaining_budget() -> None:
     inner = op_txn([], [op_range(A)] * 3)
-    assert refusal(inner, max_ops=4) is None
-    assert refusal(inner, max_ops=3) == errors.TOO_MANY_OPS
-    assert refusal(op_range(A), inner, max_ops=4) == errors.TOO_MANY_OPS
+    assert txn_error(inner, max_ops=4) is None
+    assert txn_error(inner, max_ops=3) == errors.TOO_MANY_OPS
+    assert txn_error(op_range(A), inner, max_ops=4) == errors.TOO_MANY_OPS
     compares = rpc_pb2.TxnRequest(compare=[created(A, 0)] * 5)
     with pytest.raises(EtcdError, match="too many operations"):
         run(validation.check_txn(compares, 4))
 
 
 def test_nested_operations_are_checked() -> None:
-    assert refusal(op_txn([], [op_put(b"")])) == errors.EMPTY_KEY
-    assert refusal(op_txn([created(b"", 0)])) == errors.EMPTY_KEY
-    assert refusal(op_delete(b"")) == errors.EMPTY_KEY
-    assert refusal(op_range(A, sort_order=9)) == errors.INVALID_SORT_OPTION
-    assert refusal(op_put(A, b"v", ignore_value=True)) == errors.VALUE_PROVIDED
-    assert refusal(op_txn([], [rpc_pb2.RequestOp()])) == errors.KEY_NOT_FOUND
+    assert txn_error(op_txn([], [op_put(b"")])) == errors.EMPTY_KEY
+    assert txn_error(op_txn([created(b"", 0)])) == errors.EMPTY_KEY
+    assert txn_error(op_delete(b"")) == errors.EMPTY_KEY
+    assert txn_error(op_range(A, sort_order=9)) == errors.INVALID_SORT_OPTION
+    assert txn_error(op_put(A, b"v", ignore_value=True)) == errors.VALUE_PROVIDED
+    assert txn_error(op_txn([], [rpc_pb2.RequestOp()])) == errors.KEY_NOT_FOUND
 
 
 def test_count_and_key_errors_take_precedence_over_duplicates() -> None:
-    assert refusal(op_put(A), op_put(A), op_put(b"")) == errors.EMPTY_KEY
-    assert refusal(op_put(A), op_put(A), max_ops=1) == errors.TOO_MANY_OPS
+    assert txn_error(op_put(A), op_put(A), op_put(b"")) == errors.EMPTY_KEY
+    assert txn_error(op_put(A), op_put(A), max_ops=1) == errors.TOO_MANY_OPS
 
 
 def test_large_transactions_are_checked_quickly() -> None:
     deletes = [op_delete(b"%06d" % number) for number in range(0, 20_000, 2)]
     puts = [op_put(b"%06d" % number) for number in range(1, 20_000, 2)]
-    assert refusal(*deletes, *puts, max_ops=10**6) is None
+    assert txn_error(*deletes, *puts, max_ops=10**6) is None
 
 
 def test_read_only_and_serializable() -> None:

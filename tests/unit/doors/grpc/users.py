@@ -34,9 +34,9 @@ class World:
 
     def __init__(self, channel: grpc.Channel) -> None:
         self.channel = channel
-        self.nobody = Client(channel)
+        self.anonymous = Client(channel)
         self.clients: dict[str, Client] = {}
-        root = self.root = self.nobody
+        root = self.root = self.anonymous
         self.add("root")
         self.auth("UserGrantRole", user="root", role="root")
         for name, kind in (("ro", READ), ("wo", WRITE), ("rw", READ_WRITE)):
@@ -55,14 +55,14 @@ class World:
 
     def __getitem__(self, name: str) -> Client:
         """Returns a user's client. "" is the anonymous client."""
-        return self.clients[name] if name else self.nobody
+        return self.clients[name] if name else self.anonymous
 
-    def auth(self, name: str, /, who: Client | None = None, **fields: Any) -> Any:
+    def auth(self, name: str, /, client: Client | None = None, **fields: Any) -> Any:
         """Calls the Auth service, as root by default."""
         short = name if name.startswith("Auth") else f"Auth{name}"
         request = getattr(rpc_pb2, f"{short}Request")(**fields)
         response = getattr(rpc_pb2, f"{short}Response")
-        return (who or self.root).unary(f"/etcdserverpb.Auth/{name}", request, response)
+        return (client or self.root).unary(f"/etcdserverpb.Auth/{name}", request, response)
 
     def add(self, user: str, role: str = "", *permissions: tuple[int, bytes, bytes]) -> None:
         """Adds a user whose password is its name, optionally with a new role that has these
@@ -82,12 +82,12 @@ class World:
     def token(self, user: str, password: str | None = None) -> str:
         """Logs in and returns the token."""
         word = user if password is None else password
-        return str(self.auth("Authenticate", self.nobody, name=user, password=word).token)
+        return str(self.auth("Authenticate", self.anonymous, name=user, password=word).token)
 
     def log_in(self, user: str, password: str | None = None) -> Client:
         """Returns a client logged in as `user`."""
-        return self.bearing(self.token(user, password))
+        return self.with_token(self.token(user, password))
 
-    def bearing(self, token: str, name: str = "token") -> Client:
+    def with_token(self, token: str, name: str = "token") -> Client:
         """Returns a client that sends `token`."""
         return Client(self.channel, [(name, token)])

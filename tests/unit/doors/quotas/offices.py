@@ -9,31 +9,39 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
-from kvstore.doors.grpc.gateway_calls import Caller, Calls
-from kvstore.doors.grpc.services.registration import Api, build_api
-from kvstore.doors.quotas.service import LimitsService
+from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
+from kvstore.doors.grpc.services.registration import GrpcApi, build_api
+from kvstore.doors.quotas.service import QuotaService
 from kvstore.pb import authorization_pb2, gateway_pb2
 from kvstore.security.settings import LoginConfig
-from tests.unit.registry.world import World, world
+from tests.unit.registry.world import RegistryCluster, registry_cluster
 
-__all__ = ("CHECK", "NOBODY", "Answered", "Offices", "answered", "offices", "question")
+__all__ = (
+    "CHECK",
+    "ANONYMOUS",
+    "CheckResult",
+    "QuotaCluster",
+    "decode_response",
+    "quota_cluster",
+    "check_request",
+)
 
 CHECK = "/envoy.service.auth.v3.Authorization/Check"
-NOBODY = Caller({}, "test", 10.0)
+ANONYMOUS = CallerInfo({}, "test", 10.0)
 
 
-class Answered(NamedTuple):
+class CheckResult(NamedTuple):
     """A decoded CheckResponse."""
 
     status: int
     headers: dict[str, str]
     """Headers for the client."""
-    program: dict[str, str]
+    upstream_headers: dict[str, str]
     """Headers for the upstream service."""
     body: str
 
 
-def question(key: str | None, **extensions: str) -> bytes:
+def check_request(key: str | None, **extensions: str) -> bytes:
     """Returns an encoded CheckRequest as Envoy sends it."""
     request = authorization_pb2.CheckRequest()
     headers = request.attributes.request.http.headers
@@ -47,16 +55,16 @@ def question(key: str | None, **extensions: str) -> bytes:
     return encoded
 
 
-def answered(body: bytes) -> Answered:
-    answer = authorization_pb2.CheckResponse.FromString(body)
-    if answer.HasField("denied_response"):
-        denied = answer.denied_response
-        assert answer.status.code
-        return Answered(denied.status.code, _headers(denied.headers), {}, denied.body)
-    assert not answer.status.code
-    passes = answer.ok_response
+def decode_response(body: bytes) -> CheckResult:
+    response = authorization_pb2.CheckResponse.FromString(body)
+    if response.HasField("denied_response"):
+        denied = response.denied_response
+        assert response.status.code
+        return CheckResult(denied.status.code, _headers(denied.headers), {}, denied.body)
+    assert not response.status.code
+    passes = response.ok_response
     assert list(passes.headers_to_remove) == ["x-api-key"]
-    return Answered(200, _headers(passes.response_headers_to_add), _headers(passes.headers), "")
+    return CheckResult(200, _headers(passes.response_headers_to_add), _headers(passes.headers), "")
 
 
 def _headers(options: Sequence[Any]) -> dict[str, str]:
@@ -64,34 +72,36 @@ def _headers(options: Sequence[Any]) -> dict[str, str]:
     return {each.header.key: each.header.value for each in options}
 
 
-class Offices:
+class QuotaCluster:
     """The quota services of a cluster, by member name."""
 
-    def __init__(self, made: World, logins: LoginConfig | None) -> None:
-        self.world = made
-        self.apis: dict[str, Api] = {}
-        self.services: dict[str, LimitsService] = {}
-        for name, registry in made.registries.items():
+    def __init__(self, members: RegistryCluster, logins: LoginConfig | None) -> None:
+        self.world = members
+        self.apis: dict[str, GrpcApi] = {}
+        self.services: dict[str, QuotaService] = {}
+        for name, registry in members.registries.items():
             api = self.apis[name] = build_api(registry.node, registry.service, logins)
-            self.services[name] = LimitsService(registry.service, api)
+            self.services[name] = QuotaService(registry.service, api)
             self.services[name].register()
 
-    async def check(self, member: str, key: str | None, **extensions: str) -> Answered:
-        calls = Calls(self.apis[member].table)
-        return answered(await calls.ask(CHECK, question(key, **extensions), NOBODY))
+    async def check(self, member: str, key: str | None, **extensions: str) -> CheckResult:
+        calls = InProcessCalls(self.apis[member].table)
+        return decode_response(
+            await calls.call_raw(CHECK, check_request(key, **extensions), ANONYMOUS)
+        )
 
-    async def tell(self, name: str, member: str = "a", /, **fields: Any) -> Any:
+    async def admin(self, name: str, member: str = "a", /, **fields: Any) -> Any:
         """Calls a method of the Gateway service."""
         request: Message = getattr(gateway_pb2, f"{name}Request")(**fields)
         path = f"/kvstore.gateway.v1.Gateway/{name}"
-        calls = Calls(self.apis[member].table)
-        answer = await calls.ask(path, request.SerializeToString(), NOBODY)
-        return getattr(gateway_pb2, f"{name}Response").FromString(answer)
+        calls = InProcessCalls(self.apis[member].table)
+        response = await calls.call_raw(path, request.SerializeToString(), ANONYMOUS)
+        return getattr(gateway_pb2, f"{name}Response").FromString(response)
 
     async def key(self, client: str, plan: str = "gold", **calls: int) -> str:
         """Creates or replaces a plan, creates a client on it, and returns its API key."""
-        await self.tell("SetPlan", plan={"name": plan, **calls})
-        return str((await self.tell("CreateKey", client=client, plan=plan)).key)
+        await self.admin("SetPlan", plan={"name": plan, **calls})
+        return str((await self.admin("CreateKey", client=client, plan=plan)).key)
 
     def leader(self) -> str:
         """Returns the leader's name."""
@@ -99,11 +109,11 @@ class Offices:
 
 
 @asynccontextmanager
-async def offices(
+async def quota_cluster(
     directory: Path, *names: str, logins: LoginConfig | None = None, **settings: Any
-) -> AsyncIterator[Offices]:
-    async with world(directory, *(names or ("a",)), **settings) as made:
-        opened = Offices(made, logins)
+) -> AsyncIterator[QuotaCluster]:
+    async with registry_cluster(directory, *(names or ("a",)), **settings) as members:
+        opened = QuotaCluster(members, logins)
         try:
             yield opened
         finally:

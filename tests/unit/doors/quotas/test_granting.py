@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.doors.quotas.granting import Granting
+from kvstore.doors.quotas.granting import GrantServer
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
-from kvstore.mesh.plans.book import Book
+from kvstore.mesh.plans.book import PlanIndex
 from kvstore.mesh.plans.names import client_key, plan_key
 from kvstore.mesh.plans.records import Client, encode_client
 from kvstore.store.machine import BatchFailure
@@ -40,60 +40,60 @@ class Log:
         return SimpleNamespace(outcomes=[SimpleNamespace(failure=self.failure) for _ in items])
 
 
-def granting(log: Log) -> Granting:
-    book = Book()
-    book.put(plan_key("small"), b'{"per_day":50}')
+def grant_server(log: Log) -> GrantServer:
+    index = PlanIndex()
+    index.put(plan_key("small"), b'{"per_day":50}')
     for name in CLIENTS:
-        book.put(client_key(name), encode_client(Client(name, "small", ())))
+        index.put(client_key(name), encode_client(Client(name, "small", ())))
 
     async def in_step() -> None:
         pass
 
-    catalog: Any = SimpleNamespace(gateway={}, wait_in_step=in_step)
-    return Granting(log, catalog, book)  # type: ignore[arg-type]
+    catalog: Any = SimpleNamespace(gateway={}, wait_in_sync=in_step)
+    return GrantServer(log, catalog, index)  # type: ignore[arg-type]
 
 
 @pytest.mark.timeout(20)
 @on_loop
 async def test_grants_during_a_write_share_the_next_entry() -> None:
     log = Log()
-    made = granting(log)
+    server = grant_server(log)
 
-    async def ask(name: str, later: int) -> int:
+    async def request(name: str, later: int) -> int:
         for _ in range(later):
             await asyncio.sleep(0)
-        ((calls, *_),) = await made.answer([[[name, 1]], []])
+        ((calls, *_),) = await server.handle([[[name, 1]], []])
         return int(calls)
 
-    waves = [ask(name, later) for later in range(12) for name in CLIENTS]
+    waves = [request(name, later) for later in range(12) for name in CLIENTS]
     assert set(await asyncio.gather(*waves)) == {1}
     assert len(log.entries) < 12
-    await made.close()
+    await server.close()
 
 
 @on_loop
 async def test_allowance_returned_for_revoked_client_leaves_no_state() -> None:
-    made = granting(Log())
-    assert (await made.answer([[["c1", 1]], []]))[0][0] == 1
-    made.forget("c1")
-    made._book.put(client_key("c1"), None)
-    assert await made.answer([[], [["c1", [[86_400_000, 0]], 1]]]) == []
-    assert not made._ledger._accounts
-    await made.close()
+    server = grant_server(Log())
+    assert (await server.handle([[["c1", 1]], []]))[0][0] == 1
+    server.remove("c1")
+    server._index.put(client_key("c1"), None)
+    assert await server.handle([[], [["c1", [[86_400_000, 0]], 1]]]) == []
+    assert not server._ledger._accounts
+    await server.close()
 
 
 @on_loop
 async def test_nothing_is_granted_after_losing_leadership() -> None:
     log = Log()
-    made = granting(log)
+    server = grant_server(log)
     log.failure = BatchFailure.VOID
     with pytest.raises(EtcdError) as refused:
-        await made.answer([[["c1", 1]], []])
+        await server.handle([[["c1", 1]], []])
     assert refused.value == NOT_PRIMARY_LESSOR
     log.failure = BatchFailure.NO_SPACE
-    assert (await made.answer([[["c1", 1]], []]))[0][0] == 1, "a full database blocks no request"
+    assert (await server.handle([[["c1", 1]], []]))[0][0] == 1, "a full database blocks no request"
     log.is_leader = False
     with pytest.raises(EtcdError):
-        await made.answer([[["c1", 1]], []])
+        await server.handle([[["c1", 1]], []])
     with pytest.raises(EtcdError, match="malformed"):
-        await made.answer([[["c1", -1]], []])
+        await server.handle([[["c1", -1]], []])

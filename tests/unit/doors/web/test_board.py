@@ -9,10 +9,10 @@ from typing import Any, cast
 import pytest
 
 from kvstore.doors.http import turns
-from kvstore.doors.web.board import Board
+from kvstore.doors.web.board import ServiceList
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import ServiceName
-from kvstore.registry.catalog import Catalog, Entry
+from kvstore.registry.catalog import Catalog, CatalogEntry
 from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.patches
@@ -21,12 +21,12 @@ NAMES = [ServiceName("default", f"s{number}") for number in range(5)]
 
 
 class Service:
-    def __init__(self, entry: Entry) -> None:
+    def __init__(self, entry: CatalogEntry) -> None:
         self.revision = entry.revision
         self.entries = {entry.name.id: entry}
 
 
-class Shelf:
+class FakeCatalog:
     """The part of a catalog that the service list reads."""
 
     def __init__(self) -> None:
@@ -38,14 +38,14 @@ class Shelf:
 
     def put(self, name: ServiceName, version: str) -> None:
         instance = Instance(*name, id="i", address="h", ports={"main": 1}, version=version)
-        entry = Entry(instance.name, encode(instance), self.revision, 0, self.revision)
+        entry = CatalogEntry(instance.name, encode(instance), self.revision, 0, self.revision)
         self.services[name] = Service(entry)
 
     def service(self, name: ServiceName) -> Service | None:
         return self.services.get(name)
 
-    def subscribe(self, told: Any) -> Any:
-        self.told = told
+    def subscribe(self, callback: Any) -> Any:
+        self.callback = callback
         return self
 
     def close(self) -> None:
@@ -56,51 +56,51 @@ class Shelf:
 
 
 @pytest.fixture
-def shelf(monkeypatch: pytest.MonkeyPatch) -> Shelf:
-    monkeypatch.setattr(turns, "TURN_S", -1.0)  # yield after every item
-    return Shelf()
+def catalog(monkeypatch: pytest.MonkeyPatch) -> FakeCatalog:
+    monkeypatch.setattr(turns, "TIME_SLICE_S", -1.0)  # yield after every item
+    return FakeCatalog()
 
 
 @on_loop
-async def test_canceled_refresh_loses_no_service(shelf: Shelf) -> None:
-    board = Board(cast("Catalog", shelf))
-    asked = asyncio.ensure_future(board.lines())
+async def test_canceled_refresh_loses_no_service(catalog: FakeCatalog) -> None:
+    service_list = ServiceList(cast("Catalog", catalog))
+    pending = asyncio.ensure_future(service_list.rows())
     for _ in range(3):
         await asyncio.sleep(0)
-    asked.cancel()
+    pending.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await asked
-    assert [each.name for each in await board.lines()] == NAMES
-    board.close()
+        await pending
+    assert [each.name for each in await service_list.rows()] == NAMES
+    service_list.close()
 
 
 @on_loop
-async def test_change_during_refresh_is_reported(shelf: Shelf) -> None:
-    board = Board(cast("Catalog", shelf))
-    await board.lines()
-    shelf.revision = 11
-    shelf.told(None)
-    asked = asyncio.ensure_future(board.lines())
+async def test_change_during_refresh_is_reported(catalog: FakeCatalog) -> None:
+    service_list = ServiceList(cast("Catalog", catalog))
+    await service_list.rows()
+    catalog.revision = 11
+    catalog.callback(None)
+    pending = asyncio.ensure_future(service_list.rows())
     for _ in range(3):
         await asyncio.sleep(0)
-    shelf.revision = 12
+    catalog.revision = 12
     gone, changed = NAMES[-2:]
-    deltas = [next(iter(shelf.services[each].entries.values())) for each in (gone, changed)]
-    del shelf.services[gone]
-    shelf.put(changed, "2")
-    shelf.told(deltas)
-    await asked
+    deltas = [next(iter(catalog.services[each].entries.values())) for each in (gone, changed)]
+    del catalog.services[gone]
+    catalog.put(changed, "2")
+    catalog.callback(deltas)
+    await pending
     # This client received everything up to revision 11 from another member.
-    news = await board.news(11)
-    assert ([each.name for each in news.lines], news.gone) == ([changed], [gone])
-    board.close()
+    changes = await service_list.changes_since(11)
+    assert ([each.name for each in changes.rows], changes.removed) == ([changed], [gone])
+    service_list.close()
 
 
 @on_loop
-async def test_cursors_sort_like_rows(shelf: Shelf) -> None:
+async def test_cursors_sort_like_rows(catalog: FakeCatalog) -> None:
     for name in (ServiceName("shop", "z"), ServiceName("shop-eu", "a"), ServiceName("shop", "a-b")):
-        shelf.put(name, "1")
-    board = Board(cast("Catalog", shelf))
-    places = [each.place for each in await board.lines()]
-    assert places == sorted(places)
-    board.close()
+        catalog.put(name, "1")
+    service_list = ServiceList(cast("Catalog", catalog))
+    cursors = [each.cursor for each in await service_list.rows()]
+    assert cursors == sorted(cursors)
+    service_list.close()

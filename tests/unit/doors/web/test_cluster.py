@@ -10,23 +10,23 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.metrics import Durations
-from kvstore.doors.grpc.gateway_calls import Caller
-from kvstore.doors.grpc.gateway_calls import Calls as Methods
+from kvstore.base.metrics import FastHistogram
+from kvstore.doors.grpc.gateway_calls import CallerInfo
+from kvstore.doors.grpc.gateway_calls import InProcessCalls as Methods
 from kvstore.doors.web import limits
 from kvstore.doors.web.openapi import describe
 from kvstore.mesh.figures import (
-    ONLOOKERS_PREFIX,
+    WATCHERS_PREFIX,
     Callee,
-    Calls,
-    Report,
+    RequestStats,
+    TrafficReport,
     report_key,
     write_report,
 )
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.store.machine import CommandKind
 from tests.support.site import site
-from tests.unit.doors.web.test_services import ask
+from tests.unit.doors.web.test_services import fetch_json
 from tests.unit.store.node.on_loop import on_loop
 
 POLICY = b"""
@@ -47,10 +47,10 @@ async def test_every_member_reports_its_statistics(
     async with site(tmp_path, "a", "b", "c") as opened:
 
         async def members() -> dict[str, Any]:
-            told = await ask(opened, "GET", "/api/v1/cluster")
-            assert told["healthy"]
-            assert told["leader"] in "abc"
-            return {each["name"]: each for each in told["members"]}
+            body = await fetch_json(opened, "GET", "/api/v1/cluster")
+            assert body["healthy"]
+            assert body["leader"] in "abc"
+            return {each["name"]: each for each in body["members"]}
 
         assert [each["answers"] for each in (await members()).values()] == [True] * 3
         for _ in range(3):
@@ -71,27 +71,27 @@ async def test_every_member_reports_its_statistics(
 @on_loop
 async def test_mesh_traffic_is_reported_while_it_is_viewed(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
-        told = await ask(opened, "GET", "/api/v1/mesh/calls")
-        assert told["calls"] == []
+        body = await fetch_json(opened, "GET", "/api/v1/mesh/calls")
+        assert body["calls"] == []
         # The viewer key makes the agents report.
-        prefix = ONLOOKERS_PREFIX.decode()
-        (onlooker,) = (await ask(opened, "GET", f"/api/v1/keys?prefix={prefix}"))["keys"]
-        assert onlooker["lease"]
-        calls = {Callee("payment.default", 8080): Calls({"2xx": 9, "5xx": 1}, {2.0: 10})}
+        prefix = WATCHERS_PREFIX.decode()
+        (viewer,) = (await fetch_json(opened, "GET", f"/api/v1/keys?prefix={prefix}"))["keys"]
+        assert viewer["lease"]
+        calls = {Callee("payment.default", 8080): RequestStats({"2xx": 9, "5xx": 1}, {2.0: 10})}
         key = report_key("default", "order", "o1").decode()
-        report = write_report(Report(2.0, calls)).encode()
-        await ask(opened, "PUT", f"/api/v1/keys/{key}", data=report)
+        report = write_report(TrafficReport(2.0, calls)).encode()
+        await fetch_json(opened, "PUT", f"/api/v1/keys/{key}", data=report)
         await asyncio.sleep(limits.TRAFFIC_S)
-        (way,) = (await ask(opened, "GET", "/api/v1/mesh/calls"))["calls"]
-        assert (way["caller"], way["callee"], way["failed"]) == ("order", "payment.default", 0.1)
+        (edge,) = (await fetch_json(opened, "GET", "/api/v1/mesh/calls"))["calls"]
+        assert (edge["caller"], edge["callee"], edge["failed"]) == ("order", "payment.default", 0.1)
 
         request = pb.ApplyRequest(files=[pb.File(name="f", content=POLICY)]).SerializeToString()
         methods = Methods(opened.apis["a"].table)
-        await methods.ask("/kvstore.mesh.v1.Mesh/Apply", request, Caller({}, "", None))
-        (policy,) = (await ask(opened, "GET", "/api/v1/mesh/policies"))["policies"]
+        await methods.call_raw("/kvstore.mesh.v1.Mesh/Apply", request, CallerInfo({}, "", None))
+        (policy,) = (await fetch_json(opened, "GET", "/api/v1/mesh/policies"))["policies"]
         assert (policy["kind"], policy["metadata"]["name"]) == ("VirtualService", "payment")
-        told = await ask(opened, "GET", "/api/v1/mesh/proxies")
-        assert (told["proxies"], told["silent_members"]) == ([], [])
+        body = await fetch_json(opened, "GET", "/api/v1/mesh/proxies")
+        assert (body["proxies"], body["silent_members"]) == ([], [])
 
 
 @pytest.mark.patches
@@ -111,29 +111,29 @@ async def test_interrupted_mesh_view_does_not_block_later_reports(
 
         with monkeypatch.context() as patched:
             patched.setattr(registry.node, "submit", leave)
-            await ask(opened, "GET", "/api/v1/mesh/calls")
-        await ask(opened, "GET", "/api/v1/mesh/calls")
-        told = await ask(opened, "GET", f"/api/v1/keys?prefix={ONLOOKERS_PREFIX.decode()}")
-        assert len(told["keys"]) == 1
+            await fetch_json(opened, "GET", "/api/v1/mesh/calls")
+        await fetch_json(opened, "GET", "/api/v1/mesh/calls")
+        body = await fetch_json(opened, "GET", f"/api/v1/keys?prefix={WATCHERS_PREFIX.decode()}")
+        assert len(body["keys"]) == 1
 
 
 def test_openapi_references_and_operation_ids_are_consistent() -> None:
-    told = describe()
-    text = json.dumps(told)
+    body = describe()
+    text = json.dumps(body)
     assert set(re.findall(r'"#/components/schemas/(\w+)"', text)) == {
-        *told["components"]["schemas"]
+        *body["components"]["schemas"]
     }
-    names = [each["operationId"] for path in told["paths"].values() for each in path.values()]
+    names = [each["operationId"] for path in body["paths"].values() for each in path.values()]
     assert len(set(names)) == len(names)
 
 
 def test_durations_report_percentiles() -> None:
-    durations = Durations((1.0, 2.0, 4.0))
-    assert durations.within(0.5) is None
+    durations = FastHistogram((1.0, 2.0, 4.0))
+    assert durations.quantile(0.5) is None
     for seconds in (0.5, 0.6, 1.5, 9.0):
         durations.add(seconds)
-    assert [durations.within(share) for share in (0.5, 0.75, 1.0)] == [1.0, 2.0, 4.0]
+    assert [durations.quantile(share) for share in (0.5, 0.75, 1.0)] == [1.0, 2.0, 4.0]
     before = durations.counts
-    assert durations.within(0.5, before) is None
+    assert durations.quantile(0.5, before) is None
     durations.add(3.0)
-    assert durations.within(0.99, before) == 4.0
+    assert durations.quantile(0.99, before) == 4.0

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvstore.doors.web import limits
-from tests.support.doors import Doors
+from tests.support.doors import Frontends
 from tests.support.site import site
-from tests.unit.doors.web.test_services import ask, refused
+from tests.unit.doors.web.test_services import fetch_error, fetch_json
 from tests.unit.store.node.on_loop import on_loop
 
 
@@ -51,24 +51,24 @@ class Stream:
 
 @asynccontextmanager
 async def listening(
-    opened: Doors, query: str = "", last: int = 0, member: str = ""
+    opened: Frontends, query: str = "", last: int = 0, member: str = ""
 ) -> AsyncIterator[Stream]:
     headers = {"Last-Event-ID": str(last)} if last else {}
     url = opened.urls[member or next(iter(opened.urls))]
-    async with opened.session.get(f"{url}/api/v1/events{query}", headers=headers) as answer:
-        assert answer.status == 200, await answer.text()
-        stream = Stream(answer.content)
-        await answer.content.readuntil(b"\n\n")
+    async with opened.session.get(f"{url}/api/v1/events{query}", headers=headers) as response:
+        assert response.status == 200, await response.text()
+        stream = Stream(response.content)
+        await response.content.readuntil(b"\n\n")
         yield stream
 
 
-async def register(opened: Doors, service: str, id_: str = "i") -> None:
+async def register(opened: Frontends, service: str, id_: str = "i") -> None:
     path = f"/api/v1/services/{service}/instances"
-    await ask(opened, "POST", path, 201, json={"id": id_, "address": "h:1"})
+    await fetch_json(opened, "POST", path, 201, json={"id": id_, "address": "h:1"})
 
 
-async def deregister(opened: Doors, service: str, id_: str = "i") -> None:
-    await ask(opened, "DELETE", f"/api/v1/services/{service}/instances/{id_}")
+async def deregister(opened: Frontends, service: str, id_: str = "i") -> None:
+    await fetch_json(opened, "DELETE", f"/api/v1/services/{service}/instances/{id_}")
 
 
 @on_loop
@@ -83,21 +83,21 @@ async def test_no_service_change_is_missed(tmp_path: Path) -> None:
             event = await all_.next()
             assert (event.kind, event.id) == ("services", event.data["revision"])
             (line,) = event.data["services"]
-            assert line == (await ask(opened, "GET", "/api/v1/services"))["services"][0]
+            assert line == (await fetch_json(opened, "GET", "/api/v1/services"))["services"][0]
             await register(opened, "b")
             assert [each["service"] for each in (await all_.next()).data["services"]] == ["b"]
-            told = await some.next()
-            assert [each["service"] for each in told.data["services"]] == ["b"]
-            last = told.id
+            result = await some.next()
+            assert [each["service"] for each in result.data["services"]] == ["b"]
+            last = result.id
         # Changes while no client is connected.
         await register(opened, "c")
         await register(opened, "d")
         await deregister(opened, "b")
         async with listening(opened, "?services=*", last) as stream:
-            told = (await stream.next()).data
-            assert {each["service"] for each in told["services"]} == {"c", "d"}
-            assert told["gone"] == [{"namespace": "default", "service": "b"}]
-            assert not told["anew"]
+            result = (await stream.next()).data
+            assert {each["service"] for each in result["services"]} == {"c", "d"}
+            assert result["gone"] == [{"namespace": "default", "service": "b"}]
+            assert not result["anew"]
             await deregister(opened, "d")
             assert (await stream.next()).data["gone"][0]["service"] == "d"
         # A member that was not tracking changes makes the client reload.
@@ -110,19 +110,19 @@ async def test_no_key_change_is_missed(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
 
         async def put(key: str, value: bytes) -> int:
-            told = await ask(opened, "PUT", f"/api/v1/keys/{key}", data=value)
-            return int(told["revision"])
+            result = await fetch_json(opened, "PUT", f"/api/v1/keys/{key}", data=value)
+            return int(result["revision"])
 
         async with listening(opened, "?keys=a/") as stream:
             await put("b", b"")
             revision = await put("a/1", b"one")
             event = await stream.next()
             assert (event.kind, event.id) == ("keys", revision)
-            (told,) = event.data["events"]
-            assert (told["event"], told["key"], told["text"]) == ("put", "a/1", "one")
+            (result,) = event.data["events"]
+            assert (result["event"], result["key"], result["text"]) == ("put", "a/1", "one")
             last = event.id
         await put("a/2", b"\xff")
-        await ask(opened, "DELETE", "/api/v1/keys/a/1")
+        await fetch_json(opened, "DELETE", "/api/v1/keys/a/1")
         async with listening(opened, "?keys=a/&services=*&cluster", last) as stream:
             keys: list[Any] = []
             kinds = set()
@@ -161,9 +161,9 @@ async def test_client_with_a_future_revision_is_reset(
             event = await stream.next()
             assert event.data["anew"]
             assert event.id < 5_000
-        told = await ask(opened, "PUT", "/api/v1/keys/a", data=b"")
+        result = await fetch_json(opened, "PUT", "/api/v1/keys/a", data=b"")
         event = await stream.next()
-        assert (event.kind, event.data["revision"]) == ("keys", told["revision"])
+        assert (event.kind, event.data["revision"]) == ("keys", result["revision"])
 
 
 @pytest.mark.patches
@@ -173,16 +173,16 @@ async def test_client_ahead_of_this_member_waits_for_it_to_catch_up(
 ) -> None:
     monkeypatch.setattr(limits, "READY_WAIT_S", 60.0)
     async with site(tmp_path) as opened:
-        told = await ask(opened, "PUT", "/api/v1/keys/a", data=b"")
+        result = await fetch_json(opened, "PUT", "/api/v1/keys/a", data=b"")
 
         async def change() -> None:
-            await ask(opened, "PUT", "/api/v1/keys/a", data=b"new")
-            await ask(opened, "PUT", "/api/v1/keys/a", data=b"newer")
+            await fetch_json(opened, "PUT", "/api/v1/keys/a", data=b"new")
+            await fetch_json(opened, "PUT", "/api/v1/keys/a", data=b"newer")
 
         changing = asyncio.get_running_loop().call_later(0.1, asyncio.ensure_future, change())
         async with (
             asyncio.timeout(20),
-            listening(opened, "?keys=a", told["revision"] + 1) as stream,
+            listening(opened, "?keys=a", result["revision"] + 1) as stream,
         ):
             assert (await stream.next()).data["events"][0]["text"] == "newer"
         changing.cancel()
@@ -191,7 +191,7 @@ async def test_client_ahead_of_this_member_waits_for_it_to_catch_up(
 @pytest.mark.patches
 @on_loop
 async def test_unread_stream_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "UNREAD_S", 0.2)
+    monkeypatch.setattr(limits, "WRITE_TIMEOUT_S", 0.2)
     async with site(tmp_path) as opened:
         host, _, port = opened.urls["a"].removeprefix("http://").partition(":")
         reader, writer = await asyncio.open_connection(host, port, limit=1)
@@ -199,7 +199,7 @@ async def test_unread_stream_is_closed(tmp_path: Path, monkeypatch: pytest.Monke
         await reader.read(1)
         async with asyncio.timeout(20):
             while not writer.transport.is_closing():  # write far more than the kernel buffers
-                await ask(opened, "PUT", "/api/v1/keys/a", data=b"x" * 60_000)
+                await fetch_json(opened, "PUT", "/api/v1/keys/a", data=b"x" * 60_000)
                 writer.write(b" ")  # a write detects the closed connection
 
 
@@ -211,4 +211,4 @@ async def test_stopping_member_closes_its_streams(tmp_path: Path) -> None:
             opened.stop()
             with pytest.raises(AssertionError, match="has ended"):
                 await stream.next()
-        assert (await refused(opened, "GET", "/api/v1/events"))[:2] == (503, "busy")
+        assert (await fetch_error(opened, "GET", "/api/v1/events"))[:2] == (503, "busy")

@@ -7,28 +7,28 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.doors.web.board import facts
+from kvstore.doors.web.board import summarize
 from kvstore.model.instances import Instance, Status, encode
-from kvstore.registry.catalog import Entry
+from kvstore.registry.catalog import CatalogEntry
 
-SIGNS = st.sampled_from('ab"\\]}[{:,ü \n')
-TEXTS = st.text(SIGNS | st.characters(exclude_categories=["Cs"]), max_size=8)
+CHARS = st.sampled_from('ab"\\]}[{:,ü \n')
+STRINGS = st.text(CHARS | st.characters(exclude_categories=["Cs"]), max_size=8)
 NAMES = st.sampled_from(("a", "stale", "status", "zone", "zz", "~"))
 STATUSES = st.sampled_from(list(Status))
 PLAIN = Instance("default", "s", "i", "h", {"main": 1})
 FIELDS = st.fixed_dictionaries(
     {
-        "zone": TEXTS,
-        "version": TEXTS,
-        "tags": st.lists(TEXTS, max_size=3).map(tuple),
-        "metadata": st.dictionaries(NAMES, TEXTS, max_size=3),
+        "zone": STRINGS,
+        "version": STRINGS,
+        "tags": st.lists(STRINGS, max_size=3).map(tuple),
+        "metadata": st.dictionaries(NAMES, STRINGS, max_size=3),
         "reported": STATUSES,
         "override": st.none() | STATUSES,
         "silent": st.booleans(),
         "stale": st.booleans(),
         "ttl_s": st.integers(1, 99),
         "lease": st.integers(0, 9),
-        "extra": st.dictionaries(st.sampled_from(("aa", "zz", "~")), TEXTS, max_size=1),
+        "extra": st.dictionaries(st.sampled_from(("aa", "zz", "~")), STRINGS, max_size=1),
     }
 )
 
@@ -38,18 +38,18 @@ FIELDS = st.fixed_dictionaries(
 def test_partial_parse_agrees_with_full_parse(fields: dict[str, Any]) -> None:
     instance = PLAIN._replace(**fields)
     value = encode(instance)
-    unread, read = (Entry(instance.name, value, 1, 0) for _ in range(2))
-    assert read.known.status is instance.status
-    assert facts(unread) == facts(read)
+    unread, read = (CatalogEntry(instance.name, value, 1, 0) for _ in range(2))
+    assert read.valid_instance.status is instance.status
+    assert summarize(unread) == summarize(read)
 
 
 def test_typical_instance_needs_no_full_parse() -> None:
     instance = Instance(
         "default", "s", "i", "h", {"main": 1}, zone="ü", tags=("a", "b"), version="1"
     )
-    entry = Entry(instance.name, encode(instance), 1, 0)
-    found = facts(entry)
+    entry = CatalogEntry(instance.name, encode(instance), 1, 0)
+    found = summarize(entry)
     assert found is not None
     assert (found.zone, found.tags, found.version) == ("ü", ("a", "b"), "1")
-    assert not entry.is_read
-    assert facts(Entry(instance.name, b"no JSON", 1, 0)) is None
+    assert not entry.is_parsed
+    assert summarize(CatalogEntry(instance.name, b"no JSON", 1, 0)) is None

@@ -25,7 +25,7 @@ async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -
         await put(
             node, b"/kvstore/mesh/kubernetesgateway/shop/edge", json.dumps(gateway()).encode()
         )
-        await opened.world.registries[node.config.name].catalog.wait_in_step()
+        await opened.world.registries[node.config.name].catalog.wait_in_sync()
 
         async def programmed(revision: int) -> str:
             other.proxies.gateway_acks.local = lambda: [GatewayAck(str(process.name), revision, {})]

@@ -12,11 +12,11 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from kvstore.doors.web.table import BASE, ROUTES
-from kvstore.doors.web.write_access import Trust
+from kvstore.doors.web.write_access import WriteAccess
 from kvstore.security.settings import LoginConfig
 from tests.support.door_users import Users
 from tests.support.site import site
-from tests.unit.doors.web.test_services import ask, refused
+from tests.unit.doors.web.test_services import fetch_error, fetch_json
 from tests.unit.store.node.on_loop import on_loop
 
 QUICK: Final = LoginConfig(bcrypt_cost=4)
@@ -58,33 +58,35 @@ async def test_each_route_enforces_its_permissions(tmp_path: Path) -> None:
         await users.add("other", b"b/")
         await users.enable()
         # With authentication enabled, it does not matter where a request comes from.
-        away = {"X-Forwarded-For": "203.0.113.9"}
+        remote = {"X-Forwarded-For": "203.0.113.9"}
         pay, other, root = [bearer(await users.token(each)) for each in ("pay", "other", "root")]
         cases = sorted(CASES, key=lambda it: (it[0] not in ORDER, it[1] == "DELETE"))
         for name, method, path, options in cases:
-            told = await refused(opened, method, path, headers=away, **options)
-            assert told[:2] == (401, "login_needed"), name
-            told = await refused(opened, method, path, headers=bearer("x"), **options)
-            assert told[:2] == (401, "login_needed"), name
+            result = await fetch_error(opened, method, path, headers=remote, **options)
+            assert result[:2] == (401, "login_needed"), name
+            result = await fetch_error(opened, method, path, headers=bearer("x"), **options)
+            assert result[:2] == (401, "login_needed"), name
             if name not in FILTERED:
-                told = await refused(opened, method, path, headers=other, **options)
-                assert told[:2] == (403, "forbidden"), (name, told)
+                result = await fetch_error(opened, method, path, headers=other, **options)
+                assert result[:2] == (403, "forbidden"), (name, result)
             if name in FOR_ALL_KEYS:
-                assert (await refused(opened, method, path, headers=pay))[0] == 403
+                assert (await fetch_error(opened, method, path, headers=pay))[0] == 403
             headers = root if name in FOR_ALL_KEYS else pay
-            answer = await opened.ask(method, path, headers={**headers, **away}, **options)
-            assert answer.status in (200, 201), (name, answer.text)
+            response = await opened.request(method, path, headers={**headers, **remote}, **options)
+            assert response.status in (200, 201), (name, response.text)
 
         # Responses omit what the user may not read.
         await opened.put(f"{BASE}/keys/a/b", data=b"", headers=root)
         await opened.put(f"{BASE}/keys/b/c", data=b"", headers=root)
-        await ask(
+        await fetch_json(
             opened, "POST", f"{BASE}/services/payment/instances", 201, json=ADDRESS, headers=root
         )
         for headers, total, folders in ((pay, 1, ["/", "a/"]), (other, 0, ["b/"]), (root, 1, 3)):
-            assert (await ask(opened, "GET", f"{BASE}/services", headers=headers))["total"] == total
-            told = await ask(opened, "GET", f"{BASE}/keys", headers=headers)
-            found = [each["prefix"] for each in told["folders"]]
+            assert (await fetch_json(opened, "GET", f"{BASE}/services", headers=headers))[
+                "total"
+            ] == total
+            result = await fetch_json(opened, "GET", f"{BASE}/keys", headers=headers)
+            found = [each["prefix"] for each in result["folders"]]
             assert folders in (found, len(found))
 
 
@@ -95,28 +97,28 @@ async def test_a_login_gives_a_token_and_a_cookie(tmp_path: Path) -> None:
         await users.add("pay", PAYMENT)
         await users.enable()
         for body in ({"user": "pay", "password": "wrong"}, {"user": "nobody", "password": "x"}):
-            told = await refused(opened, "POST", f"{BASE}/login", json=body)
-            assert told[:2] == (401, "login_needed")
-        assert (await refused(opened, "POST", f"{BASE}/login", json={}))[0] == 400
+            result = await fetch_error(opened, "POST", f"{BASE}/login", json=body)
+            assert result[:2] == (401, "login_needed")
+        assert (await fetch_error(opened, "POST", f"{BASE}/login", json={}))[0] == 400
         body = {"user": "pay", "password": "pay"}
         # Through a host name that the member does not know, as behind an ingress.
         named = {"Host": "registry.example", "Origin": "https://registry.example"}
-        answer = await opened.ask("POST", f"{BASE}/login", json=body, headers=named)
-        cookie = answer.headers["Set-Cookie"]
+        response = await opened.request("POST", f"{BASE}/login", json=body, headers=named)
+        cookie = response.headers["Set-Cookie"]
         assert "HttpOnly" in cookie
         assert "SameSite=Strict" in cookie
-        token = json.loads(answer.body)["token"]
+        token = json.loads(response.body)["token"]
         for headers in (
             {"Cookie": cookie.partition(";")[0]},
             bearer(token),
             {"Authorization": token},
             {"Authorization": "Basic cGF5OnBheQ=="},
         ):
-            told = await ask(opened, "GET", f"{BASE}/overview", headers=headers)
-            assert (told["user"], told["authentication"]) == ("pay", True)
+            result = await fetch_json(opened, "GET", f"{BASE}/overview", headers=headers)
+            assert (result["user"], result["authentication"]) == ("pay", True)
         opened.session.cookie_jar.clear()
-        answer = await opened.ask("POST", f"{BASE}/logout", headers={"Cookie": cookie})
-        assert "Max-Age=0" in answer.headers["Set-Cookie"]
+        response = await opened.request("POST", f"{BASE}/logout", headers={"Cookie": cookie})
+        assert "Max-Age=0" in response.headers["Set-Cookie"]
 
 
 HOST: Final = "HOST"
@@ -130,8 +132,8 @@ async def test_cross_origin_and_remote_writes_are_denied(tmp_path: Path, http_wr
         host = opened.urls["a"].removeprefix("http://")
 
         async def status(headers: dict[str, str]) -> int:
-            told = {name: value.replace(HOST, host) for name, value in headers.items()}
-            return (await opened.put(f"{BASE}/keys/a", data=b"", headers=told)).status
+            result = {name: value.replace(HOST, host) for name, value in headers.items()}
+            return (await opened.put(f"{BASE}/keys/a", data=b"", headers=result)).status
 
         for headers, expected in (
             ({}, 200),
@@ -161,13 +163,13 @@ async def test_cross_origin_and_remote_writes_are_denied(tmp_path: Path, http_wr
         line = await reader.readline()
         writer.close()
         assert line.split()[1] == (b"200" if http_writes else b"403")
-        away = {"Forwarded": "for=203.0.113.9"}
-        told = await ask(opened, "GET", f"{BASE}/overview", headers=away)
-        assert told["may_write"] is http_writes
+        remote = {"Forwarded": "for=203.0.113.9"}
+        result = await fetch_json(opened, "GET", f"{BASE}/overview", headers=remote)
+        assert result["may_write"] is http_writes
         # A form cannot send JSON.
         form = {"data": b'{"address": "h:1"}', "headers": {"Content-Type": "text/plain"}}
-        told = await refused(opened, "POST", f"{BASE}/services/a/instances", **form)
-        assert told[:2] == (415, "not_json")
+        result = await fetch_error(opened, "POST", f"{BASE}/services/a/instances", **form)
+        assert result[:2] == (415, "not_json")
 
 
 @pytest.mark.parametrize(
@@ -182,8 +184,8 @@ async def test_cross_origin_and_remote_writes_are_denied(tmp_path: Path, http_wr
     ],
 )
 def test_local_client_detection(peer: Any, is_local: bool) -> None:
-    around = SimpleNamespace(
-        callers=SimpleNamespace(matter=False),
+    context = SimpleNamespace(
+        authenticator=SimpleNamespace(enabled=False),
         writing_origins=(),
         http_writes=False,
         hosts=(),
@@ -192,7 +194,7 @@ def test_local_client_detection(peer: Any, is_local: bool) -> None:
     )
     transport = SimpleNamespace(get_extra_info=lambda name, _=None: {"peername": peer}.get(name))
     request = make_mocked_request("PUT", "/", {"Host": "localhost"}, transport=transport)
-    assert Trust(cast("Any", around)).may_change(request) is is_local
+    assert WriteAccess(cast("Any", context)).may_change(request) is is_local
 
 
 @on_loop
@@ -200,10 +202,10 @@ async def test_unlisted_origins_cannot_read_the_api(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         headers = {"Origin": "http://evil.example"}
         for method in ("GET", "OPTIONS"):
-            answer = await opened.ask(method, f"{BASE}/services", headers=headers)
-            assert "Access-Control-Allow-Origin" not in answer.headers
-        answer = await opened.get("/health", headers=headers)
-        assert answer.headers["Access-Control-Allow-Origin"] == "*"
+            response = await opened.request(method, f"{BASE}/services", headers=headers)
+            assert "Access-Control-Allow-Origin" not in response.headers
+        response = await opened.get("/health", headers=headers)
+        assert response.headers["Access-Control-Allow-Origin"] == "*"
 
 
 @on_loop
@@ -216,6 +218,6 @@ async def test_anonymous_stream_closes_when_auth_is_enabled(tmp_path: Path) -> N
             await users.enable()
             headers = bearer(await users.token("root"))
             path = f"{BASE}/services/payment/instances"
-            await ask(opened, "POST", path, 201, json=ADDRESS, headers=headers)
+            await fetch_json(opened, "POST", path, 201, json=ADDRESS, headers=headers)
             assert b"payment" not in await stream.content.read()
-        assert (await refused(opened, "GET", f"{BASE}/events"))[:2] == (401, "login_needed")
+        assert (await fetch_error(opened, "GET", f"{BASE}/events"))[:2] == (401, "login_needed")

@@ -11,12 +11,12 @@ from kvstore.client.registry import convert
 from kvstore.client.registry.values import to_json
 from kvstore.doors.grpc.services import registry_messages as messages
 from kvstore.doors.web import shapes
-from kvstore.model.checks.spec import check_of_json
+from kvstore.model.checks.spec import check_from_json
 from kvstore.model.instances import Instance, Reason, Status, encode
 from kvstore.model.names import ServiceName
 from kvstore.pb import registry_pb2 as pb
-from kvstore.registry.catalog import Entry, GuardNote
-from kvstore.registry.history import What
+from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
+from kvstore.registry.history import HistoryEvent
 
 PLAIN = Instance("shop", "payment", "p1", "10.0.0.1", {"http": 8080}, registered_ms=1, changed_ms=2)
 SINCE, UNTIL = "2026-03-01T12:00:00.000Z", "2026-03-01T12:09:00.000Z"
@@ -42,18 +42,21 @@ CHECKS = (
         {"tags": ("ü", "<b>"), "metadata": {"a": "b"}, "zone": "z", "region": "r", "weight": 0},
         {"check": {"results": {"live": RESULT}}, "reported": Status.DOWN},
         {"check": {"summary": "of others", "status": "passing", "checked_at": SINCE}},
-        {"checks": tuple(map(check_of_json, CHECKS)), "ports": {"b": 2, "a": 1}},
+        {"checks": tuple(map(check_from_json, CHECKS)), "ports": {"b": 2, "a": 1}},
     ],
     ids=lambda fields: "-".join(fields) or "plain",
 )
 def test_instance_json_matches_cli(fields: dict[str, Any]) -> None:
     instance = PLAIN._replace(**fields)
-    entry = Entry(instance.name, encode(instance), 42, instance.lease)
-    told = convert.instance(messages.instance_message(entry))
-    assert shapes.entry(entry) == to_json(told)
-    what = What(42, 9, instance.name, "updated", instance.reason, instance)
-    event = convert.event(messages.past_event(what))
-    assert shapes.past(what) == {"time": shapes.moment(9), **_without_left(printed.event(event))}
+    entry = CatalogEntry(instance.name, encode(instance), 42, instance.lease)
+    converted = convert.instance(messages.instance_message(entry))
+    assert shapes.entry(entry) == to_json(converted)
+    record = HistoryEvent(42, 9, instance.name, "updated", instance.reason, instance)
+    event = convert.event(messages.past_event(record))
+    assert shapes.history_event(record) == {
+        "time": shapes.timestamp(9),
+        **_without_left(printed.event(event)),
+    }
 
 
 def _without_left(event: dict[str, Any]) -> dict[str, Any]:
@@ -62,6 +65,12 @@ def _without_left(event: dict[str, Any]) -> dict[str, Any]:
 
 def test_self_preservation_json_matches_cli() -> None:
     name = ServiceName("shop", "payment")
-    told = {"silent": 3, "of": 5, "since": SINCE, "until": UNTIL, "state": "holding"}
-    guard = convert.guard(pb.ServiceSummary(guard=messages.guard_message(GuardNote(1, told))))
-    assert shapes.guard(name, GuardNote(1, told)) == printed.guard(name, guard)
+    converted = {"silent": 3, "of": 5, "since": SINCE, "until": UNTIL, "state": "holding"}
+    guard = convert.guard(
+        pb.ServiceSummary(
+            guard=messages.self_preservation_message(SelfPreservationRecord(1, converted))
+        )
+    )
+    assert shapes.self_preservation(
+        name, SelfPreservationRecord(1, converted)
+    ) == printed.self_preservation(name, guard)

@@ -13,13 +13,13 @@ from typing import Any
 import grpc
 from envoy.service.discovery.v3 import discovery_pb2 as ads
 
-from kvstore.doors.grpc.services.registration import Api, build_api
+from kvstore.doors.grpc.services.registration import GrpcApi, build_api
 from kvstore.doors.xds.service import DiscoveryService
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import LoginConfig
 from tests.unit.doors.grpc.serving import UNLIMITED, transport
-from tests.unit.registry.world import world
+from tests.unit.registry.world import registry_cluster
 from tests.unit.store.node.nodes import put
 
 __all__ = ("Client", "Served", "register", "served")
@@ -33,33 +33,33 @@ class Client:
     """One xDS stream. Types are given by their short names, such as `Cluster` or
     `ClusterLoadAssignment`."""
 
-    def __init__(self, channel: Any, *, whole: bool = False, token: str = "") -> None:
-        name = "StreamAggregatedResources" if whole else "DeltaAggregatedResources"
+    def __init__(self, channel: Any, *, sotw: bool = False, token: str = "") -> None:
+        name = "StreamAggregatedResources" if sotw else "DeltaAggregatedResources"
         metadata = (("token", token),) if token else ()
-        self._request = ads.DiscoveryRequest if whole else ads.DeltaDiscoveryRequest
-        self._response = ads.DiscoveryResponse if whole else ads.DeltaDiscoveryResponse
-        self._whole = whole
+        self._request = ads.DiscoveryRequest if sotw else ads.DeltaDiscoveryRequest
+        self._response = ads.DiscoveryResponse if sotw else ads.DeltaDiscoveryResponse
+        self._sotw = sotw
         self._call = channel.stream_stream(f"{SERVICE}/{name}")(metadata=metadata)
 
-    async def say(
-        self, kind: str, *names: str, node: str = "", error: str = "", **told: Any
+    async def send(
+        self, kind: str, *names: str, node: str = "", error: str = "", **extra: Any
     ) -> None:
         """Sends a request. With `node`, keyword arguments form its `kvstore` metadata; otherwise
         they are request fields."""
         message = self._request(type_url=KINDS[kind])
         if node:
             message.node.id = node
-            message.node.user_agent_name = "gRPC C-core" if self._whole else "envoy"
-            message.node.metadata.update({"kvstore": told})
+            message.node.user_agent_name = "gRPC C-core" if self._sotw else "envoy"
+            message.node.metadata.update({"kvstore": extra})
         else:
-            message.MergeFrom(self._request(**told))
+            message.MergeFrom(self._request(**extra))
         if error:
             message.error_detail.message = error
-        field = "resource_names" if self._whole else "resource_names_subscribe"
+        field = "resource_names" if self._sotw else "resource_names_subscribe"
         getattr(message, field).extend(names)
         await self._call.write(message.SerializeToString())
 
-    async def hear(self) -> Any:
+    async def receive(self) -> Any:
         """Returns the next response."""
         message = await asyncio.wait_for(self._call.read(), 10)
         if message is grpc.aio.EOF:
@@ -69,10 +69,10 @@ class Client:
     async def take(self, kind: str) -> list[str]:
         """ACKs the next response, which must be of this type. Returns its resource names, with `-`
         before removed ones."""
-        response = await self.hear()
+        response = await self.receive()
         assert response.type_url == KINDS[kind]
-        await self.say(kind, response_nonce=response.nonce)
-        gone = () if self._whole else response.removed_resources
+        await self.send(kind, response_nonce=response.nonce)
+        gone = () if self._sotw else response.removed_resources
         return [*(each.name for each in response.resources), *(f"-{name}" for name in gone)]
 
     async def end(self) -> tuple[str, str]:
@@ -82,14 +82,14 @@ class Client:
                 pass
         return (await self._call.code()).name, await self._call.details()
 
-    def leave(self) -> None:
+    def cancel(self) -> None:
         self._call.cancel()
 
 
 class Served:
     """A member that serves xDS."""
 
-    def __init__(self, registry: Registry, api: Api) -> None:
+    def __init__(self, registry: Registry, api: GrpcApi) -> None:
         self.registry = registry
         self.node = registry.node
         self.api = api
@@ -99,7 +99,7 @@ class Served:
 
 @asynccontextmanager
 async def served(directory: Path) -> AsyncIterator[Served]:
-    async with world(directory, "a") as made:
+    async with registry_cluster(directory, "a") as made:
         registry = made.registries["a"]
         api = build_api(registry.node, registry.service, LoginConfig(bcrypt_cost=4))
         member = Served(registry, api)

@@ -14,7 +14,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
-from kvstore.mesh.envoy.askers import asker_of_node
+from kvstore.mesh.envoy.askers import client_of_node
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.policies import Policies
@@ -23,12 +23,12 @@ from kvstore.model.names import ServiceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from tests.support.endpoint_slices import endpoint_slice, service
 from tests.support.gateway_api import gateway, listener, path, route, rule
-from tests.support.gateways import told
+from tests.support.gateways import gateway_metadata
 from tests.unit.doors.xds.client import Client, Served, register, served
 from tests.unit.store.node.nodes import put
 from tests.unit.store.node.on_loop import on_loop
 
-GATEWAY = asker_of_node("shop/gateway/1", {"kvstore": told("0.0.0.0:8080")})
+GATEWAY = client_of_node("shop/gateway/1", {"kvstore": gateway_metadata("0.0.0.0:8080")})
 TABLE = "edge|9000"
 WEB = "outbound|8080||web.shop.svc.cluster.local"
 
@@ -45,8 +45,8 @@ async def delete(member: Served, key: str) -> None:
 
 async def receive(client: Client, kind: str, message: Any) -> Any:
     """Acknowledges the next response, and returns its only resource."""
-    response = await client.hear()
-    await client.say(kind, response_nonce=response.nonce)
+    response = await client.receive()
+    await client.send(kind, response_nonce=response.nonce)
     assert response.type_url.endswith(kind)
     (found,) = response.resources
     return message.FromString(found.resource.value)
@@ -62,7 +62,9 @@ async def test_routes_change_when_a_backend_appears_and_not_when_it_is_down(tmp_
     async with served(tmp_path) as member:
         await apply(member, gateway(listener(port=9000)), route("a", rule("web")))
         client = Client(member.channel)
-        await client.say("RouteConfiguration", TABLE, node="shop/gateway/1", **told("0.0.0.0:8080"))
+        await client.send(
+            "RouteConfiguration", TABLE, node="shop/gateway/1", **gateway_metadata("0.0.0.0:8080")
+        )
         assert await status() == 500
         await register(member, "web", status="STARTING")
         assert await status() == 0
@@ -74,7 +76,7 @@ async def test_routes_change_when_a_backend_appears_and_not_when_it_is_down(tmp_
         assert await status() == 500
         await apply(member, service("new", selector={"tier": "front"}))
         assert await status() == 0
-        client.leave()
+        client.cancel()
 
 
 @on_loop
@@ -87,7 +89,7 @@ async def test_endpoints_track_slices(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         await apply(member, service("web"))
         client = Client(member.channel)
-        await client.say("ClusterLoadAssignment", WEB, node="shop/order/1")
+        await client.send("ClusterLoadAssignment", WEB, node="shop/order/1")
         assert await addresses() == set()
         await apply(member, endpoint_slice("web-1", "10.0.0.1"))
         assert await addresses() == {"10.0.0.1"}
@@ -97,14 +99,14 @@ async def test_endpoints_track_slices(tmp_path: Path) -> None:
         assert await addresses() == {"10.0.0.3", "10.0.0.2"}
         await delete(member, "/kvstore/mesh/endpointslice/shop/web-2")
         assert await addresses() == {"10.0.0.3"}
-        client.leave()
+        client.cancel()
 
 
 def test_a_route_table_does_not_depend_on_the_selector_of_a_backend() -> None:
     manifests = gateway(listener(port=9000)), route("a", rule("web"))
     text = yaml.dump_all((*manifests, service("web", selector={"tier": "front"})))
     translation = Translation(Policies(read(text, "f.yaml").documents), {})
-    found = translation.answer(ResourceType.ROUTES, TABLE, GATEWAY)
+    found = translation.build(ResourceType.ROUTES, TABLE, GATEWAY)
     assert found.resource is not None
     assert not found.basis.has(ServiceName("shop", "unrelated"))
 
@@ -112,7 +114,7 @@ def test_a_route_table_does_not_depend_on_the_selector_of_a_backend() -> None:
 def test_a_gateway_does_not_learn_whether_an_unreadable_service_exists() -> None:
     text = yaml.dump_all((gateway(listener(port=9000)), route("a", rule("web"))))
     translation = Translation(Policies(read(text, "f.yaml").documents), {})
-    found = translation.answer(
+    found = translation.build(
         ResourceType.ROUTES, TABLE, replace(GATEWAY, may_read=lambda _: False)
     )
     assert found.resource is not None

@@ -12,7 +12,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
-from tests.support.gateways import told
+from tests.support.gateways import gateway_metadata
 from tests.unit.doors.grpc.test_registry_users import two_services
 from tests.unit.doors.xds.client import Client, Served, register, served
 from tests.unit.store.node.nodes import put
@@ -50,30 +50,30 @@ async def test_gateway_tracks_services_and_configuration(tmp_path: Path) -> None
     async with served(tmp_path) as member:
         await register(member, "payment")
         client = Client(member.channel)
-        await client.say("Cluster", node=NODE, **told("0.0.0.0:8080"))
+        await client.send("Cluster", node=NODE, **gateway_metadata("0.0.0.0:8080"))
         assert sorted(await client.take("Cluster")) == both("payment")
-        await client.say("ClusterLoadAssignment", endpoints("payment"))
+        await client.send("ClusterLoadAssignment", endpoints("payment"))
         assert await client.take("ClusterLoadAssignment") == [endpoints("payment")]
-        await client.say("Listener")
+        await client.send("Listener")
         assert await client.take("Listener") == [TABLE]
-        await client.say("RouteConfiguration", TABLE)
+        await client.send("RouteConfiguration", TABLE)
         assert await client.take("RouteConfiguration") == [TABLE]
         # A new service's clusters and endpoints are sent before its route.
         await register(member, "order")
         assert sorted(await client.take("Cluster")) == both("order")
-        await client.say("ClusterLoadAssignment", endpoints("order"))
+        await client.send("ClusterLoadAssignment", endpoints("order"))
         assert await client.take("ClusterLoadAssignment") == [endpoints("order")]
-        response = await client.hear()
+        response = await client.receive()
         assert names(response) == [
             "*",
             "order.lb.kvstore.local", "payment.lb.kvstore.local"
         ]  # fmt: skip
-        await client.say("RouteConfiguration", response_nonce=response.nonce)
+        await client.send("RouteConfiguration", response_nonce=response.nonce)
         # A Gateway resource opens a port.
         port = {"number": 9000, "name": "http", "protocol": "HTTP"}
         await apply(member, "Gateway", "edge", {"servers": [{"port": port, "hosts": ["*"]}]})
         assert await client.take("Listener") == ["edge|9000"]
-        client.leave()
+        client.cancel()
 
 
 @on_loop
@@ -82,14 +82,16 @@ async def test_certificates_are_sent_in_separate_responses(tmp_path: Path) -> No
     async with served(tmp_path) as member:
         client = Client(member.channel)
         own, other = "certificate|/a.pem|/a.key", "certificate|/b.pem|/b.key"
-        await client.say("Secret", own, other, "unheard-of", node=NODE, **told("0.0.0.0:8080"))
+        await client.send(
+            "Secret", own, other, "unheard-of", node=NODE, **gateway_metadata("0.0.0.0:8080")
+        )
         assert await client.take("Secret") == [own]
-        response = await client.hear()
+        response = await client.receive()
         assert [each.name for each in response.resources] == [other]
         assert b"/b.key" in response.resources[0].resource.value
-        await client.say("Secret", response_nonce=response.nonce, error="Invalid path: /b.pem")
+        await client.send("Secret", response_nonce=response.nonce, error="Invalid path: /b.pem")
         assert await client.take("Secret") == ["-unheard-of"]
-        client.leave()
+        client.cancel()
 
 
 @on_loop
@@ -100,7 +102,9 @@ async def test_gateway_receives_only_services_that_its_user_may_read(tmp_path: P
         callers = await two_services(member.channel)
         root, token = callers["root"], callers["search"].metadata[0][1]
         client = Client(member.channel, token=token)
-        await client.say("RouteConfiguration", TABLE, node=NODE, **told("0.0.0.0:8080"))
+        await client.send(
+            "RouteConfiguration", TABLE, node=NODE, **gateway_metadata("0.0.0.0:8080")
+        )
         code, text = await client.end()
         assert code == "PERMISSION_DENIED"
         assert "inbound configuration of shop/gateway to search" in text
@@ -113,10 +117,12 @@ async def test_gateway_receives_only_services_that_its_user_may_read(tmp_path: P
         await grant("READWRITE", "gateway")
         await grant("READ", "payment")
         client = Client(member.channel, token=token)
-        await client.say("RouteConfiguration", TABLE, node=NODE, **told("0.0.0.0:8080"))
-        response = await client.hear()
+        await client.send(
+            "RouteConfiguration", TABLE, node=NODE, **gateway_metadata("0.0.0.0:8080")
+        )
+        response = await client.receive()
         assert names(response) == ["*", "payment.lb.kvstore.local"]
-        await client.say("RouteConfiguration", response_nonce=response.nonce)
+        await client.send("RouteConfiguration", response_nonce=response.nonce)
         await grant("READ", "order")
-        assert "order.lb.kvstore.local" in names(await client.hear())
-        client.leave()
+        assert "order.lb.kvstore.local" in names(await client.receive())
+        client.cancel()

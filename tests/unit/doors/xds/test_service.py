@@ -15,7 +15,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
 from kvstore.doors.xds import service as service_module
-from kvstore.doors.xds.delta import DeltaDialogue
+from kvstore.doors.xds.delta import DeltaSession
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.proxies import Proxy
 from kvstore.model.names import InstanceName, ServiceName
@@ -33,13 +33,13 @@ LISTENER = "outbound|8080|payment.shop.svc.cluster.local"
 async def connected(channel: object, token: str = "", node: str = NODE) -> Client:
     """Connects an Envoy and ACKs its complete initial configuration."""
     client = Client(channel, token=token)
-    await client.say("Cluster", node=node, calls=CALLS)
+    await client.send("Cluster", node=node, calls=CALLS)
     assert await client.take("Cluster") == [CLUSTER]
-    await client.say("ClusterLoadAssignment", CLUSTER)
+    await client.send("ClusterLoadAssignment", CLUSTER)
     assert await client.take("ClusterLoadAssignment") == [CLUSTER]
-    await client.say("Listener")
+    await client.send("Listener")
     assert await client.take("Listener") == [LISTENER]
-    await client.say("RouteConfiguration", LISTENER)
+    await client.send("RouteConfiguration", LISTENER)
     assert await client.take("RouteConfiguration") == [LISTENER]
     return client
 
@@ -49,21 +49,21 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
     async with served(tmp_path) as member:
         await register(member, "payment")
         client = await connected(member.channel)
-        document = {
+        resource = {
             "apiVersion": "networking.istio.io/v1",
             "kind": "DestinationRule",
             "metadata": {"name": "slow"},
             "spec": {"host": "payment", "trafficPolicy": {"loadBalancer": {"simple": "RANDOM"}}},
         }
         key = b"/kvstore/mesh/destinationrule/shop/slow"
-        await put(member.node, key, json.dumps(document).encode())
-        refused = await client.hear()
+        await put(member.node, key, json.dumps(resource).encode())
+        refused = await client.receive()
         assert [each.name for each in refused.resources] == [CLUSTER]
-        await client.say("Cluster", response_nonce=refused.nonce, error=f"{CLUSTER}: no dice")
+        await client.send("Cluster", response_nonce=refused.nonce, error=f"{CLUSTER}: no dice")
         assert await client.take("ClusterLoadAssignment") == [CLUSTER]
 
         async def about(service: str) -> Proxy:
-            fleet = await member.api.mesh.proxies.everywhere(ServiceName("shop", service))  # type: ignore[union-attr]
+            fleet = await member.api.mesh.proxies.collect(ServiceName("shop", service))  # type: ignore[union-attr]
             assert fleet.silent_members == []
             (proxy,) = fleet.proxies
             return proxy
@@ -77,11 +77,11 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
             ("cluster", False), ("endpoints", True), ("listener", True), ("routes", True)
         }  # fmt: skip
         assert Proxy.of_packed(proxy.packed()) == proxy
-        client.leave()
+        client.cancel()
 
 
 def _refused(member: object) -> bool:
-    return any(proxy.refused for proxy in member.api.mesh.proxies.here(None))  # type: ignore[attr-defined]
+    return any(proxy.refused for proxy in member.api.mesh.proxies.local(None))  # type: ignore[attr-defined]
 
 
 @on_loop
@@ -90,21 +90,21 @@ async def test_drain_waits_for_acks_from_xds_clients(tmp_path: Path) -> None:
         for number in (1, 2):
             await register(member, "payment", number)
         client = await connected(member.channel)
-        program = Client(member.channel, whole=True)
-        await program.say("ClusterLoadAssignment", CLUSTER, node="shop/cart/1")
-        response = await program.hear()
-        await program.say("ClusterLoadAssignment", CLUSTER, response_nonce=response.nonce)
+        grpc_client = Client(member.channel, sotw=True)
+        await grpc_client.send("ClusterLoadAssignment", CLUSTER, node="shop/cart/1")
+        response = await grpc_client.receive()
+        await grpc_client.send("ClusterLoadAssignment", CLUSTER, response_nonce=response.nonce)
         name = InstanceName("shop", "payment", "1")
         drain = member.registry.service.drain(name.of, name.id, "test", wait_s=10)
         waiting = asyncio.ensure_future(drain)
         assert await client.take("ClusterLoadAssignment") == [CLUSTER]
-        response = await program.hear()
+        response = await grpc_client.receive()
         assert not waiting.done()
         # A request without a nonce is not an ACK.
-        await program.say("ClusterLoadAssignment", CLUSTER)
-        response = await program.hear()
+        await grpc_client.send("ClusterLoadAssignment", CLUSTER)
+        response = await grpc_client.receive()
         assert not waiting.done()
-        await program.say("ClusterLoadAssignment", CLUSTER, response_nonce=response.nonce)
+        await grpc_client.send("ClusterLoadAssignment", CLUSTER, response_nonce=response.nonce)
         done = (await waiting).acknowledged
         assert (done.complete, done.acknowledged) == (True, 2)
         # A client that does not ACK is reported, and one that disconnects is not waited for.
@@ -116,9 +116,9 @@ async def test_drain_waits_for_acks_from_xds_clients(tmp_path: Path) -> None:
         drain = member.registry.service.drain(name.of, name.id, "test", wait_s=10)
         waiting = asyncio.ensure_future(drain)
         await client.take("ClusterLoadAssignment")
-        program.leave()
+        grpc_client.cancel()
         assert (await waiting).acknowledged.complete
-        client.leave()
+        client.cancel()
 
 
 @on_loop
@@ -126,7 +126,7 @@ async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> Non
     async with served(tmp_path) as member:
         for number in (1, 2):
             await register(member, "payment", number, version=f"v{number}")
-        document = {
+        resource = {
             "apiVersion": "networking.istio.io/v1",
             "kind": "DestinationRule",
             "metadata": {"name": "payment"},
@@ -136,10 +136,10 @@ async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> Non
             },
         }
         key = b"/kvstore/mesh/destinationrule/shop/payment"
-        await put(member.node, key, json.dumps(document).encode())
+        await put(member.node, key, json.dumps(resource).encode())
         client = Client(member.channel)
         subset = CLUSTER.replace("||", "|v2|")
-        await client.say("ClusterLoadAssignment", subset, node=NODE)
+        await client.send("ClusterLoadAssignment", subset, node=NODE)
         assert await client.take("ClusterLoadAssignment") == [subset]
         name = ServiceName("shop", "payment")
         await until(lambda: all(each.acked for each in followers(member)))
@@ -152,7 +152,7 @@ async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> Non
         discovery.schedule()
         done = (await waiting).acknowledged
         assert (done.complete, done.acknowledged) == (True, 1)
-        client.leave()
+        client.cancel()
 
 
 @pytest.mark.parametrize("instances", [1, 700], ids=["in one frame", "in several"])
@@ -164,14 +164,14 @@ async def test_endpoint_updates_are_coalesced_until_acked(tmp_path: Path, instan
         client = await connected(member.channel)
         await until(lambda: followers(member)[0].has_acked(0))
         await register(member, "payment", 1_000, address="10.2.0.1")
-        first = await client.hear()
+        first = await client.receive()
         assert b"10.2.0.1" in first.resources[0].resource.value
         assert (first.ByteSize() > 16_384) is (instances > 1)
         for address in ("10.2.0.2", "10.2.0.3"):
             await register(member, "payment", 1_000, address=address)
-        await client.say("ClusterLoadAssignment", response_nonce=first.nonce)
-        assert b"10.2.0.3" in (await client.hear()).resources[0].resource.value
-        client.leave()
+        await client.send("ClusterLoadAssignment", response_nonce=first.nonce)
+        assert b"10.2.0.3" in (await client.receive()).resources[0].resource.value
+        client.cancel()
 
 
 @pytest.mark.patches
@@ -183,23 +183,27 @@ async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path:
         assert len(followers(member)) == 1
         discovery = await member.discovery.discovery()
         # This rule makes caller labels relevant, and the new endpoints have not been built yet.
-        document = {
+        resource = {
             "apiVersion": "networking.istio.io/v1",
             "kind": "DestinationRule",
             "metadata": {"name": "cart"},
             "spec": {"host": "cart", "workloadSelector": {"matchLabels": {"app": "order"}}},
         }
-        made = discovery.cache.made
+        made = discovery.cache.build_count
         with patch.object(discovery.cache, "work", return_value=True):
             key = b"/kvstore/mesh/destinationrule/shop/cart"
-            await put(member.node, key, json.dumps(document).encode())
+            await put(member.node, key, json.dumps(resource).encode())
             about = ServiceName("shop", "payment")
             kinds = {ResourceType.ENDPOINTS}
-            await until(lambda: not any(it.of.type in kinds for it in discovery.cache.about(about)))
-            assert discovery.cache.made == made
+            await until(
+                lambda: (
+                    not any(it.reference.type in kinds for it in discovery.cache.dependents(about))
+                )
+            )
+            assert discovery.cache.build_count == made
             assert [each.has_acked(0) for each in followers(member)] == [False]
         await until(lambda: [each.has_acked(0) for each in followers(member)] == [True])
-        client.leave()
+        client.cancel()
 
 
 def followers(member: Any) -> list[Any]:
@@ -217,7 +221,7 @@ async def test_caller_specific_rule_updates_only_those_callers(tmp_path: Path) -
             # Before this rule exists, both clients share the same routes.
             match = {"sourceLabels": {"app": "order"}}
             route = [{"destination": {"host": "payment"}}]
-            document = {
+            resource = {
                 "apiVersion": "networking.istio.io/v1",
                 "kind": "VirtualService",
                 "metadata": {"name": "payment"},
@@ -227,19 +231,19 @@ async def test_caller_specific_rule_updates_only_those_callers(tmp_path: Path) -
                 },
             }
             key = b"/kvstore/mesh/virtualservice/shop/payment"
-            await put(member.node, key, json.dumps(document).encode())
+            await put(member.node, key, json.dumps(resource).encode())
             if seconds == 1:  # the first HTTP route closes the port's TCP fallback
                 assert len(await order.take("Listener")) == 1
-            response = await order.hear()
-            (told,) = response.resources
-            routes = RouteConfiguration.FromString(told.resource.value)
+            response = await order.receive()
+            (content,) = response.resources
+            routes = RouteConfiguration.FromString(content.resource.value)
             assert routes.virtual_hosts[0].routes[0].route.timeout.seconds == seconds
-            await order.say("RouteConfiguration", response_nonce=response.nonce)
+            await order.send("RouteConfiguration", response_nonce=response.nonce)
         await register(member, "payment", 2)
         assert await order.take("ClusterLoadAssignment") == [CLUSTER]
         assert await cart.take("ClusterLoadAssignment") == [CLUSTER]
-        order.leave()
-        cart.leave()
+        order.cancel()
+        cart.cancel()
 
 
 @on_loop
@@ -254,14 +258,14 @@ async def test_clients_receive_only_services_that_their_user_may_read(tmp_path: 
         root = callers["root"]
         token = callers["payment"].metadata[0][1]
         client = Client(member.channel, token=token)
-        await client.say("Cluster", CLUSTER, "search", node=NODE)
+        await client.send("Cluster", CLUSTER, "search", node=NODE)
         assert await client.take("Cluster") == [f"-{CLUSTER}", "-search"]
-        (proxy,) = member.api.mesh.proxies.here(None)  # type: ignore[union-attr]
+        (proxy,) = member.api.mesh.proxies.local(None)  # type: ignore[union-attr]
         assert (proxy.user, proxy.hidden) == ("payment", ("shop/payment", "shop/search"))
         # A service's routing configuration may contain passwords.
         routes = Client(member.channel, token=token)
         table = CLUSTER.replace("||", "|")
-        await routes.say("RouteConfiguration", table, node=NODE)
+        await routes.send("RouteConfiguration", table, node=NODE)
         assert await routes.take("RouteConfiguration") == [f"-{table}"]
         prefix = b"/kvstore/services/shop/payment"
         perm = {"permType": "READ", "key": prefix + b"/", "range_end": prefix + b"0"}
@@ -282,9 +286,9 @@ async def test_inbound_configuration_requires_permission_to_register(tmp_path: P
         callers = await two_services(member.channel)
         token = callers["payment"].metadata[0][1]
 
-        async def refusal(service: str, *names: str, **told: object) -> str:
-            client = Client(member.channel, token=token, whole=bool(names))
-            await client.say("Listener", *names, node=f"default/{service}/1", **told)
+        async def denial(service: str, *names: str, **content: object) -> str:
+            client = Client(member.channel, token=token, sotw=bool(names))
+            await client.send("Listener", *names, node=f"default/{service}/1", **content)
             code, text = await client.end()
             assert code == "PERMISSION_DENIED"
             return text
@@ -294,11 +298,11 @@ async def test_inbound_configuration_requires_permission_to_register(tmp_path: P
             "cannot send the inbound configuration of default/search to payment: write permission "
             f"on {key} is required"
         )
-        assert await refusal("search", inbound=inbound) == f"discovery: {why}"
-        assert why in await refusal("payment", inbound=inbound, metadata={"app": "search"})
-        assert why in await refusal("search", "inbound|10.0.0.1:8080")
+        assert await denial("search", inbound=inbound) == f"discovery: {why}"
+        assert why in await denial("payment", inbound=inbound, metadata={"app": "search"})
+        assert why in await denial("search", "inbound|10.0.0.1:8080")
         client = Client(member.channel, token=token)
-        await client.say("Listener", node="default/payment/1", inbound=inbound)
+        await client.send("Listener", node="default/payment/1", inbound=inbound)
         assert await client.take("Listener") == ["inbound|8080"]
         await callers["root"].auth("UserRevokeRole", name="payment", role="payment")
         assert (await client.end())[0] == "PERMISSION_DENIED"
@@ -306,33 +310,33 @@ async def test_inbound_configuration_requires_permission_to_register(tmp_path: P
 
 @on_loop
 async def test_proxy_route_table_lists_only_readable_services(tmp_path: Path) -> None:
-    def told(response: Any) -> str:
+    def content(response: Any) -> str:
         (found,) = response.resources
         return str(RouteConfiguration.FromString(found.resource.value))
 
     async with served(tmp_path) as member:
         await register(member, "payment")
-        document = {
+        resource = {
             "apiVersion": "networking.istio.io/v1",
             "kind": "VirtualService",
             "metadata": {"name": "payment"},
             "spec": {"hosts": ["payment"], "http": [{"directResponse": {"status": 418}}]},
         }
         key = b"/kvstore/mesh/virtualservice/shop/payment"
-        await put(member.node, key, json.dumps(document).encode())
+        await put(member.node, key, json.dumps(resource).encode())
         callers = await two_services(member.channel)
         client = Client(member.channel, token=callers["search"].metadata[0][1])
-        await client.say("RouteConfiguration", "proxy", node="default/search/1")
-        response = await client.hear()
-        assert "shop" not in told(response)
-        await client.say("RouteConfiguration", response_nonce=response.nonce)
+        await client.send("RouteConfiguration", "proxy", node="default/search/1")
+        response = await client.receive()
+        assert "shop" not in content(response)
+        await client.send("RouteConfiguration", response_nonce=response.nonce)
         prefix = b"/kvstore/services/shop/"
         perm = {"permType": "READ", "key": prefix, "range_end": prefix[:-1] + b"0"}
         await callers["root"].auth("RoleGrantPermission", name="search", perm=perm)
-        text = told(await client.hear())
+        text = content(await client.receive())
         assert "payment.shop.svc.cluster.local" in text
         assert "(default|shop)" in text
-        client.leave()
+        client.cancel()
 
 
 @on_loop
@@ -347,29 +351,29 @@ async def test_incompatible_package_fails_the_stream(tmp_path: Path) -> None:
 async def test_invalid_requests_close_the_stream_with_an_error(tmp_path: Path) -> None:
     async with served(tmp_path) as member:
         client = Client(member.channel)
-        await client.say("Cluster", node="Shop/x/1")
+        await client.send("Cluster", node="Shop/x/1")
         code, text = await client.end()
         assert code == "INVALID_ARGUMENT"
         assert text.startswith("discovery: node 'Shop/x/1': namespace name 'Shop' is not")
         client = Client(member.channel)
-        await client.say("Cluster")
+        await client.send("Cluster")
         assert await client.end() == (
             "INVALID_ARGUMENT", "discovery: the first request has no node"
         )  # fmt: skip
         client = Client(member.channel)
-        await client.say("Secret", "mine", node=NODE)
-        response = await client.hear()
+        await client.send("Secret", "mine", node=NODE)
+        response = await client.receive()
         assert list(response.removed_resources) == ["mine"]
         # The name limit is checked before the names are processed.
         client = Client(member.channel)
-        with patch.object(DeltaDialogue, "ask", side_effect=AssertionError):
-            await client.say("Cluster", *map(str, range(20_001)), node=NODE)
+        with patch.object(DeltaSession, "handle_request", side_effect=AssertionError):
+            await client.send("Cluster", *map(str, range(20_001)), node=NODE)
             code, text = await client.end()
         assert code == "RESOURCE_EXHAUSTED"
         assert text.endswith("20000 resources per type")
         client = Client(member.channel)
-        await client.say("Secret", "mine", node=NODE)
-        await client.hear()
+        await client.send("Secret", "mine", node=NODE)
+        await client.receive()
         # A stopping member makes its clients fail over.
         member.discovery.close()
         assert await client.end() == ("UNAVAILABLE", "etcdserver: server stopped")

@@ -9,24 +9,24 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.doors.xds.cache import Item, ResourceCache
-from kvstore.doors.xds.touching import touched_by
-from kvstore.mesh.envoy.askers import Asker, Dialect, asker_of_node
+from kvstore.doors.xds.cache import CacheEntry, ResourceCache
+from kvstore.doors.xds.touching import scope_of_change
+from kvstore.mesh.envoy.askers import Dialect, XdsClient, client_of_node
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
-from tests.golden.test_mesh import ASKERS, FILES, TOLD
-from tests.support.gateways import told
-from tests.support.sample_mesh import SHOP, grpc_program, sidecar
+from tests.golden.test_mesh import CLIENTS, FILES, SEPARATOR
+from tests.support.gateways import gateway_metadata
+from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
 
 CALLERS = {
-    **ASKERS,
+    **CLIENTS,
     "by proxy": sidecar("order", proxy="127.0.0.1:15001"),
-    "gRPC": grpc_program(),
-    "gateway": asker_of_node("shop/web/1", {"kvstore": told("0.0.0.0:8080")}),
+    "gRPC": proxyless_client(),
+    "gateway": client_of_node("shop/web/1", {"kvstore": gateway_metadata("0.0.0.0:8080")}),
 }
 TARGETS = [
     Reference(ResourceType.LISTENER, name) for name in ("payment", "payment:8080", "cart.shop")
@@ -34,10 +34,10 @@ TARGETS = [
 
 
 def documents(path: Path) -> Sequence[AnyDocument]:
-    return read(path.read_text().partition(TOLD)[0], path.name, Scope("shop")).documents
+    return read(path.read_text().partition(SEPARATOR)[0], path.name, Scope("shop")).documents
 
 
-def editions() -> Iterator[tuple[Sequence[AnyDocument], Sequence[AnyDocument]]]:
+def changes() -> Iterator[tuple[Sequence[AnyDocument], Sequence[AnyDocument]]]:
     """Yields (before, after) configurations with one resource removed, one added, or all
     replaced."""
     found = [documents(path) for path in FILES]
@@ -49,8 +49,8 @@ def editions() -> Iterator[tuple[Sequence[AnyDocument], Sequence[AnyDocument]]]:
             yield rest, those
 
 
-class Nobody:
-    def told(self, item: object) -> None:
+class NullSubscriber:
+    def on_update(self, item: object) -> None:
         pass
 
 
@@ -59,16 +59,18 @@ def finish(cache: ResourceCache) -> None:
         cache.work()
 
 
-def everything(translation: Translation, asker: Asker) -> tuple[ResourceCache, list[Item]]:
+def everything(
+    translation: Translation, client: XdsClient
+) -> tuple[ResourceCache, list[CacheEntry]]:
     """Builds every resource that a client needs."""
-    cache, holder = ResourceCache(), Nobody()
-    cache.follow(translation, SHOP)
-    ahead = [*translation.own(asker), *(TARGETS if asker.dialect is Dialect.GRPC else ())]
-    items: dict[Reference, Item] = {}
+    cache, holder = ResourceCache(), NullSubscriber()
+    cache.reset_builder(translation, SHOP)
+    ahead = [*translation.own(client), *(TARGETS if client.dialect is Dialect.GRPC else ())]
+    items: dict[Reference, CacheEntry] = {}
     while ahead:
         of = ahead.pop()
         if of not in items:
-            items[of] = cache.hold(of, cache.shared(of, asker), holder)
+            items[of] = cache.subscribe(of, cache.shared(of, client), holder)
             finish(cache)
             ahead += items[of].refers_to
     return cache, list(items.values())
@@ -76,25 +78,25 @@ def everything(translation: Translation, asker: Asker) -> tuple[ResourceCache, l
 
 @pytest.mark.parametrize("name", CALLERS)
 def test_retained_resources_equal_a_fresh_build(name: str) -> None:
-    asker = CALLERS[name]
+    client = CALLERS[name]
     stayed = 0
-    for before, after in editions():
+    for before, after in changes():
         old, new = Policies(before), Policies(after)
-        touched = touched_by(old, new)
+        touched = scope_of_change(old, new)
         if touched is None:
             continue
-        cache, items = everything(Translation(old, SHOP), asker)
-        made = cache.made
+        cache, items = everything(Translation(old, SHOP), client)
+        made = cache.build_count
         translation = Translation(new, SHOP)
         access = touched.access
-        stale = cache.about_documents(touched.routes, touched.rules, access=access)
-        cache.go_on(translation, stale)
+        stale = cache.config_dependents(touched.routes, touched.rules, access=access)
+        cache.update_builder(translation, stale)
         finish(cache)
-        stayed += len(items) - (cache.made - made)
-        regrouped = cache.about_documents(touched.regrouped, touched.regrouped)
+        stayed += len(items) - (cache.build_count - made)
+        regrouped = cache.config_dependents(touched.regrouped, touched.regrouped)
         for item in items:
-            kind, of = item.of
-            fresh = translation.answer(kind, of, item.asker)
-            assert (item.answer.resource, item.refers_to) == (fresh.resource, fresh.refers_to)
-            assert item in regrouped or translation.sharing(kind, of, asker) == item.asker
+            kind, of = item.reference
+            fresh = translation.build(kind, of, item.client)
+            assert (item.result.resource, item.refers_to) == (fresh.resource, fresh.refers_to)
+            assert item in regrouped or translation.sharing(kind, of, client) == item.client
     assert stayed or name == "gateway"

@@ -12,26 +12,26 @@ import pytest
 
 from kvstore.mesh.plans.ledger import Ledger
 from kvstore.mesh.plans.records import DAY_MS, HOUR_MS, MINUTE_MS, MONTH_MS, SECOND_MS, Limit
-from kvstore.mesh.plans.stock import Stock
+from kvstore.mesh.plans.stock import LocalAllowance
 from kvstore.model.times import milliseconds
 
 ALICE = "alice"
 NOON_MS = 20_000 * DAY_MS + DAY_MS // 2
 
 
-class World:
+class Simulation:
     """A simulated cluster. All members share one clock in milliseconds, but a leader's may be
     skewed."""
 
     def __init__(self, limits: tuple[Limit, ...], members: int = 3) -> None:
         self.limits = limits
         self.now_ms = NOON_MS
-        self.wrong_ms = 0
+        self.skew_ms = 0
         """How far the leader's clock is ahead."""
         self.disk = b""
         self.entries = 0
         self.ledger = Ledger(members, lambda _client: self.disk)
-        self.stocks = [Stock() for _ in range(members)]
+        self.stocks = [LocalAllowance() for _ in range(members)]
         self.passed: list[int] = []
         """The times at which requests were admitted."""
 
@@ -40,7 +40,7 @@ class World:
         passes = stock.take(now)
         if not passes and now >= stock.refused_until:
             self._give_back(stock, now)
-            clock_ms = self.now_ms + self.wrong_ms
+            clock_ms = self.now_ms + self.skew_ms
             grant = self.ledger.grant(ALICE, self.limits, 1, clock_ms)
             while grant.calls and self.ledger.must_write(ALICE):
                 self.write()
@@ -54,7 +54,7 @@ class World:
         self.ledger.written(counted)
         self.entries += 1
 
-    def _give_back(self, stock: Stock, now: float) -> None:
+    def _give_back(self, stock: LocalAllowance, now: float) -> None:
         if calls := stock.unused(now):
             self.ledger.give_back(ALICE, stock.starts, calls)
 
@@ -62,11 +62,11 @@ class World:
         for stock in self.stocks:
             self._give_back(stock, self.now_ms / 1000)
 
-    def lose_leader(self, member: int, wrong_ms: int = 0) -> None:
+    def lose_leader(self, member: int, skew_ms: int = 0) -> None:
         """Kills the leader, losing everything that it has not persisted."""
-        self.stocks[member] = Stock()
+        self.stocks[member] = LocalAllowance()
         self.ledger = Ledger(len(self.stocks), lambda _client: self.disk)
-        self.wrong_ms = wrong_ms
+        self.skew_ms = skew_ms
 
     def in_windows(self, length_ms: int) -> Counter[int]:
         return Counter(each // length_ms for each in self.passed)
@@ -90,80 +90,83 @@ class World:
 @pytest.mark.parametrize("seed", range(3))
 def test_limit_of_1000_per_minute_admits_at_least_990(seed: int) -> None:
     random = Random(seed)
-    world = World((Limit(MINUTE_MS, 1000),))
-    world.run(random, 3 * MINUTE_MS, (3_600, 9_000, 20_000)[seed])
-    assert all(990 <= count <= 1000 for count in world.in_windows(MINUTE_MS).values())
-    assert len(world.in_windows(MINUTE_MS)) == 3
-    assert world.entries <= 3 * 200, "each log entry covers 0.5% to 1% of the quota"
+    simulation = Simulation((Limit(MINUTE_MS, 1000),))
+    simulation.run(random, 3 * MINUTE_MS, (3_600, 9_000, 20_000)[seed])
+    assert all(990 <= count <= 1000 for count in simulation.in_windows(MINUTE_MS).values())
+    assert len(simulation.in_windows(MINUTE_MS)) == 3
+    assert simulation.entries <= 3 * 200, "each log entry covers 0.5% to 1% of the quota"
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_leader_failure_causes_at_most_two_percent_error(seed: int) -> None:
     random = Random(seed)
-    world = World((Limit(MINUTE_MS, 1000), Limit(DAY_MS, 1_000_000)))
-    world.run(random, MINUTE_MS, 6_000, kill_at_ms=random.randrange(1, 30_000))
-    (count,) = world.in_windows(MINUTE_MS).values()
+    simulation = Simulation((Limit(MINUTE_MS, 1000), Limit(DAY_MS, 1_000_000)))
+    simulation.run(random, MINUTE_MS, 6_000, kill_at_ms=random.randrange(1, 30_000))
+    (count,) = simulation.in_windows(MINUTE_MS).values()
     assert 980 <= count <= 1020
 
 
 def test_small_plans_are_exact() -> None:
     for limit in (Limit(MINUTE_MS, 5), Limit(SECOND_MS, 2), Limit(DAY_MS, 30)):
-        world = World((limit,))
-        world.run(Random(1), 3 * MINUTE_MS, 1_800)
-        assert set(world.in_windows(limit.length_ms).values()) == {limit.most}
+        simulation = Simulation((limit,))
+        simulation.run(Random(1), 3 * MINUTE_MS, 1_800)
+        assert set(simulation.in_windows(limit.length_ms).values()) == {limit.most}
 
 
 def test_leader_failure_loses_nothing_of_a_small_plan() -> None:
-    world = World((Limit(MINUTE_MS, 5),))
-    assert [world.call(0) for _ in range(3)] == [True] * 3
-    world.lose_leader(0)
-    assert [world.call(1) for _ in range(3)] == [True, True, False]
+    simulation = Simulation((Limit(MINUTE_MS, 5),))
+    assert [simulation.call(0) for _ in range(3)] == [True] * 3
+    simulation.lose_leader(0)
+    assert [simulation.call(1) for _ in range(3)] == [True, True, False]
 
 
 def test_all_limits_of_a_plan_apply() -> None:
-    world = World((Limit(SECOND_MS, 10), Limit(MINUTE_MS, 300)))
-    world.run(Random(2), MINUTE_MS, 6_000)
-    assert max(world.in_windows(SECOND_MS).values()) == 10
-    assert len(world.passed) == 300
-    assert world.stocks[0].length_ms == MINUTE_MS, "the longer limit determines the retry time"
+    simulation = Simulation((Limit(SECOND_MS, 10), Limit(MINUTE_MS, 300)))
+    simulation.run(Random(2), MINUTE_MS, 6_000)
+    assert max(simulation.in_windows(SECOND_MS).values()) == 10
+    assert len(simulation.passed) == 300
+    assert simulation.stocks[0].length_ms == MINUTE_MS, "the longer limit determines the retry time"
 
 
 def test_unused_allowance_is_returned() -> None:
-    world = World((Limit(MINUTE_MS, 1000),))
-    assert world.call(0)
-    held = world.stocks[0].calls
+    simulation = Simulation((Limit(MINUTE_MS, 1000),))
+    assert simulation.call(0)
+    held = simulation.stocks[0].calls
     assert held == 5
     for _ in range(2):
-        world.sweep()
-    assert world.stocks[0].calls == 0
-    while world.call(1):
+        simulation.sweep()
+    assert simulation.stocks[0].calls == 0
+    while simulation.call(1):
         pass
-    assert len(world.passed) == 1000
+    assert len(simulation.passed) == 1000
 
 
 def test_leader_clock_skew_neither_blocks_nor_overserves_a_client() -> None:
-    for wrong_ms in (-3_600_000, -20_000, 20_000, 3_600_000, 5 * DAY_MS):
-        world = World((Limit(MINUTE_MS, 100),))
-        world.run(Random(3), 30_000, 1_000)
-        assert len(world.passed) == 100
-        world.lose_leader(0, wrong_ms)
-        world.run(Random(4), 2 * MINUTE_MS, 4_000)
+    for skew_ms in (-3_600_000, -20_000, 20_000, 3_600_000, 5 * DAY_MS):
+        simulation = Simulation((Limit(MINUTE_MS, 100),))
+        simulation.run(Random(3), 30_000, 1_000)
+        assert len(simulation.passed) == 100
+        simulation.lose_leader(0, skew_ms)
+        simulation.run(Random(4), 2 * MINUTE_MS, 4_000)
         # Its windows are shifted, but each has one quota.
-        assert 200 <= len(world.passed) - 100 <= 300
-        assert max(Counter((t + wrong_ms) // MINUTE_MS for t in world.passed[100:]).values()) <= 100
-        world.lose_leader(1)
-        before = len(world.passed)
-        world.run(Random(5), 2 * MINUTE_MS, 4_000)
-        assert 100 <= len(world.passed) - before <= 300
+        assert 200 <= len(simulation.passed) - 100 <= 300
+        assert (
+            max(Counter((t + skew_ms) // MINUTE_MS for t in simulation.passed[100:]).values())
+            <= 100
+        )
+        simulation.lose_leader(1)
+        before = len(simulation.passed)
+        simulation.run(Random(5), 2 * MINUTE_MS, 4_000)
+        assert 100 <= len(simulation.passed) - before <= 300
 
 
 def test_grant_expires_with_its_window() -> None:
-    world = World((Limit(MINUTE_MS, 1000),))
-    world.now_ms += MINUTE_MS - 10
-    assert world.call(0)
-    assert world.stocks[0].calls
-    world.now_ms += 10
-    assert not world.stocks[0].take(world.now_ms / 1000)
+    simulation = Simulation((Limit(MINUTE_MS, 1000),))
+    simulation.now_ms += MINUTE_MS - 10
+    assert simulation.call(0)
+    assert simulation.stocks[0].calls
+    simulation.now_ms += 10
+    assert not simulation.stocks[0].take(simulation.now_ms / 1000)
 
 
 def test_monthly_limits_use_calendar_months() -> None:

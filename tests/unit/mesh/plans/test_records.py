@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvstore.mesh.plans.book import Book
+from kvstore.mesh.plans.book import PlanIndex
 from kvstore.mesh.plans.names import client_key, plan_key, read_client_name, usage_key
 from kvstore.mesh.plans.records import (
     ApiKey,
@@ -18,8 +18,8 @@ from kvstore.mesh.plans.records import (
     make_plan,
     read_service,
 )
-from kvstore.mesh.plans.usage import Counted, add, counted, day_of
-from kvstore.model.names import Invalid
+from kvstore.mesh.plans.usage import UsageCount, add, counted, day_of
+from kvstore.model.names import ValidationError
 
 ALICE = Client("alice", "gold", (ApiKey(bytes(32), 5, 9), ApiKey(b"\1" * 32, 8)))
 
@@ -41,7 +41,7 @@ def test_plans_and_clients_round_trip() -> None:
     ],
 )
 def test_invalid_plan_is_rejected(value: bytes) -> None:
-    with pytest.raises(Invalid):
+    with pytest.raises(ValidationError):
         decode_plan("gold", value)
 
 
@@ -64,53 +64,53 @@ def test_older_members_reject_plans_with_unknown_limits() -> None:
     [{"a b": {"day": 1}}, {"order": {"day": 1}}, {"payment": {}}, {"payment": {"day": -1}}],
 )
 def test_invalid_quotas_are_rejected(quotas: dict[str, dict[str, int]]) -> None:
-    with pytest.raises(Invalid):
+    with pytest.raises(ValidationError):
         make_plan("gold", {}, ["payment"], quotas)
 
 
 @pytest.mark.parametrize("when", [-1, 10**30])
 def test_out_of_range_timestamps_are_rejected(when: int) -> None:
-    with pytest.raises(Invalid):
+    with pytest.raises(ValidationError):
         decode_client("alice", encode_client(ALICE._replace(keys=(ApiKey(bytes(32), when),))))
 
 
 def test_names_are_normalized_and_validated() -> None:
     assert read_client_name(" Alice@Example.com ") == "alice@example.com"
     for wrong in ("", " ", "a b", "a/b", "-a", "x" * 65, "é"):
-        with pytest.raises(Invalid):
+        with pytest.raises(ValidationError):
             read_client_name(wrong)
     assert read_service("Payment ") == "default/payment"
 
 
 def test_index_maps_keys_to_clients() -> None:
-    book = Book()
-    book.put(plan_key("gold"), b'{"per_minute":5}')
-    book.put(client_key("alice"), encode_client(ALICE))
-    assert book.holders[bytes(32)].client == ALICE
-    book.put(client_key("alice"), encode_client(ALICE._replace(keys=ALICE.keys[1:])))
-    assert bytes(32) not in book.holders
+    index = PlanIndex()
+    index.put(plan_key("gold"), b'{"per_minute":5}')
+    index.put(client_key("alice"), encode_client(ALICE))
+    assert index.holders[bytes(32)].client == ALICE
+    index.put(client_key("alice"), encode_client(ALICE._replace(keys=ALICE.keys[1:])))
+    assert bytes(32) not in index.holders
     # If two clients have the same key, the second is ignored.
-    book.put(client_key("eve"), encode_client(ALICE._replace(name="eve")))
-    assert list(book.problems) == [client_key("eve")]
-    book.put(client_key("alice"), None)
-    assert not book.holders
+    index.put(client_key("eve"), encode_client(ALICE._replace(name="eve")))
+    assert list(index.problems) == [client_key("eve")]
+    index.put(client_key("alice"), None)
+    assert not index.holders
     for key in (
         client_key("Alice"),
         client_key("a/b"),
         plan_key("Gold"),
         client_key("x") + b"\xff",
     ):
-        book.put(key, encode_client(ALICE))
-    assert not book.clients
-    assert list(book.plans) == ["gold"]
+        index.put(key, encode_client(ALICE))
+    assert not index.clients
+    assert list(index.plans) == ["gold"]
 
 
 def test_duplicate_key_is_removed_with_its_client() -> None:
-    book = Book()
-    book.put(client_key("alice"), encode_client(ALICE._replace(keys=ALICE.keys[:1] * 2)))
-    assert list(book.holders) == [bytes(32)]
-    book.put(client_key("alice"), None)
-    assert not book.holders
+    index = PlanIndex()
+    index.put(client_key("alice"), encode_client(ALICE._replace(keys=ALICE.keys[:1] * 2)))
+    assert list(index.holders) == [bytes(32)]
+    index.put(client_key("alice"), None)
+    assert not index.holders
 
 
 def test_usage_adds_up() -> None:
@@ -120,7 +120,7 @@ def test_usage_adds_up() -> None:
     assert value == b'{"9":[7,0],"11":[520,3]}'
     key = usage_key(day, "alice")
     (whole,) = counted(key, value, by_hour=False)
-    assert whole == Counted("alice", 1_767_225_600_000, 527, 3)
+    assert whole == UsageCount("alice", 1_767_225_600_000, 527, 3)
     assert [each.passed for each in counted(key, value, by_hour=True)] == [520, 7]
     for wrong in (
         b"",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.model.checks.places import BadPlace, id_at, place
+from kvstore.model.checks.places import BadAddressError, default_instance_id, split_address
 
 
 @pytest.mark.parametrize(
@@ -24,20 +24,23 @@ from kvstore.model.checks.places import BadPlace, id_at, place
 def test_address_and_port_are_split(
     address: str, ports: dict[str, int], found: tuple[str, dict[str, int]]
 ) -> None:
-    assert place(address, ports) == found
+    assert split_address(address, ports) == found
 
 
 @pytest.mark.parametrize(
     "address", ["a:81", "a:b:80", "a:", ":80", "a:99999", "[a]:b:80", "[::1]80"]
 )
 def test_invalid_addresses_are_rejected(address: str) -> None:
-    with pytest.raises(BadPlace, match="address"):
-        place(address, {"main": 80})
+    with pytest.raises(BadAddressError, match="address"):
+        split_address(address, {"main": 80})
 
 
 def test_default_id_depends_on_service_address_and_main_port() -> None:
-    one = id_at("web", "10.0.0.1", {"http": 80, "admin": 81})
-    assert one == id_at("web", "10.0.0.1", {"main": 80})
+    one = default_instance_id("web", "10.0.0.1", {"http": 80, "admin": 81})
+    assert one == default_instance_id("web", "10.0.0.1", {"main": 80})
     assert one.startswith("web-")
-    others = [id_at("web", "10.0.0.2", {"main": 80}), id_at("web", "10.0.0.1", {"main": 81})]
+    others = [
+        default_instance_id("web", "10.0.0.2", {"main": 80}),
+        default_instance_id("web", "10.0.0.1", {"main": 81}),
+    ]
     assert len({one, *others}) == 3

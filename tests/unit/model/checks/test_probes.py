@@ -13,8 +13,8 @@ import grpc
 import pytest
 from aiohttp import web
 
-from kvstore.model.checks.probes import Prober, Target, one_line, ttl_finding
-from kvstore.model.checks.reach import Reach, network
+from kvstore.model.checks.probes import Prober, Target, one_line, ttl_result
+from kvstore.model.checks.reach import TargetPolicy, network
 from kvstore.model.checks.spec import (
     Check,
     CommandProbe,
@@ -24,7 +24,7 @@ from kvstore.model.checks.spec import (
     TcpProbe,
     TtlProbe,
 )
-from kvstore.model.checks.tally import Finding, Verdict
+from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
 from kvstore.pb import health_pb2 as health
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -32,19 +32,19 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @asynccontextmanager
 async def prober(*networks: str) -> AsyncIterator[Prober]:
-    made = Prober(Reach(tuple(map(network, networks))) if networks else None)
+    created = Prober(TargetPolicy(tuple(map(network, networks))) if networks else None)
     try:
-        yield made
+        yield created
     finally:
-        await made.close()
+        await created.close()
 
 
-async def ask(
+async def run_probe(
     probe: Probe, port: int = 1, *, timeout_s: float = 5.0, networks: tuple[str, ...] = ()
-) -> Finding:
-    async with prober(*networks) as asking:
+) -> ProbeResult:
+    async with prober(*networks) as runner:
         check = Check(probe, timeout_s=timeout_s)
-        return await asking.probe(check, Target("127.0.0.1", port))
+        return await runner.probe(check, Target("127.0.0.1", port))
 
 
 @asynccontextmanager
@@ -74,23 +74,23 @@ async def closed_port() -> int:
 @pytest.mark.parametrize(
     ("status", "expected", "verdict"),
     [
-        (200, (), Verdict.PASSING),
-        (204, (), Verdict.PASSING),
-        (429, (), Verdict.WARNING),
-        (404, (), Verdict.CRITICAL),
-        (503, (), Verdict.CRITICAL),
-        (401, (200, 401), Verdict.PASSING),
-        (200, (204,), Verdict.CRITICAL),
-        (429, (200,), Verdict.CRITICAL),
+        (200, (), ProbeVerdict.PASSING),
+        (204, (), ProbeVerdict.PASSING),
+        (429, (), ProbeVerdict.WARNING),
+        (404, (), ProbeVerdict.CRITICAL),
+        (503, (), ProbeVerdict.CRITICAL),
+        (401, (200, 401), ProbeVerdict.PASSING),
+        (200, (204,), ProbeVerdict.CRITICAL),
+        (429, (200,), ProbeVerdict.CRITICAL),
     ],
 )
-def test_http_statuses(status: int, expected: tuple[int, ...], verdict: Verdict) -> None:
-    async def answer(_: web.Request) -> web.Response:
+def test_http_statuses(status: int, expected: tuple[int, ...], verdict: ProbeVerdict) -> None:
+    async def response(_: web.Request) -> web.Response:
         return web.Response(status=status, text="" if status == 204 else "fine\n")
 
     async def go() -> None:
-        async with http(answer) as port:
-            found = await ask(HttpProbe("/", expected=expected), port)
+        async with http(response) as port:
+            found = await run_probe(HttpProbe("/", expected=expected), port)
         assert found.verdict is verdict
         assert found.summary.startswith(f"HTTP {status}")
         assert found.output == ("" if status == 204 else "fine\n")
@@ -101,17 +101,19 @@ def test_http_statuses(status: int, expected: tuple[int, ...], verdict: Verdict)
 def test_http_probe_sends_configured_request() -> None:
     seen: list[web.Request] = []
 
-    async def answer(request: web.Request) -> web.Response:
+    async def response(request: web.Request) -> web.Response:
         seen.append(request)
         return web.Response(text="x")
 
     async def go() -> None:
-        async with http(answer) as port:
+        async with http(response) as port:
             probe = HttpProbe(
                 f"http://localhost:{port}/a%2Fb?c=d", "HEAD", {"X-Who": "me", "Host": "other"}
             )
-            assert (await ask(probe)).verdict is Verdict.PASSING
-            assert (await ask(HttpProbe(f"http://localhost:{port}/"))).verdict is Verdict.PASSING
+            assert (await run_probe(probe)).verdict is ProbeVerdict.PASSING
+            assert (
+                await run_probe(HttpProbe(f"http://localhost:{port}/"))
+            ).verdict is ProbeVerdict.PASSING
             assert seen[0].method == "HEAD"
             assert seen[0].raw_path == "/a%2Fb?c=d"
             assert seen[0].headers["X-Who"] == "me"
@@ -124,17 +126,17 @@ def test_http_probe_sends_configured_request() -> None:
 def test_http_redirects_are_not_followed() -> None:
     paths: list[str] = []
 
-    async def answer(request: web.Request) -> web.Response:
+    async def response(request: web.Request) -> web.Response:
         paths.append(request.path)
         return web.Response(status=302, headers={"Location": "/secret"})
 
     async def go() -> None:
-        async with http(answer) as port:
-            found = await ask(HttpProbe("/"), port)
-            moved = await ask(HttpProbe("/", expected=(302,)), port)
-        assert found.verdict is Verdict.CRITICAL
+        async with http(response) as port:
+            found = await run_probe(HttpProbe("/"), port)
+            moved = await run_probe(HttpProbe("/", expected=(302,)), port)
+        assert found.verdict is ProbeVerdict.CRITICAL
         assert found.summary == "HTTP 302 Found"
-        assert moved.verdict is Verdict.PASSING
+        assert moved.verdict is ProbeVerdict.PASSING
         assert paths == ["/", "/"]
 
     asyncio.run(go())
@@ -143,7 +145,7 @@ def test_http_redirects_are_not_followed() -> None:
 def test_http_redirects_are_followed_if_enabled() -> None:
     seen: list[tuple[str, str]] = []
 
-    async def answer(request: web.Request) -> web.Response:
+    async def response(request: web.Request) -> web.Response:
         seen.append((request.path, request.headers.get("X-Key", "")))
         steps = {"/": "/next", "/next": f"http://{request.query_string}/other"}
         location = steps.get(request.path, "/round" if request.path == "/round" else "")
@@ -155,20 +157,20 @@ def test_http_redirects_are_followed_if_enabled() -> None:
         def probe(url: str) -> HttpProbe:
             return HttpProbe(url, headers={"X-Key": "k"}, follow=True)
 
-        async with http(answer) as here, http(answer) as there:
-            found = await ask(probe(f"/next?127.0.0.1:{there}"), here)
+        async with http(response) as here, http(response) as there:
+            found = await run_probe(probe(f"/next?127.0.0.1:{there}"), here)
             assert found.summary == "HTTP 204 No Content"
             assert seen == [("/next", "k"), ("/other", "")], (
                 "headers must not be sent to another origin"
             )
-            assert (await ask(probe("/round"), here)).summary == "more than 10 redirects"
-            lost = await ask(probe("/next?[HOST]"), here)
-            assert lost.verdict is Verdict.CRITICAL
+            assert (await run_probe(probe("/round"), here)).summary == "more than 10 redirects"
+            lost = await run_probe(probe("/next?[HOST]"), here)
+            assert lost.verdict is ProbeVerdict.CRITICAL
             assert lost.summary == "cannot follow the redirect to 'http://[HOST]/other'"
         seen.clear()
-        async with http(answer) as here, http(answer, "127.0.0.2") as beyond:
+        async with http(response) as here, http(response, "127.0.0.2") as beyond:
             step = probe(f"/next?127.0.0.2:{beyond}")
-            found = await ask(step, here, networks=("127.0.0.1/32",))
+            found = await run_probe(step, here, networks=("127.0.0.1/32",))
             assert "outside the networks" in found.summary
             assert seen == [("/next", "k")]
 
@@ -184,24 +186,24 @@ def test_endless_http_body_is_truncated() -> None:
 
     async def go() -> None:
         async with http(answer) as port:
-            found = await ask(HttpProbe("/"), port)
-        assert found.verdict is Verdict.PASSING
+            found = await run_probe(HttpProbe("/"), port)
+        assert found.verdict is ProbeVerdict.PASSING
         assert len(found.output) == 4096
 
     asyncio.run(go())
 
 
 def test_timeout_and_connection_refused() -> None:
-    async def answer(_: web.Request) -> web.Response:
+    async def response(_: web.Request) -> web.Response:
         await asyncio.Event().wait()
         raise AssertionError
 
     async def go() -> None:
-        async with http(answer) as port:
-            slow = await ask(HttpProbe("/"), port, timeout_s=0.1)
-        gone = await ask(HttpProbe("/"), await closed_port())
-        assert (slow.verdict, slow.summary) == (Verdict.CRITICAL, "no response within 0.1 s")
-        assert (gone.verdict, gone.summary) == (Verdict.CRITICAL, "connection refused")
+        async with http(response) as port:
+            slow = await run_probe(HttpProbe("/"), port, timeout_s=0.1)
+        removed = await run_probe(HttpProbe("/"), await closed_port())
+        assert (slow.verdict, slow.summary) == (ProbeVerdict.CRITICAL, "no response within 0.1 s")
+        assert (removed.verdict, removed.summary) == (ProbeVerdict.CRITICAL, "connection refused")
 
     asyncio.run(go())
 
@@ -210,8 +212,8 @@ def test_non_http_server_is_reported() -> None:
     async def go() -> None:
         server = await asyncio.start_server(greet, "127.0.0.1", 0)
         async with server:
-            found = await ask(HttpProbe("/"), server.sockets[0].getsockname()[1])
-        assert found.verdict is Verdict.CRITICAL
+            found = await run_probe(HttpProbe("/"), server.sockets[0].getsockname()[1])
+        assert found.verdict is ProbeVerdict.CRITICAL
         assert "invalid HTTP response" in found.summary
         assert "\n" not in found.summary
 
@@ -228,14 +230,14 @@ def test_tcp() -> None:
         server = await asyncio.start_server(lambda _r, w: w.close(), "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         async with server:
-            assert (await ask(TcpProbe(), port)).verdict is Verdict.PASSING
+            assert (await run_probe(TcpProbe(), port)).verdict is ProbeVerdict.PASSING
             # The name has two addresses, and the first may be unreachable.
-            found = await ask(TcpProbe(f"localhost:{port}"))
+            found = await run_probe(TcpProbe(f"localhost:{port}"))
             assert (found.verdict, found.summary) == (
-                Verdict.PASSING,
+                ProbeVerdict.PASSING,
                 f"localhost:{port} accepts connections",
             )
-        assert (await ask(TcpProbe(), port)).summary == "connection refused"
+        assert (await run_probe(TcpProbe(), port)).summary == "connection refused"
 
     asyncio.run(go())
 
@@ -263,19 +265,19 @@ def test_grpc_health() -> None:
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         try:
-            well = await ask(GrpcProbe(), port)
-            sick = await ask(GrpcProbe(f"localhost:{port}", "a.Sick"))
-            none = await ask(GrpcProbe("", "a.None"), port)
+            well = await run_probe(GrpcProbe(), port)
+            sick = await run_probe(GrpcProbe(f"localhost:{port}", "a.Sick"))
+            none = await run_probe(GrpcProbe("", "a.None"), port)
         finally:
             await server.stop(None)
-        gone = await ask(GrpcProbe(), port)
-        assert (well.verdict, well.summary) == (Verdict.PASSING, "gRPC health: SERVING")
-        assert (sick.verdict, sick.summary) == (Verdict.CRITICAL, "gRPC health: NOT_SERVING")
+        removed = await run_probe(GrpcProbe(), port)
+        assert (well.verdict, well.summary) == (ProbeVerdict.PASSING, "gRPC health: SERVING")
+        assert (sick.verdict, sick.summary) == (ProbeVerdict.CRITICAL, "gRPC health: NOT_SERVING")
         assert (none.verdict, none.summary) == (
-            Verdict.CRITICAL,
+            ProbeVerdict.CRITICAL,
             "gRPC NOT_FOUND: unknown service",
         )
-        assert (gone.verdict, gone.summary) == (Verdict.CRITICAL, "connection refused")
+        assert (removed.verdict, removed.summary) == (ProbeVerdict.CRITICAL, "connection refused")
 
     asyncio.run(go())
 
@@ -283,27 +285,27 @@ def test_grpc_health() -> None:
 @pytest.mark.parametrize(
     ("script", "verdict", "summary"),
     [
-        ("echo fine", Verdict.PASSING, "exit code 0: fine"),
-        ("echo low disk >&2; exit 1", Verdict.WARNING, "exit code 1: low disk"),
-        ("exit 2", Verdict.CRITICAL, "exit code 2"),
-        ("exit 255", Verdict.CRITICAL, "exit code 255"),
-        ("kill -9 $$", Verdict.CRITICAL, "terminated by signal 9"),
+        ("echo fine", ProbeVerdict.PASSING, "exit code 0: fine"),
+        ("echo low disk >&2; exit 1", ProbeVerdict.WARNING, "exit code 1: low disk"),
+        ("exit 2", ProbeVerdict.CRITICAL, "exit code 2"),
+        ("exit 255", ProbeVerdict.CRITICAL, "exit code 255"),
+        ("kill -9 $$", ProbeVerdict.CRITICAL, "terminated by signal 9"),
     ],
 )
-def test_command_exit_codes_match_consul(script: str, verdict: Verdict, summary: str) -> None:
-    found = asyncio.run(ask(CommandProbe(("sh", "-c", script))))
+def test_command_exit_codes_match_consul(script: str, verdict: ProbeVerdict, summary: str) -> None:
+    found = asyncio.run(run_probe(CommandProbe(("sh", "-c", script))))
     assert (found.verdict, found.summary) == (verdict, summary)
 
 
 def test_a_command_that_does_not_exist() -> None:
-    found = asyncio.run(ask(CommandProbe(("/nowhere/at/all",))))
-    assert (found.verdict, found.summary) == (Verdict.CRITICAL, "no such file or directory")
+    found = asyncio.run(run_probe(CommandProbe(("/nowhere/at/all",))))
+    assert (found.verdict, found.summary) == (ProbeVerdict.CRITICAL, "no such file or directory")
 
 
 def test_command_output_is_truncated() -> None:
     program = f"{sys.executable} -c \"print('z' * 1_000_000)\""
-    found = asyncio.run(ask(CommandProbe(("sh", "-c", program))))
-    assert found.verdict is Verdict.PASSING
+    found = asyncio.run(run_probe(CommandProbe(("sh", "-c", program))))
+    assert found.verdict is ProbeVerdict.PASSING
     assert found.output == "z" * 4096
 
 
@@ -327,7 +329,7 @@ def test_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
     script = f"sleep 100 & echo $$ $! > {pids}; trap '' TERM; wait; wait"
 
     async def go() -> None:
-        found = await ask(CommandProbe(("sh", "-c", script)), timeout_s=2)
+        found = await run_probe(CommandProbe(("sh", "-c", script)), timeout_s=2)
         assert found.summary == "no response within 2 s"
         numbers = list(map(int, pids.read_text().split()))
         assert len(numbers) == 2
@@ -341,8 +343,8 @@ def test_command_completes_despite_background_children(tmp_path: Path) -> None:
     script = f"sleep 100 & echo $! > {pid}; echo done"
 
     async def go() -> None:
-        found = await ask(CommandProbe(("sh", "-c", script)))
-        assert (found.verdict, found.output) == (Verdict.PASSING, "done\n")
+        found = await run_probe(CommandProbe(("sh", "-c", script)))
+        assert (found.verdict, found.output) == (ProbeVerdict.PASSING, "done\n")
         await gone(int(pid.read_text()))
 
     asyncio.run(go())
@@ -351,25 +353,25 @@ def test_command_completes_despite_background_children(tmp_path: Path) -> None:
 def test_ttl_files(tmp_path: Path) -> None:
     file = tmp_path / "alive"
     probe = TtlProbe(str(file), 30.0)
-    assert asyncio.run(ask(probe)).summary == f"{file} does not exist"
+    assert asyncio.run(run_probe(probe)).summary == f"{file} does not exist"
     file.write_text("")
-    assert asyncio.run(ask(probe)).verdict is Verdict.PASSING
+    assert asyncio.run(run_probe(probe)).verdict is ProbeVerdict.PASSING
     file.write_text("warning: queue is long\nmore")
-    found = asyncio.run(ask(probe))
-    assert (found.verdict, found.summary) == (Verdict.PASSING, "warning: queue is long more")
+    found = asyncio.run(run_probe(probe))
+    assert (found.verdict, found.summary) == (ProbeVerdict.PASSING, "warning: queue is long more")
     file.write_text("WARNING queue is long\n")
-    assert asyncio.run(ask(probe)).verdict is Verdict.WARNING
+    assert asyncio.run(run_probe(probe)).verdict is ProbeVerdict.WARNING
     os.utime(file, (1, 1))
-    found = asyncio.run(ask(probe))
-    assert found.verdict is Verdict.CRITICAL
+    found = asyncio.run(run_probe(probe))
+    assert found.verdict is ProbeVerdict.CRITICAL
     assert "TTL 30 s" in found.summary
 
 
 def test_ttl_arithmetic() -> None:
-    assert ttl_finding(30.0, 30.0, b"").verdict is Verdict.PASSING
-    assert ttl_finding(30.1, 30.0, b"passing").verdict is Verdict.CRITICAL
-    assert ttl_finding(1.0, 30.0, b"critical out of memory").verdict is Verdict.CRITICAL
-    assert ttl_finding(1.0, 30.0, b"\xff\xfe").verdict is Verdict.PASSING
+    assert ttl_result(30.0, 30.0, b"").verdict is ProbeVerdict.PASSING
+    assert ttl_result(30.1, 30.0, b"passing").verdict is ProbeVerdict.CRITICAL
+    assert ttl_result(1.0, 30.0, b"critical out of memory").verdict is ProbeVerdict.CRITICAL
+    assert ttl_result(1.0, 30.0, b"\xff\xfe").verdict is ProbeVerdict.PASSING
 
 
 FORBIDDEN: list[Callable[[int], Probe]] = [
@@ -400,8 +402,8 @@ def test_forbidden_targets_get_no_connection(make: Callable[[int], Probe]) -> No
         )
         async with server:
             port = server.sockets[0].getsockname()[1]
-            found = await ask(make(port), port, networks=("10.0.0.0/8", "::/0"))
-        assert found.verdict is Verdict.CRITICAL
+            found = await run_probe(make(port), port, networks=("10.0.0.0/8", "::/0"))
+        assert found.verdict is ProbeVerdict.CRITICAL
         assert "outside the networks" in found.summary or "resolves to" in found.summary
 
     asyncio.run(go())
@@ -412,12 +414,12 @@ def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch
     for name in ("http_proxy", "HTTP_PROXY", "https_proxy", "grpc_proxy", "all_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
 
-    async def answer(_: web.Request) -> web.Response:
+    async def response(_: web.Request) -> web.Response:
         return web.Response(text="direct")
 
     async def go() -> None:
-        async with http(answer) as port:
-            assert (await ask(HttpProbe("/"), port)).output == "direct"
+        async with http(response) as port:
+            assert (await run_probe(HttpProbe("/"), port)).output == "direct"
 
     asyncio.run(go())
 

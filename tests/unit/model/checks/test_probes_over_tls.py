@@ -13,12 +13,12 @@ import grpc
 import pytest
 from aiohttp import web
 
-from kvstore.model.checks.grpc_health import NotGrpc, Refused, ask_health
+from kvstore.model.checks.grpc_health import GrpcStatusError, NotGrpcError, check_health
 from kvstore.model.checks.spec import GrpcProbe, HttpProbe, TcpProbe
-from kvstore.model.checks.tally import Finding, Verdict
+from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
 from kvstore.pb import health_pb2 as health
-from tests.support.certificates import Authority, Issued
-from tests.unit.model.checks.test_probes import ask
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
+from tests.unit.model.checks.test_probes import run_probe
 
 NAME = "web.example.com"
 TLS = {
@@ -29,7 +29,7 @@ TLS = {
 
 
 @asynccontextmanager
-async def serving(kind: str, issued: Issued, names: list[str]) -> AsyncIterator[int]:
+async def serving(kind: str, issued: IssuedCertificate, names: list[str]) -> AsyncIterator[int]:
     """Yields the port of a server with this certificate. Appends each client's SNI to `names`."""
     if kind == "grpc":
         async with grpc_server(issued) as port:
@@ -40,11 +40,11 @@ async def serving(kind: str, issued: Issued, names: list[str]) -> AsyncIterator[
     context.load_cert_chain(issued.cert, issued.key)
     context.sni_callback = lambda _, name, __: names.append(name)
 
-    async def answer(_: web.Request) -> web.Response:
+    async def response(_: web.Request) -> web.Response:
         return web.Response(text="fine")
 
     runner = web.AppRunner(app := web.Application(), shutdown_timeout=0.1)
-    app.router.add_get("/", answer)
+    app.router.add_get("/", response)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context).start()
     try:
@@ -54,7 +54,7 @@ async def serving(kind: str, issued: Issued, names: list[str]) -> AsyncIterator[
 
 
 @asynccontextmanager
-async def grpc_server(issued: Issued) -> AsyncIterator[int]:
+async def grpc_server(issued: IssuedCertificate) -> AsyncIterator[int]:
     async def check(_: object, __: object) -> object:
         return health.HealthCheckResponse(status="SERVING")
 
@@ -80,30 +80,33 @@ async def grpc_server(issued: Issued) -> AsyncIterator[int]:
 def test_certificate_is_verified_unless_skipped(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    trusted, stranger = Authority(tmp_path / "a"), Authority(tmp_path / "b", "stranger")
+    trusted, untrusted = (
+        CertificateAuthority(tmp_path / "a"),
+        CertificateAuthority(tmp_path / "b", "stranger"),
+    )
     monkeypatch.setenv("SSL_CERT_FILE", str(trusted.file))
     names: list[str] = []
 
-    async def found(issued: Issued, **settings: object) -> Finding:
+    async def found(issued: IssuedCertificate, **settings: object) -> ProbeResult:
         async with serving(kind, issued, names) as port:
-            return await ask(replace(TLS[kind](port), **settings))
+            return await run_probe(replace(TLS[kind](port), **settings))
 
     async def go() -> None:
-        ours, theirs = trusted.issue(hosts=(NAME,)), stranger.issue(hosts=(NAME,))
-        assert (await found(trusted.issue())).verdict is Verdict.PASSING
+        ours, theirs = trusted.issue(hosts=(NAME,)), untrusted.issue(hosts=(NAME,))
+        assert (await found(trusted.issue())).verdict is ProbeVerdict.PASSING
         names.clear()
-        assert (await found(ours, tls_server_name=NAME)).verdict is Verdict.PASSING
+        assert (await found(ours, tls_server_name=NAME)).verdict is ProbeVerdict.PASSING
         assert names == [NAME]
-        assert (await found(theirs, tls_skip_verify=True)).verdict is Verdict.PASSING
-        for issued, settings, why in (
+        assert (await found(theirs, tls_skip_verify=True)).verdict is ProbeVerdict.PASSING
+        for issued, settings, expected_error in (
             (ours, {}, "IP address mismatch"),
             (ours, {"tls_server_name": "other.example.com"}, "Hostname mismatch"),
             (theirs, {"tls_server_name": NAME}, "unable to get local issuer"),
         ):
             bad = await found(issued, **settings)
-            assert bad.verdict is Verdict.CRITICAL
+            assert bad.verdict is ProbeVerdict.CRITICAL
             assert bad.summary.startswith("certificate verification failed: ")
-            assert why in bad.summary
+            assert expected_error in bad.summary
 
     asyncio.run(go())
 
@@ -118,11 +121,11 @@ def test_plaintext_server_fails_tls_check(kind: str) -> None:
     async def go() -> None:
         async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
             port = server.sockets[0].getsockname()[1]
-            found = await ask(replace(TLS[kind](port), tls_skip_verify=True))
-            assert found.verdict is Verdict.CRITICAL
+            found = await run_probe(replace(TLS[kind](port), tls_skip_verify=True))
+            assert found.verdict is ProbeVerdict.CRITICAL
             assert found.summary.startswith("TLS connection failed: ")
             if kind == "grpc":
-                plain = await ask(GrpcProbe(f"127.0.0.1:{port}"))
+                plain = await run_probe(GrpcProbe(f"127.0.0.1:{port}"))
                 assert plain.summary == "invalid gRPC response: response is not HTTP/2"
 
     asyncio.run(go())
@@ -150,7 +153,7 @@ def literal(name: str, value: str) -> bytes:
 STATUS_OK = literal("grpc-status", "0")
 
 
-ANSWERS = (
+RESPONSES = (
     (frame(1, 4, OK) + frame(0, 0, SERVING) + frame(1, 5, STATUS_OK), "SERVING"),
     (
         # Interleaved SETTINGS and PING, CONTINUATION frames, and padding.
@@ -199,26 +202,27 @@ ANSWERS = (
 """Server output, paired with the expected status or error."""
 
 
-class Silent:
+class NullWriter:
     """A writer that discards everything."""
 
     write: Callable[[bytes], None] = staticmethod(lambda _: None)
 
 
-async def read_answer(answer: bytes) -> str:
-    """Runs a health check against canned server output. Raises `NotGrpc` or `Refused`."""
+async def check_response(response: bytes) -> str:
+    """Runs a health check against canned server output. Raises `NotGrpcError` or
+    `GrpcStatusError`."""
     reader = asyncio.StreamReader()
-    reader.feed_data(answer)
+    reader.feed_data(response)
     reader.feed_eof()
-    return await ask_health(
-        reader, Silent(), authority="a", service="", secure=True, user_agent="test"
+    return await check_health(
+        reader, NullWriter(), authority="a", service="", secure=True, user_agent="test"
     )
 
 
-@pytest.mark.parametrize(("answer", "said"), ANSWERS)
-def test_grpc_server_responses(answer: bytes, said: str) -> None:
+@pytest.mark.parametrize(("response", "expected"), RESPONSES)
+def test_grpc_server_responses(response: bytes, expected: str) -> None:
     try:
-        assert asyncio.run(read_answer(answer)) == said
-    except (NotGrpc, Refused) as error:
+        assert asyncio.run(check_response(response)) == expected
+    except (NotGrpcError, GrpcStatusError) as error:
         # The details of a protocol error come from h2.
-        assert said in (str(error), str(error).partition(": ")[0])
+        assert expected in (str(error), str(error).partition(": ")[0])

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.entrances import Entrance
-from kvstore.model.checks.reach import ANYWHERE, Reach, Unreachable, allowed, network
-from kvstore.model.checks.spec import BadCheck, HttpProbe
+from kvstore.base.entrances import ConnectionListener
+from kvstore.model.checks.reach import ANYWHERE, TargetError, TargetPolicy, allowed, network
+from kvstore.model.checks.spec import BadCheckError, HttpProbe
 from tests.unit.store.node.on_loop import on_loop
 
 LOOPBACK = ("127.0.0.0/8", "::1/128")
@@ -53,8 +53,8 @@ def test_addresses(address: str, networks: tuple[str, ...], expected: bool) -> N
     assert allowed(address, map(network, networks)) is expected
 
 
-def reach(*networks: str) -> Reach:
-    return Reach(tuple(map(network, networks)))
+def policy(*networks: str) -> TargetPolicy:
+    return TargetPolicy(tuple(map(network, networks)))
 
 
 @pytest.mark.parametrize(
@@ -62,22 +62,22 @@ def reach(*networks: str) -> Reach:
 )
 def test_numeric_addresses_in_any_spelling_are_validated(host: str) -> None:
     async def go() -> None:
-        found = await reach(*LOOPBACK).addresses(host, 80)
+        found = await policy(*LOOPBACK).addresses(host, 80)
         assert found in (["127.0.0.1"], ["::1"])
-        with pytest.raises(Unreachable, match="outside the networks"):
-            await reach(*TEN).addresses(host, 80)
+        with pytest.raises(TargetError, match="outside the networks"):
+            await policy(*TEN).addresses(host, 80)
 
     asyncio.run(go())
 
 
 def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[str] = []
+    lookups: list[str] = []
     real = socket.getaddrinfo
 
     def name_server(host: Any, port: Any, *rest: Any, **more: Any) -> Any:
         if more.get("flags"):
             return real(host, port, *rest, **more)
-        asked.append(host)
+        lookups.append(host)
         return [
             (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)),
             (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.0.0.1", port)),
@@ -86,12 +86,12 @@ def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(socket, "getaddrinfo", name_server)
 
     async def go() -> None:
-        guarded = reach(*LOOPBACK)
-        with pytest.raises(Unreachable, match=r"resolves to 10\.0\.0\.1"):
+        guarded = policy(*LOOPBACK)
+        with pytest.raises(TargetError, match=r"resolves to 10\.0\.0\.1"):
             await guarded.addresses("rebound.example", 80)
-        both = reach(*LOOPBACK, *TEN)
+        both = policy(*LOOPBACK, *TEN)
         assert await both.addresses("rebound.example", 80) == ["127.0.0.1", "10.0.0.1"]
-        assert asked == ["rebound.example"] * 2, "each call must resolve the name once"
+        assert lookups == ["rebound.example"] * 2, "each call must resolve the name once"
         guarded.close()
         both.close()
 
@@ -105,12 +105,12 @@ def test_unresolvable_name_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", name_server)
 
     async def go() -> None:
-        anywhere = Reach(ANYWHERE)
+        anywhere = TargetPolicy(ANYWHERE)
         with pytest.raises(
-            Unreachable, match=r"cannot resolve nowhere\.example: Name or service not known"
+            TargetError, match=r"cannot resolve nowhere\.example: Name or service not known"
         ):
             await anywhere.addresses("nowhere.example", 80)
-        with pytest.raises(Unreachable):
+        with pytest.raises(TargetError):
             await anywhere.addresses("a" * 70 + ".example", 80)
         anywhere.close()
 
@@ -119,12 +119,12 @@ def test_unresolvable_name_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("text", ["10.0.0.1/8", "loopback", "", "10.0.0.0/33"])
 def test_invalid_network_is_rejected(text: str) -> None:
-    with pytest.raises(BadCheck, match="invalid network"):
+    with pytest.raises(BadCheckError, match="invalid network"):
         network(text)
 
 
 @pytest.mark.parametrize(
-    ("probe", "why"),
+    ("probe", "expected_error"),
     [
         (HttpProbe("/"), ""),
         (HttpProbe("/", "head"), ""),
@@ -132,11 +132,11 @@ def test_invalid_network_is_rejected(text: str) -> None:
         (HttpProbe("/", headers={"X-HTTP-Method-Override": "PUT"}), "can override the method"),
     ],
 )
-def test_untrusted_checks_must_be_read_only(probe: HttpProbe, why: str) -> None:
-    Reach().check_request(probe)
-    theirs = Reach(ANYWHERE, ("GET", "HEAD"))
-    if why:
-        with pytest.raises(Unreachable, match=why):
+def test_untrusted_checks_must_be_read_only(probe: HttpProbe, expected_error: str) -> None:
+    TargetPolicy().check_request(probe)
+    theirs = TargetPolicy(ANYWHERE, ("GET", "HEAD"))
+    if expected_error:
+        with pytest.raises(TargetError, match=expected_error):
             theirs.check_request(probe)
     else:
         theirs.check_request(probe)
@@ -144,18 +144,18 @@ def test_untrusted_checks_must_be_read_only(probe: HttpProbe, why: str) -> None:
 
 @on_loop
 async def test_untrusted_checks_cannot_reach_own_ports() -> None:
-    theirs = Reach(ANYWHERE, ("GET",))
+    theirs = TargetPolicy(ANYWHERE, ("GET",))
     with socket.create_server(("127.0.0.1", 0)) as elsewhere:
         free = elsewhere.getsockname()[1]
         assert await theirs.addresses("127.0.0.1", free) == ["127.0.0.1"]
     listener = socket.create_server(("127.0.0.1", 0))
     port = listener.getsockname()[1]
-    entrance = Entrance("test", asyncio.Protocol, [listener])
+    accepting = ConnectionListener("test", asyncio.Protocol, [listener])
     try:
         for host in ("127.0.0.1", "127.0.0.9", "localhost", "::ffff:127.0.0.1", "0.0.0.0"):
-            with pytest.raises(Unreachable, match="is this member itself"):
+            with pytest.raises(TargetError, match="is this member itself"):
                 await theirs.addresses(host, port)
-        assert await Reach().addresses("127.0.0.1", port)
+        assert await TargetPolicy().addresses("127.0.0.1", port)
     finally:
-        entrance.close()
+        accepting.close()
     assert await theirs.addresses("127.0.0.1", port)

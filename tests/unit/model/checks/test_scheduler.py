@@ -12,10 +12,10 @@ import pytest
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.spec import Check, TcpProbe
-from kvstore.model.checks.tally import Finding, Standing, Tally, Verdict
+from kvstore.model.checks.tally import CheckStatus, ProbeResult, ProbeVerdict, ThresholdState
 
 TARGET = Target("127.0.0.1", 80)
-PASSING = Finding(Verdict.PASSING, "fine")
+PASSING = ProbeResult(ProbeVerdict.PASSING, "fine")
 
 
 class Prober:
@@ -23,23 +23,23 @@ class Prober:
 
     def __init__(self, takes_s: float = 0.0) -> None:
         self.takes_s = takes_s
-        self.under_way: Counter[str] = Counter()
-        self.most = 0
-        self.asked: Counter[str] = Counter()
+        self.in_flight: Counter[str] = Counter()
+        self.peak = 0
+        self.calls: Counter[str] = Counter()
         self.broken = False
 
-    async def probe(self, check: Check, _: Target) -> Finding:
-        self.under_way[check.name] += 1
-        assert self.under_way[check.name] == 1
-        self.most = max(self.most, self.under_way.total())
-        self.asked[check.name] += 1
+    async def probe(self, check: Check, _: Target) -> ProbeResult:
+        self.in_flight[check.name] += 1
+        assert self.in_flight[check.name] == 1
+        self.peak = max(self.peak, self.in_flight.total())
+        self.calls[check.name] += 1
         try:
             await asyncio.sleep(self.takes_s)
             if self.broken:
                 raise RuntimeError("a bug")
             return PASSING
         finally:
-            self.under_way[check.name] -= 1
+            self.in_flight[check.name] -= 1
 
 
 async def until(holds: Callable[[], bool]) -> None:
@@ -57,22 +57,22 @@ def test_concurrency_is_limited() -> None:
     async def go() -> None:
         prober = Prober(0.002)
         scheduler = Scheduler(prober, concurrency=8)
-        heard: Counter[str] = Counter()
-        everybody = asyncio.Event()
+        received: Counter[str] = Counter()
+        all_done = asyncio.Event()
 
-        def told(name: str) -> None:
-            heard[name] += 1
-            if len(heard) == 200 and min(heard.values()) >= 2:
-                everybody.set()
+        def on_result(name: str) -> None:
+            received[name] += 1
+            if len(received) == 200 and min(received.values()) >= 2:
+                all_done.set()
 
         for number in range(200):
             name = f"c{number}"
-            scheduler.add(name, check(name), TARGET, lambda _t, _f, name=name: told(name))
+            scheduler.add(name, check(name), TARGET, lambda _t, _f, name=name: on_result(name))
         async with asyncio.timeout(20):
-            await everybody.wait()
-        assert prober.most == 8
+            await all_done.wait()
+        assert prober.peak == 8
         await scheduler.close()
-        assert not prober.under_way.total()
+        assert not prober.in_flight.total()
         assert len(scheduler) == 0
 
     asyncio.run(go())
@@ -82,44 +82,44 @@ def test_check_follows_interval_and_initial_state() -> None:
     async def go() -> None:
         loop = asyncio.get_running_loop()
         times: list[float] = []
-        tallies: list[Tally] = []
+        tallies: list[ThresholdState] = []
         enough = asyncio.Event()
 
-        def told(tally: Tally, _: Finding) -> None:
+        def on_result(tally: ThresholdState, _: ProbeResult) -> None:
             times.append(loop.time())
             tallies.append(tally)
             if len(times) == 4:
                 enough.set()
 
-        scheduler = Scheduler(Prober(), chance=lambda: 0.5)
-        begun = Tally(Standing.DOWN, 5, good=False)
-        scheduler.add("a", check("a", 0.05), TARGET, told, tally=begun)
+        scheduler = Scheduler(Prober(), rng=lambda: 0.5)
+        begun = ThresholdState(CheckStatus.DOWN, 5, good=False)
+        scheduler.add("a", check("a", 0.05), TARGET, on_result, tally=begun)
         async with asyncio.timeout(5):
             await enough.wait()
         await scheduler.close()
         assert all(b - a >= 0.045 for a, b in pairwise(times))
-        assert [tally.in_row for tally in tallies] == [1, 2, 3, 4]
-        assert tallies[0].standing is Standing.UP
+        assert [tally.streak for tally in tallies] == [1, 2, 3, 4]
+        assert tallies[0].status is CheckStatus.UP
 
     asyncio.run(go())
 
 
 def test_removed_or_replaced_check_reports_no_results() -> None:
     async def go() -> None:
-        heard: list[str] = []
+        received: list[str] = []
         scheduler = Scheduler(Prober(0.005))
-        scheduler.add("a", check("old"), TARGET, lambda *_: heard.append("old"))
+        scheduler.add("a", check("old"), TARGET, lambda *_: received.append("old"))
         await asyncio.sleep(0)
-        scheduler.add("a", check("new"), TARGET, lambda *_: heard.append("new"))
+        scheduler.add("a", check("new"), TARGET, lambda *_: received.append("new"))
         assert len(scheduler) == 1
-        await until(lambda: len(heard) >= 3)
-        assert set(heard) == {"new"}
+        await until(lambda: len(received) >= 3)
+        assert set(received) == {"new"}
         scheduler.remove("a")
         scheduler.remove("a")
         assert "a" not in scheduler
-        heard.clear()
+        received.clear()
         await asyncio.sleep(0.05)
-        assert not heard
+        assert not received
         await scheduler.close()
 
     asyncio.run(go())
@@ -130,12 +130,12 @@ def test_probe_exception_does_not_stop_the_check(caplog: pytest.LogCaptureFixtur
         prober = Prober()
         prober.broken = True
         scheduler = Scheduler(prober)
-        heard = asyncio.Event()
-        scheduler.add("a", check("a"), TARGET, lambda *_: heard.set())
-        await until(lambda: prober.asked["a"] >= 3)
-        assert not heard.is_set()
+        received = asyncio.Event()
+        scheduler.add("a", check("a"), TARGET, lambda *_: received.set())
+        await until(lambda: prober.calls["a"] >= 3)
+        assert not received.is_set()
         prober.broken = False
-        await until(heard.is_set)
+        await until(received.is_set)
         await scheduler.close()
 
     asyncio.run(go())
@@ -145,16 +145,16 @@ def test_probe_exception_does_not_stop_the_check(caplog: pytest.LogCaptureFixtur
 def test_eager_scheduler_probes_starting_instances_more_often() -> None:
     async def go() -> None:
         class Never(Prober):
-            async def probe(self, check: Check, target: Target) -> Finding:
+            async def probe(self, check: Check, target: Target) -> ProbeResult:
                 await super().probe(check, target)
-                return Finding(Verdict.CRITICAL, "not yet")
+                return ProbeResult(ProbeVerdict.CRITICAL, "not yet")
 
         eager, patient = Never(), Never()
         schedulers = [Scheduler(eager, eager=True), Scheduler(patient)]
         for scheduler in schedulers:
             scheduler.add("a", check("a", 3600.0), TARGET, lambda *_: None)
-        await until(lambda: eager.asked["a"] >= 3)
-        assert patient.asked["a"] == 1
+        await until(lambda: eager.calls["a"] >= 3)
+        assert patient.calls["a"] == 1
         for scheduler in schedulers:
             await scheduler.close()
 

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.checks.spec import (
-    BadCheck,
+    BadCheckError,
     Check,
     CommandProbe,
     GrpcProbe,
     HttpProbe,
     TcpProbe,
     TtlProbe,
-    check_of_json,
+    check_from_json,
     host_and_port,
     to_json,
     validate,
@@ -57,19 +57,19 @@ CHECKS = st.builds(
 
 @given(CHECKS)
 def test_json_round_trip(check: Check) -> None:
-    assert check_of_json(json.loads(json.dumps(to_json(check)))) == check
+    assert check_from_json(json.loads(json.dumps(to_json(check)))) == check
 
 
 def test_defaults() -> None:
-    check = check_of_json({"tcp": {}})
+    check = check_from_json({"tcp": {}})
     assert (check.interval_s, check.timeout_s) == (10.0, 2.0)
     assert (check.healthy_after, check.unhealthy_after) == (1, 3)
     assert check.title == "tcp"
-    assert check_of_json({"tcp": {}, "interval_ms": 1000}).timeout_s == 1.0
+    assert check_from_json({"tcp": {}, "interval_ms": 1000}).timeout_s == 1.0
 
 
 @pytest.mark.parametrize(
-    ("told", "words"),
+    ("data", "words"),
     [
         ([], "object"),
         ({}, "exactly one of http, tcp and grpc"),
@@ -111,21 +111,21 @@ def test_defaults() -> None:
         ({"tcp": {}, "name": 5}, "name must be a string"),
     ],
 )
-def test_invalid_checks_are_rejected(told: Any, words: str) -> None:
-    with pytest.raises(BadCheck) as refused:
-        check_of_json(told)
-    assert words in str(refused.value)
+def test_invalid_checks_are_rejected(data: Any, words: str) -> None:
+    with pytest.raises(BadCheckError) as rejected:
+        check_from_json(data)
+    assert words in str(rejected.value)
 
 
 @pytest.mark.parametrize("probe", [CommandProbe(("true",)), TtlProbe("/run/alive", 30)])
 def test_host_local_checks_have_no_json_form(probe: Any) -> None:
-    with pytest.raises(BadCheck, match="only in an agent"):
+    with pytest.raises(BadCheckError, match="only in an agent"):
         to_json(validate(Check(probe)))
 
 
 @pytest.mark.parametrize("probe", [CommandProbe(()), CommandProbe(("a\0",)), TtlProbe("", 1)])
 def test_invalid_commands_and_files_are_rejected(probe: Any) -> None:
-    with pytest.raises(BadCheck):
+    with pytest.raises(BadCheckError):
         validate(Check(probe))
 
 

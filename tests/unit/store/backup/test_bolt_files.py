@@ -14,14 +14,14 @@ from kvstore.store.backup.pages import PAGE_BYTES
 from kvstore.store.backup.reading import BoltFile, is_bolt
 from kvstore.store.backup.writing import BoltWriter, Record, in_memory
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import SnapshotCorrupt
+from kvstore.store.storage.errors import SnapshotCorruptError
 
 Buckets = dict[bytes, Sequence[Record]]
 
 
 def written(buckets: Buckets, path: Path) -> Path:
     writer = BoltWriter([in_memory(name, records) for name, records in buckets.items()])
-    path.write_bytes(b"".join(writer.pieces()))
+    path.write_bytes(b"".join(writer.chunks()))
     assert path.stat().st_size == writer.size_bytes
     return path
 
@@ -32,9 +32,9 @@ def read(path: Path) -> Buckets:
 
 
 def many(count: int, key_bytes: int, value_bytes: int) -> list[Record]:
-    chance = random.Random(count)
+    rng = random.Random(count)
     return [
-        (b"%0*d" % (key_bytes, number), chance.randbytes(chance.randrange(value_bytes + 1)))
+        (b"%0*d" % (key_bytes, number), rng.randbytes(rng.randrange(value_bytes + 1)))
         for number in range(count)
     ]
 
@@ -72,25 +72,25 @@ def test_multi_level_trees_round_trip(
 def test_corrupt_structure_is_rejected_or_read_safely(tmp_path: Path, seed: int) -> None:
     """Without the backup's SHA-256, a corrupt page is detectable but a corrupt value is not."""
     path = written({b"a": many(2_000, 17, 100)}, tmp_path / "file.db")
-    sound = path.read_bytes()
-    chance = random.Random(seed)
-    refused = 0
+    intact = path.read_bytes()
+    rng = random.Random(seed)
+    rejected = 0
     for _ in range(100):
-        data = bytearray(sound)
-        page = chance.randrange(len(data) // PAGE_BYTES)
-        data[page * PAGE_BYTES + chance.randrange(64)] ^= 1 << chance.randrange(8)
+        data = bytearray(intact)
+        page = rng.randrange(len(data) // PAGE_BYTES)
+        data[page * PAGE_BYTES + rng.randrange(64)] ^= 1 << rng.randrange(8)
         path.write_bytes(data)
         try:
             read(path)
-        except SnapshotCorrupt:
-            refused += 1
-    assert refused > 20
+        except SnapshotCorruptError:
+            rejected += 1
+    assert rejected > 20
 
 
 def test_truncated_file_reports_missing_bytes(tmp_path: Path) -> None:
     path = written({b"a": many(2_000, 17, 100)}, tmp_path / "file.db")
     path.write_bytes(path.read_bytes()[: -3 * PAGE_BYTES])
-    with pytest.raises(SnapshotCorrupt, match="12,288 bytes are missing"):
+    with pytest.raises(SnapshotCorruptError, match="12,288 bytes are missing"):
         read(path)
 
 
@@ -98,9 +98,9 @@ def test_one_valid_meta_page_is_enough(tmp_path: Path) -> None:
     """bbolt writes the meta pages alternately, so a crash may tear one of them."""
     buckets: Buckets = {b"a": many(20, 17, 100)}
     path = written(buckets, tmp_path / "file.db")
-    sound = path.read_bytes()
+    intact = path.read_bytes()
     for page in (0, 1):
-        data = bytearray(sound)
+        data = bytearray(intact)
         data[page * PAGE_BYTES + 40] ^= 1
         path.write_bytes(data)
         assert read(path) == buckets

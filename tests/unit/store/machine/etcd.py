@@ -45,11 +45,11 @@ class Etcd:
 
     def call(self, request: Any) -> Any:
         """Returns the response message, or (status code, message) for an error."""
-        path, answer = _METHODS[type(request).__name__]
+        path, response = _METHODS[type(request).__name__]
         method = self._channel.unary_unary(
             f"/etcdserverpb.{path}",
             request_serializer=lambda message: message.SerializeToString(),
-            response_deserializer=getattr(rpc_pb2, answer).FromString,
+            response_deserializer=getattr(rpc_pb2, response).FromString,
         )
         try:
             return method(request, timeout=10, wait_for_ready=True)
@@ -68,19 +68,19 @@ class Etcd:
         self._channel.close()
 
 
-def missing(program: str) -> NoReturn:
+def missing(binary: str) -> NoReturn:
     """Skips the test, or fails it if all tools are required."""
-    message = f"{program} is not installed (Debian: etcd-server, etcd-client)"
+    message = f"{binary} is not installed (Debian: etcd-server, etcd-client)"
     if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
         pytest.fail(message)
     pytest.skip(message)
 
 
-def etcdctl(*words: str, program: str = "etcdctl") -> str:
+def etcdctl(*words: str, binary: str = "etcdctl") -> str:
     """Runs etcdctl and returns its output. Skips the test if it is not installed."""
-    program = shutil.which(program) or missing(program)
+    binary = shutil.which(binary) or missing(binary)
     done = subprocess.run(
-        [program, *words],
+        [binary, *words],
         env={**os.environ, "ETCDCTL_API": "3"},
         capture_output=True,
         text=True,
@@ -93,14 +93,14 @@ def etcdctl(*words: str, program: str = "etcdctl") -> str:
 
 @contextmanager
 def running_etcd(
-    backup: Path | None = None, program: str = "etcd", restoring: str = "etcdctl", *flags: str
+    backup: Path | None = None, binary: str = "etcd", restoring: str = "etcdctl", *flags: str
 ) -> Iterator[Etcd]:
     """Runs a single-member etcd, empty or restored from a backup.
 
     Skips the test if etcd is not installed. Recent versions restore with `etcdutl`.
     """
-    program = shutil.which(program)
-    if program is None:
+    binary = shutil.which(binary)
+    if binary is None:
         missing("etcd")
     client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     # Use a RAM disk if available, because nothing here depends on real fsyncs.
@@ -110,8 +110,8 @@ def running_etcd(
         cluster = ["--data-dir", data, "--name", "judge", "--initial-cluster", f"judge={peer}"]
         cluster += ["--initial-advertise-peer-urls", peer]
         if backup is not None:
-            etcdctl("snapshot", "restore", str(backup), *cluster, program=restoring)
-        command = [program, *cluster, "--log-level", "error", "--listen-peer-urls", peer]
+            etcdctl("snapshot", "restore", str(backup), *cluster, binary=restoring)
+        command = [binary, *cluster, "--log-level", "error", "--listen-peer-urls", peer]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client, *flags]
         with subprocess.Popen(
             command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
@@ -128,8 +128,11 @@ def running_etcd(
 def _wait(server: Etcd) -> None:
     deadline = time.monotonic() + within_s(20)
     while time.monotonic() < deadline:
-        answer = server.call(rpc_pb2.RangeRequest(key=b"x"))
-        if not isinstance(answer, tuple) or answer[0] == grpc.StatusCode.INVALID_ARGUMENT.value[0]:
+        response = server.call(rpc_pb2.RangeRequest(key=b"x"))
+        if (
+            not isinstance(response, tuple)
+            or response[0] == grpc.StatusCode.INVALID_ARGUMENT.value[0]
+        ):
             return  # INVALID_ARGUMENT means that authentication is enabled
         time.sleep(0.1)
     raise TimeoutError("etcd is not responding")

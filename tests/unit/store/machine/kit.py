@@ -21,11 +21,11 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.machine import (
     ApplyBatch,
-    Asker,
+    ApplyResult,
     CommandKind,
-    Machine,
-    MachineConfig,
-    Result,
+    Principal,
+    StateMachine,
+    StateMachineConfig,
     encode,
     run,
 )
@@ -34,7 +34,7 @@ from kvstore.store.machine.compaction import keep_hash
 from kvstore.store.storage.store import Store
 from raft.types import ConfChange, Entry, EntryKind
 
-__all__ = ("Bench", "along_keys", "finish", "tiny_slices")
+__all__ = ("Bench", "force_key_sweep", "finish", "tiny_slices")
 
 KINDS = {
     PutRequest: CommandKind.PUT,
@@ -53,10 +53,10 @@ def finish(batch: ApplyBatch, max_ops: int = 512) -> ApplyBatch:
     return batch
 
 
-Place = tuple[ModuleType, str]
+Setting = tuple[ModuleType, str]
 
 
-def _places(values: dict[str, int]) -> dict[Place, int]:
+def _resolve(values: dict[str, int]) -> dict[Setting, int]:
     """Resolves "module.name" keys to (state machine module, name) pairs."""
     parts = ((name.split("."), value) for name, value in values.items())
     return {
@@ -65,7 +65,7 @@ def _places(values: dict[str, int]) -> dict[Place, int]:
     }
 
 
-_TINY = _places(
+_TINY = _resolve(
     {
         "live_counts.COUNT_STRETCH_KEYS": 2,
         "live_counts.SLICE_COUNTED": 2,
@@ -85,7 +85,7 @@ _TINY = _places(
 )
 
 
-_ALONG_KEYS = _places(
+_ALONG_KEYS = _resolve(
     {
         "key_sweep.KEY_SWEEP_LISTED": 3,
         "key_sweep.KEY_SWEEP_LOOKS": 1,
@@ -99,7 +99,7 @@ _ALONG_KEYS = _places(
 
 
 @contextmanager
-def _changed(values: dict[Place, int]) -> Iterator[None]:
+def _changed(values: dict[Setting, int]) -> Iterator[None]:
     """Overrides module constants. `patch` is too slow for thousands of uses in property tests."""
     before = [(module, name, getattr(module, name)) for module, name in values]
     for (module, name), value in values.items():
@@ -107,8 +107,8 @@ def _changed(values: dict[Place, int]) -> Iterator[None]:
     try:
         yield
     finally:
-        for place in before:
-            setattr(*place)
+        for setting in before:
+            setattr(*setting)
 
 
 def tiny_slices() -> AbstractContextManager[None]:
@@ -116,7 +116,7 @@ def tiny_slices() -> AbstractContextManager[None]:
     return _changed(_TINY)
 
 
-def along_keys() -> AbstractContextManager[None]:
+def force_key_sweep() -> AbstractContextManager[None]:
     """Forces the key-order sweep that large stores use, with very small steps."""
     return _changed(_ALONG_KEYS)
 
@@ -124,18 +124,18 @@ def along_keys() -> AbstractContextManager[None]:
 class Bench:
     """A state machine with a single-term log that grows with each request."""
 
-    def __init__(self, store: Store, config: MachineConfig | None = None) -> None:
+    def __init__(self, store: Store, config: StateMachineConfig | None = None) -> None:
         self.store = store
         self.config = config
-        self.machine = Machine(store, config)
+        self.machine = StateMachine(store, config)
         self.term = 1
-        self.asker: Asker | None = None
+        self.principal: Principal | None = None
         """The principal of applied commands; None to leave them unwrapped."""
         self.last: ApplyBatch | None = None
 
     def reopen(self) -> None:
         """Simulates a restart by opening a new state machine on the same store."""
-        self.machine = Machine(self.store, self.config)
+        self.machine = StateMachine(self.store, self.config)
 
     def entry(self, request: Any, request_id: int = 1, kind: CommandKind | None = None) -> Entry:
         """Returns the next log entry for a protobuf request, bytes with a kind, or a ConfChange."""
@@ -144,10 +144,10 @@ class Bench:
             return Entry(index, self.term, EntryKind.CONF_CHANGE, request.encode())
         payload = request if isinstance(request, bytes) else request.SerializeToString()
         kind = kind or KINDS[type(request)]
-        if self.asker is None:
+        if self.principal is None:
             data = encode(kind, request_id, payload)
         else:
-            data = encode_as(self.asker.packed, kind, request_id, payload)
+            data = encode_as(self.principal.packed, kind, request_id, payload)
         return Entry(index, self.term, EntryKind.NORMAL, data)
 
     def apply(
@@ -156,12 +156,12 @@ class Bench:
         kind: CommandKind | None = None,
         *,
         waiting: Container[int] | None = None,
-    ) -> Result:
+    ) -> ApplyResult:
         """Applies one request as its own batch, which is saved in `last`."""
         self.last = finish(self.machine.begin([self.entry(request, 1, kind)], waiting))
         return self.last.results[0]
 
-    def apply_all(self, requests: Iterable[Any], max_ops: int = 512) -> list[Result]:
+    def apply_all(self, requests: Iterable[Any], max_ops: int = 512) -> list[ApplyResult]:
         """Applies requests as one batch."""
         entries = []
         for offset, request in enumerate(requests):
@@ -170,10 +170,10 @@ class Bench:
         self.last = finish(self.machine.begin(entries), max_ops)
         return self.last.results
 
-    def put(self, key: bytes, value: bytes = b"", **fields: Any) -> Result:
+    def put(self, key: bytes, value: bytes = b"", **fields: Any) -> ApplyResult:
         return self.apply(PutRequest(key=key, value=value, **fields))
 
-    def delete(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Result:
+    def delete(self, key: bytes, range_end: bytes = b"", **fields: Any) -> ApplyResult:
         return self.apply(DeleteRangeRequest(key=key, range_end=range_end, **fields))
 
     def txn(self, request: TxnRequest) -> TxnResponse:
@@ -182,7 +182,7 @@ class Bench:
         assert result.error is None, result.error
         return TxnResponse.FromString(result.body)
 
-    def compact(self, revision: int, *, keep: bool = False) -> Result:
+    def compact(self, revision: int, *, keep: bool = False) -> ApplyResult:
         """Compacts at `revision`. With `keep`, the hash at that revision is retained."""
         request = CompactionRequest(revision=revision).SerializeToString()
         return self.apply(keep_hash(request) if keep else request, CommandKind.COMPACT)
@@ -199,8 +199,8 @@ class Bench:
 
     def pairs(self, revision: int = 0) -> dict[bytes, bytes]:
         """Returns all keys and values at a revision."""
-        answer = self.range(b"\0", b"\0", revision=revision)
-        return {kv.key: kv.value for kv in answer.kvs}
+        response = self.range(b"\0", b"\0", revision=revision)
+        return {kv.key: kv.value for kv in response.kvs}
 
     def hash_kv(self, revision: int = 0) -> int:
         with self.machine.view() as view:

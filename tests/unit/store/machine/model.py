@@ -70,13 +70,13 @@ class Model:
         self._now = dict(self.states[-1])
         self._changes = 0
         try:
-            answer = self._do(request)
+            response = self._do(request)
         except EtcdError as error:
             assert not self._changes
             return error
         if self._changes:
             self.states.append(self._now)
-        return answer
+        return response
 
     def apply_batch(self, items: Iterable[BatchItem], *, full: bool = False) -> list[bool]:
         """Applies a batch in one revision and returns which items succeeded. `full` means
@@ -184,11 +184,11 @@ class Model:
         more = 0 < request.limit < len(pairs)
         if more:
             del pairs[request.limit :]
-        told = RangeResponse(kvs=pairs, more=more, count=count)
+        result = RangeResponse(kvs=pairs, more=more, count=count)
         if request.keys_only:
-            for kv in told.kvs:
+            for kv in result.kvs:
                 kv.ClearField("value")
-        return told
+        return result
 
     def _event(self, deleted: bool, kv: KeyValue) -> None:
         encoded = kv.SerializeToString()
@@ -224,17 +224,17 @@ class Model:
     def _txn(self, request: TxnRequest) -> TxnResponse:
         # The results of all compares on the path, in traversal order.
         verdicts: list[bool] = []
-        self._judge(request, verdicts)
+        self._evaluate(request, verdicts)
         for check in (self._check_put, self._check_range):
             self._check(request, iter(verdicts), check)
         return self._run(request, iter(verdicts))
 
-    def _judge(self, request: TxnRequest, verdicts: list[bool]) -> None:
+    def _evaluate(self, request: TxnRequest, verdicts: list[bool]) -> None:
         verdict = all(self._holds(compare) for compare in request.compare)
         verdicts.append(verdict)
         for op in request.success if verdict else request.failure:
             if op.HasField("request_txn"):
-                self._judge(op.request_txn, verdicts)
+                self._evaluate(op.request_txn, verdicts)
 
     def _holds(self, compare: Compare) -> bool:
         keys = [key for key in self._now if _covers(key, compare.key, compare.range_end)]
@@ -246,8 +246,8 @@ class Model:
     @staticmethod
     def _one_holds(compare: Compare, kv: KeyValue) -> bool:
         name = ("version", "create_revision", "mod_revision", "value", "lease")[compare.target]
-        actual, wanted = getattr(kv, name), getattr(compare, name)
-        return (actual == wanted, actual > wanted, actual < wanted, actual != wanted)[
+        actual, expected = getattr(kv, name), getattr(compare, name)
+        return (actual == expected, actual > expected, actual < expected, actual != expected)[
             compare.result
         ]
 
@@ -274,24 +274,24 @@ class Model:
             raise errors.COMPACTED
 
     def _run(self, request: TxnRequest, verdicts: Iterator[bool]) -> TxnResponse:
-        answer = TxnResponse(succeeded=next(verdicts))
-        for op in request.success if answer.succeeded else request.failure:
-            told = ResponseOp()
+        response = TxnResponse(succeeded=next(verdicts))
+        for op in request.success if response.succeeded else request.failure:
+            result = ResponseOp()
             if op.HasField("request_put"):
-                told.response_put.CopyFrom(self._put(op.request_put))
+                result.response_put.CopyFrom(self._put(op.request_put))
             elif op.HasField("request_delete_range"):
-                told.response_delete_range.CopyFrom(self._delete(op.request_delete_range))
+                result.response_delete_range.CopyFrom(self._delete(op.request_delete_range))
             elif op.HasField("request_range"):
                 ranged = op.request_range
                 at = ranged.revision
                 state = self.states[at] if at > 0 else self._now
-                told.response_range.CopyFrom(self._select(state, ranged))
+                result.response_range.CopyFrom(self._select(state, ranged))
             else:
-                told.response_txn.CopyFrom(self._run(op.request_txn, verdicts))
-                told.response_txn.header.SetInParent()
-                answer.responses.append(told)
+                result.response_txn.CopyFrom(self._run(op.request_txn, verdicts))
+                result.response_txn.header.SetInParent()
+                response.responses.append(result)
                 continue
-            inner = getattr(told, str(told.WhichOneof("response")))
+            inner = getattr(result, str(result.WhichOneof("response")))
             inner.header.revision = self.revision + (1 if self._changes else 0)
-            answer.responses.append(told)
-        return answer
+            response.responses.append(result)
+        return response

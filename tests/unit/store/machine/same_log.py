@@ -15,25 +15,25 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.machine import (
     ANY_REVISION,
     MEMBER,
-    Asker,
+    AuthMethod,
     BatchAction,
     BatchItem,
     CommandKind,
     ConfContext,
-    Machine,
     Member,
-    Proof,
+    Principal,
+    StateMachine,
     batch_payload,
     encode,
     expiry_payload,
     member_attributes_payload,
     run,
 )
-from kvstore.store.machine.auth.changes import Change, change_payload
-from kvstore.store.machine.batch import settled_items
+from kvstore.store.machine.auth.changes import AuthChange, change_payload
+from kvstore.store.machine.batch import with_final_ttls
 from kvstore.store.machine.command import encode_as, login_payload
 from kvstore.store.machine.features import AUTH, KNOWN, features_payload
-from kvstore.store.machine.leases import settled_grant
+from kvstore.store.machine.leases import with_final_ttl
 from raft.types import ConfChange, ConfChangeKind, Entry, EntryKind
 from tests.support.memory_store import MemoryStore
 
@@ -77,17 +77,19 @@ class Log:
     def _below(self, number: int) -> int:
         return int(self._random() * number)
 
-    def _add(self, kind: int, payload: Any, asker: Asker | None = MEMBER) -> None:
+    def _add(self, kind: int, payload: Any, principal: Principal | None = MEMBER) -> None:
         number = len(self.entries) + 1
         data = payload if isinstance(payload, bytes) else payload.SerializeToString()
-        data = encode(kind, number, data) if asker is None else encode_as(
-            asker.packed, kind, number, data
+        data = encode(kind, number, data) if principal is None else encode_as(
+            principal.packed, kind, number, data
         )  # fmt: skip
         self.entries.append(Entry(number, 1 + number // 200, EntryKind.NORMAL, data))
 
-    def _ask(self, kind: int, payload: Any) -> None:
-        who = Asker(self._pick((Proof.CERTIFICATE, Proof.LOGIN)), self._pick(USERS), 50)
-        self._add(kind, payload, self._pick((MEMBER, MEMBER, who, None)))
+    def _add_as_random_user(self, kind: int, payload: Any) -> None:
+        user = Principal(
+            self._pick((AuthMethod.CERTIFICATE, AuthMethod.LOGIN)), self._pick(USERS), 50
+        )
+        self._add(kind, payload, self._pick((MEMBER, MEMBER, user, None)))
 
     def _put_request(self) -> pb.PutRequest:
         leased = self._chance(0.4)
@@ -105,44 +107,46 @@ class Log:
         if kind == 0:
             return pb.RequestOp(request_put=self._put_request())
         if kind == 1:
-            doomed = pb.DeleteRangeRequest(key=key, range_end=end, prev_kv=self._chance(0.5))
-            return pb.RequestOp(request_delete_range=doomed)
+            delete = pb.DeleteRangeRequest(key=key, range_end=end, prev_kv=self._chance(0.5))
+            return pb.RequestOp(request_delete_range=delete)
         if kind == 2:
             found = pb.RangeRequest(key=key, range_end=end, revision=self._pick((0, 0, 0, 9, 999)))
             return pb.RequestOp(request_range=found)
         return pb.RequestOp(request_txn=self._txn_request(depth - 1))
 
     def _txn_request(self, depth: int) -> pb.TxnRequest:
-        guard = pb.Compare(
+        compare = pb.Compare(
             key=self._pick(KEYS), target=self._below(5), result=self._below(4),
             range_end=self._pick(ENDS), version=self._below(3),
         )  # fmt: skip
         branches = [[self._op(depth) for _ in range(self._below(3))] for _ in range(2)]
-        return pb.TxnRequest(compare=[guard], success=branches[0], failure=branches[1])
+        return pb.TxnRequest(compare=[compare], success=branches[0], failure=branches[1])
 
     def _put(self) -> None:
-        self._ask(CommandKind.PUT, self._put_request())
+        self._add_as_random_user(CommandKind.PUT, self._put_request())
 
     def _delete(self) -> None:
         request = pb.DeleteRangeRequest(key=self._pick(KEYS), range_end=self._pick(ENDS))
-        self._ask(CommandKind.DELETE_RANGE, request)
+        self._add_as_random_user(CommandKind.DELETE_RANGE, request)
 
     def _txn(self) -> None:
-        self._ask(CommandKind.TXN, self._txn_request(2))
+        self._add_as_random_user(CommandKind.TXN, self._txn_request(2))
 
     def _compact(self) -> None:
         revision = 1 + len(self.entries) // 8 + self._below(12)
-        self._ask(CommandKind.COMPACT, pb.CompactionRequest(revision=revision))
+        self._add_as_random_user(CommandKind.COMPACT, pb.CompactionRequest(revision=revision))
 
     def _grant(self) -> None:
         request = pb.LeaseGrantRequest(ID=self._pick(LEASES), TTL=self._pick((-1, 0, 1, 5, 50)))
         payload = request.SerializeToString()
         if shortest_s := self._pick(self._shortest_s):
-            payload = settled_grant(payload, shortest_s)
-        self._ask(CommandKind.LEASE_GRANT, payload)
+            payload = with_final_ttl(payload, shortest_s)
+        self._add_as_random_user(CommandKind.LEASE_GRANT, payload)
 
     def _revoke(self) -> None:
-        self._ask(CommandKind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=self._pick(LEASES)))
+        self._add_as_random_user(
+            CommandKind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=self._pick(LEASES))
+        )
 
     def _expire(self) -> None:
         self._time_ms += self._below(90_000)
@@ -166,11 +170,11 @@ class Log:
             for _ in range(self._below(5))
         ]  # fmt: skip
         if shortest_s := self._pick(self._shortest_s):
-            items = settled_items(items, shortest_s)
-            payload = batch_payload(self._time_ms, 0, items, settled=True)
+            items = with_final_ttls(items, shortest_s)
+            payload = batch_payload(self._time_ms, 0, items, final_ttls=True)
         else:
             payload = batch_payload(self._time_ms, 0, items)
-        self._ask(CommandKind.BATCH, payload)
+        self._add_as_random_user(CommandKind.BATCH, payload)
 
     def _alarm(self) -> None:
         raised = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=7, alarm=pb.NOSPACE)
@@ -187,19 +191,19 @@ class Log:
         allowed.perm.key, allowed.perm.range_end, allowed.perm.permType = key, end, self._below(3)
         change, request = self._pick(
             (
-                (Change.USER_ADD, pb.AuthUserAddRequest(name=name, hashedPassword=HASH)),
-                (Change.USER_ADD, pb.AuthUserAddRequest(name=name, hashedPassword=HASH)),
-                (Change.USER_DELETE, pb.AuthUserDeleteRequest(name=name)),
+                (AuthChange.USER_ADD, pb.AuthUserAddRequest(name=name, hashedPassword=HASH)),
+                (AuthChange.USER_ADD, pb.AuthUserAddRequest(name=name, hashedPassword=HASH)),
+                (AuthChange.USER_DELETE, pb.AuthUserDeleteRequest(name=name)),
                 (
-                    Change.USER_CHANGE_PASSWORD,
+                    AuthChange.USER_CHANGE_PASSWORD,
                     pb.AuthUserChangePasswordRequest(name=name, hashedPassword=HASH),
                 ),
-                (Change.ROLE_ADD, pb.AuthRoleAddRequest(name=other)),
-                (Change.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=other)),
-                (Change.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
-                (Change.ROLE_GRANT_PERMISSION, allowed),
-                (Change.ENABLE, pb.AuthEnableRequest()),
-                (Change.DISABLE, pb.AuthDisableRequest()),
+                (AuthChange.ROLE_ADD, pb.AuthRoleAddRequest(name=other)),
+                (AuthChange.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=other)),
+                (AuthChange.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+                (AuthChange.ROLE_GRANT_PERMISSION, allowed),
+                (AuthChange.ENABLE, pb.AuthEnableRequest()),
+                (AuthChange.DISABLE, pb.AuthDisableRequest()),
             )
         )
         self._add(CommandKind.AUTH_CHANGE, change_payload(change, request.SerializeToString()))
@@ -217,10 +221,10 @@ class Log:
         promote = kind == ConfChangeKind.ADD_VOTER and not member.peer_urls
         context = ConfContext(len(self.entries), member, promote, max_learners=2)
         data = ConfChange(kind, number, context.encode()).encode()
-        place = len(self.entries) + 1
-        self.entries.append(Entry(place, 1 + place // 200, EntryKind.CONF_CHANGE, data))
-        told = member_attributes_payload(number, f"m{number}", (f"http://{number}:1",))
-        self._add(CommandKind.MEMBER_ATTRIBUTES, told, None)
+        index = len(self.entries) + 1
+        self.entries.append(Entry(index, 1 + index // 200, EntryKind.CONF_CHANGE, data))
+        payload = member_attributes_payload(number, f"m{number}", (f"http://{number}:1",))
+        self._add(CommandKind.MEMBER_ATTRIBUTES, payload, None)
 
 
 _KINDS = (
@@ -230,7 +234,7 @@ _KINDS = (
 )
 
 
-def hashed(machine: Machine) -> int:
+def hashed(machine: StateMachine) -> int:
     """Returns the hash of the whole state."""
     with machine.view() as view:
         return run(view.hash())
@@ -239,7 +243,7 @@ def hashed(machine: Machine) -> int:
 def main() -> None:
     """Applies a log of each form in one batch and prints the hashes."""
     for shortest_s in ((FIRST_FORM,), MIXED):
-        machine = Machine(MemoryStore(Machine.TABLES))
+        machine = StateMachine(MemoryStore(StateMachine.TABLES))
         batch = machine.begin(Log(SEED, *shortest_s).entries)
         while not batch.step():
             pass

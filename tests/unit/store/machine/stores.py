@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
@@ -17,5 +17,5 @@ KINDS = ("memory", "lmdb")
 def open_store(kind: str, path: Path) -> Store:
     """Opens an empty store with the state machine's tables."""
     if kind == "lmdb":
-        return LmdbStore(path, Machine.TABLES)
-    return MemoryStore(Machine.TABLES)
+        return LmdbStore(path, StateMachine.TABLES)
+    return MemoryStore(StateMachine.TABLES)

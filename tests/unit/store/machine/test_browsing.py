@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from kvstore.store.machine import Machine, run
-from kvstore.store.machine.browsing import Folder, Level
+from kvstore.store.machine import StateMachine, run
+from kvstore.store.machine.browsing import KeyFolder, KeyListing
 from kvstore.store.machine.tables import prefix_end
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.machine.kit import Bench
@@ -21,11 +21,11 @@ KEYS = (b"a", b"a/", b"a/b", b"a/b/c", b"a/b/d", b"a/c", b"a/d/e/f", b"a/\xff/g"
 def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
     """Runs each test with large scan steps and with minimal ones."""
     monkeypatch.setattr("kvstore.store.machine.browsing.SLICE_RECORDS", request.param)
-    made = Bench(MemoryStore(Machine.TABLES))
-    made.apply_all(PutRequest(key=key, value=b"1") for key in (*KEYS, b"a/b/gone"))
-    made.apply_all(PutRequest(key=key, value=b"2") for key in KEYS[:4])
-    made.apply_all([DeleteRangeRequest(key=b"a/b/gone")])
-    yield made
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    bench.apply_all(PutRequest(key=key, value=b"1") for key in (*KEYS, b"a/b/gone"))
+    bench.apply_all(PutRequest(key=key, value=b"2") for key in KEYS[:4])
+    bench.apply_all([DeleteRangeRequest(key=b"a/b/gone")])
+    yield bench
 
 
 def level(
@@ -33,7 +33,7 @@ def level(
 ):
     with bench.machine.view() as view:
         span = start or prefix, prefix_end(prefix) if prefix else None
-        found: Level = run(view.below(span, len(prefix), delimiter, limit))
+        found: KeyListing = run(view.list_level(span, len(prefix), delimiter, limit))
         return [each.prefix for each in found.folders], [key for key, _ in found.keys], found.last
 
 
@@ -64,11 +64,11 @@ def test_listing_can_be_paginated(bench: Bench) -> None:
 def test_large_folder_count_is_capped(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.machine.browsing.FOLDER_COUNTED", 2)
     with bench.machine.view() as view:
-        first, last = run(view.below((b"a", b"c"), 0, b"/", 9)).folders
+        first, last = run(view.list_level((b"a", b"c"), 0, b"/", 9)).folders
         assert first.prefix == b"a/"
         assert first.more
         assert 0 < first.count <= 2
-        assert last == Folder(b"b\x00/", 1, False)
+        assert last == KeyFolder(b"b\x00/", 1, False)
 
 
 def test_key_versions_are_listed_newest_first(bench: Bench) -> None:

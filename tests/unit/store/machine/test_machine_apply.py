@@ -23,14 +23,14 @@ from kvstore.store.machine import (
     CommandKind,
     ConfContext,
     FormatError,
-    Machine,
-    MachineConfig,
     Member,
+    StateMachine,
+    StateMachineConfig,
     encode,
     run,
 )
 from kvstore.store.machine.quota import EMPTY_STORE_BYTES
-from kvstore.store.storage.errors import StoreFull
+from kvstore.store.storage.errors import StoreFullError
 from kvstore.store.storage.store import Store
 from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind
 from tests.support.memory_store import MemoryStore
@@ -66,8 +66,8 @@ def test_batch_is_invisible_before_commit(bench: Bench) -> None:
         assert batch.step(1)
         assert (machine.revision, machine.applied_index) == (4, 3)
         assert early.revision == 2
-        answer = run(early.range(RangeRequest(key=b"a", range_end=b"z")))
-        assert answer.count == 1
+        result = run(early.range(RangeRequest(key=b"a", range_end=b"z")))
+        assert result.count == 1
     assert sorted(bench.pairs()) == [b"a", b"b", b"c"]
 
 
@@ -108,11 +108,11 @@ def test_unknown_command_kind_is_fatal(bench: Bench) -> None:
     assert bench.machine.applied_index == 0
 
 
-_OF_OUR_OWN = (7, 9, 10, 12, 20, 21, 22, 40, 41)
+_INTERNAL_KINDS = (7, 9, 10, 12, 20, 21, 22, 40, 41)
 """The kinds whose payload is not a client request."""
 
 
-@pytest.mark.parametrize("kind", [kind for kind in CommandKind if kind not in _OF_OUR_OWN])
+@pytest.mark.parametrize("kind", [kind for kind in CommandKind if kind not in _INTERNAL_KINDS])
 def test_corrupt_request_is_fatal(bench: Bench, kind: CommandKind) -> None:
     entry = Entry(1, 1, EntryKind.NORMAL, encode(kind, 1, b"\xff"))
     with pytest.raises(CommandError, match="the request in entry 1 is corrupt"):
@@ -128,10 +128,10 @@ def test_invalid_membership_change_encoding_is_fatal(bench: Bench, data: bytes) 
 
 
 def test_failed_commit_leaves_state_unchanged() -> None:
-    bench = Bench(MemoryStore(Machine.TABLES, capacity_bytes=2_000))
+    bench = Bench(MemoryStore(StateMachine.TABLES, capacity_bytes=2_000))
     bench.put(b"a")
     batch = bench.machine.begin([bench.entry(PutRequest(key=b"b", value=bytes(3_000)))])
-    with pytest.raises(StoreFull):
+    with pytest.raises(StoreFullError):
         finish(batch)
     assert (bench.machine.applied_index, bench.machine.revision) == (1, 2)
     assert bench.pairs() == {b"a": b""}
@@ -189,11 +189,11 @@ def test_large_delete_is_applied_in_slices(bench: Bench) -> None:
     finish(bench.machine.begin(_puts(bench, *keys)))
     request = DeleteRangeRequest(key=b"0", range_end=b"\0", prev_kv=True)
     batch = bench.machine.begin([bench.entry(request)])
-    turns = 1
+    slices = 1
     while not batch.step():
-        turns += 1
+        slices += 1
         assert bench.range(b"0", b"\0", count_only=True).count == 1_300
-    assert turns == 3
+    assert slices == 3
     assert [change.key for change in batch.changes] == keys
     assert {(change.revision, change.kind) for change in batch.changes} == {(1_302, 1)}
     assert [change.sub for change in batch.changes] == list(range(1_300))
@@ -205,10 +205,10 @@ def test_lease_with_many_keys_is_revoked_in_slices(bench: Bench) -> None:
     requests = [PutRequest(key=b"%05d" % number, lease=7) for number in range(1_100)]
     bench.apply_all([*requests, PutRequest(key=b"other")])
     batch = bench.machine.begin([bench.entry(LeaseRevokeRequest(ID=7))])
-    turns = 1
+    slices = 1
     while not batch.step():
-        turns += 1
-    assert turns == 3
+        slices += 1
+    assert slices == 3
     assert batch.revoked == [7]
     assert len(batch.changes) == 1_100
     assert {change.revision for change in batch.changes} == {1_103}
@@ -285,7 +285,8 @@ def test_membership_change_is_visible_only_after_commit(bench: Bench) -> None:
 
 def test_members_with_different_learner_limits_agree() -> None:
     benches = [
-        Bench(MemoryStore(Machine.TABLES), MachineConfig(max_learners=most)) for most in (1, 2)
+        Bench(MemoryStore(StateMachine.TABLES), StateMachineConfig(max_learners=limit))
+        for limit in (1, 2)
     ]
     for number in (8, 9):
         new = Member(number, peer_urls=(f"http://{number}",), is_learner=True)

@@ -23,12 +23,12 @@ from kvstore.store.machine import (
     BatchItem,
     CommandError,
     CommandKind,
-    Machine,
+    StateMachine,
     encode,
     keys_named,
 )
 from kvstore.store.machine.command import batch_payload
-from kvstore.store.storage.errors import StorageError, StoreFull
+from kvstore.store.storage.errors import StorageError, StoreFullError
 from kvstore.store.storage.store import Store
 from raft.types import Entry
 from tests.support.memory_store import MemoryStore
@@ -52,23 +52,23 @@ def _held_put(bench: Bench, key: bytes, value: bytes = b"", **fields: int) -> En
 
 def _put_or_delete(key: bytes, value: bytes, version: int) -> TxnRequest:
     """Returns a single-key transaction whose branch depends on the key's history."""
-    guard = Compare(key=key, target=Compare.VERSION, result=Compare.GREATER, version=version)
+    compare = Compare(key=key, target=Compare.VERSION, result=Compare.GREATER, version=version)
     request = PutRequest(key=key, value=value, prev_kv=True)
     return TxnRequest(
-        compare=[guard],
+        compare=[compare],
         success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key))],
         failure=[RequestOp(request_range=RangeRequest(key=key)), RequestOp(request_put=request)],
     )
 
 
-def _registrations(rng: random.Random, place: int) -> bytes:
+def _registrations(rng: random.Random, index: int) -> bytes:
     """Returns a batch for two keys that each get a new lease, keep theirs, or are deleted."""
     actions = (BatchAction.PUT_NEW_LEASE, BatchAction.PUT_KEEP, BatchAction.DELETE)
     items = [
         BatchItem(b"k%d" % rng.randrange(9), ANY_REVISION, rng.choice(actions), b"v", lease, 5)
-        for lease in (2 * place + 1, 2 * place + 2)
+        for lease in (2 * index + 1, 2 * index + 2)
     ]
-    return batch_payload(place, 0, items)
+    return batch_payload(index, 0, items)
 
 
 def test_keys_named_is_nonzero_only_for_small_single_key_operations(bench: Bench) -> None:
@@ -77,15 +77,15 @@ def test_keys_named_is_nonzero_only_for_small_single_key_operations(bench: Bench
     delete, wide_delete = (
         RequestOp(request_delete_range=DeleteRangeRequest(key=b"a", range_end=end)) for end in ENDS
     )
-    guard, wide_guard = (Compare(key=b"a", range_end=end) for end in ENDS)
+    compare, range_compare = (Compare(key=b"a", range_end=end) for end in ENDS)
     nested = RequestOp(request_txn=TxnRequest(success=[put]))
     for count, request in (
         (1, PutRequest(key=b"a")),
-        (1, TxnRequest(compare=[guard], failure=[read])),
-        (3, TxnRequest(compare=[guard] * 32, success=[put], failure=[delete, read, put])),
-        (0, TxnRequest(compare=[guard] * 33, success=[put])),
+        (1, TxnRequest(compare=[compare], failure=[read])),
+        (3, TxnRequest(compare=[compare] * 32, success=[put], failure=[delete, read, put])),
+        (0, TxnRequest(compare=[compare] * 33, success=[put])),
         (0, TxnRequest(success=[put] * 33)),
-        (0, TxnRequest(compare=[guard, wide_guard], success=[put])),
+        (0, TxnRequest(compare=[compare, range_compare], success=[put])),
         *((0, TxnRequest(failure=[put, op])) for op in (wide_read, wide_delete, nested)),
         (0, TxnRequest(success=[RequestOp()])),
         (1, DeleteRangeRequest(key=b"a")),
@@ -96,15 +96,15 @@ def test_keys_named_is_nonzero_only_for_small_single_key_operations(bench: Bench
     for items in (0, 1, 15, 16, 70_000):
         batch = batch_payload(2**41, 2**33, [BatchItem(b"a", 0, BatchAction.PUT_KEEP)] * items)
         assert keys_named(bench.entry(batch, kind=CommandKind.BATCH)) == items
-    for damaged in (b"", b"\xff", b"\x93\x01", b"\x93\xc1", b"\x92\x01\x01", b"\x93\x01\x01\x01"):
-        assert keys_named(bench.entry(damaged, kind=CommandKind.BATCH)) == 0
+    for corrupt in (b"", b"\xff", b"\x93\x01", b"\x93\xc1", b"\x92\x01\x01", b"\x93\x01\x01\x01"):
+        assert keys_named(bench.entry(corrupt, kind=CommandKind.BATCH)) == 0
     assert keys_named(bench.entry(b"\xff", kind=CommandKind.TXN)) == 0
     assert keys_named(Entry(1, 1, 0, b"")) == 0
 
 
 def _in_store(bench: Bench) -> int:
     """Returns the applied index that a newly opened state machine would find."""
-    return Machine(bench.store).applied_index
+    return StateMachine(bench.store).applied_index
 
 
 def test_held_batch_takes_effect_immediately_and_is_committed_on_read(bench: Bench) -> None:
@@ -119,7 +119,7 @@ def test_held_batch_takes_effect_immediately_and_is_committed_on_read(bench: Ben
 
 
 def test_replaying_held_batches_after_crash_gives_same_state() -> None:
-    bench, calm = Bench(DictStore()), Bench(MemoryStore(Machine.TABLES))
+    bench, reference = Bench(DictStore()), Bench(MemoryStore(StateMachine.TABLES))
     rng = random.Random(7)
     log: list[Entry] = []
     crashes = 0
@@ -144,11 +144,11 @@ def test_replaying_held_batches_after_crash_gives_same_state() -> None:
             for entry in log[bench.machine.applied_index :]:
                 finish(bench.machine.begin([entry]))
     for entry in log:
-        finish(calm.machine.begin([entry]))
+        finish(reference.machine.begin([entry]))
     assert crashes > 10
-    assert bench.hash() == calm.hash()
-    assert bench.pairs() == calm.pairs()
-    assert dict(bench.machine.leases) == dict(calm.machine.leases) != {}
+    assert bench.hash() == reference.hash()
+    assert bench.pairs() == reference.pairs()
+    assert dict(bench.machine.leases) == dict(reference.machine.leases) != {}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -167,23 +167,23 @@ def test_other_batches_and_sweeps_commit_held_batches_first(kind: str, tmp_path:
 
 def test_failed_commit_of_held_batches_is_fatal(bench: Bench) -> None:
     _held_put(bench, b"a")
-    full = StoreFull("store", "no room")
+    full = StoreFullError("store", "no room")
     with (
         patch("kvstore.store.machine.machine.save_state", side_effect=full),
-        pytest.raises(StoreFull),
+        pytest.raises(StoreFullError),
     ):
         bench.machine.settle()
     for use in (bench.machine.settle, bench.machine.view, lambda: bench.put(b"b")):
-        with pytest.raises(StoreFull):
+        with pytest.raises(StoreFullError):
             use()
     assert _in_store(bench) == 0
 
 
 def test_failure_in_held_batch_is_fatal(bench: Bench) -> None:
     _held_put(bench, b"a")
-    damaged = Entry(2, 1, 0, encode(CommandKind.PUT, 1, b"\xff"))
+    corrupt = Entry(2, 1, 0, encode(CommandKind.PUT, 1, b"\xff"))
     with pytest.raises(CommandError):
-        finish(bench.machine.begin([damaged], hold=True))
+        finish(bench.machine.begin([corrupt], hold=True))
     with pytest.raises(StorageError, match="a batch failed"):
         bench.machine.view()
     assert _in_store(bench) == 0

@@ -16,11 +16,11 @@ from kvstore.store.machine import (
     BatchAction,
     BatchFailure,
     BatchItem,
-    Cause,
+    ChangeCause,
     CommandError,
     CommandKind,
-    Machine,
-    MachineConfig,
+    StateMachine,
+    StateMachineConfig,
     batch_payload,
     cost_bytes,
     expiry_payload,
@@ -54,12 +54,12 @@ def _register(count: int, time_ms: int = 1000) -> bytes:
 
 def test_large_batch_is_applied_in_slices_and_atomically(bench: Bench) -> None:
     batch = bench.machine.begin([bench.entry(_register(1000), kind=CommandKind.BATCH)])
-    turns = 1
+    slices = 1
     while not batch.step():
-        turns += 1
+        slices += 1
         assert not bench.machine.leases
         assert bench.pairs() == {}
-    assert turns == 8
+    assert slices == 8
     assert bench.machine.revision == 2
     assert sorted(bench.machine.leases) == list(range(1, 1001)) == sorted(batch.granted)
     outcomes = read_outcomes(batch.results[0].body)
@@ -73,9 +73,9 @@ def test_revision_after_batch_is_certain_after_its_first_change(
     bench: Bench,
 ) -> None:
     batch = bench.machine.begin([bench.entry(_register(300), kind=CommandKind.BATCH)])
-    assert batch.certain == (0, 1)
+    assert batch.certain_revision == (0, 1)
     batch.apply(1)
-    assert batch.certain == (1, 2)
+    assert batch.certain_revision == (1, 2)
     finish(batch)
     assert bench.machine.revision == 2
 
@@ -100,7 +100,7 @@ def test_expiry_without_time_is_applied(bench: Bench) -> None:
     bench.apply(msgpack.packb([1, [1]]), CommandKind.LEASE_EXPIRE)
     with bench.machine.view() as view:
         last = journal_since(view, 3, 1)[0]
-    assert (last.time_ms, last.cause, last.op) == (1000, Cause.LEASE_EXPIRED, DELETE)
+    assert (last.time_ms, last.cause, last.op) == (1000, ChangeCause.LEASE_EXPIRED, DELETE)
 
 
 @pytest.mark.patches
@@ -142,7 +142,7 @@ def test_empty_journal_has_no_records(bench: Bench) -> None:
 
 def test_journal_is_in_state_hash_but_not_in_hash_kv() -> None:
     here, elsewhere = (
-        Bench(MemoryStore(Machine.TABLES), MachineConfig(journal_prefix=prefix))
+        Bench(MemoryStore(StateMachine.TABLES), StateMachineConfig(journal_prefix=prefix))
         for prefix in (b"a", b"b")
     )
     for bench in (here, elsewhere):
@@ -153,8 +153,8 @@ def test_journal_is_in_state_hash_but_not_in_hash_kv() -> None:
 
 
 def test_pruning_does_not_depend_on_batching() -> None:
-    config = MachineConfig(journal_max_records=5, journal_max_age_ms=100)
-    cut, whole = (Bench(MemoryStore(Machine.TABLES), config) for _ in range(2))
+    config = StateMachineConfig(journal_max_records=5, journal_max_age_ms=100)
+    cut, whole = (Bench(MemoryStore(StateMachine.TABLES), config) for _ in range(2))
     payloads = [_register(9, 1000), _delete_all(9, 1050), _register(9, 1151), _delete_all(3, 1152)]
     for payload in payloads:
         cut.apply(payload, CommandKind.BATCH)
@@ -169,9 +169,9 @@ def test_pruning_does_not_depend_on_batching() -> None:
 def test_clock_jump_does_not_prune_history() -> None:
     hour = 3_600_000
     now = 1_800_000_000_000
-    bench = Bench(MemoryStore(Machine.TABLES), MachineConfig(journal_max_age_ms=hour))
+    bench = Bench(MemoryStore(StateMachine.TABLES), StateMachineConfig(journal_max_age_ms=hour))
 
-    def kept() -> int:
+    def retained() -> int:
         with bench.machine.view() as view:
             return len(journal_since(view, 0, 100))
 
@@ -180,11 +180,11 @@ def test_clock_jump_does_not_prune_history() -> None:
     for turn in range(100):
         bench.apply(batch_payload(now + 240 * hour + turn * 10_000, 0, []), CommandKind.BATCH)
         bench.reopen()
-    assert kept() == 2
+    assert retained() == 2
     # Elapsed time still ages the records, regardless of the offset.
     for turn in range(100, 361):
         bench.apply(batch_payload(now + 240 * hour + turn * 10_000, 0, []), CommandKind.BATCH)
-    assert kept() == 0
+    assert retained() == 0
 
 
 def _delete_all(count: int, time_ms: int) -> bytes:
@@ -205,7 +205,7 @@ def test_snapshot_preserves_journal_and_clock(kind: str, tmp_path: Path) -> None
     if kind == "lmdb":
         copied = open_store(kind, tmp_path / "copy")
     else:
-        copied = MemoryStore.from_image(Machine.TABLES, [(tmp_path / "copy").read_bytes()])
+        copied = MemoryStore.from_image(StateMachine.TABLES, [(tmp_path / "copy").read_bytes()])
     other = Bench(copied)
     assert other.machine.clock_ms == 2500
     assert other.hash() == bench.hash()

@@ -13,11 +13,11 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
 )
-from kvstore.store.machine import CommandKind, Machine, Member
+from kvstore.store.machine import CommandKind, Member, StateMachine
 from kvstore.store.machine.limits import COUNT_CACHE_ENTRIES
 from kvstore.store.machine.ranges import CountCache
 from kvstore.store.machine.tables import LEASES, REVISIONS, revision_key
-from kvstore.store.storage.errors import StoreCorrupt
+from kvstore.store.storage.errors import StoreCorruptError
 from tests.support.memory_store import MemoryReadTxn, MemoryStore
 from tests.unit.store.machine.kit import Bench
 
@@ -27,7 +27,7 @@ KEYS = 9_000
 @pytest.fixture(scope="module")
 def many() -> Bench:
     """Returns a read-only store with KEYS keys, every tenth of them written twice."""
-    bench = Bench(MemoryStore(Machine.TABLES))
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     bench.apply_all(PutRequest(key=b"%05d" % number, value=b"v") for number in range(KEYS))
     bench.apply_all(PutRequest(key=b"%05d" % number, value=b"w") for number in range(0, KEYS, 10))
     return bench
@@ -47,7 +47,7 @@ def _sliced(job: Any) -> tuple[Any, int]:
 ALL = {"key": b"0", "range_end": b"\0"}
 
 
-def _forget(view: Any) -> None:
+def _clear_counts(view: Any) -> None:
     """Clears the view's cached counts."""
     view._reader = view._reader._replace(counts=CountCache(view.revision))
 
@@ -70,18 +70,22 @@ def test_large_reads_yield_and_small_ones_do_not(
 ) -> None:
     with many.machine.view() as view:
         request = RangeRequest(**{**ALL, **options})
-        _forget(view)
-        answer, paused = _sliced(view.range(request))
+        _clear_counts(view)
+        result, paused = _sliced(view.range(request))
     assert pauses <= paused <= pauses + 3
-    told = RangeResponse.FromString(answer.body)
-    assert (told.count, len(told.kvs), told.more) == (answer.count, answer.returned, answer.more)
+    response = RangeResponse.FromString(result.body)
+    assert (response.count, len(response.kvs), response.more) == (
+        result.count,
+        result.returned,
+        result.more,
+    )
     if request.range_end == b"\0":
-        assert answer.count == KEYS
+        assert result.count == KEYS
 
 
 def test_version_without_revision_record_is_corruption() -> None:
     """A corrupt B-tree page can hide a record without failing any checksum."""
-    store = MemoryStore(Machine.TABLES)
+    store = MemoryStore(StateMachine.TABLES)
     bench = Bench(store)
     bench.apply(PutRequest(key=b"k", value=b"v"))
     txn = store.write()
@@ -89,17 +93,17 @@ def test_version_without_revision_record_is_corruption() -> None:
     txn.commit()
     txn.close()
     with bench.machine.view() as view:
-        with pytest.raises(StoreCorrupt, match="revisions"):
+        with pytest.raises(StoreCorruptError, match="revisions"):
             _sliced(view.range(RangeRequest(key=b"k")))
-        with pytest.raises(StoreCorrupt, match="revisions"):
+        with pytest.raises(StoreCorruptError, match="revisions"):
             _sliced(view.range(RangeRequest(key=b"k", range_end=b"l")))
-        with pytest.raises(StoreCorrupt, match="rebuilds it"):
+        with pytest.raises(StoreCorruptError, match="rebuilds it"):
             view.previous(b"k", 2)
 
 
 def test_rest_of_paginated_range_is_counted_once(many: Bench) -> None:
     with many.machine.view() as view:
-        _forget(view)
+        _clear_counts(view)
         first, paused = _sliced(view.range(RangeRequest(**ALL, limit=100)))
         assert paused >= 2
         start = first.last_key + b"\0"
@@ -116,15 +120,15 @@ def test_count_after_write_scans_only_boundary_segments(bench: Bench) -> None:
     bench.apply_all(PutRequest(key=b"%05d" % number) for number in range(KEYS))
     page = RangeRequest(**ALL, limit=100)
     with bench.machine.view() as view:
-        answer, paused = _sliced(view.range(page))
-        assert (answer.count, paused > 5) == (KEYS, True)
+        result, paused = _sliced(view.range(page))
+        assert (result.count, paused > 5) == (KEYS, True)
     bench.put(b"04711+")
     bench.delete(b"00100", b"00200")
     for request in (page, RangeRequest(key=b"00050", range_end=b"09", count_only=True)):
         with bench.machine.view() as view:
-            answer, paused = _sliced(view.range(request))
+            result, paused = _sliced(view.range(request))
             assert paused == 0
-            assert answer.count == KEYS - 99 - 50 * request.count_only
+            assert result.count == KEYS - 99 - 50 * request.count_only
 
 
 def test_cached_count_is_specific_to_its_revision(bench: Bench) -> None:
@@ -170,7 +174,7 @@ def test_state_hash_covers_every_table(bench: Bench) -> None:
         seen.add(bench.hash())
         return len(seen) > before
 
-    def damaged(table: str, key: bytes, value: bytes | None) -> bool:
+    def detects_change(table: str, key: bytes, value: bytes | None) -> bool:
         """Returns whether changing one record changes the hash, and restores the record."""
         txn = bench.store.write()
         before = txn.get(table, key)
@@ -204,9 +208,9 @@ def test_state_hash_covers_every_table(bench: Bench) -> None:
         found = txn.seek(table, b"")
         txn.close()
         assert found is not None
-        assert damaged(table, found[0], None), table
-    assert damaged("removed", b"\0" * 8, b"")
-    assert damaged("leases", b"\x80" + bytes(7), bytes(16))
+        assert detects_change(table, found[0], None), table
+    assert detects_change("removed", b"\0" * 8, b"")
+    assert detects_change("leases", b"\x80" + bytes(7), bytes(16))
 
 
 def test_view_returns_value_at_earlier_revision(bench: Bench) -> None:
@@ -239,7 +243,7 @@ def test_sweeping_waits_for_an_open_batch(bench: Bench) -> None:
 
 
 def test_leases_hidden_by_corrupt_page_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(MemoryStore(Machine.TABLES))
+    bench = Bench(MemoryStore(StateMachine.TABLES))
     for number in (1, 2, 3):
         bench.apply(LeaseGrantRequest(ID=number, TTL=60))
     bench.reopen()
@@ -251,5 +255,5 @@ def test_leases_hidden_by_corrupt_page_are_detected(monkeypatch: pytest.MonkeyPa
         return iter(records[:-1] if table == LEASES else records)
 
     monkeypatch.setattr(MemoryReadTxn, "scan", hide)
-    with pytest.raises(StoreCorrupt, match="expected 3 records, found 2"):
+    with pytest.raises(StoreCorruptError, match="expected 3 records, found 2"):
         bench.reopen()

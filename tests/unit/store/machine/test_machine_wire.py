@@ -37,8 +37,8 @@ def test_bytes_field(blob: bytes) -> None:
 
 
 def test_an_empty_message_is_present() -> None:
-    answer = TxnResponse.FromString(bytes_field(1, b""))
-    assert answer.HasField("header")
+    response = TxnResponse.FromString(bytes_field(1, b""))
+    assert response.HasField("header")
 
 
 positive = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)
@@ -56,8 +56,8 @@ def test_pair_matches_protobuf_encoding(
         value=value,
         lease=lease,
     )
-    made = pair(key, value, create=create, mod=mod, version=version, lease=lease)
-    assert made == expected.SerializeToString()
+    encoded = pair(key, value, create=create, mod=mod, version=version, lease=lease)
+    assert encoded == expected.SerializeToString()
 
 
 @given(blobs, blobs, int64, int64)

@@ -20,7 +20,7 @@ def test_no_overwrite_is_skipped(seed: int) -> None:
     stretches = Overwritten(100)
     changed = set(range(101))
     revision = 100
-    for _ in range(5 * limits.OVERWRITTEN_STRETCHES):
+    for _ in range(5 * limits.OVERWRITTEN_RANGES):
         revision += pick.choice((1, 20, 2 * limits.OVERWRITTEN_GAP))
         first, revision = revision, revision + pick.randrange(5)
         stretches.add(first, revision)
@@ -31,7 +31,7 @@ def test_no_overwrite_is_skipped(seed: int) -> None:
         covered.update(range(found[0], found[1] + 1))
         number, at = number + 1, found[1] + 1
     assert changed <= covered
-    assert 1 < number <= limits.OVERWRITTEN_STRETCHES
+    assert 1 < number <= limits.OVERWRITTEN_RANGES
     assert len(covered) < revision, "some revisions should be skipped"
     assert all(stretches.has(main) for main in pick.sample(sorted(changed), 100))
 

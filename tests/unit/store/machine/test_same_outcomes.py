@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvstore.store.machine import Machine, MachineConfig
+from kvstore.store.machine import StateMachine, StateMachineConfig
 from kvstore.store.storage.store import Store
 from raft.types import Entry
 from tests.support.memory_store import MemoryStore
@@ -17,41 +17,41 @@ from tests.support.servers import environment
 from tests.unit.store.machine.kit import tiny_slices
 from tests.unit.store.machine.same_log import FIRST_FORM, MIXED, SEED, Log, hashed
 
-OTHER = MachineConfig(min_lease_ttl_s=30, max_learners=9, quota_bytes=1)
+OTHER = StateMachineConfig(min_lease_ttl_s=30, max_learners=9, quota_bytes=1)
 
 FIRST_VERSION = "4687814a"
 """The state hash that commit 610a8519 computes for the log in its original form."""
 
 
-def applied(entries: Sequence[Entry], config: MachineConfig | None = None) -> Machine:
+def applied(entries: Sequence[Entry], config: StateMachineConfig | None = None) -> StateMachine:
     """Returns a state machine that applied all entries in one batch."""
-    machine = Machine(MemoryStore(Machine.TABLES), config)
+    machine = StateMachine(MemoryStore(StateMachine.TABLES), config)
     batch = machine.begin(list(entries))
     while not batch.step():
         pass
     return machine
 
 
-def restless(store: Store, entries: Sequence[Entry], seed: int) -> Machine:
+def applied_with_interruptions(store: Store, entries: Sequence[Entry], seed: int) -> StateMachine:
     """Returns a state machine with other settings that applied the entries with interruptions.
 
     It uses random batch sizes, waiting clients, sweeps and restarts.
     """
-    pick = random.Random(seed)
-    machine = Machine(store, OTHER)
+    rng = random.Random(seed)
+    machine = StateMachine(store, OTHER)
     while machine.applied_index < len(entries):
         at = machine.applied_index
-        some = list(entries[at : at + pick.choice((1, 1, 2, 7, 40))])
-        waiting = pick.choice((None, (), range(at, at + 3)))
-        hold = pick.random() < 0.3
-        batch = machine.begin(some, waiting, hold=hold)
-        while not batch.step(pick.choice((1, 5, 512))):
+        chunk = list(entries[at : at + rng.choice((1, 1, 2, 7, 40))])
+        waiting = rng.choice((None, (), range(at, at + 3)))
+        hold = rng.random() < 0.3
+        batch = machine.begin(chunk, waiting, hold=hold)
+        while not batch.step(rng.choice((1, 5, 512))):
             pass
-        if pick.random() < 0.2:
-            machine.sweep(pick.choice((1, 500)))
-        if pick.random() < 0.1:
+        if rng.random() < 0.2:
+            machine.sweep(rng.choice((1, 500)))
+        if rng.random() < 0.1:
             machine.settle()
-            machine = Machine(store, OTHER)
+            machine = StateMachine(store, OTHER)
     return machine
 
 
@@ -62,7 +62,7 @@ def test_settings_and_timing_do_not_affect_state(store: Store, seed: int) -> Non
     assert len(expected.leases) + expected.revision > 40
     assert expected.compact_revision > 0
     with tiny_slices():
-        other = restless(store, entries, seed)
+        other = applied_with_interruptions(store, entries, seed)
     assert other.leases == expected.leases
     assert hashed(other) == hashed(expected)
 

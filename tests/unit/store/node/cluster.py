@@ -14,7 +14,7 @@ import msgpack
 
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, Machine, Member, View
+from kvstore.store.machine import CommandKind, Member, StateMachine, StateView
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.read_queue import Read
@@ -100,7 +100,7 @@ class Peer:
         self.core = self._start()
 
     def _start(self) -> MemberCore:
-        machine = Machine(self.disk.store)
+        machine = StateMachine(self.disk.store)
         hard_state = self.disk.hard_state
         commit = max(hard_state.commit, machine.applied_index)
         rng = random.Random(f"{self.cluster.seed}/{self.id}/{self.cluster.starts}")
@@ -120,7 +120,7 @@ class Peer:
             def revision(self) -> int:
                 return holder[0].machine.revision if holder else machine.revision
 
-            def view(self) -> View:
+            def view(self) -> StateView:
                 return holder[0].machine.view()
 
         core = MemberCore(
@@ -184,9 +184,9 @@ class Peer:
         while not self.core.applier.idle:
             self.core.apply_slice()
         image = self.cluster.files[persist.snapshot.index, persist.snapshot.term]
-        self.disk.reset(persist.snapshot, self.core.state_behind_snapshot(persist))
+        self.disk.reset(persist.snapshot, self.core.hard_state_after_snapshot(persist))
         self.disk.store = DictStore(image)
-        batch = self.core.installed(persist, Machine(self.disk.store))
+        batch = self.core.installed(persist, StateMachine(self.disk.store))
         self.core.hub.restored()
         if batch is not None:
             hard_state, entries = self._encoded
@@ -195,7 +195,7 @@ class Peer:
             self.core.persisted(persist)
 
     def _send_snapshot(self, target: int) -> None:
-        self.core.applier.settle()
+        self.core.applier.flush()
         machine = self.core.machine
         meta = SnapshotMeta(machine.applied_index, machine.applied_term, machine.conf_state())
         self.cluster.files[meta.index, meta.term] = self.disk.store.image()
@@ -221,7 +221,7 @@ class Cluster:
         self.peers: dict[int, Peer] = {}
         for member in members:
             store = DictStore()
-            Machine(store).bootstrap(members, index=GENESIS[0], term=GENESIS[1])
+            StateMachine(store).bootstrap(members, index=GENESIS[0], term=GENESIS[1])
             self.peers[member.id] = Peer(self, member.id, VirtualDisk(GENESIS, store))
 
     # ---- network and faults
@@ -320,7 +320,7 @@ class Cluster:
         outcome = Outcome()
         request = rpc_pb2.RangeRequest(key=key)
 
-        def reading(view: View) -> Any:
+        def reading(view: StateView) -> Any:
             answer = yield from view.range(request)
             return rpc_pb2.RangeResponse.FromString(answer.body)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from kvstore.store.machine import Machine
+from kvstore.store.machine import StateMachine
 
 Tables = dict[str, dict[bytes, bytes]]
 
@@ -37,8 +37,10 @@ class DictTxn:
         for key in reversed(keys) if reverse else keys:
             yield key, rows[key]
 
-    def last_keys(self, table: str, stop: bytes | None, most: int) -> tuple[list[bytes], list[int]]:
-        items = list(islice(self.scan(table, stop=stop, reverse=True), most))
+    def last_keys(
+        self, table: str, stop: bytes | None, max_keys: int
+    ) -> tuple[list[bytes], list[int]]:
+        items = list(islice(self.scan(table, stop=stop, reverse=True), max_keys))
         return [key for key, _ in items], [len(value) for _, value in items]
 
     def count(self, table: str) -> int:
@@ -69,7 +71,7 @@ class DictTxn:
 
 class DictStore:
     def __init__(self, tables: Tables | None = None) -> None:
-        self.tables: Tables = tables or {spec.name: {} for spec in Machine.TABLES}
+        self.tables: Tables = tables or {spec.name: {} for spec in StateMachine.TABLES}
         self.writing = False
 
     def read(self) -> DictTxn:

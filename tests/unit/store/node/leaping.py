@@ -47,10 +47,10 @@ class LeapingLoop(asyncio.SelectorEventLoop):
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
         self.leaps.working += 1
         future = super().run_in_executor(executor, func, *args)
-        future.add_done_callback(self._heard)
+        future.add_done_callback(self._on_job_done)
         return future
 
-    def _heard(self, _: object) -> None:
+    def _on_job_done(self, _: object) -> None:
         self.leaps.working -= 1
 
 
@@ -62,12 +62,12 @@ class _Worker:
         self._leaps = leaps
 
     def submit(self, job: Callable[[], Any], report: Report) -> None:
-        def heard(value: Any, error: BaseException | None) -> None:
+        def on_done(value: Any, error: BaseException | None) -> None:
             self._leaps.working -= 1
             report(value, error)
 
         self._leaps.working += 1
-        self._thread.submit(job, heard)
+        self._thread.submit(job, on_done)
 
     async def run(self, job: Callable[[], Any]) -> Any:
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -105,5 +105,5 @@ class LeapingHost(OsHost):
     def wall_s(self) -> float:
         return super().wall_s() + self._leaps.leapt_s
 
-    def expect_writes(self, log_rests: Callable[[], bool]) -> None:
+    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
         """Disables busy polling."""

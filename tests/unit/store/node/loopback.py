@@ -12,7 +12,7 @@ import msgpack
 
 from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster, LocalMember
+from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
 from raft.messages import (
     Append,
     CommitNotice,
@@ -24,7 +24,7 @@ from raft.messages import (
 )
 
 
-def _without_news(messages: Sequence[Message]) -> list[Message]:
+def _without_commit_updates(messages: Sequence[Message]) -> list[Message]:
     """Drops commit updates, so that an append commits only the entries before its own.
 
     A retransmitted append would otherwise carry a newer commit index.
@@ -42,7 +42,7 @@ class LoopbackNetwork:
     def __init__(self) -> None:
         self.running: dict[int, LoopbackTransport] = {}
         self.cuts: set[frozenset[int]] = set()
-        self.untold: set[int] = set()
+        self.without_commit_updates: set[int] = set()
         """The members that learn of commits only from the next entry."""
         self.snapshots = 0
         self.waiting: dict[str, Callable[[int], Cluster]] = {}
@@ -51,20 +51,20 @@ class LoopbackNetwork:
         """The URLs of members that act like the earliest versions, and report only the member
         list."""
 
-    async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
+    async def fetch_cluster(self, url: str, requester_id: int = MEMBERS_QUERY) -> Cluster:
         await asyncio.sleep(0)
         for transport in self.running.values():
             if url in transport.local.config.advertise_peer_urls:
-                if asker == ANYBODY or url in self.old:
+                if requester_id == MEMBERS_QUERY or url in self.old:
                     return transport.local.cluster()
-                place = await transport.local.place(asker)
-                return replace(transport.local.cluster(), place=place)
-        if url in self.waiting and asker not in (ANYBODY, WHO_LEADS):
-            return self.waiting[url](asker)
+                place = await transport.local.join_status(requester_id)
+                return replace(transport.local.cluster(), join_status=place)
+        if url in self.waiting and requester_id not in (MEMBERS_QUERY, LEADER_QUERY):
+            return self.waiting[url](requester_id)
         raise ConnectionRefusedError(url)
 
-    async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> LoopbackPort:
-        return LoopbackPort(self, config, answer)
+    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> LoopbackPort:
+        return LoopbackPort(self, config, respond)
 
     def connect(self, local: LocalMember) -> LoopbackTransport:
         return LoopbackTransport(self, local)
@@ -122,8 +122,8 @@ class LoopbackTransport:
         if peer is None:
             self.local.on_unreachable(peer_id)
             return
-        if peer_id in self.network.untold:
-            messages = _without_news(messages)
+        if peer_id in self.network.without_commit_updates:
+            messages = _without_commit_updates(messages)
         packed = msgpack.packb([to_wire(message) for message in messages])
         loop = asyncio.get_running_loop()
         loop.call_soon(self._deliver, peer_id, packed)
@@ -149,7 +149,7 @@ class LoopbackTransport:
         if peer is None:
             raise ConnectionRefusedError(peer_id)
         async with asyncio.timeout(timeout_s):
-            return await peer.local.answers[method](payload)
+            return await peer.local.rpc_handlers[method](payload)
 
     def active_since(self, peer_id: int) -> float | None:
         peer = self._peer(peer_id)

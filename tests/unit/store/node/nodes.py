@@ -67,7 +67,7 @@ class Nodes:
     async def start_all(self, *names: str, **more: Any) -> list[Node]:
         cluster = self.urls(*names)
         nodes = await asyncio.gather(*(self.start(name, cluster, **more) for name in names))
-        if not any(node.running._leads for node in nodes):
+        if not any(node.running._campaigns_first for node in nodes):
             # Restarted members would wait for an election timeout. In a new cluster one member
             # campaigns by itself, and a second candidate would only interfere.
             first = nodes[0].running
@@ -119,9 +119,9 @@ async def running(
         await nodes.stop_all()
 
 
-async def until(condition: Callable[[], Any], patience_s: float = 8.0) -> Any:
+async def until(condition: Callable[[], Any], timeout_s: float = 8.0) -> Any:
     """Waits until `condition` (sync or async) returns a true value, and returns that value."""
-    deadline = asyncio.get_running_loop().time() + patience_s
+    deadline = asyncio.get_running_loop().time() + timeout_s
     while True:
         value = condition()
         if isinstance(value, Awaitable):

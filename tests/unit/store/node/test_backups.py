@@ -137,7 +137,7 @@ async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         files, closed = node.running.opened.files, threading.Event()
-        files._forget_readers = closed.set  # type: ignore[method-assign]
+        files._clear_stale_readers = closed.set  # type: ignore[method-assign]
         async with blocked(files, "stream_backup") as reached:
             saving = asyncio.create_task(save(node, tmp_path))
             await until(reached)

@@ -9,31 +9,31 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.node.data.bootstrap import first_members
+from kvstore.store.node.data.bootstrap import initial_members
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.errors import (
-    BadConfiguration,
-    ClusterUnreachable,
-    DataDirUnusable,
-    ForeignDataDir,
-    NotAMember,
+    ClusterUnreachableError,
+    ConfigurationError,
+    DataDirUnusableError,
+    ForeignDataDirError,
+    NotAMemberError,
     StartupError,
     StopKind,
 )
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import DirectoryLocked, WalCorrupt, WalMissing
+from kvstore.store.storage.errors import DirectoryLockedError, WalCorruptError, WalMissingError
 from kvstore.store.storage.wal import Wal
 from raft.types import HardState
-from tests.support.power import another_boot
+from tests.support.power import simulate_reboot
 
 from .nodes import Nodes, forget_log, get, put, running, until
 from .on_loop import on_loop
 
 
-async def refusal(nodes: Nodes, name: str, *names: str, **settings: object) -> str:
+async def startup_error(nodes: Nodes, name: str, *names: str, **settings: object) -> str:
     with pytest.raises(StartupError) as error:
         await nodes.start(name, nodes.urls(*names), **settings)
     return str(error.value)
@@ -42,20 +42,20 @@ async def refusal(nodes: Nodes, name: str, *names: str, **settings: object) -> s
 @on_loop
 async def test_contradictory_flags_are_rejected(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    with pytest.raises(BadConfiguration, match="--initial-cluster lists b"):
+    with pytest.raises(ConfigurationError, match="--initial-cluster lists b"):
         await nodes.start("a", {"b": ("http://b:1",), "a": ()}, initial_cluster=nodes.urls("b"))
-    with pytest.raises(BadConfiguration, match="must be the same"):
+    with pytest.raises(ConfigurationError, match="must be the same"):
         await nodes.start("a", nodes.urls("a"), advertise_peer_urls=("http://other:1",))
-    with pytest.raises(BadConfiguration, match="must be 'new' or 'existing'"):
+    with pytest.raises(ConfigurationError, match="must be 'new' or 'existing'"):
         await nodes.start("a", nodes.urls("a"), initial_cluster_state="old")
-    with pytest.raises(BadConfiguration, match="the same peer URLs"):
+    with pytest.raises(ConfigurationError, match="the same peer URLs"):
         await nodes.start("a", {"a": ("http://x:1",), "b": ("http://x:1",)})
 
 
 @on_loop
 async def test_failed_start_releases_the_directory_lock(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    with pytest.raises(BadConfiguration):
+    with pytest.raises(ConfigurationError):
         await nodes.start("a", nodes.urls("a"), initial_cluster_state="existing")
     await nodes.start("a", nodes.urls("a"))
     await nodes.stop_all()
@@ -64,7 +64,7 @@ async def test_failed_start_releases_the_directory_lock(tmp_path: Path) -> None:
 @on_loop
 async def test_two_processes_cannot_use_one_directory(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
-        with pytest.raises(DirectoryLocked):
+        with pytest.raises(DirectoryLockedError):
             await Nodes(tmp_path).start("a", nodes.urls("a"))
 
 
@@ -74,13 +74,13 @@ async def test_joining_requires_a_reachable_cluster_that_added_the_member(
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.data.bootstrap.JOIN_TIMEOUT_S", 0.1)
     nodes = Nodes(tmp_path)
-    with pytest.raises(ClusterUnreachable, match="http://a:2380"):
+    with pytest.raises(ClusterUnreachableError, match="http://a:2380"):
         await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
     async with running(tmp_path, "a") as nodes:
-        with pytest.raises(NotAMember, match="member add"):
+        with pytest.raises(NotAMemberError, match="member add"):
             await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
         await nodes.by_name["a"].member_add(["http://b:2380"], True)
-        with pytest.raises(BadConfiguration, match="has 2 members, but --initial-cluster has 3"):
+        with pytest.raises(ConfigurationError, match="has 2 members, but --initial-cluster has 3"):
             await nodes.start("b", nodes.urls("a", "b", "c"), initial_cluster_state="existing")
 
 
@@ -92,9 +92,9 @@ async def test_member_that_lost_its_data_is_rejected(tmp_path: Path) -> None:
         await until(lambda: leader.machine.members[lost.member_id].client_urls)
         await lost.stop()
         shutil.rmtree(tmp_path / "c")
-        with pytest.raises(NotAMember, match=f"member replace {lost.member_id:x} --name=c "):
+        with pytest.raises(NotAMemberError, match=f"member replace {lost.member_id:x} --name=c "):
             await nodes.start("c", nodes.urls("a", "b", "c"))
-        with pytest.raises(NotAMember, match="votes and log entries are lost"):
+        with pytest.raises(NotAMemberError, match="votes and log entries are lost"):
             await nodes.start("c", nodes.urls("a", "b", "c"), initial_cluster_state="existing")
 
 
@@ -109,7 +109,7 @@ async def test_foreign_data_directory_is_rejected_but_outdated_flags_are_not(
         {"a": ("http://other:2380",), "b": ("http://more:2380",)},
         {"renamed": ("http://other:2380",)},
     ):
-        with pytest.raises(ForeignDataDir, match="belongs to member"):
+        with pytest.raises(ForeignDataDirError, match="belongs to member"):
             await nodes.start("a", {"a": ("http://a:2380",)}, initial_cluster=foreign)
     grown = nodes.urls("a", "b")
     node = await nodes.start("a", grown)
@@ -148,7 +148,7 @@ async def test_empty_initial_cluster_bootstraps_a_single_member(tmp_path: Path) 
     async with running(tmp_path) as nodes:
         cluster = nodes.urls("a")
         node = await nodes.start("a", cluster, initial_cluster={})
-        assert node.cluster_id == cluster_id_of(first_members(cluster, "etcd-cluster"))
+        assert node.cluster_id == cluster_id_of(initial_members(cluster, "etcd-cluster"))
         await nodes.leader()
 
 
@@ -162,7 +162,7 @@ async def test_removed_member_does_not_restart(tmp_path: Path) -> None:
         await gone.stop()
         name, urls = gone.config.name, nodes.urls("a", "b", "c")
         if gone.member_id in gone.machine.removed_members:
-            with pytest.raises(NotAMember, match="was removed"):
+            with pytest.raises(NotAMemberError, match="was removed"):
                 await nodes.start(name, urls)
         else:
             # It never received the commit of its removal, so its peers must notify it again.
@@ -262,7 +262,7 @@ async def test_member_without_its_wal_directory_is_rejected(tmp_path: Path, stat
     for missing in (True, False):
         if not missing:
             logs.mkdir()  # a mount point with nothing mounted
-        with pytest.raises(WalMissing) as error:
+        with pytest.raises(WalMissingError) as error:
             await nodes.start("a", nodes.urls("a"), initial_cluster_state=state)
         assert f"no log segment in {logs}, but " in str(error.value)
         assert "store.mdb shows that a member has run here" in str(error.value)
@@ -287,7 +287,7 @@ async def test_leftover_files_reveal_a_missing_wal(tmp_path: Path, left: str) ->
     for path in [*(member / "db").iterdir(), *(member / "snap").iterdir()]:
         if left not in (path.name, path.parent.name):
             path.unlink()
-    with pytest.raises(WalMissing, match="shows that a member has run here"):
+    with pytest.raises(WalMissingError, match="shows that a member has run here"):
         await Nodes(tmp_path).start("a", {"a": ("http://a:2380",)})
 
 
@@ -300,7 +300,7 @@ async def test_learner_without_entries_is_rejected_if_its_wal_is_missing(
         node = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
         await node.stop()
         shutil.rmtree(tmp_path / "b" / "member" / "wal")
-        with pytest.raises(WalMissing):
+        with pytest.raises(WalMissingError):
             await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
 
 
@@ -310,7 +310,7 @@ async def test_directory_with_only_snapshot_and_wal_starts(tmp_path: Path) -> No
         node = nodes.by_name["a"]
         await put(node, b"k")
         files = node.running.opened.files
-        node.running.core.applier.settle()
+        node.running.core.applier.flush()
         taken = await asyncio.to_thread(files.write_snapshot, node.cluster_id)
         identity = node.running.opened.wal.identity
     member = tmp_path / "a" / "member"
@@ -334,13 +334,13 @@ async def test_request_ids_are_not_reused_after_the_clock_is_set_back(
     node = (await nodes.start_all("a"))[0]
     for number in range(50):
         await put(node, b"old%d" % number)
-    await node.running.end(clean=False)
-    another_boot(tmp_path / "a")
+    await node.running.stop(clean=False)
+    simulate_reboot(tmp_path / "a")
     node = await nodes.start("a", nodes.urls("a"))
     keys = [b"new%d" % number for number in range(50)]
-    told = await asyncio.gather(*(put(node, key) for key in keys))
+    returned_revisions = await asyncio.gather(*(put(node, key) for key in keys))
     there = [(await get(node, key)).kvs[0].mod_revision for key in keys]
-    assert told == there
+    assert returned_revisions == there
     await nodes.stop_all()
 
 
@@ -372,9 +372,9 @@ async def test_force_new_cluster_after_power_loss_keeps_the_last_write(
     leader = await nodes.leader()
     await put(leader, b"k")
     for node in nodes.by_name.values():
-        await node.running.end(clean=False)
+        await node.running.stop(clean=False)
     name = leader.config.name
-    another_boot(tmp_path / name)
+    simulate_reboot(tmp_path / name)
     nodes = Nodes(tmp_path)
     node = await nodes.start(name, nodes.urls("a", "b", "c"), force_new_cluster=True)
     assert (await get(node, b"k")).count == 1
@@ -390,11 +390,11 @@ async def test_member_with_an_uncommitted_removal_can_force_a_new_cluster(
     leader = await nodes.leader()
     other = next(node for node in nodes.by_name.values() if node is not leader)
     await put(leader, b"k")
-    nodes.network.untold.add(other.member_id)
+    nodes.network.without_commit_updates.add(other.member_id)
     await leader.member_remove(other.member_id)
     for node in nodes.by_name.values():
-        await node.running.end(clean=False)
-    another_boot(tmp_path / other.config.name)
+        await node.running.stop(clean=False)
+    simulate_reboot(tmp_path / other.config.name)
     nodes = Nodes(tmp_path)
     urls = nodes.urls("a", "b")
     node = await nodes.start(other.config.name, urls, force_new_cluster=True)
@@ -424,7 +424,7 @@ async def test_cluster_with_all_new_addresses_requires_force_new_cluster(tmp_pat
         await put(nodes.by_name["a"], b"k")
     moved = {name: (f"http://new-{name}:2380",) for name in "abc"}
     nodes = Nodes(tmp_path)
-    with pytest.raises(ForeignDataDir, match="once with --force-new-cluster"):
+    with pytest.raises(ForeignDataDirError, match="once with --force-new-cluster"):
         await nodes.start("a", moved)
     node = await nodes.start("a", moved, force_new_cluster=True)
     await nodes.leader()
@@ -448,7 +448,7 @@ async def test_corrupt_store_is_rebuilt_and_corrupt_wal_is_rejected(tmp_path: Pa
     damaged = bytearray(segment.read_bytes())
     damaged[2000] ^= 1
     segment.write_bytes(damaged)
-    with pytest.raises(WalCorrupt, match="Replace this member"):
+    with pytest.raises(WalCorruptError, match="Replace this member"):
         await nodes.start("a", nodes.urls("a"))
 
 
@@ -468,7 +468,7 @@ async def test_wal_that_lost_applied_entries_is_rejected_on_every_start(
     nodes = Nodes(tmp_path)
     for boot in ("this boot", "this boot", "after a power loss"):
         monkeypatch.setattr("kvstore.store.node.host.cache_id", lambda _path, boot=boot: boot)
-        with pytest.raises(WalCorrupt, match="acknowledged entries are lost") as error:
+        with pytest.raises(WalCorruptError, match="acknowledged entries are lost") as error:
             await nodes.start("a", nodes.urls("a"))
         assert str(segment) in str(error.value)
         assert "member replace" in str(error.value)
@@ -490,7 +490,7 @@ async def test_missing_store_without_a_snapshot_is_rejected(tmp_path: Path) -> N
     shutil.rmtree(member / "db")
     for snapshot in (member / "snap").iterdir():
         snapshot.unlink()
-    with pytest.raises(DataDirUnusable, match="no intact snapshot"):
+    with pytest.raises(DataDirUnusableError, match="no intact snapshot"):
         await Nodes(tmp_path).start("a", {"a": ("http://a:2380",)})
 
 

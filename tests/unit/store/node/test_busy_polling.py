@@ -11,8 +11,8 @@ from typing import cast
 
 import pytest
 
-from kvstore.store.node.busy_polling import BusyPolling, is_rationed
-from kvstore.store.node.limits import CPU_KEPT_S, CPU_WANTED_S, WRITES_FOLLOW_S
+from kvstore.store.node.busy_polling import BusyPolling, has_cpu_quota
+from kvstore.store.node.limits import BUSY_POLL_BACKOFF_S, BUSY_POLL_WINDOW_S, CPU_CONTENTION_S
 
 
 class _Loop:
@@ -33,7 +33,7 @@ def test_loop_polls_briefly_after_consecutive_writes(
     polling = BusyPolling(cast("asyncio.AbstractEventLoop", loop), lambda: True)
     polling.wrote()
     assert not loop.calls, "an isolated write"
-    time.sleep(2 * WRITES_FOLLOW_S)
+    time.sleep(2 * BUSY_POLL_WINDOW_S)
     polling.wrote()
     assert not loop.calls, "another isolated write"
 
@@ -44,7 +44,7 @@ def test_loop_polls_briefly_after_consecutive_writes(
     while loop.calls:
         assert len(loop.calls) == 1, "one poll per iteration, regardless of the number of writes"
         loop.calls.pop()()
-    assert time.perf_counter() - last >= WRITES_FOLLOW_S
+    assert time.perf_counter() - last >= BUSY_POLL_WINDOW_S
 
 
 def test_loop_does_not_poll_during_a_wal_write(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,14 +81,14 @@ def test_polling_backs_off_when_another_process_keeps_the_cpu(
         return bool(loop.calls)
 
     assert write_twice()
-    taken_s = CPU_KEPT_S / 2
+    taken_s = CPU_CONTENTION_S / 2
     loop.calls.pop()()
     assert loop.calls, "the CPU was returned quickly"
-    taken_s = CPU_KEPT_S * 2
+    taken_s = CPU_CONTENTION_S * 2
     loop.calls.pop()()
     assert not loop.calls
     assert not write_twice()
-    now += CPU_WANTED_S
+    now += BUSY_POLL_BACKOFF_S
     assert write_twice()
 
 
@@ -102,8 +102,8 @@ def test_cpu_quota_is_detected(tmp_path: Path, cpu_max: str | None, rationed: bo
     directory.mkdir(parents=True)
     if cpu_max is not None:
         (directory / "cpu.max").write_text(cpu_max)
-    assert is_rationed(tmp_path) is rationed
+    assert has_cpu_quota(tmp_path) is rationed
 
 
 def test_no_cpu_quota_without_cgroups(tmp_path: Path) -> None:
-    assert not is_rationed(tmp_path)
+    assert not has_cpu_quota(tmp_path)

@@ -33,13 +33,13 @@ async def test_error_is_copied_and_the_shared_instance_keeps_no_traceback():
 async def test_value_for_a_canceled_caller_goes_to_abandoned(first):
     begun: list[Done] = []
     left: list[int] = []
-    asking = asyncio.create_task(awaited(begun.append, left.append))
+    caller = asyncio.create_task(awaited(begun.append, left.append))
     await asyncio.sleep(0)
-    steps = [lambda: begun[0](7, None), asking.cancel]
+    steps = [lambda: begun[0](7, None), caller.cancel]
     for step in steps if first == "the value" else reversed(steps):
         step()
-    await asyncio.wait((asking,))
-    assert asking.cancelled()
+    await asyncio.wait((caller,))
+    assert caller.cancelled()
     assert left == [7]
 
 
@@ -47,9 +47,9 @@ async def test_value_for_a_canceled_caller_goes_to_abandoned(first):
 async def test_error_for_a_canceled_caller_is_ignored():
     begun: list[Done] = []
     left: list[int] = []
-    asking = asyncio.create_task(awaited(begun.append, left.append))
+    caller = asyncio.create_task(awaited(begun.append, left.append))
     await asyncio.sleep(0)
-    asking.cancel()
+    caller.cancel()
     begun[0](None, errors.TIMEOUT)
-    await asyncio.wait((asking,))
+    await asyncio.wait((caller,))
     assert not left

@@ -136,7 +136,7 @@ def test_retention_of_proposed_writes_is_bounded(monkeypatch: pytest.MonkeyPatch
     for number in range(1, 31):
         table.wait(number, lambda value, error: None, 0.0)
         table.proposed([(number, bytes(100))], 1)
-    table.outlive(2)
+    table.requeue_lost(2)
     assert [request_id for request_id, _ in table.take_chunk()] == list(range(20, 31))
 
 
@@ -148,7 +148,7 @@ def test_completed_writes_are_not_retained() -> None:
             cluster.put(peer, b"k", bytes(1000))
     cluster.settle()
     assert leader.core.machine.revision == 10
-    assert not any(peer.core.proposals.kept_bytes for peer in cluster.peers.values())
+    assert not any(peer.core.proposals.retained_bytes for peer in cluster.peers.values())
 
 
 @pytest.mark.parametrize("cuts", [False, True])
@@ -207,11 +207,11 @@ def test_stopping_member_rejects_only_unproposed_writes() -> None:
     cluster.kill(other.id)
     sent = cluster.put(follower, b"sent")
     cluster.settle()
-    follower.core.turn_away()
+    follower.core.reject_leaderless_writes()
     assert sent.pending
     cluster.tick(30)
     kept = cluster.put(follower, b"kept")
-    follower.core.turn_away()
+    follower.core.reject_leaderless_writes()
     assert kept.error == errors.NO_LEADER
     follower.core.close()
     assert sent.error == errors.STOPPED

@@ -13,8 +13,8 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.machine import CommandKind
-from kvstore.store.node.comparing import NOBODY, outvoted
-from kvstore.store.node.member_calls import HASH_SPAN, UNREADABLE_QUESTION
+from kvstore.store.node.comparing import UNKNOWN_MEMBER, outvoted
+from kvstore.store.node.member_calls import HASH_SPAN, MALFORMED_REQUEST
 from kvstore.store.node.node import Node
 
 from .nodes import Nodes, put, running, until
@@ -39,13 +39,13 @@ async def filled(nodes: Nodes) -> tuple[Node, list[Node]]:
 
 
 def counted(leader: Node) -> tuple[int, int]:
-    comparison = leader.duties.comparison
+    comparison = leader.background_tasks.corruption_checker
     return comparison.equal, comparison.not_compared
 
 
 def damage(node: Node, place: int) -> None:
     """Corrupts one revision in the store."""
-    node.running.core.applier.settle()
+    node.running.core.applier.flush()
     txn = node.running.store.write()
     key, value = list(node.running.store.read().scan("revisions"))[place]
     txn.put("revisions", key, value + b"\x28\x01")
@@ -57,7 +57,7 @@ async def test_single_member_skips_hashing(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         leader = await nodes.leader()
         leader.reading = None  # type: ignore[assignment,method-assign]
-        await leader.duties.comparison.run()
+        await leader.background_tasks.corruption_checker.run()
         assert counted(leader) == (0, 0)
 
 
@@ -68,11 +68,11 @@ async def test_matches_are_counted_and_a_mismatch_raises_the_alarm(
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, others = await filled(nodes)
-        await leader.duties.comparison.run()
+        await leader.background_tasks.corruption_checker.run()
         assert counted(leader) == (2, 0)
         damage(others[1], place)
         with caplog.at_level(logging.CRITICAL):
-            await leader.duties.comparison.run()
+            await leader.background_tasks.corruption_checker.run()
         assert counted(leader) == (3, 0)
         found = re.search(r"between revisions (\d+) and (\d+)", caplog.text)
         assert found
@@ -92,7 +92,7 @@ async def test_unresponsive_member_does_not_count_as_a_match(
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, others = await filled(nodes)
         await others[0].stop()
-        await leader.duties.comparison.run()
+        await leader.background_tasks.corruption_checker.run()
         assert counted(leader) == (1, 1)
 
 
@@ -100,7 +100,7 @@ async def test_unresponsive_member_does_not_count_as_a_match(
 async def test_concurrent_compactions_raise_no_alarm(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", compaction_sleep_ms=0.0) as nodes:
         leader, _ = await filled(nodes)
-        comparing = asyncio.ensure_future(leader.duties.comparison.run())
+        comparing = asyncio.ensure_future(leader.background_tasks.corruption_checker.run())
         while not comparing.done():
             await put(leader, b"7")
             request = rpc_pb2.CompactionRequest(revision=leader.revision)
@@ -108,7 +108,7 @@ async def test_concurrent_compactions_raise_no_alarm(tmp_path: Path) -> None:
         await comparing
         assert sum(counted(leader)) == 2
         assert leader.alarms() == []
-        await leader.duties.comparison.run()
+        await leader.background_tasks.corruption_checker.run()
         assert counted(leader)[0] >= 2
 
 
@@ -117,11 +117,11 @@ async def test_invalid_hash_requests_are_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         leader = await nodes.leader()
         revision = await put(leader, b"k")
-        answer = leader.duties.answer_table()[HASH_SPAN]
-        for question in (7, [], [revision, -2, b"", b"x"], [1, 2, b"", b"x"], [1, 0, "", b"x"]):
+        answer = leader.background_tasks.rpc_handlers()[HASH_SPAN]
+        for payload in (7, [], [revision, -2, b"", b"x"], [1, 2, b"", b"x"], [1, 0, "", b"x"]):
             with pytest.raises(EtcdError) as error:
-                await answer(question)
-            assert error.value == UNREADABLE_QUESTION
+                await answer(payload)
+            assert error.value == MALFORMED_REQUEST
         with pytest.raises(EtcdError) as error:
             await answer([revision + 1, -1, b"", b"x"])
         assert error.value == errors.FUTURE_REVISION
@@ -135,13 +135,13 @@ async def test_corrupt_leader_reports_itself_and_transfers_leadership(
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, others = await filled(nodes)
         damage(leader, 12)
-        await leader.duties.comparison.run()
+        await leader.background_tasks.corruption_checker.run()
         await until(lambda: leader.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)])
         assert f"member {leader.member_id:x} differs from the majority" in caplog.text
         for _ in range(2):  # It steps down after every election.
             await until(lambda: any(each.is_leader for each in others), 20)
             sound = next(each for each in others if each.is_leader)
-            await sound.duties.comparison.run()
+            await sound.background_tasks.corruption_checker.run()
             assert sound.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)]
             await nodes.have_lead(leader)
 
@@ -155,16 +155,18 @@ async def test_alarm_names_no_member_without_a_majority(
         leader, others = await filled(nodes)
         await others[0].stop()
         damage(others[1], 12)
-        await leader.duties.comparison.run()
-        await until(lambda: leader.alarms() == [(NOBODY, rpc_pb2.CORRUPT)])
+        await leader.background_tasks.corruption_checker.run()
+        await until(lambda: leader.alarms() == [(UNKNOWN_MEMBER, rpc_pb2.CORRUPT)])
         assert leader.is_leader
         assert "no majority identifies" in caplog.text
-        assert sorted(await others[1].duties.comparison.differing()) == [leader.member_id]
+        assert sorted(await others[1].background_tasks.corruption_checker.differing()) == [
+            leader.member_id
+        ]
         # With a majority, the corrupt member is identified.
         back = await nodes.start(others[0].config.name, nodes.urls("a", "b", "c"))
         await back.linearize()
-        await leader.duties.comparison.run()
-        named = {(NOBODY, rpc_pb2.CORRUPT), (others[1].member_id, rpc_pb2.CORRUPT)}
+        await leader.background_tasks.corruption_checker.run()
+        named = {(UNKNOWN_MEMBER, rpc_pb2.CORRUPT), (others[1].member_id, rpc_pb2.CORRUPT)}
         await until(lambda: set(leader.alarms()) == named)
 
 
@@ -185,12 +187,14 @@ async def test_startup_check_reports_a_mismatch_with_the_majority(
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, others = await filled(nodes)
         for node in (leader, *others):
-            assert await node.duties.comparison.differing() == []
+            assert await node.background_tasks.corruption_checker.differing() == []
         damage(others[1], 12)
-        everybody = sorted(node.member_id for node in (leader, others[0]))
-        assert sorted(await others[1].duties.comparison.differing()) == everybody
+        all_members = sorted(node.member_id for node in (leader, others[0]))
+        assert (
+            sorted(await others[1].background_tasks.corruption_checker.differing()) == all_members
+        )
         assert not caplog.records
-        assert await others[0].duties.comparison.differing() == [], (
+        assert await others[0].background_tasks.corruption_checker.differing() == [], (
             "the majority agrees with this member"
         )
         assert f"the data of {others[1].member_id:x} differs" in caplog.text

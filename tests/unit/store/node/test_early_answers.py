@@ -10,9 +10,9 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, Foreseen, encode, foresee
-from kvstore.store.node.early_answers import Foresight, ForesightError
-from kvstore.store.node.limits import ANSWERED_FIRST_ENTRIES
+from kvstore.store.machine import CommandKind, Prediction, encode, predict
+from kvstore.store.node.early_answers import PredictionError, ResultPredictor
+from kvstore.store.node.limits import EARLY_RESPONSE_ENTRIES
 from raft.types import Entry, EntryKind
 
 from .cluster import Cluster, Outcome, Peer
@@ -30,7 +30,7 @@ def _small_slices() -> Iterator[None]:
         yield
 
 
-def loaded(size: int = 1, lease: int = 0) -> tuple[Cluster, Peer]:
+def populated_cluster(size: int = 1, lease: int = 0) -> tuple[Cluster, Peer]:
     cluster = Cluster(size)
     leader = cluster.elect()
     if lease:
@@ -47,30 +47,30 @@ def delete_all(cluster: Cluster, peer: Peer) -> Outcome:
     return cluster.command(peer, CommandKind.DELETE_RANGE, request)
 
 
-def until(peer: Peer, reached: Callable[[], bool], turns: int = 25) -> None:
-    for _ in range(turns):
+def until(peer: Peer, reached: Callable[[], bool], iterations: int = 25) -> None:
+    for _ in range(iterations):
         if reached():
             return
         peer.work()
     raise AssertionError("not reached")
 
 
-def some_turns(peer: Peer, turns: int = 6) -> None:
-    for _ in range(turns):
+def run_iterations(peer: Peer, iterations: int = 6) -> None:
+    for _ in range(iterations):
         peer.work()
 
 
 def test_put_behind_long_delete_completes_early_but_is_visible_only_afterward() -> None:
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
     delete = delete_all(cluster, leader)
-    some_turns(leader)
+    run_iterations(leader)
     put = cluster.put(leader, b"x")
     until(leader, lambda: not put.pending)
     assert delete.pending
     assert leader.core.machine.revision == 1 + KEYS
     assert (put.value.revision, put.value.body) == (1 + KEYS + 2, b"")
     read = cluster.get(leader, b"x")
-    some_turns(leader, 4)
+    run_iterations(leader, 4)
     assert delete.pending
     assert read.pending
     cluster.settle()
@@ -79,7 +79,7 @@ def test_put_behind_long_delete_completes_early_but_is_visible_only_afterward() 
 
 
 def test_many_puts_behind_long_delete_complete_early() -> None:
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
     before = cluster.put(leader, b"x")
     delete = delete_all(cluster, leader)
     after = [cluster.put(leader, b"y%d" % number) for number in range(1500)]
@@ -99,7 +99,7 @@ def test_many_puts_behind_long_delete_complete_early() -> None:
 
 
 def test_follower_responds_early_to_its_own_puts() -> None:
-    cluster, leader = loaded(3)
+    cluster, leader = populated_cluster(3)
     follower = cluster.follower()
     delete_all(cluster, leader)
     for _ in range(3):
@@ -148,54 +148,54 @@ def test_follower_responds_early_to_its_own_puts() -> None:
     ids=["lease", "delete", "txn", "ignore", "alarm"],
 )
 def test_no_early_response_behind_unpredictable_entry(uncertain: Any) -> None:
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
     delete_all(cluster, leader)
-    some_turns(leader)
-    doubtful = uncertain(cluster, leader)
+    run_iterations(leader)
+    unpredictable = uncertain(cluster, leader)
     put = cluster.put(leader, b"x")
-    some_turns(leader, 12)
-    assert doubtful.pending
+    run_iterations(leader, 12)
+    assert unpredictable.pending
     assert put.pending
     cluster.settle()
-    assert not doubtful.pending
+    assert not unpredictable.pending
     assert not put.pending
 
 
 def test_put_with_prev_kv_waits_without_blocking_later_puts() -> None:
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
     delete = delete_all(cluster, leader)
-    some_turns(leader)
+    run_iterations(leader)
     request = rpc_pb2.PutRequest(key=b"k000", prev_kv=True)
-    curious = cluster.command(leader, CommandKind.PUT, request)
+    prev_kv_put = cluster.command(leader, CommandKind.PUT, request)
     grant = rpc_pb2.LeaseGrantRequest(ID=9, TTL=60)
     granted = cluster.command(leader, CommandKind.LEASE_GRANT, grant)
     put = cluster.put(leader, b"x")
     until(leader, lambda: not put.pending)
     assert delete.pending
-    assert curious.pending
+    assert prev_kv_put.pending
     assert granted.pending
     cluster.settle()
-    assert put.value.revision == curious.value.revision + 1 == 1 + KEYS + 3
+    assert put.value.revision == prev_kv_put.value.revision + 1 == 1 + KEYS + 3
     assert granted.error is None
 
 
 def test_active_alarm_disables_prediction() -> None:
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
     alarm = rpc_pb2.AlarmRequest(
         action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=1, alarm=rpc_pb2.NOSPACE
     )
     cluster.command(leader, CommandKind.ALARM, alarm)
     delete_all(cluster, leader)
-    some_turns(leader)
+    run_iterations(leader)
     put = cluster.put(leader, b"x")
-    some_turns(leader, 12)
+    run_iterations(leader, 12)
     assert put.pending
     cluster.settle()
     assert put.error == errors.NO_SPACE
 
 
 def test_lease_revocation_and_expiry_revisions_are_predicted() -> None:
-    cluster, leader = loaded(lease=7)
+    cluster, leader = populated_cluster(lease=7)
     for number in (8, 9):
         grant = rpc_pb2.LeaseGrantRequest(ID=number, TTL=60)
         cluster.command(leader, CommandKind.LEASE_GRANT, grant)
@@ -206,10 +206,10 @@ def test_lease_revocation_and_expiry_revisions_are_predicted() -> None:
     for _ in range(50):
         cluster.now += 0.1
         leader.core.tick()
-        some_turns(leader, 4)
+        run_iterations(leader, 4)
         if leader.core.applier.busy:
             break
-    some_turns(leader, 2)
+    run_iterations(leader, 2)
     put = cluster.put(leader, b"x")
     until(leader, lambda: not put.pending)
     assert leader.core.machine.revision == revision
@@ -222,32 +222,38 @@ def test_lease_revocation_and_expiry_revisions_are_predicted() -> None:
 @pytest.mark.patches
 def test_wrong_prediction_stops_the_member() -> None:
     """A bug in the prediction rules must be caught when the entry is applied."""
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
 
-    def careless(entry: Entry, revision: int) -> Foreseen | None:
-        seen = foresee(entry, revision)
-        return seen._replace(revision=seen.revision + 1) if seen and seen.answerable else seen
+    def wrong_prediction(entry: Entry, revision: int) -> Prediction | None:
+        prediction = predict(entry, revision)
+        return (
+            prediction._replace(revision=prediction.revision + 1)
+            if prediction and prediction.complete
+            else prediction
+        )
 
-    with patch("kvstore.store.node.early_answers.foresee", careless):
+    with patch("kvstore.store.node.early_answers.foresee", wrong_prediction):
         delete_all(cluster, leader)
-        some_turns(leader)
+        run_iterations(leader)
         put = cluster.put(leader, b"x")
         until(leader, lambda: not put.pending)
-        with pytest.raises(ForesightError, match=rf"produced revision {KEYS + 3}, error None, but"):
+        with pytest.raises(
+            PredictionError, match=rf"produced revision {KEYS + 3}, error None, but"
+        ):
             cluster.settle()
 
 
-def states_at_early_answers(peer: Peer) -> list[int]:
+def record_early_responses(peer: Peer) -> list[int]:
     """Enables responding before applying, and returns a list that records the state machine's
     revision at each such response."""
     revisions: list[int] = []
-    peer.core.applier.write_answers = lambda: revisions.append(peer.core.machine.revision)
+    peer.core.applier.flush_responses = lambda: revisions.append(peer.core.machine.revision)
     return revisions
 
 
 def test_single_put_is_acknowledged_then_applied_in_the_same_iteration() -> None:
-    cluster, leader = loaded()
-    early = states_at_early_answers(leader)
+    cluster, leader = populated_cluster()
+    early = record_early_responses(leader)
     put = cluster.put(leader, b"x")
     until(leader, lambda: not put.pending)
     assert early == [1 + KEYS]
@@ -255,14 +261,14 @@ def test_single_put_is_acknowledged_then_applied_in_the_same_iteration() -> None
 
 
 def test_state_dependent_entries_and_large_batches_are_applied_before_responding() -> None:
-    cluster, leader = loaded()
-    early = states_at_early_answers(leader)
-    curious = cluster.command(
+    cluster, leader = populated_cluster()
+    early = record_early_responses(leader)
+    prev_kv_put = cluster.command(
         leader, CommandKind.PUT, rpc_pb2.PutRequest(key=b"k000", prev_kv=True)
     )
     cluster.settle()
-    assert rpc_pb2.PutResponse.FromString(curious.value.body).prev_kv.key == b"k000"
-    many = [cluster.put(leader, b"x") for _ in range(ANSWERED_FIRST_ENTRIES + 1)]
+    assert rpc_pb2.PutResponse.FromString(prev_kv_put.value.body).prev_kv.key == b"k000"
+    many = [cluster.put(leader, b"x") for _ in range(EARLY_RESPONSE_ENTRIES + 1)]
     cluster.settle()
     assert not any(put.pending for put in many)
     alarm = rpc_pb2.AlarmRequest(
@@ -277,7 +283,7 @@ def test_state_dependent_entries_and_large_batches_are_applied_before_responding
 
 
 def test_long_batch_commits_in_a_thread_and_is_visible_after_the_loop_callback() -> None:
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
     posted: list[Callable[[], None]] = []
     leader.core.applier.on_loop = posted.append
     delete = delete_all(cluster, leader)
@@ -299,7 +305,7 @@ def test_long_batch_commits_in_a_thread_and_is_visible_after_the_loop_callback()
 
 
 def test_member_stopped_during_commit_ignores_its_completion() -> None:
-    cluster, leader = loaded()
+    cluster, leader = populated_cluster()
     posted: list[Callable[[], None]] = []
     leader.core.applier.on_loop = posted.append
     delete = delete_all(cluster, leader)
@@ -316,34 +322,39 @@ def entry(index: int, size: int = 0) -> Entry:
 
 def test_predictions_are_limited_by_entry_count_and_size() -> None:
     with patch("kvstore.store.node.early_answers.MAX_FORESEEN_ENTRIES", 10):
-        foresight = Foresight()
-        foresight.anchor(1, 1)
-        seen = foresight.look([entry(index) for index in range(1, 30)])
-        assert [result.revision for result in seen] == list(range(2, 12))
-        foresight.check(2, seen[:4])
-        assert len(foresight.look([entry(index) for index in range(12, 30)])) == 4
+        predictor = ResultPredictor()
+        predictor.anchor(1, 1)
+        prediction = predictor.predict([entry(index) for index in range(1, 30)])
+        assert [result.revision for result in prediction] == list(range(2, 12))
+        predictor.check(2, prediction[:4])
+        assert len(predictor.predict([entry(index) for index in range(12, 30)])) == 4
     with patch("kvstore.store.node.early_answers.MAX_FORESEEN_BYTES", 1_000):
-        foresight = Foresight()
-        foresight.anchor(1, 1)
-        assert len(foresight.look([entry(index, 400) for index in range(2, 30)])) == 3
+        predictor = ResultPredictor()
+        predictor.anchor(1, 1)
+        assert len(predictor.predict([entry(index, 400) for index in range(2, 30)])) == 3
 
 
 def test_prediction_requires_consecutive_entries() -> None:
-    foresight = Foresight()
-    foresight.anchor(1, 1)
+    predictor = ResultPredictor()
+    predictor.anchor(1, 1)
     with pytest.raises(AssertionError, match="entry 3 after 1"):
-        foresight.look([entry(3)])
+        predictor.predict([entry(3)])
 
 
 def test_only_simple_puts_are_predicted() -> None:
-    def seen(**fields: Any) -> Foreseen | None:
+    def prediction(**fields: Any) -> Prediction | None:
         payload = rpc_pb2.PutRequest(key=b"k", **fields).SerializeToString()
-        return foresee(Entry(5, 1, EntryKind.NORMAL, encode(CommandKind.PUT, 3, payload)), 10)
+        return predict(Entry(5, 1, EntryKind.NORMAL, encode(CommandKind.PUT, 3, payload)), 10)
 
-    assert seen(value=b"v") == Foreseen(3, 11, True)
-    assert seen(prev_kv=True) == Foreseen(3, 11, False)
-    assert seen(lease=1) is seen(ignore_value=True) is seen(ignore_lease=True) is None
-    assert foresee(Entry(5, 1, EntryKind.NORMAL, b""), 10) == Foreseen(0, 10, False)
-    assert foresee(Entry(5, 1, EntryKind.CONF_CHANGE, b""), 10) is None
+    assert prediction(value=b"v") == Prediction(3, 11, True)
+    assert prediction(prev_kv=True) == Prediction(3, 11, False)
+    assert (
+        prediction(lease=1)
+        is prediction(ignore_value=True)
+        is prediction(ignore_lease=True)
+        is None
+    )
+    assert predict(Entry(5, 1, EntryKind.NORMAL, b""), 10) == Prediction(0, 10, False)
+    assert predict(Entry(5, 1, EntryKind.CONF_CHANGE, b""), 10) is None
     damaged = encode(CommandKind.PUT, 3, b"\xff\xff")
-    assert foresee(Entry(5, 1, EntryKind.NORMAL, damaged), 10) is None
+    assert predict(Entry(5, 1, EntryKind.NORMAL, damaged), 10) is None

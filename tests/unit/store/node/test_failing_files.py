@@ -12,8 +12,8 @@ from kvstore.base import faults
 from kvstore.errors import EtcdError
 from kvstore.store.node.errors import StopKind
 from kvstore.store.node.node import Node
-from kvstore.store.storage.errors import DiskFailed, StoreCorrupt
-from tests.support.power import another_boot, store_path
+from kvstore.store.storage.errors import DiskError, StoreCorruptError
+from tests.support.power import simulate_reboot, store_path
 
 from .nodes import Nodes, forget_log, get, put, running, until
 from .on_loop import on_loop
@@ -74,11 +74,11 @@ async def test_full_disk_during_store_rebuild_is_recoverable(
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
-        await node.running.end(clean=False)
-        another_boot(tmp_path / "a")
+        await node.running.stop(clean=False)
+        simulate_reboot(tmp_path / "a")
         for point in ("rebuild.piece", "swap.after_rename", "store.after_mark"):
             arm(f"{point}=enospc:1")
-            with pytest.raises(DiskFailed, match="No space left"):
+            with pytest.raises(DiskError, match="No space left"):
                 await start_again(nodes)
         faults.install(None)
         node = await start_again(nodes)
@@ -98,7 +98,7 @@ async def test_corrupt_store_stops_the_member_even_if_it_cannot_be_moved(
         await put(node, b"k", b"1")
         if fault:
             arm(fault)
-        node.running.loop.broken(StoreCorrupt(store_path(tmp_path / "a"), "a record", "damaged"))
+        node.running.loop.fail(StoreCorruptError(store_path(tmp_path / "a"), "a record", "damaged"))
         reason = await node.wait_stopped()
         assert reason.kind is StopKind.STORE
         assert said in reason.message
@@ -145,7 +145,7 @@ async def test_store_is_retained_when_its_marker_cannot_be_written(tmp_path: Pat
         await put(nodes.by_name["a"], b"k", b"1")
         await nodes.by_name["a"].stop()
         arm("store.before_mark=eio:1")
-        with pytest.raises(DiskFailed, match="Input/output error"):
+        with pytest.raises(DiskError, match="Input/output error"):
             await start_again(nodes)
         assert store_path(tmp_path / "a").exists()
         node = await start_again(nodes)

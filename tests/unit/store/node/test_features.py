@@ -17,7 +17,7 @@ from .on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)
-def _often(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "VERSION_CHECK_S", 0.02)
 
 
@@ -28,20 +28,20 @@ async def test_feature_is_enabled_only_when_all_members_support_it(
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         old = next(node for node in nodes.by_name.values() if node is not leader)
-        asked = []
+        requests = []
 
-        async def answer_of_an_old_version(_question: Any) -> Any:
-            asked.append(1)
-            if len(asked) < 3:
+        async def old_version_handler(_request: Any) -> Any:
+            requests.append(1)
+            if len(requests) < 3:
                 raise EtcdError(Code.UNIMPLEMENTED, "unknown peer method 'features'")
-            return [] if len(asked) < 6 else ["another", "new"]
+            return [] if len(requests) < 6 else ["another", "new"]
 
-        old.answer("features", answer_of_an_old_version)
+        old.register_rpc("features", old_version_handler)
         monkeypatch.setitem(KNOWN, "new", "7.1")
-        await until(lambda: len(asked) >= 5)
+        await until(lambda: len(requests) >= 5)
         assert not any("new" in node.machine.features for node in nodes.by_name.values())
         await until(lambda: all("new" in node.machine.features for node in nodes.by_name.values()))
-        assert len(asked) == 6
+        assert len(requests) == 6
 
 
 @on_loop

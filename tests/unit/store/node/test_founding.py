@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from kvstore.store.machine import Member
-from kvstore.store.node.data.founding import Beginning, may_join
-from kvstore.store.node.errors import NotAMember
+from kvstore.store.node.data.founding import Admission, wait_to_join
+from kvstore.store.node.errors import NotAMemberError
 from kvstore.store.node.node import Node
-from kvstore.store.node.transport import WHO_LEADS, Cluster, Place, Standing
+from kvstore.store.node.transport import LEADER_QUERY, Cluster, JoinState, JoinStatus
 from raft.types import HardState, Role
 from tests.support.quiet import within_s
 
@@ -23,7 +23,7 @@ from .nodes import Nodes, get, put, running, until
 from .on_loop import on_leaping_loop, on_loop
 
 
-class Begun:
+class StartingNode:
     """A node that starts in the background, because it may have to wait for other members."""
 
     def __init__(self, nodes: Nodes, name: str, *names: str, **more: Any) -> None:
@@ -31,7 +31,7 @@ class Begun:
         self.start = asyncio.ensure_future(self.node.start())
         nodes.by_name[name] = self.node
 
-    async def __aenter__(self) -> Begun:
+    async def __aenter__(self) -> StartingNode:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -47,8 +47,8 @@ async def published(nodes: Nodes, name: str) -> None:
     )
 
 
-async def within(limit_s: float, what: Awaitable[Any]) -> Any:
-    return await asyncio.wait_for(what, within_s(limit_s))
+async def within(limit_s: float, awaitable: Awaitable[Any]) -> Any:
+    return await asyncio.wait_for(awaitable, within_s(limit_s))
 
 
 def lose_disk(nodes: Nodes, name: str) -> None:
@@ -62,13 +62,16 @@ def lose_disk(nodes: Nodes, name: str) -> None:
 @on_loop
 async def test_initial_member_waits_until_a_majority_reports_no_data(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    founders = tuple("abcde")
-    async with Begun(nodes, "a", *founders) as a, Begun(nodes, "b", *founders) as b:
+    initial_members = tuple("abcde")
+    async with (
+        StartingNode(nodes, "a", *initial_members) as a,
+        StartingNode(nodes, "b", *initial_members) as b,
+    ):
         await until(lambda: "waiting for" in a.node.waits_for, 5)
         assert "3 of the 5 initial members to report that they have no data (2" in a.node.waits_for
         assert "c (http://c:2380)" in a.node.waits_for
         assert not (tmp_path / "a" / "member" / "wal").exists()
-        async with Begun(nodes, "c", *founders) as c:
+        async with StartingNode(nodes, "c", *initial_members) as c:
             await within(5, asyncio.gather(a.start, b.start, c.start))
             assert a.node.waits_for == ""
             await put(await nodes.leader(), b"k")
@@ -88,7 +91,7 @@ async def test_new_cluster_elects_a_leader_without_waiting_for_the_election_time
 @on_loop
 async def test_waiting_initial_member_can_be_stopped_and_started_later(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    async with Begun(nodes, "a", "a", "b"):
+    async with StartingNode(nodes, "a", "a", "b"):
         await until(lambda: "http://a:2380" in nodes.network.waiting)
     assert not nodes.network.waiting
     nodes.by_name.clear()
@@ -99,7 +102,7 @@ async def test_waiting_initial_member_can_be_stopped_and_started_later(tmp_path:
 @on_loop
 async def test_leader_admits_a_late_initial_member(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
+    async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
         leader = await nodes.leader()
         await put(leader, b"k")
@@ -116,7 +119,7 @@ async def test_leader_admits_a_late_initial_member(tmp_path: Path) -> None:
 async def test_member_without_log_entries_is_treated_as_empty(tmp_path: Path) -> None:
     """Otherwise, losing one host right after bootstrap could block the others indefinitely."""
     nodes = Nodes(tmp_path)
-    async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
+    async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
         b.node.running.core.raft.abstain(True)
         a.node.running.core.raft.abstain(True)
@@ -135,8 +138,8 @@ async def test_initial_members_of_different_clusters_do_not_form_a_majority(
 ) -> None:
     nodes = Nodes(tmp_path)
     async with (
-        Begun(nodes, "a", "a", "b") as a,
-        Begun(nodes, "b", "a", "b", initial_cluster_token="another") as b,
+        StartingNode(nodes, "a", "a", "b") as a,
+        StartingNode(nodes, "b", "a", "b", initial_cluster_token="another") as b,
     ):
         await until(lambda: all(f"in another cluster: {name}." in caplog.text for name in "ab"))
         assert not a.start.done()
@@ -179,17 +182,19 @@ async def test_lost_disk_and_lagging_member_do_not_lose_an_acknowledged_write(
     for name in "abc":
         await published(nodes, name)
     await nodes.by_name["c"].stop()
-    away = nodes.by_name.pop("c")
+    stopped = nodes.by_name.pop("c")
     await put(await nodes.leader(), b"acknowledged")
     await nodes.stop_all()
     lose_disk(nodes, "b")
     nodes.by_name.clear()
-    async with Begun(nodes, "b", *"abc") as b:
+    async with StartingNode(nodes, "b", *"abc") as b:
         await asyncio.sleep(1)
         assert not b.start.done(), "no member has responded"
         c = await nodes.start("c", nodes.urls(*"abc"))
-        assert c.member_id == away.member_id
-        with pytest.raises(NotAMember, match=r"has run in this cluster before.*member replace"):
+        assert c.member_id == stopped.member_id
+        with pytest.raises(
+            NotAMemberError, match=r"has run in this cluster before.*member replace"
+        ):
             await within(5, b.start)
         del nodes.by_name["b"]
         await nodes.start("a", nodes.urls(*"abc"))
@@ -210,12 +215,12 @@ async def test_member_with_unpublished_client_urls_may_still_have_started(tmp_pa
         await lost.stop()
         lose_disk(nodes, name)
         # The leader has received messages from it.
-        with pytest.raises(NotAMember, match="has run in this cluster before"):
+        with pytest.raises(NotAMemberError, match="has run in this cluster before"):
             await within(5, nodes.start(name, nodes.urls(*"abc")))
         await leader.stop()
         lagging = other
         del nodes.by_name[leader.config.name]
-        async with Begun(nodes, name, *"abc") as back:
+        async with StartingNode(nodes, name, *"abc") as back:
             await asyncio.sleep(1)
             assert not back.start.done(), "no member knows which votes it has cast"
             await until(lambda: "a leader to confirm" in back.node.waits_for)
@@ -233,13 +238,13 @@ async def test_wiped_member_and_unstarted_member_wait_for_the_member_with_data(
     tmp_path: Path,
 ) -> None:
     nodes = Nodes(tmp_path)
-    async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
+    async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
         await put(await nodes.leader(), b"k")
         await b.node.stop()
         lose_disk(nodes, "b")
         await until(lambda: not a.node.leader_id)
-        async with Begun(nodes, "b", *"abc") as again, Begun(nodes, "c", *"abc") as c:
+        async with StartingNode(nodes, "b", *"abc") as again, StartingNode(nodes, "c", *"abc") as c:
             await asyncio.sleep(1.5)
             assert not c.start.done()
             assert again.start.done() == bool(
@@ -265,19 +270,19 @@ async def test_lagging_members_also_reject_a_joined_member_that_lost_its_disk(
         await joined.stop()
         lose_disk(nodes, "c")
         nodes.network.cuts.clear()
-        with pytest.raises(NotAMember, match="has run in this cluster before"):
+        with pytest.raises(NotAMemberError, match="has run in this cluster before"):
             await within(10, nodes.start("c", nodes.urls(*"abc"), **existing))
 
 
 @on_loop
 async def test_initial_member_removed_before_its_first_start_is_rejected(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, strict_reconfig_check=False)
-    async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
+    async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
         leader = await nodes.leader()
         (never,) = leader.machine.members.keys() - {a.node.member_id, b.node.member_id}
         await leader.member_remove(never)
-        with pytest.raises(NotAMember, match="was removed from its cluster"):
+        with pytest.raises(NotAMemberError, match="was removed from its cluster"):
             await within(5, nodes.start("c", nodes.urls(*"abc")))
         await nodes.stop_all()
 
@@ -286,44 +291,44 @@ async def test_initial_member_removed_before_its_first_start_is_rejected(tmp_pat
 async def test_cluster_bootstraps_again_after_all_data_is_lost(tmp_path: Path) -> None:
     """Two waiting members must not keep reporting to each other data that no member has anymore."""
     nodes = Nodes(tmp_path, advertise_client_urls=())
-    async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
+    async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
         await put(await nodes.leader(), b"k")
         await b.node.stop()
         lose_disk(nodes, "b")
         await until(lambda: not a.node.leader_id)
-        async with Begun(nodes, "b", *"abc") as again, Begun(nodes, "c", *"abc") as c:
+        async with StartingNode(nodes, "b", *"abc") as again, StartingNode(nodes, "c", *"abc") as c:
             await until(lambda: again.node.waits_for and c.node.waits_for)
             assert not again.start.done()
             assert not c.start.done()
             await a.node.stop()
             lose_disk(nodes, "a")
-            async with Begun(nodes, "a", *"abc") as anew:
-                await within(5, asyncio.gather(again.start, c.start, anew.start))
+            async with StartingNode(nodes, "a", *"abc") as restarted:
+                await within(5, asyncio.gather(again.start, c.start, restarted.start))
                 await put(await nodes.leader(), b"k")
                 await nodes.stop_all()
 
 
 VOTERS = tuple(Member(number, f"n{number}", (f"http://n{number}:2380",)) for number in range(1, 5))
-NEWCOMER = 4
+NEW_MEMBER_ID = 4
 
 
-class Told:
+class FakeNetwork:
     """A fake network that returns a fixed response for each member."""
 
-    def __init__(self, **answers: Cluster) -> None:
-        self.answers = answers
+    def __init__(self, **responses: Cluster) -> None:
+        self.responses = responses
 
-    async def fetch_cluster(self, url: str, asker: int) -> Cluster:
-        assert asker == NEWCOMER
+    async def fetch_cluster(self, url: str, requester_id: int) -> Cluster:
+        assert requester_id == NEW_MEMBER_ID
         name = url.removeprefix("http://").removesuffix(":2380")
-        if name not in self.answers:
+        if name not in self.responses:
             raise ConnectionRefusedError
-        return self.answers[name]
+        return self.responses[name]
 
 
-def let_in(term: int, leader: int = 0, voters: tuple[Member, ...] = VOTERS) -> Cluster:
-    return Cluster(7, voters, Place(Standing.LET_IN, term, leader))
+def admitted(term: int, leader: int = 0, voters: tuple[Member, ...] = VOTERS) -> Cluster:
+    return Cluster(7, voters, JoinStatus(JoinState.ADMITTED, term, leader))
 
 
 @on_leaping_loop
@@ -334,18 +339,22 @@ async def test_joining_without_a_leader_requires_half_of_the_voters_to_agree_on_
     cluster = Cluster(7, VOTERS)
     others = (*VOTERS[:2], VOTERS[3], Member(5, "n5", ("http://n5:2380",)))
 
-    async def join(**answers: Cluster) -> Beginning:
-        network: Any = Told(**answers)
-        joining = may_join(config, network, cluster, NEWCOMER, lambda _whom: None)
+    async def join(**responses: Cluster) -> Admission:
+        network: Any = FakeNetwork(**responses)
+        joining = wait_to_join(config, network, cluster, NEW_MEMBER_ID, lambda _reason: None)
         return await asyncio.wait_for(joining, 60)
 
-    led = await join(n1=let_in(5, leader=2))
-    assert led == Beginning(HardState(5, NEWCOMER, 0), votes_from_term=5)
-    agreed = await join(n1=let_in(5), n2=let_in(6))
-    assert agreed == Beginning(HardState(6, NEWCOMER, 0), votes_from_term=0)
-    for answers in ({}, {"n1": let_in(5)}, {"n1": let_in(5), "n2": let_in(6, voters=others)}):
+    led = await join(n1=admitted(5, leader=2))
+    assert led == Admission(HardState(5, NEW_MEMBER_ID, 0), votes_from_term=5)
+    agreed = await join(n1=admitted(5), n2=admitted(6))
+    assert agreed == Admission(HardState(6, NEW_MEMBER_ID, 0), votes_from_term=0)
+    for responses in (
+        {},
+        {"n1": admitted(5)},
+        {"n1": admitted(5), "n2": admitted(6, voters=others)},
+    ):
         with pytest.raises(TimeoutError):
-            await join(**answers)
+            await join(**responses)
 
 
 # Compatibility with older versions
@@ -355,14 +364,14 @@ async def test_joining_without_a_leader_requires_half_of_the_voters_to_agree_on_
 async def test_responses_with_only_a_member_list_are_accepted(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     nodes.network.old.update(("http://a:2380", "http://b:2380"))
-    async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
+    async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
         late = await within(5, nodes.start("c", nodes.urls(*"abc")))
         await nodes.leader()
         await published(nodes, "c")
         await late.stop()
         lose_disk(nodes, "c")
-        with pytest.raises(NotAMember, match="member replace"):
+        with pytest.raises(NotAMemberError, match="member replace"):
             await within(5, nodes.start("c", nodes.urls(*"abc")))
         await nodes.stop_all()
 
@@ -408,8 +417,8 @@ async def test_force_new_cluster_is_ignored_while_the_other_members_have_a_leade
         assert "the other members have a leader" in caplog.text
         await until(lambda: back.leader_id)
         assert len(back.machine.members) == 3
-        told = await nodes.network.fetch_cluster("http://a:2380", WHO_LEADS)
-        assert told.place == Place(Standing.UNDECIDED, back.term, back.leader_id)
+        response = await nodes.network.fetch_cluster("http://a:2380", LEADER_QUERY)
+        assert response.join_status == JoinStatus(JoinState.UNDECIDED, back.term, back.leader_id)
     # The flag is still set after a power failure, and this member restarts first.
     again = await Nodes(tmp_path).start("a", nodes.urls(*"abc"), force_new_cluster=True)
     assert "already used at an earlier start" in caplog.text
@@ -439,9 +448,9 @@ async def test_force_new_cluster_takes_effect_again_only_after_a_start_without_i
 def test_unknown_join_status_is_read_as_undecided() -> None:
     from kvstore.store.peers.wire import read_cluster
 
-    told = read_cluster([7, [], 99, 3, 0]).place
-    assert told is not None
-    assert told.standing is Standing.UNDECIDED
+    response = read_cluster([7, [], 99, 3, 0]).join_status
+    assert response is not None
+    assert response.state is JoinState.UNDECIDED
 
 
 @on_loop
@@ -452,7 +461,7 @@ async def test_only_the_lowest_id_starts_the_first_election(tmp_path: Path) -> N
     try:
         lowest, *others = sorted(members, key=lambda node: node.member_id)
         for node in (*others, lowest):
-            node.running._leads = True
+            node.running._campaigns_first = True
             node.running._advance_election()
         assert [node.running.core.raft.role for node in others] == [Role.FOLLOWER] * 2
         assert await nodes.leader_of_all() is lowest

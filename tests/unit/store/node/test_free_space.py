@@ -21,7 +21,7 @@ from .on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)
-def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.node.data.free_space.DISK_CHECK_S", 0.02)
     monkeypatch.setattr("kvstore.store.node.data.free_space.DISK_NEWS_S", 0.5)
     monkeypatch.setattr("kvstore.store.node.timing.DISK_PATIENCE_S", 1.0)
@@ -39,7 +39,7 @@ def empty(node: Node) -> None:
     free(node, ENOUGH_FREE_DISK_BYTES)
 
 
-async def refusal(node: Node) -> EtcdError | None:
+async def put_error(node: Node) -> EtcdError | None:
     """Performs a put as a client would, and returns its error, if any."""
     try:
         if node.over_quota(300):
@@ -70,14 +70,14 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
         others = [node for node in nodes.by_name.values() if node is not short]
         await put(short, b"before")
         fill(short)
-        await until(lambda: short.stands_aside and not short.leader_id)
+        await until(lambda: short.fenced and not short.leader_id)
         for node in others:
             await until(lambda node=node: node.leader_id not in (0, short.member_id))
-            assert await refusal(node) is None
-            assert await refusal(node) is None
+            assert await put_error(node) is None
+            assert await put_error(node) is None
             assert not node.alarms()
         # Its clients get an error that makes them fail over. Serializable reads are still served.
-        assert await refusal(short) == errors.STANDS_ASIDE
+        assert await put_error(short) == errors.STANDS_ASIDE
         with pytest.raises(EtcdError, match="stands aside"):
             await read(short, linearizable=True)
         assert await read(short, linearizable=False) < await read(others[0], linearizable=True)
@@ -88,10 +88,10 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
         # Slightly more space is not enough. With enough space, it rejoins automatically.
         free(short, MIN_FREE_DISK_BYTES + 1)
         await asyncio.sleep(0.2)
-        assert short.stands_aside
+        assert short.fenced
         empty(short)
-        await until(lambda: not short.stands_aside and short.leader_id)
-        assert await refusal(short) is None
+        await until(lambda: not short.fenced and short.leader_id)
+        assert await put_error(short) is None
         assert await read(short, linearizable=True) == await read(others[0], linearizable=True)
 
 
@@ -103,19 +103,21 @@ async def test_fenced_member_votes_when_the_leader_is_lost(tmp_path: Path) -> No
         leader = await nodes.leader()
         short, other = (node for node in nodes.by_name.values() if node is not leader)
         fill(short)
-        await until(lambda: short.stands_aside)
+        await until(lambda: short.fenced)
         await put(leader, b"k")
         await leader.stop()
         del nodes.by_name[next(name for name, n in nodes.by_name.items() if n is leader)]
-        await until(lambda: other.leader_id and short.leader_id and not short.stands_aside)
+        await until(lambda: other.leader_id and short.leader_id and not short.fenced)
         for node in (short, other):
-            await until(lambda node=node: node.running.space.lacking)
-            assert await refusal(node) == errors.DISK_SPACE_LOW
+            await until(lambda node=node: node.running.space.low_on_space)
+            assert await put_error(node) == errors.DISK_SPACE_LOW
             assert await read(node, linearizable=True) == leader.revision
             assert node.status().errors == [errors.DISK_SPACE_LOW.message]
         empty(short)
-        await until(lambda: not short.running.space.lacking and not other.running.space.lacking)
-        assert await refusal(other) is None
+        await until(
+            lambda: not short.running.space.low_on_space and not other.running.space.low_on_space
+        )
+        assert await put_error(other) is None
 
 
 @on_loop
@@ -124,16 +126,16 @@ async def test_fenced_member_rejoins_while_the_others_are_partitioned(tmp_path: 
         leader = await nodes.leader()
         short, other = (node for node in nodes.by_name.values() if node is not leader)
         fill(short)
-        await until(lambda: short.stands_aside)
+        await until(lambda: short.fenced)
         link = frozenset((leader.member_id, other.member_id))
         nodes.network.cuts.add(link)
-        await until(lambda: not short.stands_aside and short.leader_id)
-        await until(lambda: all(n.running.space.lacking for n in nodes.by_name.values()))
-        assert await refusal(short) == errors.DISK_SPACE_LOW
+        await until(lambda: not short.fenced and short.leader_id)
+        await until(lambda: all(n.running.space.low_on_space for n in nodes.by_name.values()))
+        assert await put_error(short) == errors.DISK_SPACE_LOW
         assert await read(short, linearizable=True) == short.revision
         nodes.network.cuts.discard(link)
-        await until(lambda: short.stands_aside)
-        await until(lambda: not other.running.space.lacking)
+        await until(lambda: short.fenced)
+        await until(lambda: not other.running.space.low_on_space)
 
 
 @on_loop
@@ -142,30 +144,30 @@ async def test_single_member_rejects_writes_until_space_is_freed(tmp_path: Path)
         node = nodes.by_name["a"]
         await put(node, b"k")
         fill(node)
-        await until(lambda: node.running.space.lacking)
-        assert await refusal(node) == errors.DISK_SPACE_LOW
+        await until(lambda: node.running.space.low_on_space)
+        assert await put_error(node) == errors.DISK_SPACE_LOW
         assert await read(node, linearizable=True) == node.revision
         assert not node.alarms()
         empty(node)
-        await until(lambda: not node.running.space.lacking)
-        assert await refusal(node) is None
+        await until(lambda: not node.running.space.low_on_space)
+        assert await put_error(node) is None
 
 
 @on_loop
 async def test_two_of_three_members_are_low_on_space(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
-        everybody = list(nodes.by_name.values())
-        for node in everybody[:2]:
+        members = list(nodes.by_name.values())
+        for node in members[:2]:
             fill(node)
-        await until(lambda: all(node.running.space.lacking for node in everybody))
-        await until(lambda: not any(node.stands_aside for node in everybody))
+        await until(lambda: all(node.running.space.low_on_space for node in members))
+        await until(lambda: not any(node.fenced for node in members))
         await nodes.leader()
-        assert [await refusal(node) for node in everybody] == [errors.DISK_SPACE_LOW] * 3
-        empty(everybody[0])
-        await until(lambda: everybody[1].stands_aside)
-        await until(lambda: everybody[2].leader_id)
-        await until(lambda: not everybody[2].running.space.lacking)
-        assert await refusal(everybody[2]) is None
+        assert [await put_error(node) for node in members] == [errors.DISK_SPACE_LOW] * 3
+        empty(members[0])
+        await until(lambda: members[1].fenced)
+        await until(lambda: members[2].leader_id)
+        await until(lambda: not members[2].running.space.low_on_space)
+        assert await put_error(members[2]) is None
 
 
 @on_loop
@@ -180,15 +182,15 @@ async def test_free_space_on_the_wal_disk_is_checked(
     )
     async with running(tmp_path, "a", wal_dir=log_dir) as nodes:
         node = nodes.by_name["a"]
-        assert await refusal(node) is None
+        assert await put_error(node) is None
         assert node.free_disk_bytes() == ENOUGH_FREE_DISK_BYTES
         space[log_dir] = MIN_FREE_DISK_BYTES - 1
-        await until(lambda: node.running.space.lacking)
-        assert await refusal(node) == errors.DISK_SPACE_LOW
+        await until(lambda: node.running.space.low_on_space)
+        assert await put_error(node) == errors.DISK_SPACE_LOW
         assert f"free on the disk of {log_dir}: too little" in caplog.text
         space[log_dir] = ENOUGH_FREE_DISK_BYTES
-        await until(lambda: not node.running.space.lacking)
-        assert await refusal(node) is None
+        await until(lambda: not node.running.space.low_on_space)
+        assert await put_error(node) is None
 
 
 # Stalled disks
@@ -198,11 +200,11 @@ QUICK = {"heartbeat_ms": 20, "election_ms": 200}
 """Settings with which a disk is considered stalled after one second."""
 
 
-def hang(node: Node) -> Callable[[], None]:
+def stall_disk(node: Node) -> Callable[[], None]:
     """Blocks the member's WAL writes and returns a function that unblocks them."""
-    over = threading.Event()
-    node.running.loop.disk.submit(over.wait, lambda _value, _error: None)
-    return over.set
+    released = threading.Event()
+    node.running.loop.disk.submit(released.wait, lambda _value, _error: None)
+    return released.set
 
 
 @on_loop
@@ -212,31 +214,35 @@ async def test_cluster_continues_without_a_member_with_a_stalled_disk(
 ) -> None:
     async with running(tmp_path, "a", "b", "c", **QUICK) as nodes:
         leader = await nodes.leader()
-        hung = leader if leads else next(n for n in nodes.by_name.values() if n is not leader)
-        others = [node for node in nodes.by_name.values() if node is not hung]
-        goes_on = hang(hung)
+        stalled = leader if leads else next(n for n in nodes.by_name.values() if n is not leader)
+        others = [node for node in nodes.by_name.values() if node is not stalled]
+        unblock = stall_disk(stalled)
         try:
             await put(others[0], b"k")
-            await until(lambda: hung.stands_aside)
-            assert not hung.is_leader
+            await until(lambda: stalled.fenced)
+            assert not stalled.is_leader
             for node in others:
-                await until(lambda node=node: node.leader_id not in (0, hung.member_id))
-                assert await refusal(node) is None
+                await until(lambda node=node: node.leader_id not in (0, stalled.member_id))
+                assert await put_error(node) is None
                 assert node.status().errors == []
-            assert await refusal(hung) == errors.DISK_HANGS
+            assert await put_error(stalled) == errors.DISK_HANGS
             with pytest.raises(EtcdError, match="hangs"):
-                await read(hung, linearizable=True)
-            assert await read(hung, linearizable=False) < await read(others[0], linearizable=True)
-            assert hung.status().errors == [errors.DISK_HANGS.message]
-            held = hung.running.core.raft.last_index
+                await read(stalled, linearizable=True)
+            assert await read(stalled, linearizable=False) < await read(
+                others[0], linearizable=True
+            )
+            assert stalled.status().errors == [errors.DISK_HANGS.message]
+            held = stalled.running.core.raft.last_index
             await put(others[0], b"more")
-            assert hung.running.core.raft.last_index == held, "the fenced member appended an entry"
+            assert stalled.running.core.raft.last_index == held, (
+                "the fenced member appended an entry"
+            )
         finally:
-            goes_on()
-        await until(lambda: not hung.stands_aside and hung.leader_id)
-        assert not hung.is_leader
-        assert await refusal(hung) is None
-        assert await read(hung, linearizable=True) == await read(others[0], linearizable=True)
+            unblock()
+        await until(lambda: not stalled.fenced and stalled.leader_id)
+        assert not stalled.is_leader
+        assert await put_error(stalled) is None
+        assert await read(stalled, linearizable=True) == await read(others[0], linearizable=True)
 
 
 @on_loop
@@ -244,42 +250,42 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
     async with running(tmp_path, "a", **QUICK) as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        goes_on = hang(node)
+        unblock = stall_disk(node)
         try:
             waiting = asyncio.ensure_future(put(node, b"k"))
             await until(lambda: node.disk_problem)
-            assert await refusal(node) == errors.DISK_HANGS
+            assert await put_error(node) == errors.DISK_HANGS
             assert await read(node, linearizable=True) == node.revision
             assert node.is_leader
         finally:
-            goes_on()
+            unblock()
         assert await waiting == node.revision, "the in-flight write must complete"
         await until(lambda: not node.disk_problem)
-        assert await refusal(node) is None
+        assert await put_error(node) is None
 
 
 @on_loop
 async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", **QUICK) as nodes:
         leader = await nodes.leader()
-        over = threading.Event()
-        leader.running.free_disk_bytes = lambda: over.wait() and ENOUGH_FREE_DISK_BYTES
+        released = threading.Event()
+        leader.running.free_disk_bytes = lambda: released.wait() and ENOUGH_FREE_DISK_BYTES
         try:
-            await until(lambda: leader.stands_aside)
+            await until(lambda: leader.fenced)
             assert leader.free_disk_bytes() > 0, "reading the free space must not block"
         finally:
-            over.set()
-        await until(lambda: not leader.stands_aside and leader.leader_id)
-        assert await refusal(leader) is None
+            released.set()
+        await until(lambda: not leader.fenced and leader.leader_id)
+        assert await put_error(leader) is None
 
 
 @on_loop
 async def test_member_stops_even_if_its_disk_is_stalled(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **QUICK) as nodes:
         node = nodes.by_name.pop("a")
-        goes_on = hang(node)
+        unblock = stall_disk(node)
         try:
             with pytest.raises(StorageError, match="waiting for a WAL write"):
                 await node.stop()
         finally:
-            goes_on()
+            unblock()

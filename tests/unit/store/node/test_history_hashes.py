@@ -61,8 +61,8 @@ async def test_members_agree_on_a_hash_first_requested_after_compaction(tmp_path
         members, revision = await three_versions(nodes)
         await compact(members[1], revision)
         await swept(members)
-        answers = [(await node.hash_kv(revision))[1:] for node in members]
-        assert answers == answers[:1] * 3
+        hashes = [(await node.hash_kv(revision))[1:] for node in members]
+        assert hashes == hashes[:1] * 3
 
 
 @on_loop
@@ -74,16 +74,16 @@ async def test_older_member_without_the_hash_method_raises_no_corruption_alarm(
         leader = await nodes.leader()
         old = next(node for node in members if node is not leader)
 
-        async def unknown(_question: Any) -> Any:
+        async def unknown(_request: Any) -> Any:
             raise EtcdError(Code.UNIMPLEMENTED, "unknown peer method 'hash_asked'")
 
-        old.answer("hash_asked", unknown)
+        old.register_rpc("hash_asked", unknown)
         before = await leader.hash_kv(revision)
         await compact(leader, revision)
         await swept(members)
         assert await leader.hash_kv(revision) == before
-        await leader.duties.comparison.run()
-        assert leader.duties.comparison.equal == 2
+        await leader.background_tasks.corruption_checker.run()
+        assert leader.background_tasks.corruption_checker.equal == 2
         assert leader.alarms() == []
 
 

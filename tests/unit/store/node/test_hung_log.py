@@ -13,7 +13,7 @@ SLACK_BYTES = 2 << 20
 """Tolerance, because the last batch accepted below a limit may exceed it."""
 
 
-def beyond_the_disk(peer: Peer) -> int:
+def unpersisted_bytes(peer: Peer) -> int:
     """Returns the total size of the member's entries that are not persisted yet."""
     log = peer.core.raft._state.log
     return sum(len(entry.data) for entry in log._entries[log.stable - log.base_index :])
@@ -25,24 +25,24 @@ def others(cluster: Cluster, peer: Peer) -> list[Peer]:
 
 def test_leader_with_stalled_disk_transfers_leadership_and_catches_up_later() -> None:
     cluster = Cluster()
-    hung = cluster.elect()
-    one, two = others(cluster, hung)
-    hung.slow_disk = True
+    stalled = cluster.elect()
+    one, two = others(cluster, stalled)
+    stalled.slow_disk = True
     outcomes = []
     for number in range(100):
         outcomes.append(cluster.put((one, two)[number % 2], b"k%d" % number))
         cluster.tick()
-        assert hung.core.is_leader == (number < 50), (
+        assert stalled.core.is_leader == (number < 50), (
             "must step down five election timeouts after the first write"
         )
     assert all(outcome.error is None for outcome in outcomes), (
         "writes through the other members failed"
     )
-    hung.slow_disk = False
-    hung.finish_write()
+    stalled.slow_disk = False
+    stalled.finish_write()
     cluster.tick(30)
-    assert not hung.core.is_leader
-    assert hung.core.machine.revision == one.core.machine.revision == 101
+    assert not stalled.core.is_leader
+    assert stalled.core.machine.revision == one.core.machine.revision == 101
 
 
 def test_intermittently_slow_disk_causes_no_leader_change() -> None:
@@ -64,33 +64,33 @@ def test_intermittently_slow_disk_causes_no_leader_change() -> None:
 def test_unpersisted_entries_are_limited_by_size(leads: bool) -> None:
     cluster = Cluster()
     leader = cluster.elect()
-    hung = leader if leads else others(cluster, leader)[0]
-    asked = others(cluster, hung)[-1]
-    hung.slow_disk = True
-    most = 0
+    stalled = leader if leads else others(cluster, leader)[0]
+    target = others(cluster, stalled)[-1]
+    stalled.slow_disk = True
+    peak = 0
     for number in range(120):
-        cluster.put(asked, b"k%d" % (number % 9), bytes(1_000_000))
+        cluster.put(target, b"k%d" % (number % 9), bytes(1_000_000))
         cluster.settle()
         if number % 5 == 0:
             cluster.tick()
-        most = max(most, beyond_the_disk(hung))
+        peak = max(peak, unpersisted_bytes(stalled))
     bound = UNCOMMITTED_BYTES_MAX if leads else INFLIGHT_BYTES_MAX
-    assert bound / 2 < most < bound + SLACK_BYTES
+    assert bound / 2 < peak < bound + SLACK_BYTES
 
 
 def test_pending_requests_are_limited_by_size() -> None:
     """The member that received the requests cannot apply what the other members commit."""
     cluster = Cluster()
-    hung = others(cluster, cluster.elect())[0]
+    stalled = others(cluster, cluster.elect())[0]
     cluster.settle()
-    hung.slow_disk = True
+    stalled.slow_disk = True
     outcomes = []
     while all(outcome.pending for outcome in outcomes):
-        outcomes.append(cluster.put(hung, b"k", bytes(1_000_000)))
+        outcomes.append(cluster.put(stalled, b"k", bytes(1_000_000)))
         cluster.settle()
         assert len(outcomes) < 200
     assert outcomes[-1].error == errors.TOO_MANY_REQUESTS
     assert len(outcomes) > 100
     cluster.tick(80)
     assert not any(outcome.pending for outcome in outcomes)
-    assert cluster.put(hung, b"k").pending, "capacity must be available again"
+    assert cluster.put(stalled, b"k").pending, "capacity must be available again"

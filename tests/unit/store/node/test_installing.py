@@ -12,14 +12,14 @@ from kvstore.base import faults
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
-from tests.support.power import another_boot, scramble_store
+from tests.support.power import scramble_store, simulate_reboot
 
 from .nodes import Nodes, forget_log, get, put, running, until
 from .on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)
-def _look_often(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", 0.02)
     monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_RETRY_S", 0.1)
     yield
@@ -45,12 +45,12 @@ async def test_member_votes_while_extracting_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Extracting a large store takes minutes, during which the cluster may need this vote."""
-    begun, go_on = threading.Event(), threading.Event()
+    started, resume = threading.Event(), threading.Event()
     extract = MemberFiles.extract_store
 
     def slowly(files: MemberFiles, index: int, term: int) -> None:
-        begun.set()
-        assert go_on.wait(30)
+        started.set()
+        assert resume.wait(30)
         extract(files, index, term)
 
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
@@ -58,13 +58,13 @@ async def test_member_votes_while_extracting_a_snapshot(
         monkeypatch.setattr(MemberFiles, "extract_store", slowly)
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
         try:
-            await until(begun.is_set)
+            await until(started.is_set)
             # Avoid `stop`, because the old leader would transfer leadership and vote.
-            await nodes.by_name.pop(old.config.name).running.end(clean=False)
+            await nodes.by_name.pop(old.config.name).running.stop(clean=False)
             new = await nodes.leader()
             assert new is not back
         finally:
-            go_on.set()
+            resume.set()
         await put(new, b"after")
         await until(lambda: back.revision == new.revision)
         assert (await get(back, b"k19")).count == 1
@@ -97,10 +97,10 @@ async def test_member_survives_one_corrupt_snapshot_and_power_loss_after_install
         await until(lambda: back.revision == leader.revision)
         await put(leader, b"later")
         await until(lambda: back.revision == leader.revision and not back.running.snapshots.due())
-        await back.running.end(clean=False)
-        another_boot(tmp_path / name)
+        await back.running.stop(clean=False)
+        simulate_reboot(tmp_path / name)
         scramble_store(tmp_path / name)
-        spoil(sorted((tmp_path / name / "member" / "snap").glob("*.kvs"))[-1 - damaged])
+        corrupt(sorted((tmp_path / name / "member" / "snap").glob("*.kvs"))[-1 - damaged])
         again = await nodes.start(name, nodes.urls("a", "b", "c"))
         await until(lambda: again.revision == leader.revision)
 
@@ -115,16 +115,16 @@ async def test_new_single_member_cluster_survives_one_corrupt_snapshot_and_power
         await put(node, b"k")
         await until(lambda: not node.running.snapshots.due())
         await put(node, b"later")
-        await node.running.end(clean=False)
-        another_boot(tmp_path / "a")
+        await node.running.stop(clean=False)
+        simulate_reboot(tmp_path / "a")
         scramble_store(tmp_path / "a")
-        spoil(sorted((tmp_path / "a" / "member" / "snap").glob("*.kvs"))[-1 - damaged])
+        corrupt(sorted((tmp_path / "a" / "member" / "snap").glob("*.kvs"))[-1 - damaged])
         again = await nodes.start("a", nodes.urls("a"))
         await nodes.leader()
         assert (await get(again, b"later")).count == 1
 
 
-def spoil(path: Path) -> None:
+def corrupt(path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)

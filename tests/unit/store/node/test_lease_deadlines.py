@@ -10,11 +10,11 @@ from kvstore.store.node.limits import (
     LEASE_EXPIRY_RETRY_S,
     LEASE_HOLD_CHECK_S,
     MAX_LEASE_BATCH,
-    MAX_LEASES_LOOKED_AT,
+    MAX_LEASES_PER_TICK,
 )
 
 
-class Answers:
+class Results:
     def __init__(self) -> None:
         self.all: list[tuple[Any, EtcdError | None]] = []
 
@@ -29,9 +29,9 @@ def lessor_with(leases: dict[int, int], now: float = 0.0) -> tuple[Lessor, dict[
 
 
 def renewed(lessor: Lessor, lease_id: int, now: float) -> Any:
-    answers = Answers()
-    lessor.renew(lease_id, now, answers)
-    return answers.all
+    results = Results()
+    lessor.renew(lease_id, now, results)
+    return results.all
 
 
 def test_minimum_ttl_is_one_and_a_half_election_timeouts_rounded_up() -> None:
@@ -80,21 +80,21 @@ def test_expiry_of_a_revoked_lease_is_not_proposed() -> None:
 def test_renewal_waits_for_an_in_flight_expiry() -> None:
     lessor, leases = lessor_with({1: 2})
     assert lessor.due(3.5) == [1]
-    answers = Answers()
-    lessor.renew(1, 3.6, answers)
-    assert answers.all == []
+    results = Results()
+    lessor.renew(1, 3.6, results)
+    assert results.all == []
     del leases[1]
     lessor.revoked(1)
-    assert answers.all == [(0, None)]
+    assert results.all == [(0, None)]
 
 
 def test_losing_leadership_fails_pending_renewals() -> None:
     lessor, _ = lessor_with({1: 2})
     lessor.due(3.5)
-    answers = Answers()
-    lessor.renew(1, 3.6, answers)
+    results = Results()
+    lessor.renew(1, 3.6, results)
     lessor.demote()
-    assert answers.all == [(None, NOT_PRIMARY_LESSOR)]
+    assert results.all == [(None, NOT_PRIMARY_LESSOR)]
 
 
 def test_a_mass_expiry_is_spread_over_time() -> None:
@@ -131,54 +131,54 @@ def test_shorter_lease_with_a_reused_id_expires_at_its_own_deadline() -> None:
 
 def test_renewal_callback_reports_only_successful_renewals() -> None:
     lessor, leases = lessor_with({1: 5, 2: 5})
-    told: list[tuple[list[int], float]] = []
-    lessor.on_renewed = lambda lease_ids, now: told.append((list(lease_ids), now))
+    notifications: list[tuple[list[int], float]] = []
+    lessor.on_renewed = lambda lease_ids, now: notifications.append((list(lease_ids), now))
     assert renewed(lessor, 1, 1.0) == [(5, None)]
     assert renewed(lessor, 404, 1.0) == [(0, None)]
-    answers = Answers()
-    lessor.renew_many([2, 404, 1], 2.0, answers)
-    assert answers.all == [([5, 0, 5], None)]
-    assert told == [([1], 1.0), ([2, 1], 2.0)]
+    results = Results()
+    lessor.renew_many([2, 404, 1], 2.0, results)
+    assert results.all == [([5, 0, 5], None)]
+    assert notifications == [([1], 1.0), ([2, 1], 2.0)]
     assert lessor.remaining_s(2, 2.0) == 5.0
     del leases[2]
-    lessor.renew_many([2], 3.0, answers)
-    assert answers.all[1:] == [([0], None)]
-    assert len(told) == 2
+    lessor.renew_many([2], 3.0, results)
+    assert results.all[1:] == [([0], None)]
+    assert len(notifications) == 2
 
 
 def test_batch_renewal_waits_for_in_flight_expiries() -> None:
     lessor, leases = lessor_with({1: 2, 2: 60})
     assert lessor.due(3.5) == [1]
-    answers = Answers()
-    lessor.renew_many([2, 1], 3.6, answers)
-    assert answers.all == []
+    results = Results()
+    lessor.renew_many([2, 1], 3.6, results)
+    assert results.all == []
     del leases[1]
     lessor.revoked(1)
-    assert answers.all == [([60, 0], None)]
+    assert results.all == [([60, 0], None)]
 
 
 def test_batch_renewal_fails_when_leadership_is_lost() -> None:
     lessor, _ = lessor_with({1: 2, 2: 60})
     lessor.due(3.5)
-    answers = Answers()
-    lessor.renew_many([2, 1], 3.6, answers)
+    results = Results()
+    lessor.renew_many([2, 1], 3.6, results)
     lessor.demote()
-    lessor.renew_many([2], 3.7, answers)
-    assert answers.all == [(None, NOT_PRIMARY_LESSOR)] * 2
+    lessor.renew_many([2], 3.7, results)
+    assert results.all == [(None, NOT_PRIMARY_LESSOR)] * 2
 
 
 def test_held_lease_does_not_expire_until_released() -> None:
     lessor, _ = lessor_with({1: 2, 2: 2})
     held = {1}
-    asked: list[int] = []
+    checked: list[int] = []
 
     def is_held(lease_id: int) -> bool:
-        asked.append(lease_id)
+        checked.append(lease_id)
         return lease_id in held
 
     lessor.held = is_held
     assert lessor.due(2.9) == []
-    assert asked == []
+    assert checked == []
     assert lessor.due(3.0) == [2]
     assert lessor.due(3.5) == []
     held.clear()
@@ -209,10 +209,10 @@ def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
 
 def test_number_of_held_leases_checked_per_tick_is_limited() -> None:
     lessor, _ = lessor_with(dict.fromkeys(range(12_000), 2))
-    asked: list[int] = []
-    lessor.held = lambda lease_id: not asked.append(lease_id)  # type: ignore[func-returns-value]
+    checked: list[int] = []
+    lessor.held = lambda lease_id: not checked.append(lease_id)  # type: ignore[func-returns-value]
     assert lessor.due(100.0) == []
-    assert len(asked) == MAX_LEASES_LOOKED_AT
+    assert len(checked) == MAX_LEASES_PER_TICK
     lessor.due(100.1)
     lessor.due(100.2)
-    assert sorted(asked) == list(range(12_000))
+    assert sorted(checked) == list(range(12_000))

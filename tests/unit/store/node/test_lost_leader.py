@@ -9,7 +9,7 @@ from raft.messages import Heartbeat
 from tests.unit.store.node.cluster import Cluster
 
 
-def heirs(cluster: Cluster, old: int) -> list[int]:
+def successors(cluster: Cluster, old: int) -> list[int]:
     return [peer.id for peer in cluster.peers.values() if peer.id != old and peer.core.is_leader]
 
 
@@ -20,10 +20,10 @@ def test_disconnected_leader_is_replaced_after_four_ticks(size: int) -> None:
     term = old.core.term
     cluster.isolate(old.id)
     cluster.tick(3)
-    assert not heirs(cluster, old.id)
+    assert not successors(cluster, old.id)
     cluster.tick()
-    (heir,) = heirs(cluster, old.id)
-    assert cluster.peers[heir].core.term == term + 1, "the vote must not be split"
+    (successor,) = successors(cluster, old.id)
+    assert cluster.peers[successor].core.term == term + 1, "the vote must not be split"
 
 
 def test_unresponsive_leader_gets_the_full_election_timeout() -> None:
@@ -31,7 +31,7 @@ def test_unresponsive_leader_gets_the_full_election_timeout() -> None:
     old = cluster.elect()
     cluster.kill(old.id)
     cluster.tick(9)
-    assert not heirs(cluster, old.id)
+    assert not successors(cluster, old.id)
 
 
 def test_unreachable_leader_is_retained_while_its_heartbeats_arrive() -> None:
@@ -55,7 +55,7 @@ def test_burst_of_ticks_does_not_shorten_the_wait() -> None:
         for peer in cluster.peers.values():
             peer.core.tick()
         cluster.settle()
-    assert not heirs(cluster, old.id)
+    assert not successors(cluster, old.id)
 
 
 def test_follower_never_abandons_a_leader_whose_confirmation_is_still_valid() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, Machine, Member
+from kvstore.store.machine import CommandKind, Member, StateMachine
 from kvstore.store.node.limits import (
     HELD_BATCH_BYTES,
     HELD_BATCH_ENTRIES,
@@ -65,7 +65,7 @@ def test_buffered_writes_are_limited_by_count_size_and_age() -> None:
 
 def _stored_index(peer: Peer) -> int:
     """Returns the applied index that a restarted process would find in the store."""
-    return Machine(peer.disk.store).applied_index
+    return StateMachine(peer.disk.store).applied_index
 
 
 def test_entries_received_during_a_disk_write_form_the_next_batch() -> None:
@@ -212,7 +212,7 @@ def test_lost_read_round_is_retried_with_a_new_id() -> None:
 def test_read_confirmation_from_before_a_restart_is_ignored() -> None:
     cluster = Cluster()
     cluster.elect()
-    asking = cluster.follower().id
+    reader_id = cluster.follower().id
     held: list[Message] = []
     send = cluster.send
 
@@ -223,12 +223,12 @@ def test_read_confirmation_from_before_a_restart_is_ignored() -> None:
         return send(message)
 
     cluster.send = holding  # type: ignore[method-assign]
-    cluster.get(cluster.peers[asking], b"k")
+    cluster.get(cluster.peers[reader_id], b"k")
     cluster.settle()
-    cluster.kill(asking)
-    cluster.restart(asking)
+    cluster.kill(reader_id)
+    cluster.restart(reader_id)
     cluster.tick(2)
-    read = cluster.get(cluster.peers[asking], b"k")
+    read = cluster.get(cluster.peers[reader_id], b"k")
     cluster.settle()
     old, new = held
     send(old)
@@ -439,9 +439,9 @@ def test_recently_confirmed_leader_renews_immediately_and_the_ttl_is_honored() -
     grant(cluster, 7, 5)
     assert renew(cluster, 7).value == 5
     cluster.isolate(old.id)
-    at_once, unknown, late = Outcome(), Outcome(), Outcome()
-    assert not old.core.renew_lease(7, at_once), "no loop iteration should be needed"
-    assert at_once.value == 5
+    immediate, unknown, late = Outcome(), Outcome(), Outcome()
+    assert not old.core.renew_lease(7, immediate), "no loop iteration should be needed"
+    assert immediate.value == 5
     promised_until = cluster.now + 5
     assert old.core.renew_lease(404, unknown), "the lease may have just been granted"
     cluster.tick(2)
@@ -462,13 +462,13 @@ def test_leader_transferring_leadership_does_not_renew_a_lease_its_successor_rev
     old = cluster.elect()
     grant(cluster, 7, 60)
     assert renew(cluster, 7).value == 60
-    heir = cluster.follower()
-    old.core.raft.transfer_leader(heir.id)
+    successor = cluster.follower()
+    old.core.raft.transfer_leader(successor.id)
     old.work()
-    heir.core.receive(list(cluster.network))
+    successor.core.receive(list(cluster.network))
     cluster.isolate(old.id)
     cluster.settle()
-    revoked = cluster.command(heir, CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=7))
+    revoked = cluster.command(successor, CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=7))
     cluster.settle()
     assert revoked.error is None
     assert old.core.is_leader, "it must be unaware of the new leader"
@@ -489,11 +489,11 @@ def test_leader_does_not_renew_a_lease_whose_revocation_a_follower_already_appli
     grant(cluster, 7, 60)
     assert renew(cluster, 7).value == 60
     leader.core.applier.pause()
-    asked = cluster.follower()
-    revoked = cluster.command(asked, CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=7))
+    follower = cluster.follower()
+    revoked = cluster.command(follower, CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=7))
     cluster.settle()
     assert revoked.error is None
-    assert 7 not in asked.core.machine.leases
+    assert 7 not in follower.core.machine.leases
     single, many = Outcome(), Outcome()
     leader.core.renew_lease(7, single)
     leader.core.renew_many([7], many)

@@ -44,34 +44,34 @@ class Walk:
 
     def step(self) -> None:
         rng, cluster = self.rng, self.cluster
-        dice = rng.random()
+        roll = rng.random()
         peer = rng.choice(self.alive() or [None])  # type: ignore[list-item]
-        if peer is None or dice < 0.02:
+        if peer is None or roll < 0.02:
             dead = [p.id for p in cluster.peers.values() if not p.alive]
             if dead:
                 cluster.restart(rng.choice(dead))
-        elif dice < 0.025:
+        elif roll < 0.025:
             cluster.kill(peer.id)
-        elif dice < 0.035:
+        elif roll < 0.035:
             cluster.isolate(peer.id)
-        elif dice < 0.07:
+        elif roll < 0.07:
             cluster.heal()
-        elif dice < 0.10:
+        elif roll < 0.10:
             peer.slow_disk = not peer.slow_disk
-        elif dice < 0.22:
+        elif roll < 0.22:
             key = b"k%d" % len(self.puts)
             self.puts[key] = cluster.put(peer, key)
-        elif dice < 0.27:
+        elif roll < 0.27:
             number = len(self.register) + 1
             # One write at a time, like a client that waits for each response.
             if all(not outcome.pending for _, outcome in self.register):
                 self.register.append((number, cluster.put(peer, REGISTER, b"%d" % number)))
-        elif dice < 0.35:
+        elif roll < 0.35:
             self.reads.append((self.acknowledged(), cluster.get(peer, REGISTER)))
         else:
-            self.let_happen()
+            self.advance()
 
-    def let_happen(self) -> None:
+    def advance(self) -> None:
         rng, cluster = self.rng, self.cluster
         if rng.random() < 0.3:
             cluster.now += 0.1
@@ -120,11 +120,11 @@ def test_a_random_walk(seed: int) -> None:
             states.add((peer.core.machine.revision, run(view.hash_kv(0))))
     assert len(states) == 1, "the members have diverged"
     with leader.core.machine.view() as view:
-        answer = run(view.range(rpc_pb2.RangeRequest(key=b"k", range_end=b"l")))
-    there = {kv.key for kv in rpc_pb2.RangeResponse.FromString(answer.body).kvs}
+        result = run(view.range(rpc_pb2.RangeRequest(key=b"k", range_end=b"l")))
+    stored_keys = {kv.key for kv in rpc_pb2.RangeResponse.FromString(result.body).kvs}
     for key, outcome in walk.puts.items():
         if outcome.calls and outcome.error is None:
-            assert key in there, f"acknowledged write of {key!r} was lost"
+            assert key in stored_keys, f"acknowledged write of {key!r} was lost"
     unknown = {n for n, outcome in walk.register if outcome.pending or outcome.error}
     for floor, outcome in walk.reads:
         if outcome.calls and outcome.error is None:
@@ -132,5 +132,5 @@ def test_a_random_walk(seed: int) -> None:
             # A write with an unknown outcome may take effect after later writes, so its value is
             # allowed.
             assert seen >= floor or seen in unknown, "a read returned a stale value"
-    answered = [o for o in walk.puts.values() if o.calls and o.error is None]
-    assert len(answered) > 20, "too few operations completed"
+    acknowledged_puts = [o for o in walk.puts.values() if o.calls and o.error is None]
+    assert len(acknowledged_puts) > 20, "too few operations completed"

@@ -28,24 +28,24 @@ from .nodes import get, grant, put, running, until
 from .on_loop import on_loop
 
 
-class Notes:
+class RecordingOverlay:
     """An overlay that records its notifications."""
 
     def __init__(self) -> None:
-        self.told: list[Any] = []
+        self.events: list[Any] = []
         self.hold: set[int] = set()
 
     def changed(self, changes: Sequence[Change] | None) -> None:
-        self.told.append(None if changes is None else [change.key for change in changes])
+        self.events.append(None if changes is None else [change.key for change in changes])
 
     def members_changed(self) -> None:
         """Ignores the notification."""
 
-    def led(self, leads: bool) -> None:
-        self.told.append(leads)
+    def leadership_changed(self, is_leader: bool) -> None:
+        self.events.append(is_leader)
 
     def renewed(self, lease_ids: Sequence[int], now: float) -> None:
-        self.told.append(tuple(lease_ids))
+        self.events.append(tuple(lease_ids))
 
     def held(self, lease_id: int) -> bool:
         return lease_id in self.hold
@@ -64,15 +64,15 @@ async def test_batch_through_any_member_returns_a_result_per_item(tmp_path: Path
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
-        answer = await follower.submit_batch(
+        result = await follower.submit_batch(
             [
                 item(b"a", BatchAction.PUT_NEW_LEASE, value=b"1", lease=7, ttl_s=60),
                 item(b"b", expected=3),
                 item(b"c", value=b"1", expected=ABSENT),
             ]
         )
-        assert answer.revision == 2
-        assert [outcome.failure for outcome in answer.outcomes] == [
+        assert result.revision == 2
+        assert [outcome.failure for outcome in result.outcomes] == [
             BatchFailure.NONE,
             BatchFailure.CONFLICT,
             BatchFailure.NONE,
@@ -93,11 +93,11 @@ async def test_batch_over_a_limit_is_rejected_entirely(tmp_path: Path) -> None:
             await node.submit_batch([item(b"a")])
         assert error.value == errors.NO_SPACE
         await until(lambda: (node.member_id, rpc_pb2.NOSPACE) in node.alarms())
-        answer = await node.submit_batch([item(b"a", BatchAction.DELETE)])
-        assert answer.outcomes == [(BatchFailure.CONFLICT, 0)]
+        result = await node.submit_batch([item(b"a", BatchAction.DELETE)])
+        assert result.outcomes == [(BatchFailure.CONFLICT, 0)]
         large = [item(b"a" * 2_001, BatchAction.DELETE)]
         with pytest.raises(EtcdError) as error:
-            await node.submit_batch(large, asker=None)
+            await node.submit_batch(large, principal=None)
         assert error.value == errors.REQUEST_TOO_LARGE
 
 
@@ -106,9 +106,9 @@ async def test_request_size_limit_does_not_apply_to_internal_batches(tmp_path: P
     async with running(tmp_path, "a", max_request_bytes=2_000) as nodes:
         node = nodes.by_name["a"]
         many = [item(b"%d" % number, value=bytes(1_500)) for number in range(9)]
-        for items, asker in ((many, None), ([item(b"large", value=bytes(9_000))], MEMBER)):
-            answer = await node.submit_batch(items, asker=asker)
-            assert {outcome.failure for outcome in answer.outcomes} == {BatchFailure.NONE}
+        for items, principal in ((many, None), ([item(b"large", value=bytes(9_000))], MEMBER)):
+            result = await node.submit_batch(items, principal=principal)
+            assert {outcome.failure for outcome in result.outcomes} == {BatchFailure.NONE}
 
 
 @on_loop
@@ -128,14 +128,14 @@ async def test_leases_can_be_renewed_in_a_batch_through_any_member(tmp_path: Pat
 async def test_overlay_is_notified_of_changes_leadership_and_renewals(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
-        notes = Notes()
-        node.support(notes)
-        assert notes.told == [True]
+        overlay = RecordingOverlay()
+        node.attach_overlay(overlay)
+        assert overlay.events == [True]
         lease = await grant(node, 30)
         await put(node, b"k")
-        assert notes.told.pop() == [b"k"]
+        assert overlay.events.pop() == [b"k"]
         assert await renew(node, [lease, 404]) == [30, 0]
-        assert notes.told.pop() == (lease,)
+        assert overlay.events.pop() == (lease,)
 
 
 @on_loop
@@ -143,38 +143,41 @@ async def test_overlay_is_notified_of_lost_leadership(tmp_path: Path) -> None:
     # The successor must persist its vote within one election timeout, and the disk may be busy.
     async with running(tmp_path, "a", "b", "c", election_ms=5000) as nodes:
         leader = await nodes.leader_of_all()
-        notes = {node: Notes() for node in nodes.by_name.values()}
-        for node, each in notes.items():
-            node.support(each)
-        heir = next(node for node in notes if node is not leader)
-        await until(lambda: heir.member_id in leader.connected_members)
-        await leader.move_leader(heir.member_id, 5.0)
-        await until(lambda: True in notes[heir].told and False in notes[leader].told)
-        assert [leads for leads in notes[leader].told if leads in (True, False)] == [True, False]
+        overlay = {node: RecordingOverlay() for node in nodes.by_name.values()}
+        for node, each in overlay.items():
+            node.attach_overlay(each)
+        successor = next(node for node in overlay if node is not leader)
+        await until(lambda: successor.member_id in leader.connected_members)
+        await leader.move_leader(successor.member_id, 5.0)
+        await until(lambda: True in overlay[successor].events and False in overlay[leader].events)
+        assert [leads for leads in overlay[leader].events if leads in (True, False)] == [
+            True,
+            False,
+        ]
 
 
 @on_loop
 async def test_held_lease_outlives_its_ttl(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
-        notes = Notes()
+        overlay = RecordingOverlay()
         lease, other = await grant(node, 1), await grant(node, 1)
-        notes.hold.add(lease)
-        node.support(notes)
+        overlay.hold.add(lease)
+        node.attach_overlay(overlay)
         await until(lambda: other not in node.machine.leases)
         assert lease in node.machine.leases
         assert await renew(node, [lease]) == [1]
-        notes.hold.clear()
+        overlay.hold.clear()
         await until(lambda: lease not in node.machine.leases)
 
 
 @on_loop
 async def test_members_serve_peer_methods_registered_by_a_higher_layer(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
-        asked, asking = nodes.by_name["a"], nodes.by_name["b"]
+        callee, caller = nodes.by_name["a"], nodes.by_name["b"]
 
-        async def double(question: Any) -> Any:
-            return question * 2
+        async def double(request: Any) -> Any:
+            return request * 2
 
-        asked.answer("double", double)
-        assert await asking.calls.ask(asked.member_id, "double", 21) == 42
+        callee.register_rpc("double", double)
+        assert await caller.calls.call(callee.member_id, "double", 21) == 42

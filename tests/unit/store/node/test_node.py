@@ -123,14 +123,14 @@ class _StuckDisk:
         await self._disk.close()
 
 
-async def _at_rest(nodes: Nodes) -> tuple[Node, Node]:
+async def _idle_cluster(nodes: Nodes) -> tuple[Node, Node]:
     """Waits until the cluster is idle, and returns the leader and a caught-up follower."""
     leader = await nodes.leader()
     follower = next(node for node in nodes.by_name.values() if node is not leader)
     # A member keeps proposing its client URLs until it has applied them.
-    everyone = nodes.by_name.values()
-    await until(lambda: all(n.machine.cluster_version and _all_are_published(n) for n in everyone))
-    for node in everyone:
+    members = nodes.by_name.values()
+    await until(lambda: all(n.machine.cluster_version and _all_are_published(n) for n in members))
+    for node in members:
         await put(node, b"0")  # Ordered after any in-flight proposal of this member.
     await put(leader, b"1")
     ours, theirs = follower.running.core.applier, leader.running.core.applier
@@ -146,11 +146,11 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
     tmp_path: Path, client_waits: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
-        leader, follower = await _at_rest(nodes)
+        leader, follower = await _idle_cluster(nodes)
         applier, raft = follower.running.core.applier, follower.running.core.raft
         before = applier.applied_index
 
-        nodes.network.untold.add(follower.member_id)
+        nodes.network.without_commit_updates.add(follower.member_id)
         disk = follower.running.loop.disk = _StuckDisk(follower.running.loop.disk)
         await put(leader, b"2")
         await until(lambda: raft.last_index == before + 1)
@@ -166,7 +166,7 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
         if client_waits:
             waiting = asyncio.ensure_future(put(follower, b"4"))
             await until(lambda: applier.applied_index == before + 1)
-            nodes.network.untold.clear()
+            nodes.network.without_commit_updates.clear()
             disk.release()
             await waiting
         else:
@@ -180,14 +180,14 @@ async def test_follower_batches_commits_unless_a_client_needs_them(
     tmp_path: Path, client_kind: str
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
-        leader, follower = await _at_rest(nodes)
+        leader, follower = await _idle_cluster(nodes)
         core = follower.running.core
         before = core.applier.applied_index
 
         with patch("kvstore.store.node.loop.APPLY_PAUSE_S", 1.5 if client_kind == "none" else 60.0):
             if client_kind == "watcher":
                 follower.watches.open(lambda: None)
-            follower.answer_first(lambda: None)
+            follower.enable_early_responses(lambda: None)
             await put(follower if client_kind == "writer" else leader, b"2")
             await until(lambda: core.raft.commit_index > before)
             if client_kind == "none":
@@ -205,7 +205,7 @@ async def test_follower_acknowledges_persisted_entries_before_other_work(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
-        leader, follower = await _at_rest(nodes)
+        leader, follower = await _idle_cluster(nodes)
         core, peers = follower.running.core, follower.running.peers
         calls = Mock()
         with (
@@ -269,21 +269,21 @@ async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreacha
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=50, election_ms=1_500) as nodes:
         leader = await nodes.leader()
         transfer = leader.running.transfer
-        asked: list[int] = []
+        targets: list[int] = []
 
         async def cut_off(target: int, timeout_s: float) -> bool:
-            if not asked:
+            if not targets:
                 nodes.network.isolate(target)
-            asked.append(target)
+            targets.append(target)
             return await transfer(target, timeout_s)
 
         monkeypatch.setattr(leader.running, "transfer", cut_off)
         before_s = waited_s()
         await leader.stop()
         assert waited_s() - before_s < 1.2, "a member waited for an election"
-        assert len(asked) == 2
-        heir = next(node for node in nodes.by_name.values() if node.member_id == asked[1])
-        assert heir.is_leader
+        assert len(targets) == 2
+        successor = next(node for node in nodes.by_name.values() if node.member_id == targets[1])
+        assert successor.is_leader
 
 
 @on_loop
@@ -294,7 +294,7 @@ async def test_stopped_leader_transfers_leadership_and_restarts_from_its_files(
         old = await nodes.leader()
         await put(old, b"before")
         await old.stop()
-        assert (await old.wait_stopped()).kind is StopKind.ASKED
+        assert (await old.wait_stopped()).kind is StopKind.REQUESTED
         new = await nodes.leader()
         assert new is not old
         await put(new, b"during")
@@ -345,16 +345,16 @@ async def test_snapshot_requested_while_reporting_the_previous_one_is_sent(tmp_p
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         peer = next(each.member_id for each in nodes.by_name.values() if each is not leader)
-        snapshots, heard = leader.running.snapshots, list[int | None]()
+        snapshots, reports = leader.running.snapshots, list[int | None]()
 
         def report(_raft: RaftNode, peer_id: int, index: int | None) -> None:
-            heard.append(index)
-            if len(heard) == 1:
+            reports.append(index)
+            if len(reports) == 1:
                 snapshots.send(peer_id)
 
         with patch.object(RaftNode, "report_snapshot", report):
             snapshots.send(peer)
-            await until(lambda: len(heard) == 2)
+            await until(lambda: len(reports) == 2)
 
 
 @on_loop
@@ -462,13 +462,13 @@ async def test_only_a_confirmed_leader_renews_immediately(tmp_path: Path) -> Non
         lease = await grant(leader, 10)
         for node in (follower, leader):
             await node.linearize()
-        assert [node.renew_at_once(lease) for node in (leader, follower)] == [10, 0]
-        assert leader.renew_at_once(lease + 1) == 0
-        leader.running.space.aside = True
-        assert leader.renew_at_once(lease) == 0
-        leader.running.space.aside = False
+        assert [node.try_renew(lease) for node in (leader, follower)] == [10, 0]
+        assert leader.try_renew(lease + 1) == 0
+        leader.running.space.fenced = True
+        assert leader.try_renew(lease) == 0
+        leader.running.space.fenced = False
         await asyncio.sleep(leader.running.timing.tick_s * 2)
-        assert leader.renew_at_once(lease) == 0, "another member may be the leader by now"
+        assert leader.try_renew(lease) == 0, "another member may be the leader by now"
 
 
 @on_loop
@@ -672,7 +672,7 @@ async def test_slow_backup_client_does_not_block_the_member(tmp_path: Path, caus
             stream = next(iter(node.running.backups._streams))
             if cause == "the store is rewritten":
                 await node.defragment()
-            await until(lambda: stream._is_aside)
+            await until(lambda: stream._is_spilled)
             await put(node, b"k", b"later")
             taken += b"".join([blob async for blob, _ in backup])
         assert list(node.running.scratch_dir().iterdir()) == []
@@ -770,14 +770,14 @@ async def test_final_wal_write_precedes_later_writes(tmp_path: Path) -> None:
         await put(node, b"k")
         core, loop = node.running.core, node.running.loop
         await until(lambda: core.persisting is None)
-        words = core.last_words()
-        assert words is not None
-        writing = asyncio.ensure_future(loop.write_last(words))
+        final_write = core.final_batch()
+        assert final_write is not None
+        writing = asyncio.ensure_future(loop.write_last(final_write))
         await asyncio.sleep(0)
         request = rpc_pb2.PutRequest(key=b"k").SerializeToString()
-        answered: list[Any] = []
-        node.write(CommandKind.PUT, request, lambda *answer: answered.append(answer))
+        results: list[Any] = []
+        node.write(CommandKind.PUT, request, lambda *answer: results.append(answer))
         loop.turn_now()
         await writing
-        await until(lambda: answered)
+        await until(lambda: results)
         assert not node.stopped

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.node.errors import BadConfiguration, StopKind
+from kvstore.store.node.errors import ConfigurationError, StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import Peers, TcpNetwork
 
@@ -94,7 +94,7 @@ async def test_peer_port_in_use_is_reported_and_resources_are_released(
         threads = threading.active_count()
         refused = Node(nodes.config("b", {"b": urls}), network=nodes.network)
         async with asyncio.timeout(2):
-            with pytest.raises(BadConfiguration, match="cannot listen for peers at http://127"):
+            with pytest.raises(ConfigurationError, match="cannot listen for peers at http://127"):
                 await refused.start()
             await refused.stop()
         await until(lambda: threading.active_count() == threads)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.node.errors import NotAMember, StopKind
+from kvstore.store.node.errors import NotAMemberError, StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from tests.support.quiet import within_s
@@ -68,7 +68,7 @@ async def test_a_second_history_stops_when_former_peers_return(
     assert (await get(leader, b"second")).count == 0
     await nodes.stop_all()
 
-    with pytest.raises(NotAMember, match="an earlier start detected") as error:
+    with pytest.raises(NotAMemberError, match="an earlier start detected") as error:
         await nodes.start("a", alone)
     (marker,) = (tmp_path / "a" / "member").glob("superseded-*")
     assert str(marker) in str(error.value)

@@ -51,8 +51,8 @@ def test_requests_queued_too_long_are_rejected() -> None:
     for number in range(1, 5):
         proposals.wait(number, lambda value, error: None, float(number))
         proposals.enqueue(number, b"x")
-    assert proposals.crowded_out(7.5) == []
-    assert [pending.started for pending in proposals.crowded_out(9.5)] == [1.0, 2.0]
+    assert proposals.take_overdue(7.5) == []
+    assert [pending.started for pending in proposals.take_overdue(9.5)] == [1.0, 2.0]
     assert [request_id for request_id, _ in proposals.take_chunk()] == [9, 3, 4]
     assert proposals.settle(1) is None
 
@@ -71,7 +71,7 @@ def test_periodic_compaction_goes_to_the_revision_of_one_period_ago() -> None:
     targets = {}
     for step in range(40):
         now = step * 360.0
-        target = notes.note(now, revision=100 + step)
+        target = notes.record(now, revision=100 + step)
         if target is not None:
             targets[step] = target
     assert targets == {10: 100, 20: 110, 30: 120}
@@ -82,6 +82,6 @@ def test_a_long_period_compacts_every_hour() -> None:
     found = [
         (step, target)
         for step in range(80)
-        if (target := notes.note(step * 360.0, revision=step)) is not None
+        if (target := notes.record(step * 360.0, revision=step)) is not None
     ]
     assert found == [(50, 0), (60, 10), (70, 20)]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import STOPPED, TIMEOUT, TOO_MANY_REQUESTS, EtcdError
-from kvstore.store.machine import Machine, View
+from kvstore.store.machine import StateMachine, StateView
 from kvstore.store.node import limits
 from kvstore.store.node.read_queue import Read, ReadJobs
 from tests.unit.store.node.dict_store import DictStore
@@ -18,7 +18,7 @@ from tests.unit.store.node.dict_store import DictStore
 class Client:
     def __init__(self, peer: str) -> None:
         self.peer = peer
-        self.waits = True
+        self.deliverable = True
 
 
 class Reads:
@@ -26,8 +26,8 @@ class Reads:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.jobs = ReadJobs(lambda: Machine(DictStore()), lambda: self.now)
-        self.ended: list[str] = []
+        self.jobs = ReadJobs(lambda: StateMachine(DictStore()), lambda: self.now)
+        self.finished: list[str] = []
         self.errors: dict[str, EtcdError] = {}
 
     def add(
@@ -39,14 +39,14 @@ class Reads:
         slice_s: float = 1.5 * limits.SLICE_S,
         short: bool = False,
     ) -> None:
-        def reading(_view: View) -> Iterator[None]:
+        def reading(_view: StateView) -> Iterator[None]:
             for number in range(slices):
                 if number:
                     yield
                 self.now += slice_s
 
         def done(_value: Any, error: EtcdError | None) -> None:
-            self.ended.append(name)
+            self.finished.append(name)
             if error is not None:
                 self.errors[name] = error
 
@@ -56,7 +56,7 @@ class Reads:
         while self.jobs.step():
             pass
         assert self.jobs.idle
-        return self.ended
+        return self.finished
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def test_a_read_of_one_key_overtakes_ranges(reads: Reads) -> None:
     reads.jobs.step()
     reads.add("get", Client("other"), slice_s=0, short=True)
     reads.jobs.step()
-    assert reads.ended == ["range 0", "get", "range 1"]
+    assert reads.finished == ["range 0", "get", "range 1"]
 
 
 def test_single_key_reads_do_not_starve_ranges(reads: Reads) -> None:
@@ -80,7 +80,7 @@ def test_single_key_reads_do_not_starve_ranges(reads: Reads) -> None:
         for _ in range(2):
             reads.add("get", short=True)
         reads.jobs.step()
-    assert "range" in reads.ended
+    assert "range" in reads.finished
 
 
 @pytest.mark.parametrize("short", [False, True])
@@ -102,7 +102,7 @@ def test_one_client_does_not_hold_all_views(reads: Reads) -> None:
     reads.add("modest", Client("modest"), slices=2)
     for _ in range(2 * limits.MAX_PINNED_VIEWS):
         reads.jobs.step()
-    assert reads.ended == ["modest"]
+    assert reads.finished == ["modest"]
     assert len(reads.run()) == 2 * limits.MAX_PINNED_VIEWS + 1
 
 
@@ -112,7 +112,7 @@ def test_abandoned_reads_are_skipped(reads: Reads, short: bool) -> None:
     for number in range(100):
         reads.add(f"{number}", client, short=short)
     reads.jobs.step()
-    client.waits = False
+    client.deliverable = False
     before = reads.now
     assert len(reads.run()) == 100
     assert reads.now == before
@@ -124,7 +124,7 @@ def test_long_read_is_canceled_on_disconnect_or_timeout(reads: Reads) -> None:
     reads.add("left", client, slices=10**6)
     reads.add("too long", slices=10**6, slice_s=1)
     reads.jobs.step()
-    client.waits = False
+    client.deliverable = False
     reads.run()
     assert reads.errors == {"left": TOO_MANY_REQUESTS, "too long": TIMEOUT}
     assert reads.now < limits.READ_PIN_LIMIT_S + 10
@@ -137,7 +137,7 @@ def test_no_read_starts_while_paused_and_all_can_be_abandoned(reads: Reads) -> N
     reads.add("get", short=True)
     reads.add("range")
     reads.jobs.abandon(TIMEOUT, waiting=False)
-    assert (reads.ended, reads.jobs.idle, reads.jobs.busy) == (["running"], True, False)
+    assert (reads.finished, reads.jobs.idle, reads.jobs.busy) == (["running"], True, False)
     reads.jobs.abandon(STOPPED)
     assert reads.errors == {"running": TIMEOUT, "get": STOPPED, "range": STOPPED}
 
@@ -150,5 +150,5 @@ def test_reads_beyond_the_queue_limit_are_rejected(
     for short in (False, True):
         for number in range(3):
             reads.add(f"{short} {number}", short=short)
-    assert reads.ended == ["False 2", "True 2"]
+    assert reads.finished == ["False 2", "True 2"]
     assert set(reads.errors.values()) == {TOO_MANY_REQUESTS}

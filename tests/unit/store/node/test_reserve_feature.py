@@ -32,13 +32,13 @@ async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path
             async with blocked(node.running.opened.files, "open_store") as reached:
                 defragmenting = asyncio.create_task(node.defragment())
                 await until(reached)
-                await node.duties.features.decide()
+                await node.background_tasks.features.decide()
             await defragmenting
             assert HEALTH_RESERVE not in node.machine.features
 
             await fill_to_the_margin(node)
             await put(node, b"/kvstore/services/default/db/0", b'{"address": "db", "port": 1}')
-            await node.duties.features.decide()
+            await node.background_tasks.features.decide()
             assert HEALTH_RESERVE in node.machine.features
         finally:
             await registry.stop()

@@ -22,7 +22,7 @@ CLUSTER = {"a": ("http://a:2380",), "b": ("http://b:2380",)}
 async def snapshot_of(nodes: Nodes, directory: Path, name: str) -> Path:
     """Returns a backup of one member's current state, without a SHA-256 hash."""
     node = nodes.by_name["a"]
-    node.running.core.applier.settle()
+    node.running.core.applier.flush()
     made = node.running.opened.files.write_snapshot(node.cluster_id)
     return made.path.rename(directory / name)
 
@@ -80,7 +80,7 @@ async def test_restored_member_restarts_with_its_normal_flags(
     """Older versions derived IDs from only the addresses and the token, and such data may still
     exist."""
     if by_an_old_version:
-        monkeypatch.setattr("kvstore.store.node.data.restore._history", lambda *_: "")
+        monkeypatch.setattr("kvstore.store.node.data.restore._state_digest", lambda *_: "")
     async with running(tmp_path / "old", "a", "b") as nodes:
         await put(nodes.by_name["a"], b"k", b"good")
         backup = await snapshot_of(nodes, tmp_path, "backup")

@@ -15,7 +15,7 @@ from kvstore.store.node.config import NodeConfig
 from .nodes import Nodes, grant, put, running, until
 from .on_loop import on_loop
 
-OTHERWISE: dict[str, tuple[Any, Any]] = {
+ALTERNATIVE_VALUES: dict[str, tuple[Any, Any]] = {
     "heartbeat_ms": (30, 45),
     "election_ms": (900, 6_000),
     "pre_vote": (False, True),
@@ -44,7 +44,7 @@ OTHERWISE: dict[str, tuple[Any, Any]] = {
 """Alternative values for the second and third member, for every setting except identity and
 addresses."""
 
-WHO_AND_WHERE = {
+IDENTITY_SETTINGS = {
     "name", "data_dir", "wal_dir", "listen_peer_urls", "advertise_peer_urls",
     "advertise_client_urls", "initial_cluster", "initial_cluster_state", "initial_cluster_token",
     "force_new_cluster",
@@ -73,7 +73,7 @@ async def test_hashes_are_compared_at_the_configured_interval(tmp_path: Path, se
     settings = {"compact_hash_check_s": 0.0, setting: 0.05}
     async with running(tmp_path, "a", "b", **settings) as nodes:
         leader = await nodes.leader()
-        await until(lambda: leader.duties.comparison.equal >= 2)
+        await until(lambda: leader.background_tasks.corruption_checker.equal >= 2)
 
 
 @on_loop
@@ -96,14 +96,17 @@ async def test_partitioned_member_increases_its_term_only_without_pre_vote(
 
 @on_loop
 async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_path: Path) -> None:
-    assert OTHERWISE.keys() | WHO_AND_WHERE == {each.name for each in fields(NodeConfig)}, (
-        "add alternative values for the new setting"
-    )
+    assert ALTERNATIVE_VALUES.keys() | IDENTITY_SETTINGS == {
+        each.name for each in fields(NodeConfig)
+    }, "add alternative values for the new setting"
     nodes = Nodes(tmp_path)
     cluster = nodes.urls("a", "b", "c")
     settings: list[dict[str, Any]] = [
         {},
-        *({name: values[place] for name, values in OTHERWISE.items()} for place in (0, 1)),
+        *(
+            {name: values[position] for name, values in ALTERNATIVE_VALUES.items()}
+            for position in (0, 1)
+        ),
     ]
     members = await asyncio.gather(
         *(nodes.start(name, cluster, **more) for name, more in zip("abc", settings, strict=True))
@@ -131,9 +134,9 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
                 lease: asked.machine.config.min_lease_ttl_s for lease, asked in granted.items()
             }
 
-        async def alike() -> bool:
+        async def hashes_match() -> bool:
             return len({await each.hash() for each in members}) == 1
 
-        await until(alike)
+        await until(hashes_match)
     finally:
         await nodes.stop_all()

@@ -25,7 +25,7 @@ _VALUE = bytes(20_000)
 
 
 @pytest.fixture(autouse=True)
-def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", 0.02)
 
 
@@ -40,11 +40,11 @@ async def test_every_member_compacts_its_log_after_a_snapshot(
         for member in nodes.by_name.values():
             raft = member.running.core.raft
 
-            async def forgets(raft: RaftNode = raft, before: int = raft.floor_index) -> bool:
+            async def log_compacted(raft: RaftNode = raft, before: int = raft.floor_index) -> bool:
                 await put(leader, b"k", _VALUE)
                 return raft.floor_index > before + 10
 
-            await until(forgets)
+            await until(log_compacted)
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
@@ -62,11 +62,11 @@ async def test_failed_snapshot_attempt_is_retried(
             await until(lambda: "ZeroDivisionError" in caplog.text)
         before = node.running.core.raft.floor_index
 
-        async def forgets() -> bool:
+        async def log_compacted() -> bool:
             await put(node, b"k", _VALUE)
             return node.running.core.raft.floor_index > before
 
-        await until(forgets)
+        await until(log_compacted)
 
 
 @on_loop
@@ -93,7 +93,7 @@ async def test_snapshot_for_a_follower_is_verified_once(
             """Returns whether the second snapshot exists, which would otherwise be created and
             verified during the test."""
             await put(leader, b"k")
-            return not snapshots._lacks_a_second(leader.running.core.applier.applied_index)
+            return not snapshots._needs_second_snapshot(leader.running.core.applier.applied_index)
 
         await until(has_two)
         await until(lambda: not snapshots.due())

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.store.node.commit_notices import Notices
-from kvstore.store.node.limits import THRIFT_BYTES, THRIFT_PAUSE_S
-from kvstore.store.node.thrift import Thrift
+from kvstore.store.node.commit_notices import CommitNotifier
+from kvstore.store.node.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
+from kvstore.store.node.thrift import DeferredSender
 from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply
 from raft.types import Entry
 from tests.unit.store.node.hand_loop import HandLoop
 
 LEADER, QUICK, SLOW, LEARNER = 1, 2, 3, 9
-STEP_S = THRIFT_PAUSE_S / 10
+STEP_S = DEFERRED_SEND_DELAY_S / 10
 
 
 class Leader:
@@ -22,19 +22,21 @@ class Leader:
     def __init__(self, voters=(LEADER, QUICK, SLOW)):
         self.loop, self.voters, self.term, self.last, self.round = HandLoop(), voters, 1, 0, 0
         self.sent = {peer: [] for peer in (*voters[1:], LEARNER)}
-        self.notices = Notices(self.loop, None)
-        self.thrift = Thrift(self.loop, lambda to, sent: self.sent[to].extend(sent), self.notices)
+        self.notices = CommitNotifier(self.loop, None)
+        self.sender = DeferredSender(
+            self.loop, lambda to, sent: self.sent[to].extend(sent), self.notices
+        )
         self.write()
         for peer in self.sent:
             self.acknowledge(peer)
             self.sent[peer].clear()
 
     def send(self, message):
-        self.notices.leaving(message.to, [message])
-        self.thrift.send(message.to, [message])
+        self.notices.on_send(message.to, [message])
+        self.sender.send(message.to, [message])
 
     def receive(self, message):
-        self.thrift.received([message], self.term, self.voters)
+        self.sender.received([message], self.term, self.voters)
         self.notices.received([message])
 
     def write(self, count=1, data=b"x"):
@@ -70,7 +72,7 @@ def test_follower_outside_the_quorum_gets_merged_appends() -> None:
         leader.acknowledge(QUICK)
     assert leader.appends(QUICK) == leader.appends(LEARNER) == [[2], [3], [4]]
     assert not leader.sent[SLOW]
-    leader.loop.run(THRIFT_PAUSE_S)
+    leader.loop.run(DEFERRED_SEND_DELAY_S)
     entries = [Entry(index, 1, 0, b"x") for index in (2, 3, 4)]
     assert leader.sent[SLOW] == [Append(LEADER, SLOW, 1, 1, 1, 3, entries)]
 
@@ -85,7 +87,7 @@ def test_majority_gets_each_write_immediately(voters: int, immediate: int) -> No
 def test_isolated_write_or_read_goes_to_all_followers() -> None:
     leader = Leader()
     for work in (leader.write, leader.write, leader.read, leader.read):
-        leader.loop.run(2 * THRIFT_PAUSE_S)
+        leader.loop.run(2 * DEFERRED_SEND_DELAY_S)
         work()
         assert len(leader.sent[SLOW]) == len(leader.sent[QUICK])
 
@@ -93,7 +95,7 @@ def test_isolated_write_or_read_goes_to_all_followers() -> None:
 def test_stalled_follower_causes_one_delay_and_is_then_deferred() -> None:
     leader = Leader()
     leader.write()
-    leader.loop.run(THRIFT_PAUSE_S)
+    leader.loop.run(DEFERRED_SEND_DELAY_S)
     assert leader.appends(SLOW) == [[2]]
     leader.acknowledge(SLOW)
     leader.write()
@@ -118,7 +120,7 @@ def test_deferred_follower_gets_the_last_read_round_and_can_become_preferred() -
         leader.confirm(QUICK)
     leader.read()
     assert (leader.rounds(QUICK), leader.rounds(SLOW)) == ([1, 2, 3, 4], [1])
-    leader.loop.run(THRIFT_PAUSE_S)
+    leader.loop.run(DEFERRED_SEND_DELAY_S)
     leader.confirm(SLOW)
     leader.read()
     assert leader.rounds(SLOW) == [1, 4, 5]
@@ -153,7 +155,7 @@ def test_append_never_overtakes_deferred_appends() -> None:
 def test_deferred_appends_are_limited_by_size() -> None:
     leader = Leader()
     for _ in range(3):
-        leader.write(data=bytes(THRIFT_BYTES // 2))
+        leader.write(data=bytes(DEFERRED_SEND_BYTES // 2))
     assert leader.appends(SLOW) == [[2, 3], [4]]
 
 

@@ -14,4 +14,4 @@ from kvstore.store.node.timing import Timing
 def test_disk_stall_timeout_is_at_least_five_seconds(
     tick_ms: int, election_ticks: int, timeout_s: float
 ) -> None:
-    assert Timing(tick_ms, election_ticks).disk_patience_s == pytest.approx(timeout_s)
+    assert Timing(tick_ms, election_ticks).disk_stall_s == pytest.approx(timeout_s)

@@ -55,7 +55,7 @@ async def until(condition: Callable[[], Any]) -> Any:
     return value
 
 
-class Station:
+class PeerHarness:
     """One member's transport, with a record of everything it received."""
 
     def __init__(
@@ -74,11 +74,11 @@ class Station:
         self.batches: list[list[Message]] = []
         self.unreachable: list[int] = []
         self.snapshots: list[tuple[InstallSnapshot, Path]] = []
-        self.asked: list[bytes] = []
-        self.neighbours: Sequence[Member] = ()
+        self.requests: list[bytes] = []
+        self.other_members: Sequence[Member] = ()
         """The other members that it includes in its member list."""
         self.removed: set[int] = set()
-        self.told_removed = 0
+        self.removal_notices = 0
         self.gate = asyncio.Event()
         self.directory = directory / f"member-{number}"
         self.port = free_ports(1)[0]
@@ -106,13 +106,13 @@ class Station:
             on_messages=lambda messages: self.batches.append(list(messages)),
             on_unreachable=self.unreachable.append,
             on_snapshot=lambda message, path: self.snapshots.append((message, path)),
-            answers={
+            rpc_handlers={
                 "echo": self._echo,
                 "refuse": self._refuse,
                 "break": self._break,
                 "wait": self._wait,
             },
-            cluster=lambda: Cluster(cluster_id, (self.member(), *self.neighbours)),
+            cluster=lambda: Cluster(cluster_id, (self.member(), *self.other_members)),
             removed=lambda member_id: member_id in self.removed,
             on_removed=self._on_removed,
         )
@@ -123,7 +123,7 @@ class Station:
         return Member(self.number, f"m{self.number}", (self.url,), ("http://client:1",), False)
 
     def _on_removed(self) -> None:
-        self.told_removed += 1
+        self.removal_notices += 1
 
     def messages(self) -> list[Message]:
         return [message for batch in self.batches for message in batch]
@@ -132,7 +132,7 @@ class Station:
         return self.local.metrics.registry.get_sample_value(name, labels) or 0.0
 
     async def _echo(self, payload: bytes) -> bytes:
-        self.asked.append(payload)
+        self.requests.append(payload)
         return payload * 2
 
     async def _refuse(self, payload: bytes) -> bytes:
@@ -142,35 +142,35 @@ class Station:
         raise ZeroDivisionError
 
     async def _wait(self, payload: bytes) -> bytes:
-        self.asked.append(payload)
+        self.requests.append(payload)
         await self.gate.wait()
         return b"done"
 
 
-class Town:
+class PeerGroup:
     """An async context manager for a group of interconnected transports."""
 
     def __init__(self, directory: Path, *numbers: int, **settings: Any) -> None:
-        self.stations = [Station(number, directory, **settings) for number in numbers]
+        self.harnesses = [PeerHarness(number, directory, **settings) for number in numbers]
 
-    async def __aenter__(self) -> list[Station]:
-        for station in self.stations:
-            await station.peers.start()
-        for station in self.stations:
-            introduce(station, *self.stations)
-        for station in self.stations:
-            for other in self.stations:
-                if other is not station:
-                    await until(lambda s=station, o=other: s.peers.active_since(o.number))
-        return self.stations
+    async def __aenter__(self) -> list[PeerHarness]:
+        for harness in self.harnesses:
+            await harness.peers.start()
+        for harness in self.harnesses:
+            add_peers(harness, *self.harnesses)
+        for harness in self.harnesses:
+            for other in self.harnesses:
+                if other is not harness:
+                    await until(lambda s=harness, o=other: s.peers.active_since(o.number))
+        return self.harnesses
 
     async def __aexit__(self, *failure: object) -> None:
-        for station in self.stations:
-            await station.peers.stop()
+        for harness in self.harnesses:
+            await harness.peers.stop()
 
 
-def introduce(station: Station, *others: Station) -> None:
-    station.peers.update([other.member() for other in others if other is not station])
+def add_peers(harness: PeerHarness, *others: PeerHarness) -> None:
+    harness.peers.update([other.member() for other in others if other is not harness])
 
 
 def heartbeat(sender: int, to: int, commit: int = 0) -> Heartbeat:
@@ -186,9 +186,9 @@ def lines(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
     return [record.getMessage() for record in caplog.records if text in record.getMessage()]
 
 
-async def raw(station: Station, *data: bytes) -> tuple[bytes, asyncio.StreamWriter]:
+async def raw(harness: PeerHarness, *data: bytes) -> tuple[bytes, asyncio.StreamWriter]:
     """Sends bytes to a peer port and returns everything received until the connection closes."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", station.port)
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
     for piece in data:
         writer.write(piece)
     return await reader.read(), writer

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.peers.connection import Framed
+from kvstore.store.peers.connection import FramedConnection
 
 
-class Connection(Framed):
+class Connection(FramedConnection):
     """A connection that records why it closed."""
 
     def __init__(self) -> None:

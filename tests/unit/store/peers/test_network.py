@@ -10,15 +10,15 @@ import pytest
 
 from kvstore.store.peers import lane, link, outbox, window, wire
 from kvstore.store.peers.network import Peers
-from kvstore.store.peers.wire import Kind, Purpose
+from kvstore.store.peers.wire import FrameKind, Purpose
 from raft.messages import Append, to_wire
 from tests.support.quiet import within_s
 from tests.unit.store.peers.stations import (
-    Station,
-    Town,
+    PeerGroup,
+    PeerHarness,
+    add_peers,
     append,
     heartbeat,
-    introduce,
     lines,
     on_a_loop,
     until,
@@ -31,7 +31,7 @@ from tests.unit.store.peers.stations import (
 async def test_messages_of_one_iteration_arrive_as_one_batch_in_both_directions(
     tmp_path: Path,
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         sent = [heartbeat(1, 2, commit) for commit in range(3)]
         one.peers.send(2, sent)
         two.peers.send(1, [append(2, 1, 5000)])
@@ -51,7 +51,7 @@ async def test_large_batch_is_split_into_frames_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lane, "FRAME_BYTES_TARGET", 10_000)
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         sent = [append(1, 2, 3000, index) for index in range(1, 40)]
         one.peers.send(2, sent)
         await until(lambda: len(two.messages()) == len(sent))
@@ -61,7 +61,7 @@ async def test_large_batch_is_split_into_frames_in_order(
 
 @on_a_loop
 async def test_large_message_arrives_intact(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         message = append(1, 2, 9 * 1024**2)
         one.peers.send(2, [message])
         await until(lambda: two.batches)
@@ -72,9 +72,9 @@ async def test_large_message_arrives_intact(tmp_path: Path) -> None:
 async def test_messages_without_a_connection_are_dropped_and_reported(
     tmp_path: Path,
 ) -> None:
-    async with Town(tmp_path, 1) as (one,):
-        gone = Station(2, tmp_path)
-        introduce(one, gone)
+    async with PeerGroup(tmp_path, 1) as (one,):
+        gone = PeerHarness(2, tmp_path)
+        add_peers(one, gone)
         one.peers.send(2, [heartbeat(1, 2)] * 3)
         one.peers.send(77, [heartbeat(1, 77)])
         assert one.unreachable == []  # The callback never runs inside `send`.
@@ -95,20 +95,20 @@ async def test_queue_for_a_stalled_reader_is_limited_by_size(
 ) -> None:
     limit = 2 * 1024**2
     monkeypatch.setattr(outbox, "MESSAGES_QUEUED_BYTES_MAX", limit)
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         inbound = await until(lambda: two.peers._inbound.get((1, Purpose.BULK)))
         inbound.pause_receiving(True)
-        dialled = one.peers._links[2]
+        dialed = one.peers._links[2]
         for index in range(1, 101):
             one.peers.send(2, [append(1, 2, 200_000, index)])
             await asyncio.sleep(0)
-            assert dialled._large.size_bytes <= limit
+            assert dialed._large.size_bytes <= limit
         await until(lambda: one.unreachable)
-        assert dialled.dropped > 0
-        assert dialled._bulk is not None
-        assert dialled._bulk.unsent_bytes() <= 2 * lane.FRAME_BYTES_TARGET
+        assert dialed.dropped > 0
+        assert dialed._bulk is not None
+        assert dialed._bulk.unsent_bytes() <= 2 * lane.FRAME_BYTES_TARGET
         inbound.pause_receiving(False)
-        await until(lambda: len(two.messages()) == 100 - dialled.dropped)
+        await until(lambda: len(two.messages()) == 100 - dialed.dropped)
         one.peers.send(2, [heartbeat(1, 2, 5)])
         await until(lambda: two.messages()[-1] == heartbeat(1, 2, 5))
 
@@ -119,7 +119,7 @@ async def test_queue_is_limited_by_message_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbox, "MESSAGES_QUEUED_MAX", 10)
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         one.peers.send(2, [heartbeat(1, 2, commit) for commit in range(25)])
         await until(lambda: two.batches)
         assert two.messages() == [heartbeat(1, 2, commit) for commit in range(10)]
@@ -131,7 +131,7 @@ async def test_queue_is_limited_by_message_count(
 
 @on_a_loop
 async def test_broken_connection_is_detected_and_reestablished(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         first = one.peers.active_since(2)
         two.peers._inbound[1, Purpose.PEER].abort("cut")
         await until(lambda: 2 in one.unreachable)
@@ -143,13 +143,13 @@ async def test_broken_connection_is_detected_and_reestablished(tmp_path: Path) -
 
 @on_a_loop
 async def test_restarted_peer_is_reconnected_promptly(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await two.peers.stop()
         await until(lambda: one.peers.active_since(2) is None)
         await asyncio.sleep(0.3)
         two.peers = Peers(two.local, two.network)
         await two.peers.start()
-        introduce(two, one)
+        add_peers(two, one)
         started = asyncio.get_running_loop().time()
         await until(lambda: one.peers.active_since(2) and two.peers.active_since(1))
         assert asyncio.get_running_loop().time() - started < within_s(0.8)
@@ -160,7 +160,7 @@ def test_round_trips_are_measured_more_precisely_than_the_loop_clock(tmp_path: P
     name = "etcd_network_peer_round_trip_time_seconds"
 
     async def main() -> None:
-        async with Town(tmp_path, 1, 2) as (one, _):
+        async with PeerGroup(tmp_path, 1, 2) as (one, _):
             await until(lambda: one.metric(f"{name}_count", To="2"))
             took_ms = one.metric(f"{name}_sum", To="2") * 1000
             # uvloop's clock has a resolution of one millisecond.
@@ -176,7 +176,7 @@ async def test_peer_that_misses_pings_is_redialed(
 ) -> None:
     monkeypatch.setattr(lane, "PING_S", 0.02)
     monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.1)
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await until(
             lambda: one.metric("etcd_network_peer_round_trip_time_seconds_count", To="2") >= 3
         )
@@ -193,12 +193,12 @@ async def test_corrupt_frame_length_does_not_swallow_later_frames(
     monkeypatch.setattr(lane, "PING_S", 0.02)
     monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.2)
     monkeypatch.setattr(lane, "PING_TIMEOUT_MAX_S", 0.4)
-    monkeypatch.setattr(window, "TAKEN_REPORT_S", 0.01)
-    async with Town(tmp_path, 1, 2) as (one, two):
-        beside = await until(lambda: one.peers._links[2]._bulk)
-        damaged = bytearray(wire.frame(Kind.MESSAGES, [to_wire(append(1, 2, 8))]))
+    monkeypatch.setattr(window, "ACK_TIMEOUT_S", 0.01)
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        bulk = await until(lambda: one.peers._links[2]._bulk)
+        damaged = bytearray(wire.frame(FrameKind.MESSAGES, [to_wire(append(1, 2, 8))]))
         damaged[1] ^= 0x80
-        beside.write(bytes(damaged))
+        bulk.write(bytes(damaged))
         index = 1
         while not two.messages():
             # The peer keeps acknowledging received bytes, so it never appears idle.
@@ -211,20 +211,20 @@ async def test_corrupt_frame_length_does_not_swallow_later_frames(
 async def test_removed_member_is_disconnected_permanently(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 2, 3) as (one, two, three):
-        introduce(one, three)
+    async with PeerGroup(tmp_path, 1, 2, 3) as (one, two, three):
+        add_peers(one, three)
         await until(lambda: two.peers.active_since(1) is None)
         await until(lambda: lines(caplog, "member 2 was removed from the cluster"))
-        await until(lambda: two.told_removed)
-        assert not three.told_removed
+        await until(lambda: two.removal_notices)
+        assert not three.removal_notices
         await asyncio.sleep(0.2)
         two.peers.send(1, [heartbeat(2, 1)])
         assert one.messages() == []
         assert one.peers.active_since(2) is None
         assert one.peers.active_since(3) is not None
-        refused = lines(caplog, "rejected member 2 ")
-        told = lines(caplog, "cannot connect to member 1")
-        assert (len(refused), len(told)) == (1, 1)
+        rejections = lines(caplog, "rejected member 2 ")
+        failures = lines(caplog, "cannot connect to member 1")
+        assert (len(rejections), len(failures)) == (1, 1)
 
 
 @on_a_loop
@@ -232,9 +232,9 @@ async def test_peer_that_starts_late_causes_no_warning_at_first(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    first, second = Station(1, tmp_path), Station(2, tmp_path)
+    first, second = PeerHarness(1, tmp_path), PeerHarness(2, tmp_path)
     await first.peers.start()
-    introduce(first, second)
+    add_peers(first, second)
     await until(lambda: lines(caplog, "member 2 is not reachable yet"))
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
     monkeypatch.setattr(link, "QUIET_START_S", 0.0)
@@ -247,11 +247,11 @@ async def test_peer_that_starts_late_causes_no_warning_at_first(
 
 @on_a_loop
 async def test_a_new_address_is_used(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await two.peers.stop()
-        moved = Station(2, tmp_path)
+        moved = PeerHarness(2, tmp_path)
         await moved.peers.start()
-        introduce(one, moved)
+        add_peers(one, moved)
         await until(lambda: one.peers.active_since(2))
         one.peers.send(2, [heartbeat(1, 2)])
         await until(lambda: moved.messages())

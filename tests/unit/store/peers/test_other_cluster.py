@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.store.machine import Member
 from kvstore.store.node.transport import Cluster
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
-from kvstore.store.peers.other_cluster import refusal_of_another_cluster
+from kvstore.store.peers.other_cluster import other_cluster_rejection
 from kvstore.store.peers.wire import VERSION, Hello, Purpose
 
 URL = "http://c:2380"
@@ -20,22 +20,22 @@ RESTORED = Cluster(
 
 
 def test_majority_reports_the_command_that_replaces_the_stale_member() -> None:
-    said = refusal_of_another_cluster(OLD, RESTORED, has_majority=True)
-    assert said.startswith("cluster bad is not this member's cluster 900d, which has a majority.")
-    assert f"The data at {URL} predates a restore" in said
-    assert f"--endpoints=http://a:2379 member replace 3 --name=c --peer-urls={URL}`" in said
+    reason = other_cluster_rejection(OLD, RESTORED, has_majority=True)
+    assert reason.startswith("cluster bad is not this member's cluster 900d, which has a majority.")
+    assert f"The data at {URL} predates a restore" in reason
+    assert f"--endpoints=http://a:2379 member replace 3 --name=c --peer-urls={URL}`" in reason
 
 
 def test_member_without_a_majority_gives_no_advice() -> None:
-    said = refusal_of_another_cluster(OLD, RESTORED, has_majority=False)
-    assert said == "cluster bad is not this member's cluster 900d"
+    reason = other_cluster_rejection(OLD, RESTORED, has_majority=False)
+    assert reason == "cluster bad is not this member's cluster 900d"
     elsewhere = OLD._replace(peer_urls=("http://unknown:2380",))
-    assert refusal_of_another_cluster(elsewhere, RESTORED, has_majority=True) == said
+    assert other_cluster_rejection(elsewhere, RESTORED, has_majority=True) == reason
 
 
 def test_error_for_a_large_cluster_stays_within_the_handshake_limit() -> None:
     many = [Member(n, f"m{n}", (f"http://m{n}:1",), (f"http://m{n}:2",)) for n in range(9, 500)]
     cluster = Cluster(0x900D, (*RESTORED.members, *many))
-    said = refusal_of_another_cluster(OLD, cluster, has_majority=True)
-    assert "member replace 3 --name=c" in said
-    assert len(said) < HANDSHAKE_BYTES_MAX // 2
+    reason = other_cluster_rejection(OLD, cluster, has_majority=True)
+    assert "member replace 3 --name=c" in reason
+    assert len(reason) < HANDSHAKE_BYTES_MAX // 2

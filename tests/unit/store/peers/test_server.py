@@ -18,24 +18,24 @@ import pytest
 from kvstore.errors import LEASE_NOT_FOUND, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.security.server_tls import Security
 from kvstore.store.machine import Member
-from kvstore.store.node.transport import ANYBODY, WHO_LEADS, Cluster, Place, Standing
+from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.peers import link, server, wire
 from kvstore.store.peers.address import Address
-from kvstore.store.peers.network import PLAIN_ANSWER, Peers, TcpNetwork
-from kvstore.store.peers.wire import Kind, Purpose
+from kvstore.store.peers.network import TLS_REQUIRED_FRAME, Peers, TcpNetwork
+from kvstore.store.peers.wire import FrameKind, Purpose
 from raft.messages import to_wire
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 from tests.support.servers import free_ports
 from tests.unit.security.doorstep import settings_of
 from tests.unit.store.peers.stations import (
     CLUSTER,
-    Station,
-    Town,
+    PeerGroup,
+    PeerHarness,
+    add_peers,
     announcement,
     append,
     heartbeat,
     hello,
-    introduce,
     lines,
     on_a_loop,
     raw,
@@ -50,17 +50,17 @@ from tests.unit.store.peers.stations import (
 async def test_member_of_another_cluster_is_rejected_and_both_sides_log_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ours, foreign = Station(1, tmp_path), Station(2, tmp_path, cluster_id=0xBAD)
+    ours, foreign = PeerHarness(1, tmp_path), PeerHarness(2, tmp_path, cluster_id=0xBAD)
     await ours.peers.start()
     await foreign.peers.start()
-    introduce(foreign, ours)
-    introduce(ours, foreign)
+    add_peers(foreign, ours)
+    add_peers(ours, foreign)
     await until(lambda: lines(caplog, "rejected member 2 of cluster bad"))
     await until(lambda: lines(caplog, "cannot connect to member 1"))
     await asyncio.sleep(0.4)  # Long enough for several attempts.
-    told = lines(caplog, "cannot connect to member 1")
-    assert len(told) == len(lines(caplog, "rejected member 2 of cluster bad")) == 1
-    assert "cluster bad is not this member's cluster c1" in told[0]
+    reported = lines(caplog, "cannot connect to member 1")
+    assert len(reported) == len(lines(caplog, "rejected member 2 of cluster bad")) == 1
+    assert "cluster bad is not this member's cluster c1" in reported[0]
     foreign.peers.send(1, [heartbeat(2, 1)])
     await asyncio.sleep(0.05)
     assert ours.messages() == []
@@ -73,16 +73,16 @@ async def test_member_of_another_cluster_is_rejected_and_both_sides_log_once(
 async def test_learners_do_not_count_toward_a_majority(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 4, 5, 6) as (one, *learners):
-        old = Station(2, tmp_path, cluster_id=0xBAD)
+    async with PeerGroup(tmp_path, 1, 4, 5, 6) as (one, *learners):
+        old = PeerHarness(2, tmp_path, cluster_id=0xBAD)
         voters = [old.member(), Member(3, "m3", ("http://127.0.0.1:9",))]
         near = [each.member()._replace(is_learner=True) for each in learners]
-        one.neighbours = [*voters, *near]
-        one.peers.update(one.neighbours)
+        one.other_members = [*voters, *near]
+        one.peers.update(one.other_members)
         await old.peers.start()
-        introduce(old, one)
-        (told,) = await until(lambda: lines(caplog, "rejected member 2 of cluster bad"))
-        assert "majority" not in told
+        add_peers(old, one)
+        (reported,) = await until(lambda: lines(caplog, "rejected member 2 of cluster bad"))
+        assert "majority" not in reported
         await old.peers.stop()
 
 
@@ -90,7 +90,7 @@ async def test_learners_do_not_count_toward_a_majority(
 async def test_connection_to_the_wrong_member_is_rejected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         one.peers.update([two.member(), Member(3, "m3", (two.url,))])
         await until(lambda: lines(caplog, "this is member 2, not member 3"))
         assert one.peers.active_since(3) is None
@@ -98,18 +98,18 @@ async def test_connection_to_the_wrong_member_is_rejected(
 
 @on_a_loop
 async def test_unknown_member_of_the_same_cluster_can_exchange_messages(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1) as (one,):
-        late = Station(9, tmp_path)
+    async with PeerGroup(tmp_path, 1) as (one,):
+        late = PeerHarness(9, tmp_path)
         await late.peers.start()
-        introduce(late, one)
+        add_peers(late, one)
         await until(lambda: late.peers.active_since(1))
         late.peers.send(1, [heartbeat(9, 1)])
         await until(lambda: one.messages())
-        await until(lambda: one.peers._strangers[9].connected_at)
+        await until(lambda: one.peers._unknown_peers[9].connected_at)
         one.peers.send(9, [heartbeat(1, 9)])
         await until(lambda: late.messages())
         assert one.peers.active_since(9) is None  # It is active only once it is a member.
-        introduce(one, late)
+        add_peers(one, late)
         assert one.peers.active_since(9) is not None
         await late.peers.stop()
         await until(lambda: one.peers.active_since(9) is None)
@@ -117,26 +117,26 @@ async def test_unknown_member_of_the_same_cluster_can_exchange_messages(tmp_path
 
 @on_a_loop
 async def test_unknown_peer_is_discarded_when_it_disconnects(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1) as (one,):
-        late = Station(9, tmp_path)
+    async with PeerGroup(tmp_path, 1) as (one,):
+        late = PeerHarness(9, tmp_path)
         await late.peers.start()
-        introduce(late, one)
-        await until(lambda: one.peers._strangers)
+        add_peers(late, one)
+        await until(lambda: one.peers._unknown_peers)
         await late.peers.stop()
-        await until(lambda: not one.peers._strangers)
+        await until(lambda: not one.peers._unknown_peers)
 
 
 @on_a_loop
 async def test_removed_member_cannot_reconnect_as_an_unknown_peer(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1) as (one,):
+    async with PeerGroup(tmp_path, 1) as (one,):
         one.removed.add(9)
-        late = Station(9, tmp_path)
+        late = PeerHarness(9, tmp_path)
         await late.peers.start()
-        introduce(late, one)
+        add_peers(late, one)
         await until(lambda: lines(caplog, "member 9 was removed from the cluster"))
-        assert not one.peers._strangers
+        assert not one.peers._unknown_peers
         await late.peers.stop()
 
 
@@ -145,10 +145,10 @@ GARBAGE = {
     "huge": b"\xff\xff\xff\xff",
     "not msgpack": b"\x00\x00\x00\x01\x67\x36\x4b\x85\xc1",
     "checksum": b"\x00\x00\x00\x01\x00\x00\x00\x00\xc1",
-    "messages first": wire.frame(Kind.MESSAGES, [to_wire(heartbeat(2, 1))]),
-    "magic": wire.frame(Kind.HELLO, "etcd", 1, 1, CLUSTER, 2, 1, []),
-    "short hello": wire.frame(Kind.HELLO, wire.MAGIC, 1),
-    "cluster request": wire.frame(Kind.ASK_CLUSTER, "etcd", 1),
+    "messages first": wire.frame(FrameKind.MESSAGES, [to_wire(heartbeat(2, 1))]),
+    "magic": wire.frame(FrameKind.HELLO, "etcd", 1, 1, CLUSTER, 2, 1, []),
+    "short hello": wire.frame(FrameKind.HELLO, wire.MAGIC, 1),
+    "cluster request": wire.frame(FrameKind.ASK_CLUSTER, "etcd", 1),
 }
 
 
@@ -157,7 +157,7 @@ GARBAGE = {
 async def test_garbage_instead_of_a_handshake_closes_the_connection_and_logs_once(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1) as (one,):
+    async with PeerGroup(tmp_path, 1) as (one,):
         for _ in range(2):
             try:
                 answer, writer = await raw(one, GARBAGE[name])
@@ -186,23 +186,23 @@ REFUSED = {
 @on_a_loop
 async def test_invalid_handshake_is_rejected_with_a_reason(name: str, tmp_path: Path) -> None:
     changes, reason = REFUSED[name]
-    async with Town(tmp_path, 1, 2) as (one, _two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, _two):
         answer, writer = await raw(one, hello(**changes))
         writer.close()
-        assert answer == wire.frame(Kind.REFUSED, reason)
+        assert answer == wire.frame(FrameKind.REFUSED, reason)
 
 
 MALFORMED = {
-    "kind": wire.frame(Kind.WELCOME, 1, 2),
-    "call": wire.frame(Kind.CALL, 1, 2, 3),
-    "ping": wire.frame(Kind.PING, "x"),
-    "no list": wire.frame(Kind.MESSAGES, 5),
-    "no message": wire.frame(Kind.MESSAGES, [[99, 1, 2]]),
-    "foreign sender": wire.frame(Kind.MESSAGES, [to_wire(heartbeat(3, 1))]),
-    "foreign target": wire.frame(Kind.MESSAGES, [to_wire(heartbeat(2, 3))]),
-    "snapshot": wire.frame(Kind.CHUNK, 1, b"x"),
+    "kind": wire.frame(FrameKind.WELCOME, 1, 2),
+    "call": wire.frame(FrameKind.CALL, 1, 2, 3),
+    "ping": wire.frame(FrameKind.PING, "x"),
+    "no list": wire.frame(FrameKind.MESSAGES, 5),
+    "no message": wire.frame(FrameKind.MESSAGES, [[99, 1, 2]]),
+    "foreign sender": wire.frame(FrameKind.MESSAGES, [to_wire(heartbeat(3, 1))]),
+    "foreign target": wire.frame(FrameKind.MESSAGES, [to_wire(heartbeat(2, 3))]),
+    "snapshot": wire.frame(FrameKind.CHUNK, 1, b"x"),
     "length": b"\x7f\xff\xff\xff",
-    "checksum": wire.frame(Kind.PING, 1)[:-1] + b"\x02",
+    "checksum": wire.frame(FrameKind.PING, 1)[:-1] + b"\x02",
 }
 
 
@@ -211,13 +211,13 @@ MALFORMED = {
 async def test_malformed_frame_closes_the_connection(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1) as (one,):
+    async with PeerGroup(tmp_path, 1) as (one,):
         try:
             answer, writer = await raw(one, hello() + MALFORMED[name])
         except ConnectionResetError:
             pass
         else:
-            assert answer in (b"", wire.frame(Kind.WELCOME, CLUSTER, 1))
+            assert answer in (b"", wire.frame(FrameKind.WELCOME, CLUSTER, 1))
             writer.close()
         await until(lambda: lines(caplog, "closed the connection from member 2: malformed data"))
         assert one.messages() == []
@@ -229,7 +229,7 @@ async def test_connection_without_a_handshake_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "DIAL_TIMEOUT_S", 0.05)
-    async with Town(tmp_path, 1) as (one,):
+    async with PeerGroup(tmp_path, 1) as (one,):
         try:
             answer, writer = await raw(one, b"\x00\x00")
         except ConnectionResetError:
@@ -242,7 +242,7 @@ async def test_connection_without_a_handshake_times_out(
 @on_a_loop
 async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "INBOUND_CONNECTIONS_MAX", 0)
-    async with Town(tmp_path, 1) as (one,):
+    async with PeerGroup(tmp_path, 1) as (one,):
         # Each peer may need three connections.
         one.peers.update([Member(2, "m2", ("http://127.0.0.1:9",))])
         opened = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(6)]
@@ -255,8 +255,8 @@ async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.Monke
 
 @on_a_loop
 async def test_port_in_use_is_reported(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1) as (one,):
-        rival = Station(2, tmp_path)
+    async with PeerGroup(tmp_path, 1) as (one,):
+        rival = PeerHarness(2, tmp_path)
         object.__setattr__(rival.local.config, "listen_peer_urls", (one.url,))
         with pytest.raises(OSError, match="in use by another process") as caught:
             await rival.peers.start()
@@ -270,7 +270,7 @@ async def test_port_in_use_is_reported(tmp_path: Path) -> None:
 
 @on_a_loop
 async def test_rpc_responses_may_arrive_out_of_order(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         slow = asyncio.create_task(one.peers.call(2, "wait", b"1", 5.0))
         assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
         assert not slow.done()
@@ -282,7 +282,7 @@ async def test_rpc_responses_may_arrive_out_of_order(tmp_path: Path) -> None:
 async def test_rpc_errors_preserve_code_and_message(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (one, _two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, _two):
         with pytest.raises(EtcdError) as caught:
             await one.peers.call(2, "refuse", b"", 5.0)
         assert caught.value == LEASE_NOT_FOUND
@@ -299,11 +299,11 @@ async def test_rpc_errors_preserve_code_and_message(
 async def test_rpc_without_a_response_times_out_or_fails_with_the_connection(
     tmp_path: Path,
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         with pytest.raises(TimeoutError):
             await one.peers.call(2, "wait", b"", 0.02)
         waiting = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
-        await until(lambda: len(two.asked) == 2)
+        await until(lambda: len(two.requests) == 2)
         two.peers._inbound[1, Purpose.PEER].abort("cut")
         with pytest.raises(ConnectionError, match="lost the connection"):
             await waiting
@@ -317,9 +317,9 @@ async def test_concurrent_rpcs_are_limited_on_both_sides(
 ) -> None:
     monkeypatch.setattr(server, "CALLS_SERVED_MAX", 2)
     monkeypatch.setattr(link, "CALLS_PENDING_MAX", 3)
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         waiting = [asyncio.create_task(one.peers.call(2, "wait", b"", 5.0)) for _ in range(2)]
-        await until(lambda: len(two.asked) == 2)
+        await until(lambda: len(two.requests) == 2)
         with pytest.raises(EtcdError) as caught:
             await one.peers.call(2, "echo", b"", 5.0)
         assert caught.value == TOO_MANY_REQUESTS
@@ -336,7 +336,7 @@ async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(tmp_path / "1.sock"))
     left.close()
-    async with Town(tmp_path, 1, 2, scheme="unix") as (one, two):
+    async with PeerGroup(tmp_path, 1, 2, scheme="unix") as (one, two):
         one.peers.send(2, [heartbeat(1, 2)])
         two.peers.send(1, [heartbeat(2, 1)])
         await until(lambda: two.batches and one.batches)
@@ -344,7 +344,7 @@ async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
         assert await TcpNetwork().fetch_cluster(one.url) == Cluster(CLUSTER, (one.member(),))
         assert one.peers.ports == []
         with pytest.raises(OSError, match=r"peers on .*/1.sock: .* in use by another process"):
-            await Station(1, tmp_path, scheme="unix").peers.start()
+            await PeerHarness(1, tmp_path, scheme="unix").peers.start()
         assert await one.peers.call(2, "echo", b"a", 5.0) == b"aa"
     assert not [name for name in os.listdir(tmp_path) if name.endswith(".sock")]
 
@@ -353,13 +353,13 @@ async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
 async def test_regular_file_at_the_socket_path_is_not_removed(tmp_path: Path) -> None:
     (tmp_path / "1.sock").write_text("mine")
     with pytest.raises(OSError, match="cannot listen for peers"):
-        await Station(1, tmp_path, scheme="unix").peers.start()
+        await PeerHarness(1, tmp_path, scheme="unix").peers.start()
     assert (tmp_path / "1.sock").read_text() == "mine"
 
 
 @on_a_loop
 async def test_any_client_can_fetch_the_member_list(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1) as (one,):
+    async with PeerGroup(tmp_path, 1) as (one,):
         cluster = await TcpNetwork().fetch_cluster(one.url)
         assert cluster == Cluster(CLUSTER, (one.member(),))
     with pytest.raises(ConnectionRefusedError):
@@ -372,17 +372,19 @@ async def test_any_client_can_fetch_the_member_list(tmp_path: Path) -> None:
 
 @on_a_loop
 async def test_identified_requester_also_gets_its_join_status(tmp_path: Path) -> None:
-    async def place(asker: int) -> Place:
-        return Place(Standing.LET_IN, asker, 3)
+    async def join_status(requester_id: int) -> JoinStatus:
+        return JoinStatus(JoinState.ADMITTED, requester_id, 3)
 
-    station = Station(1, tmp_path)
-    station.local = dataclasses.replace(station.local, place=place)
+    station = PeerHarness(1, tmp_path)
+    station.local = dataclasses.replace(station.local, join_status=join_status)
     station.peers = Peers(station.local, station.network)
     await station.peers.start()
     network = TcpNetwork()
-    told = await network.fetch_cluster(station.url, 2**63 + 7)
-    assert told == Cluster(CLUSTER, (station.member(),), Place(Standing.LET_IN, 2**63 + 7, 3))
-    assert (await network.fetch_cluster(station.url)).place is None
+    reported = await network.fetch_cluster(station.url, 2**63 + 7)
+    assert reported == Cluster(
+        CLUSTER, (station.member(),), JoinStatus(JoinState.ADMITTED, 2**63 + 7, 3)
+    )
+    assert (await network.fetch_cluster(station.url)).join_status is None
     await station.peers.stop()
 
 
@@ -391,29 +393,29 @@ async def test_waiting_member_responds_only_to_other_empty_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "QUIET_START_S", 0.0)
-    asked: list[int] = []
+    requesters: list[int] = []
 
-    def answer(asker: int) -> Cluster:
-        asked.append(asker)
-        return Cluster(CLUSTER, (), Place(Standing.EMPTY))
+    def answer(requester_id: int) -> Cluster:
+        requesters.append(requester_id)
+        return Cluster(CLUSTER, (), JoinStatus(JoinState.EMPTY))
 
-    early, running = Station(1, tmp_path), Station(2, tmp_path)
+    early, running = PeerHarness(1, tmp_path), PeerHarness(2, tmp_path)
     port = await early.network.wait(early.local.config, answer)
     with pytest.raises(OSError, match="in use by another process"):
         await early.network.wait(early.local.config, answer)
-    told = await TcpNetwork().fetch_cluster(early.url, 77)
-    assert (told.place, asked) == (Place(Standing.EMPTY), [77])
-    for asker in (ANYBODY, WHO_LEADS):
+    reported = await TcpNetwork().fetch_cluster(early.url, 77)
+    assert (reported.join_status, requesters) == (JoinStatus(JoinState.EMPTY), [77])
+    for requester_id in (MEMBERS_QUERY, LEADER_QUERY):
         with pytest.raises(ConnectionError):
-            await TcpNetwork().fetch_cluster(early.url, asker)
+            await TcpNetwork().fetch_cluster(early.url, requester_id)
     await running.peers.start()
-    introduce(running, early)
-    await until(lambda: running.unreachable or running.peers._links[1]._troubles)
-    assert "this member has not begun yet" in str(running.peers._links[1]._troubles)
+    add_peers(running, early)
+    await until(lambda: running.unreachable or running.peers._links[1]._logged_errors)
+    assert "this member has not begun yet" in str(running.peers._links[1]._logged_errors)
     await port.stop()
     await early.peers.start()  # Immediately, on the same port.
     await until(lambda: running.peers.active_since(1))
-    assert asked == [77]
+    assert requesters == [77]
     await running.peers.stop()
     await early.peers.stop()
 
@@ -445,7 +447,7 @@ async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server.load_cert_chain(certificate, key)
     client = ssl.create_default_context(cafile=str(certificate))
-    async with Town(tmp_path, 1, 2, scheme="https", server_tls=server, client_tls=client) as (
+    async with PeerGroup(tmp_path, 1, 2, scheme="https", server_tls=server, client_tls=client) as (
         one,
         two,
     ):
@@ -460,13 +462,13 @@ async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
 
 @on_a_loop
 async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> None:
-    ca = Authority(tmp_path)
+    ca = CertificateAuthority(tmp_path)
     settings = settings_of(ca, ca.issue("member"), prefix="peer-", checks_addresses=True)
     security = Security(None, settings)
     await security.open()
-    tls: dict[str, Any] = {"client_tls": security.caller()}
-    tls["server_tls"] = security.members(PLAIN_ANSWER)
-    async with Town(tmp_path, 1, 2, scheme="https", **tls) as (one, two):
+    tls: dict[str, Any] = {"client_tls": security.dialer()}
+    tls["server_tls"] = security.members(TLS_REQUIRED_FRAME)
+    async with PeerGroup(tmp_path, 1, 2, scheme="https", **tls) as (one, two):
         one.peers.send(2, [append(1, 2, 3_000_000)])
         await until(lambda: two.messages())
         assert await one.peers.call(2, "echo", b"x", 5.0) == b"xx"
@@ -474,7 +476,7 @@ async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> 
         assert await one.peers.send_snapshot(2, announcement(), path)
         with pytest.raises(ConnectionError, match="must begin with https://"):
             await TcpNetwork().fetch_cluster(one.url.replace("https", "http"))
-    async with Town(tmp_path, 3) as (plain,):
+    async with PeerGroup(tmp_path, 3) as (plain,):
         with pytest.raises(ConnectionError, match="is TLS enabled"):
             await TcpNetwork(**tls).fetch_cluster(plain.url.replace("http", "https"))
     await security.close()

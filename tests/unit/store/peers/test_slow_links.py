@@ -15,8 +15,8 @@ from kvstore.store.peers.wire import Purpose
 from raft.messages import Append, Heartbeat
 from tests.support.proxy import Cut, PeerProxy, Rules
 from tests.unit.store.peers.stations import (
-    Station,
-    Town,
+    PeerGroup,
+    PeerHarness,
     announcement,
     append,
     heartbeat,
@@ -35,7 +35,7 @@ def proxy() -> Iterator[PeerProxy]:
         yield proxy
 
 
-async def slow_down(proxy: PeerProxy, one: Station, two: Station) -> None:
+async def slow_down(proxy: PeerProxy, one: PeerHarness, two: PeerHarness) -> None:
     """Limits the link from `one` to `two` to `BYTES_PER_S`."""
     await until(lambda: (one.number, Purpose.BULK) in two.peers._inbound)
     proxy.set(str(one.number), str(two.number), Rules(bytes_per_s=BYTES_PER_S))
@@ -45,7 +45,7 @@ async def slow_down(proxy: PeerProxy, one: Station, two: Station) -> None:
 async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
     tmp_path: Path, proxy: PeerProxy
 ) -> None:
-    async with Town(tmp_path, 1, 2, proxy=proxy) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         before = one.peers.active_since(2)
         message = append(1, 2, 4_000_000)
@@ -73,7 +73,7 @@ async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
 ) -> None:
     monkeypatch.setattr(lane, "PING_S", 0.1)
     monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.8)
-    async with Town(tmp_path, 1, 2, proxy=proxy) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         one.peers.send(2, [append(1, 2, 3_000_000)])
         await until(two.messages)
@@ -87,7 +87,7 @@ async def test_dead_link_is_detected_while_a_large_entry_is_in_flight(
 ) -> None:
     monkeypatch.setattr(lane, "PING_S", 0.1)
     monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.8)
-    async with Town(tmp_path, 1, 2, proxy=proxy) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         one.peers.send(2, [append(1, 2, 5_000_000)])
         await asyncio.sleep(1)
@@ -103,7 +103,7 @@ async def test_dead_link_is_detected_while_a_large_entry_is_in_flight(
 async def test_bulk_connection_is_reestablished_independently(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         inbound = await until(lambda: two.peers._inbound.get((1, Purpose.BULK)))
         before = one.peers.active_since(2)
         inbound.abort("cut")
@@ -124,7 +124,7 @@ async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
         SNAPSHOT = 2
 
     monkeypatch.setattr(server, "Purpose", OldPurpose)
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         sent = [append(1, 2, 300_000, index) for index in range(1, 20)]
         one.peers.send(2, [heartbeat(1, 2), *sent])
         await until(lambda: len(two.messages()) == 20)
@@ -140,7 +140,7 @@ async def test_snapshot_transfer_does_not_time_out_on_a_slow_link(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_IDLE_S", 0.8)
-    async with Town(tmp_path, 1, 2, proxy=proxy) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))

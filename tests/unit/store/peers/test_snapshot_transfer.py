@@ -12,12 +12,12 @@ import pytest
 
 from kvstore.store.machine import Member
 from kvstore.store.peers import snapshot_transfer, wire
-from kvstore.store.peers.wire import Kind
+from kvstore.store.peers.wire import FrameKind
 from raft.messages import to_wire
 from tests.unit.store.peers.stations import (
     CLUSTER,
-    Station,
-    Town,
+    PeerGroup,
+    PeerHarness,
     announcement,
     heartbeat,
     hello,
@@ -29,13 +29,13 @@ from tests.unit.store.peers.stations import (
 )
 
 
-def files(station: Station) -> Sequence[str]:
+def files(station: PeerHarness) -> Sequence[str]:
     return sorted(os.listdir(station.directory)) if station.directory.exists() else []
 
 
 @on_a_loop
 async def test_large_snapshot_arrives_intact_while_messages_flow(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", 24 * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         beats = 0
@@ -54,7 +54,7 @@ async def test_large_snapshot_arrives_intact_while_messages_flow(tmp_path: Path)
 
 @on_a_loop
 async def test_snapshot_transfer_is_rate_limited(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, _two):
+    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, _two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
         started = asyncio.get_running_loop().time()
         assert await one.peers.send_snapshot(2, announcement(), path)
@@ -66,7 +66,7 @@ async def test_snapshot_transfer_is_rate_limited(tmp_path: Path) -> None:
 async def test_corrupt_or_foreign_snapshot_is_rejected(
     damage: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         cluster_id = 0xBAD if damage == "foreign" else CLUSTER
         path = snapshot_file(tmp_path / "out", 1024**2, cluster_id)
         data = bytearray(path.read_bytes())
@@ -87,7 +87,7 @@ async def test_corrupt_or_foreign_snapshot_is_rejected(
 
 @on_a_loop
 async def test_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2) as (one, two):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         await until(lambda: files(two))
@@ -100,7 +100,7 @@ async def test_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
 
 @on_a_loop
 async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
         first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         await until(lambda: files(two))
@@ -113,7 +113,7 @@ async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Pat
 
 @on_a_loop
 async def test_a_second_sender_waits_until_the_first_is_done(tmp_path: Path) -> None:
-    async with Town(tmp_path, 1, 2, 3, snapshot_bytes_per_s=8 * 1024**2) as (one, two, three):
+    async with PeerGroup(tmp_path, 1, 2, 3, snapshot_bytes_per_s=8 * 1024**2) as (one, two, three):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
         first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         await until(lambda: files(two))
@@ -130,21 +130,23 @@ async def test_idle_sender_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_IDLE_S", 0.1)
-    async with Town(tmp_path, 1, 2) as (_one, two):
-        announce = wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 1000)
-        answer, writer = await raw(two, hello(1, 2, purpose=2) + announce)
+    async with PeerGroup(tmp_path, 1, 2) as (_one, two):
+        announce = wire.frame(FrameKind.SNAPSHOT, to_wire(announcement()), 1000)
+        response, writer = await raw(two, hello(1, 2, purpose=2) + announce)
         writer.close()
-        assert answer.endswith(wire.frame(Kind.RECEIVED, False, "the sender stopped responding"))
+        assert response.endswith(
+            wire.frame(FrameKind.RECEIVED, False, "the sender stopped responding")
+        )
         assert files(two) == []
 
 
 SNAPSHOT_GARBAGE = {
-    "no announcement": wire.frame(Kind.CHUNK, 0, b""),
-    "another message": wire.frame(Kind.SNAPSHOT, to_wire(heartbeat(1, 2)), 10),
-    "another sender": wire.frame(Kind.SNAPSHOT, to_wire(announcement(3)), 10),
-    "no size": wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 0),
-    "longer": wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 1)
-    + wire.frame(Kind.CHUNK, 0xE3069283, b"123456789"),
+    "no announcement": wire.frame(FrameKind.CHUNK, 0, b""),
+    "another message": wire.frame(FrameKind.SNAPSHOT, to_wire(heartbeat(1, 2)), 10),
+    "another sender": wire.frame(FrameKind.SNAPSHOT, to_wire(announcement(3)), 10),
+    "no size": wire.frame(FrameKind.SNAPSHOT, to_wire(announcement()), 0),
+    "longer": wire.frame(FrameKind.SNAPSHOT, to_wire(announcement()), 1)
+    + wire.frame(FrameKind.CHUNK, 0xE3069283, b"123456789"),
 }
 
 
@@ -153,9 +155,9 @@ SNAPSHOT_GARBAGE = {
 async def test_malformed_transfer_leaves_no_file(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (_one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (_one, two):
         try:
-            _answer, writer = await raw(two, hello(1, 2, purpose=2) + SNAPSHOT_GARBAGE[name])
+            _response, writer = await raw(two, hello(1, 2, purpose=2) + SNAPSHOT_GARBAGE[name])
         except ConnectionResetError:
             pass
         else:
@@ -169,29 +171,29 @@ async def test_malformed_transfer_leaves_no_file(
 async def test_chunk_checksum_mismatch_is_reported_on_both_sides(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Town(tmp_path, 1, 2) as (_one, two):
-        announce = wire.frame(Kind.SNAPSHOT, to_wire(announcement()), 9)
-        piece = wire.frame(Kind.CHUNK, 0xE3069284, b"123456789")
-        answer, writer = await raw(two, hello(1, 2, purpose=2) + announce + piece)
+    async with PeerGroup(tmp_path, 1, 2) as (_one, two):
+        announce = wire.frame(FrameKind.SNAPSHOT, to_wire(announcement()), 9)
+        chunk = wire.frame(FrameKind.CHUNK, 0xE3069284, b"123456789")
+        response, writer = await raw(two, hello(1, 2, purpose=2) + announce + chunk)
         writer.close()
-        told = "a chunk has a wrong checksum"
-        assert answer.endswith(wire.frame(Kind.RECEIVED, False, told))
-        assert lines(caplog, told)
+        reason = "a chunk has a wrong checksum"
+        assert response.endswith(wire.frame(FrameKind.RECEIVED, False, reason))
+        assert lines(caplog, reason)
         await until(lambda: two.peers._reception is None)
 
 
 @on_a_loop
 async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Path) -> None:
     logging.getLogger("kvstore.store.peers").setLevel(logging.DEBUG)
-    town = Town(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2)
-    async with town as (one, two):
+    group = PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2)
+    async with group as (one, two):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
-        asking = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
+        pending_call = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
         one.peers.update([two.member(), Member(3, "m3", ("http://127.0.0.1:1",))])
-        await until(lambda: files(two) and two.asked)
+        await until(lambda: files(two) and two.requests)
     with pytest.raises(ConnectionError):
-        await asking
+        await pending_call
     await asyncio.gather(sending, return_exceptions=True)
     assert files(two) == []
     others = asyncio.all_tasks() - {asyncio.current_task()}

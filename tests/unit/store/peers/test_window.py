@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.store.peers.limits import TAKEN_REPORT_BYTES, UNDER_WAY_BYTES, UNDER_WAY_S
+from kvstore.store.peers.limits import ACK_BYTES, TARGET_DELAY_S, WINDOW_BYTES
 from kvstore.store.peers.window import Window
 
 PACKET_BYTES = 1460
@@ -37,7 +37,7 @@ class Link:
 
     def _send(self, number: int) -> None:
         window = self.windows[number]
-        while (room := window.room()) > 0:
+        while (room := window.available()) > 0:
             window.sent(room, self.now)
             while room > 0:
                 size = min(room, PACKET_BYTES)
@@ -45,7 +45,7 @@ class Link:
                 self._sent[number] += size
                 self._free_at = max(self._free_at, self.now) + size / self.bytes_per_s
                 self._events.append((self._free_at + self.delay_s, number, self._sent[number]))
-        window.is_short()
+        window.mark_limited()
 
     def run(self, seconds: float) -> None:
         """Advances the simulation by `seconds`."""
@@ -55,9 +55,9 @@ class Link:
             self.now, number, total = self._events.pop(0)
             self.taken[number] = total
             self.delays.append(max(0.0, self._free_at - self.now))
-            if total - self._reported[number] >= TAKEN_REPORT_BYTES:
+            if total - self._reported[number] >= ACK_BYTES:
                 self._reported[number] = total
-                self.windows[number].taken(total, self.now + self.delay_s)
+                self.windows[number].acknowledge(total, self.now + self.delay_s)
                 self._send(number)
         self.now = until
 
@@ -71,7 +71,7 @@ def test_link_is_saturated_with_low_queueing_delay(bytes_per_s: float, delay_s: 
     before = link.taken[0]
     link.run(5)
     assert link.taken[0] - before > 0.98 * 5 * bytes_per_s
-    assert max(link.delays) < 1.6 * UNDER_WAY_S
+    assert max(link.delays) < 1.6 * TARGET_DELAY_S
 
 
 def test_connections_share_a_link_equally() -> None:
@@ -96,7 +96,7 @@ def test_window_adapts_when_the_link_slows_down_and_recovers() -> None:
     link.run(20)
     link.delays = []
     link.run(3)
-    assert max(link.delays) < 1.3 * UNDER_WAY_S
+    assert max(link.delays) < 1.3 * TARGET_DELAY_S
     link.bytes_per_s = 2e7
     link.run(3)
     before = link.taken[0]
@@ -109,17 +109,17 @@ def test_occasional_small_messages_do_not_shrink_the_window() -> None:
     for second in range(1000):
         window.sent(1000, second)
         if second % 17 == 16:
-            window.taken((second + 1) * 1000, second)
-    assert window.size_bytes == UNDER_WAY_BYTES[1]
+            window.acknowledge((second + 1) * 1000, second)
+    assert window.size_bytes == WINDOW_BYTES[1]
 
 
 def test_unacknowledged_tail_does_not_block_sending() -> None:
     window = Window()
     sent_bytes = 0
     for second in range(0, 1000, 10):
-        window.sent(room := window.room(), second)
+        window.sent(room := window.available(), second)
         # Everything but the tail is acknowledged, each time with a long delay.
         sent_bytes += room
-        window.taken(sent_bytes - TAKEN_REPORT_BYTES + 1, second + 9)
-        assert window.room() >= TAKEN_REPORT_BYTES
-    assert window.size_bytes <= 1.2 * UNDER_WAY_BYTES[0]
+        window.acknowledge(sent_bytes - ACK_BYTES + 1, second + 9)
+        assert window.available() >= ACK_BYTES
+    assert window.size_bytes <= 1.2 * WINDOW_BYTES[0]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvstore.store.machine import Member
 from kvstore.store.node.transport import Cluster
 from kvstore.store.peers import wire
-from kvstore.store.peers.wire import FrameError, FrameReader, Hello, Kind
+from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, Hello
 from raft.messages import Append, to_wire
 from raft.types import Entry
 
@@ -21,19 +21,19 @@ FIELDS = st.lists(U64 | st.binary(max_size=40) | st.text(max_size=10) | st.boole
 URLS = st.lists(st.text(max_size=20), max_size=3).map(tuple)
 
 
-def read_all(reader: FrameReader, pieces: list[bytes]) -> list[tuple[int, list[Any]]]:
-    return [wire.unpack(packed) for piece in pieces for packed in reader.feed(piece)]
+def read_all(reader: FrameReader, chunks: list[bytes]) -> list[tuple[int, list[Any]]]:
+    return [wire.unpack(packed) for chunk in chunks for packed in reader.feed(chunk)]
 
 
-@given(st.lists(st.tuples(st.sampled_from(Kind), FIELDS), max_size=5), st.data())
+@given(st.lists(st.tuples(st.sampled_from(FrameKind), FIELDS), max_size=5), st.data())
 def test_frames_round_trip_under_any_fragmentation(
-    frames: list[tuple[Kind, list[Any]]], data: st.DataObject
+    frames: list[tuple[FrameKind, list[Any]]], data: st.DataObject
 ) -> None:
     stream = b"".join(wire.frame(kind, *fields) for kind, fields in frames)
     expected = [(int(kind), fields) for kind, fields in frames]
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=6)))
-    pieces = [stream[a:b] for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True)]
-    assert read_all(FrameReader(1 << 20), pieces) == expected
+    chunks = [stream[a:b] for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True)]
+    assert read_all(FrameReader(1 << 20), chunks) == expected
     single_bytes = [stream[at : at + 1] for at in range(len(stream))]
     assert read_all(FrameReader(1 << 20), single_bytes) == expected
 
@@ -44,9 +44,9 @@ def test_cached_entry_encoding_produces_identical_frames() -> None:
     for entries in (one, one, two, [], one):
         for to in (2, 3):
             message = Append(1, to, 1, 4, 1, 4, entries)
-            plain = wire.frame(Kind.MESSAGES, [to_wire(message)])
+            plain = wire.frame(FrameKind.MESSAGES, [to_wire(message)])
             assert frames.frame([message]) == plain
-            both = wire.frame(Kind.MESSAGES, [to_wire(message), to_wire(message)])
+            both = wire.frame(FrameKind.MESSAGES, [to_wire(message), to_wire(message)])
             assert frames.frame([message, message]) == both
 
 
@@ -75,11 +75,11 @@ def test_arbitrary_fields_are_parsed_or_rejected(read: Any, fields: list[Any]) -
 
 
 def test_incomplete_frames_are_buffered() -> None:
-    whole = wire.frame(Kind.PING, 7)
+    encoded = wire.frame(FrameKind.PING, 7)
     reader = FrameReader(100)
-    assert read_all(reader, [whole[:-1]]) == []
-    assert read_all(reader, [whole[-1:] + whole[:2]]) == [(Kind.PING, [7])]
-    assert read_all(reader, [whole[2:]]) == [(Kind.PING, [7])]
+    assert read_all(reader, [encoded[:-1]]) == []
+    assert read_all(reader, [encoded[-1:] + encoded[:2]]) == [(FrameKind.PING, [7])]
+    assert read_all(reader, [encoded[2:]]) == [(FrameKind.PING, [7])]
 
 
 def test_oversized_length_is_rejected_before_buffering() -> None:
@@ -94,7 +94,7 @@ def test_oversized_length_is_rejected_before_buffering() -> None:
 def test_oversized_frame_is_not_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "FRAME_BYTES_MAX", 1000)
     with pytest.raises(FrameError, match="CALL frame of"):
-        wire.frame(Kind.CALL, 1, "m", b"x" * 1000)
+        wire.frame(FrameKind.CALL, 1, "m", b"x" * 1000)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_hello_round_trips(
 ) -> None:
     hello = Hello(wire.VERSION, purpose, cluster_id, sender, target, urls)
     ((kind, fields),) = read_all(FrameReader(4096), [wire.hello_frame(hello)])
-    assert kind == Kind.HELLO
+    assert kind == FrameKind.HELLO
     assert wire.read_hello(fields) == hello
 
 
@@ -133,16 +133,16 @@ def test_only_the_version_is_parsed_from_a_hello_of_another_version() -> None:
 def test_cluster_round_trips(cluster_id: int, members: list[Member]) -> None:
     cluster = Cluster(cluster_id, tuple(members))
     ((kind, fields),) = read_all(FrameReader(1 << 16), [wire.cluster_frame(cluster)])
-    assert kind == Kind.CLUSTER
+    assert kind == FrameKind.CLUSTER
     assert wire.read_cluster(fields) == cluster
 
 
 def test_frame_starts_with_length_and_checksum() -> None:
-    whole = wire.frame(Kind.PONG, 3)
-    assert whole == bytes.fromhex("00000003e3b28bdc") + msgpack.packb([8, 3])
+    encoded = wire.frame(FrameKind.PONG, 3)
+    assert encoded == bytes.fromhex("00000003e3b28bdc") + msgpack.packb([8, 3])
 
 
-def frames_before_the_damage(stream: bytes) -> list[bytes]:
+def frames_before_corruption(stream: bytes) -> list[bytes]:
     found: list[bytes] = []
     try:
         # Append one at a time to retain the frames accepted before an error.
@@ -154,19 +154,22 @@ def frames_before_the_damage(stream: bytes) -> list[bytes]:
 
 
 def test_bit_flip_never_produces_a_valid_frame() -> None:
-    whole = wire.frame(Kind.MESSAGES, [[1, 2, 3, [[7, 2, 0, b"value"], [8, 2, 0, b""]]]])
-    for bit in range(8 * len(whole)):
-        damaged = bytearray(whole)
-        damaged[bit // 8] ^= 1 << bit % 8
+    encoded = wire.frame(FrameKind.MESSAGES, [[1, 2, 3, [[7, 2, 0, b"value"], [8, 2, 0, b""]]]])
+    for bit in range(8 * len(encoded)):
+        corrupted = bytearray(encoded)
+        corrupted[bit // 8] ^= 1 << bit % 8
         # Pad the stream so that an increased length can still be satisfied.
-        assert frames_before_the_damage(bytes(damaged) + bytes(1 << 16)) == [], bit
+        assert frames_before_corruption(bytes(corrupted) + bytes(1 << 16)) == [], bit
 
 
 def test_lost_or_duplicated_bytes_never_produce_a_new_frame() -> None:
-    first, second = wire.frame(Kind.CALL, 1, "m", b"abc"), wire.frame(Kind.CALL, 2, "m", b"abd")
+    first, second = (
+        wire.frame(FrameKind.CALL, 1, "m", b"abc"),
+        wire.frame(FrameKind.CALL, 2, "m", b"abd"),
+    )
     stream = first + second
     sent = {first[8:], second[8:]}
     for start in range(len(first)):
         for end in range(start + 1, len(stream)):
-            for damaged in (stream[:start] + stream[end:], stream[:end] + stream[start:]):
-                assert sent.issuperset(frames_before_the_damage(damaged)), (start, end)
+            for corrupted in (stream[:start] + stream[end:], stream[:end] + stream[start:]):
+                assert sent.issuperset(frames_before_corruption(corrupted)), (start, end)

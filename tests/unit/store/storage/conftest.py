@@ -38,14 +38,14 @@ def engine(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def store(engine: str, disk: Disk, tmp_path: Path) -> Iterator[Store]:
-    made: Store
+    opened: Store
     if engine.startswith("lmdb"):
         if engine == "lmdb-1.0":
             begin_file(tmp_path / "store.mdb", 1)
-        made = LmdbStore(tmp_path / "store.mdb", TABLES, map_bytes=64 * 1024**2)
+        opened = LmdbStore(tmp_path / "store.mdb", TABLES, map_bytes=64 * 1024**2)
     elif engine == "simulated":
-        made = SimStoreEngine(cast("DiskSession", disk)).open(tmp_path / "store.mdb", TABLES)
+        opened = SimStoreEngine(cast("DiskSession", disk)).open(tmp_path / "store.mdb", TABLES)
     else:
-        made = MemoryStore(TABLES)
-    yield made
-    made.close()
+        opened = MemoryStore(TABLES)
+    yield opened
+    opened.close()

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.store.storage.disk import File
-from kvstore.store.storage.errors import DiskFailed
+from kvstore.store.storage.errors import DiskError
 
 SECTOR_BYTES = 512
 
@@ -72,14 +72,14 @@ class FakeDisk:
         self.crash_at = -1
         """The step (write, sync, create, …) before which to crash."""
         self.fail_at = -1
-        """The step that raises DiskFailed."""
+        """The step that raises DiskError."""
 
     def step(self, action: str, path: Path) -> None:
         if self.steps == self.crash_at:
             raise Crashed
         self.steps += 1
         if self.steps - 1 == self.fail_at:
-            raise DiskFailed(action, path, "made to fail")
+            raise DiskError(action, path, "made to fail")
 
     def create(self, path: Path, size_bytes: int = 0) -> File:
         self.step("create", path)
@@ -95,10 +95,10 @@ class FakeDisk:
         return FakeFile(self, path, self._names[path])
 
     @property
-    def gently(self) -> FakeDisk:
+    def throttled(self) -> FakeDisk:
         return self
 
-    def end_bulk(self) -> None:
+    def cancel_bulk_io(self) -> None:
         """Does nothing, because this disk is never throttled."""
 
     def detach(self, path: Path) -> Callable[[], None]:
@@ -146,10 +146,10 @@ class FakeDisk:
         """Loses unsynced data: all, none, a suffix, or arbitrary sectors of arbitrary writes."""
         self.crash_at = self.fail_at = -1
         names = dict(self._durable_names)
-        for change in _kept(self._unsynced_names, choose):
+        for change in _surviving(self._unsynced_names, choose):
             _apply(names, *change)
         for inode in {id(inode): inode for inode in names.values()}.values():
-            for offset, data in _kept(inode.unsynced, choose):
+            for offset, data in _surviving(inode.unsynced, choose):
                 _write_some_sectors(inode.durable, offset, data, choose)
             inode.unsynced.clear()
             inode.content = bytearray(inode.durable)
@@ -163,7 +163,7 @@ class FakeDisk:
         self._unsynced_names.append(change)
 
 
-def _kept(unsynced: list[T], choose: Choose) -> list[T]:
+def _surviving(unsynced: list[T], choose: Choose) -> list[T]:
     """Chooses the unsynced operations that reached the device, preserving their order."""
     how = choose(4)
     if how == 0:

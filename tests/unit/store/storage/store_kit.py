@@ -64,9 +64,9 @@ def keys_of(store: Store, table: str, *bounds: bytes, reverse: bool = False) -> 
         txn.close()
 
 
-def open_image(store: Store, pieces: list[bytes], tmp_path: Path) -> Store:
+def open_image(store: Store, chunks: list[bytes], tmp_path: Path) -> Store:
     if isinstance(store, MemoryStore):
-        return MemoryStore.from_image(TABLES, pieces)
+        return MemoryStore.from_image(TABLES, chunks)
     path = tmp_path / "copy.mdb"
-    path.write_bytes(b"".join(pieces))
+    path.write_bytes(b"".join(chunks))
     return LmdbStore(path, TABLES, map_bytes=64 * 1024**2)

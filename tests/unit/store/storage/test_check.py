@@ -12,7 +12,7 @@ from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.layout import Layout, StoreMark
 from kvstore.store.storage.lmdb_store import LmdbStore, tail_name
-from kvstore.store.storage.sealed import seal, table_seed
+from kvstore.store.storage.sealed import append_checksum, table_seed
 from kvstore.store.storage.snapshot import SnapshotHeader, write_snapshot
 from kvstore.store.storage.store import TableSpec
 from kvstore.store.storage.wal import Wal, WalIdentity
@@ -69,7 +69,7 @@ def contents(layout: Layout) -> dict[Path, tuple[bytes, int]]:
 def test_valid_directory_is_clean_and_unmodified(layout: Layout, engine: str) -> None:
     before = contents(layout)
     report = check_data_dir(layout.data_dir)
-    assert report.clean, report.findings
+    assert report.clean, report.problems
     assert any("entries" in note and "commit 40" in note for note in report.notes)
     assert any("entry 20" in note for note in report.notes)
     assert any("table keys" in note for note in report.notes)
@@ -89,8 +89,8 @@ def test_corrupt_log_is_reported(layout: Layout) -> None:
     flip(path, 700)
     before = contents(layout)
     report = check_data_dir(layout.data_dir)
-    assert len(report.findings) == 1
-    assert f"{path} is corrupt at byte 512" in report.findings[0].message
+    assert len(report.problems) == 1
+    assert f"{path} is corrupt at byte 512" in report.problems[0].message
     assert contents(layout) == before
 
 
@@ -132,16 +132,16 @@ def test_corrupt_snapshot_and_resulting_gap_are_reported(layout: Layout) -> None
     path = next(layout.snap.iterdir())
     flip(path, 1000)
     report = check_data_dir(layout.data_dir)
-    assert [str(path) in finding.where for finding in report.findings] == [True, False]
-    assert "entries are missing" in report.findings[1].message
+    assert [str(path) in finding.location for finding in report.problems] == [True, False]
+    assert "entries are missing" in report.problems[1].message
 
 
 def test_corrupt_store_is_reported(layout: Layout) -> None:
     at = layout.store.read_bytes().index(b"payload")
     flip(layout.store, at)
     report = check_data_dir(layout.data_dir)
-    assert len(report.findings) == 1
-    assert "table keys, key " in report.findings[0].where
+    assert len(report.problems) == 1
+    assert "table keys, key " in report.problems[0].location
 
 
 def test_truncated_store_is_reported(layout: Layout) -> None:
@@ -151,7 +151,7 @@ def test_truncated_store_is_reported(layout: Layout) -> None:
     os.truncate(layout.store, end)
     assert check_data_dir(layout.data_dir).clean, "the space after the last page is unused"
     os.truncate(layout.store, end - 1)
-    (finding,) = check_data_dir(layout.data_dir).findings
+    (finding,) = check_data_dir(layout.data_dir).problems
     assert f"the file has {end - 1} bytes of {end}" in finding.message
 
 
@@ -160,10 +160,10 @@ def test_long_key_node_without_pointer_is_reported(layout: Layout) -> None:
     tail = env.open_db(tail_name("keys").encode())
     with env.begin(write=True) as txn:
         key = b"\0"
-        txn.put(key, seal(table_seed("keys/tail"), key, (9).to_bytes(8, "big")), db=tail)
+        txn.put(key, append_checksum(table_seed("keys/tail"), key, (9).to_bytes(8, "big")), db=tail)
     env.close()
     report = check_data_dir(layout.data_dir)
-    assert ["9 long-key nodes but 3 pointers" in f.message for f in report.findings] == [True]
+    assert ["9 long-key nodes but 3 pointers" in f.message for f in report.problems] == [True]
 
 
 def test_store_that_will_be_rebuilt_is_not_checked(layout: Layout) -> None:
@@ -179,13 +179,13 @@ def test_store_that_will_be_rebuilt_is_not_checked(layout: Layout) -> None:
 def test_file_that_is_not_a_store_is_reported(layout: Layout) -> None:
     layout.store.write_bytes(b"nonsense" * 1024)
     report = check_data_dir(layout.data_dir)
-    assert ["page structure" in finding.message for finding in report.findings] == [True]
+    assert ["page structure" in finding.message for finding in report.problems] == [True]
 
 
 def test_directory_in_use_is_rejected(layout: Layout) -> None:
     lock = layout.lock()
     report = check_data_dir(layout.data_dir)
-    assert ["in use by process" in finding.message for finding in report.findings] == [True]
+    assert ["in use by process" in finding.message for finding in report.problems] == [True]
     lock.release()
     assert check_data_dir(layout.data_dir).clean
 
@@ -195,8 +195,8 @@ def test_missing_directory_and_log_are_reported(layout: Layout, tmp_path: Path) 
     for path in layout.wal.iterdir():
         path.unlink()
     report = check_data_dir(layout.data_dir)
-    assert ["no log segment" in finding.message for finding in report.findings] == [True]
-    layout.beginning.touch()
+    assert ["no log segment" in finding.message for finding in report.problems] == [True]
+    layout.bootstrap_marker.touch()
     report = check_data_dir(layout.data_dir)
     assert report.clean
     assert any("the first start was interrupted" in note for note in report.notes)

@@ -11,8 +11,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.disk import OsDisk, make_directory
-from kvstore.store.storage.errors import CopyStopped, DiskFailed
-from kvstore.store.storage.limits import GENTLE_FREE_BYTES, GENTLE_READ_BYTES, GENTLE_WRITE_BYTES
+from kvstore.store.storage.errors import CopyCanceledError, DiskError
+from kvstore.store.storage.limits import (
+    THROTTLED_FREE_BYTES,
+    THROTTLED_READ_BYTES,
+    THROTTLED_WRITE_BYTES,
+)
 
 
 @pytest.fixture
@@ -52,7 +56,7 @@ def test_creating_file_on_full_disk_fails(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "posix_fallocate", refuse)
-    with pytest.raises(DiskFailed, match="reserving 100 bytes failed: No space left") as caught:
+    with pytest.raises(DiskError, match="reserving 100 bytes failed: No space left") as caught:
         disk.create(tmp_path / "f", 100)
     assert caught.value.errno == errno.ENOSPC
     assert "Check the disk" in str(caught.value)
@@ -68,7 +72,7 @@ def test_partly_allocated_file_is_removed_on_full_disk(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "posix_fallocate", reserve_half)
-    with pytest.raises(DiskFailed, match="No space left"):
+    with pytest.raises(DiskError, match="No space left"):
         disk.create(tmp_path / "f", 100_000)
     assert list(tmp_path.iterdir()) == []
 
@@ -77,21 +81,21 @@ def test_partial_zero_fill_fails(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A segment shorter than its declared size is corrupt once another segment comes after it."""
-    pwrite, room = os.pwrite, 3 * 1024**2 + 100
+    pwrite, capacity = os.pwrite, 3 * 1024**2 + 100
 
     def refuse(fd: int, offset: int, size: int) -> None:
         raise OSError(errno.EOPNOTSUPP, "not here")
 
     def write(fd: int, data: bytes, at: int) -> int:
-        if at >= room:
+        if at >= capacity:
             raise OSError(errno.ENOSPC, "No space left on device")
-        return pwrite(fd, data[: room - at], at)
+        return pwrite(fd, data[: capacity - at], at)
 
     monkeypatch.setattr(os, "posix_fallocate", refuse)
     monkeypatch.setattr(os, "pwrite", write)
-    disk.create(tmp_path / "f", room).close()
-    with pytest.raises(DiskFailed, match="No space left"):
-        disk.create(tmp_path / "g", room + 400)
+    disk.create(tmp_path / "f", capacity).close()
+    with pytest.raises(DiskError, match="No space left"):
+        disk.create(tmp_path / "g", capacity + 400)
 
 
 def test_short_writes_and_reads_are_completed(
@@ -104,7 +108,7 @@ def test_short_writes_and_reads_are_completed(
     monkeypatch.setattr(os, "pread", lambda fd, size, at: pread(fd, min(size, 9), at))
     assert file.read_at(0, 1000) == bytes(3) + bytes(range(100))
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: 0)
-    with pytest.raises(DiskFailed, match="writing 1 bytes at byte 50"):
+    with pytest.raises(DiskError, match="writing 1 bytes at byte 50"):
         file.write_at(50, b"x")
     file.close()
 
@@ -128,7 +132,7 @@ def test_every_file_error_names_the_file(
 
     monkeypatch.setattr(os, call, fail)
     assert callable(use)
-    with pytest.raises(DiskFailed, match=r"failed: Input/output error \(file .*/f\)"):
+    with pytest.raises(DiskError, match=r"failed: Input/output error \(file .*/f\)"):
         use(file)
     monkeypatch.undo()
     file.close()
@@ -162,7 +166,7 @@ def test_directory_operations(disk: OsDisk, tmp_path: Path) -> None:
         lambda: disk.create(directory / "gone" / "file"),
         lambda: disk.open(directory, writable=True),
     ):
-        with pytest.raises(DiskFailed):
+        with pytest.raises(DiskError):
             failing()
 
 
@@ -207,20 +211,20 @@ def past_the_cache(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.usefixtures("past_the_cache")
 def test_throttled_io_reads_and_writes_same_data(tmp_path: Path) -> None:
-    gently = OsDisk().gently
-    data = os.urandom(3 * GENTLE_WRITE_BYTES + 17)
-    pages = memoryview(mmap.mmap(-1, GENTLE_WRITE_BYTES))
-    pages[:] = data[:GENTLE_WRITE_BYTES]
-    file = gently.create(tmp_path / "f")
+    throttled = OsDisk().throttled
+    data = os.urandom(3 * THROTTLED_WRITE_BYTES + 17)
+    pages = memoryview(mmap.mmap(-1, THROTTLED_WRITE_BYTES))
+    pages[:] = data[:THROTTLED_WRITE_BYTES]
+    file = throttled.create(tmp_path / "f")
     file.write_at(0, pages)
-    file.write_at(GENTLE_WRITE_BYTES, data[GENTLE_WRITE_BYTES:])
+    file.write_at(THROTTLED_WRITE_BYTES, data[THROTTLED_WRITE_BYTES:])
     assert file.read_at(0, len(data)) == data
-    assert file.read_at(7, 2 * GENTLE_READ_BYTES) == data[7 : 7 + 2 * GENTLE_READ_BYTES]
+    assert file.read_at(7, 2 * THROTTLED_READ_BYTES) == data[7 : 7 + 2 * THROTTLED_READ_BYTES]
     assert file.read_at(len(data) - 5, 100) == data[-5:]
-    assert file.read_at(len(data), GENTLE_READ_BYTES) == b""
+    assert file.read_at(len(data), THROTTLED_READ_BYTES) == b""
     file.datasync()
     file.close()
-    again = gently.open(tmp_path / "f")
+    again = throttled.open(tmp_path / "f")
     assert again.read_at(0, 2 * len(data)) == data
     again.close()
 
@@ -247,26 +251,26 @@ def test_throttled_writes_do_not_accumulate_in_page_cache(
 
     monkeypatch.setattr(os, "pwrite", pwrite)
     monkeypatch.setattr(os, "fdatasync", fdatasync)
-    file = OsDisk().gently.create(tmp_path / "f")
-    pages = memoryview(mmap.mmap(-1, 8 * GENTLE_WRITE_BYTES))
+    file = OsDisk().throttled.create(tmp_path / "f")
+    pages = memoryview(mmap.mmap(-1, 8 * THROTTLED_WRITE_BYTES))
     file.write_at(0, pages)
     file.close()
-    assert most <= GENTLE_WRITE_BYTES
+    assert most <= THROTTLED_WRITE_BYTES
 
 
 def test_bulk_io_is_canceled_at_shutdown(disk: OsDisk, tmp_path: Path) -> None:
-    gently = disk.gently
-    file = gently.create(tmp_path / "f")
-    file.write_at(0, bytes(3 * GENTLE_FREE_BYTES))
+    throttled = disk.throttled
+    file = throttled.create(tmp_path / "f")
+    file.write_at(0, bytes(3 * THROTTLED_FREE_BYTES))
     held = os.open(tmp_path / "f", os.O_RDONLY)
-    give_back = gently.detach(tmp_path / "f")
-    disk.end_bulk()
-    with pytest.raises(CopyStopped):
+    free_space = throttled.detach(tmp_path / "f")
+    disk.cancel_bulk_io()
+    with pytest.raises(CopyCanceledError):
         file.read_at(0, 1)
-    with pytest.raises(CopyStopped):
+    with pytest.raises(CopyCanceledError):
         file.write_at(0, b"x")
-    give_back()
-    assert os.fstat(held).st_size == 3 * GENTLE_FREE_BYTES
+    free_space()
+    assert os.fstat(held).st_size == 3 * THROTTLED_FREE_BYTES
     os.close(held)
     log = disk.create(tmp_path / "log")
     log.write_at(0, b"last words")
@@ -276,13 +280,13 @@ def test_bulk_io_is_canceled_at_shutdown(disk: OsDisk, tmp_path: Path) -> None:
 
 
 def test_detached_file_is_unlinked_and_freed_later(disk: OsDisk, tmp_path: Path) -> None:
-    (tmp_path / "f").write_bytes(bytes(3 * GENTLE_FREE_BYTES + 5))
+    (tmp_path / "f").write_bytes(bytes(3 * THROTTLED_FREE_BYTES + 5))
     held = os.open(tmp_path / "f", os.O_RDONLY)
-    give_back = disk.detach(tmp_path / "f")
+    free_space = disk.detach(tmp_path / "f")
     assert not disk.exists(tmp_path / "f")
-    assert os.fstat(held).st_size == 3 * GENTLE_FREE_BYTES + 5
-    give_back()
-    assert os.fstat(held).st_size < GENTLE_FREE_BYTES
+    assert os.fstat(held).st_size == 3 * THROTTLED_FREE_BYTES + 5
+    free_space()
+    assert os.fstat(held).st_size < THROTTLED_FREE_BYTES
     os.close(held)
     disk.detach(tmp_path / "f")()  # a missing file is a no-op
 
@@ -290,17 +294,17 @@ def test_detached_file_is_unlinked_and_freed_later(disk: OsDisk, tmp_path: Path)
 def test_detach_failure_names_operation(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "f").write_bytes(bytes(3 * GENTLE_FREE_BYTES))
+    (tmp_path / "f").write_bytes(bytes(3 * THROTTLED_FREE_BYTES))
 
     def refuse(*_: object) -> None:
         raise OSError(errno.EIO, "no")
 
     with monkeypatch.context() as broken:
         broken.setattr(os, "fsync", refuse)
-        with pytest.raises(DiskFailed, match="syncing the directory"):
+        with pytest.raises(DiskError, match="syncing the directory"):
             disk.detach(tmp_path / "f")
-    (tmp_path / "f").write_bytes(bytes(3 * GENTLE_FREE_BYTES))
-    give_back = disk.detach(tmp_path / "f")
+    (tmp_path / "f").write_bytes(bytes(3 * THROTTLED_FREE_BYTES))
+    free_space = disk.detach(tmp_path / "f")
     monkeypatch.setattr(os, "ftruncate", refuse)
-    with pytest.raises(DiskFailed, match="truncating to"):
-        give_back()
+    with pytest.raises(DiskError, match="truncating to"):
+        free_space()

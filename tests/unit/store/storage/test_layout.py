@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import DirectoryLocked
+from kvstore.store.storage.errors import DirectoryLockedError
 from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark, StoreTrust, boot_id
 
 from .fake_disk import Crashed, FakeDisk
@@ -42,7 +42,7 @@ def test_second_lock_is_rejected_and_names_holder(tmp_path: Path) -> None:
     )
     assert child.stdout is not None
     assert child.stdout.readline() == "locked\n"
-    with pytest.raises(DirectoryLocked, match=f"in use by process {child.pid}.*--data-dir"):
+    with pytest.raises(DirectoryLockedError, match=f"in use by process {child.pid}.*--data-dir"):
         layout.lock()
     assert DirectoryLock.holder(layout.lock_file) == str(child.pid)
     child.kill()
@@ -50,7 +50,7 @@ def test_second_lock_is_rejected_and_names_holder(tmp_path: Path) -> None:
     child.communicate()
     assert DirectoryLock.holder(layout.lock_file) is None
     lock = layout.lock()
-    with pytest.raises(DirectoryLocked):
+    with pytest.raises(DirectoryLockedError):
         layout.lock()
     lock.release()
     lock.release()
@@ -67,7 +67,7 @@ def test_marker_records_how_store_was_closed() -> None:
     assert mark.read() is StoreTrust.UNMARKED
     mark.set_in_use()
     assert mark.read() is StoreTrust.CACHED
-    assert StoreMark(disk, MARK, "cache-2").read() is StoreTrust.FORGOTTEN
+    assert StoreMark(disk, MARK, "cache-2").read() is StoreTrust.CACHE_LOST
     mark.set_clean()
     assert StoreMark(disk, MARK, "cache-2").read() is StoreTrust.CLEAN
     trusted = {trust for trust in StoreTrust if trust.is_trusted}
@@ -77,7 +77,7 @@ def test_marker_records_how_store_was_closed() -> None:
 def test_only_clean_store_is_trusted_without_cache_id() -> None:
     mark = StoreMark(FakeDisk(), MARK, "")
     mark.set_in_use()
-    assert mark.read() is StoreTrust.FORGOTTEN
+    assert mark.read() is StoreTrust.CACHE_LOST
     mark.set_clean()
     assert mark.read() is StoreTrust.CLEAN
 
@@ -119,10 +119,10 @@ def test_untrusted_store_is_quarantined(tmp_path: Path) -> None:
     disk = OsDisk()
     layout = Layout(tmp_path)
     layout.create(disk)
-    assert layout.set_store_aside(disk, "damaged") is None
+    assert layout.quarantine_store(disk, "damaged") is None
     layout.store.write_bytes(b"x")
     (layout.db / "store.mdb-lock").write_bytes(b"x")
-    aside = layout.set_store_aside(disk, "damaged")
+    aside = layout.quarantine_store(disk, "damaged")
     assert aside == layout.db / "store.mdb.damaged"
     assert disk.list(layout.db) == ["store.mdb.damaged"]
 

@@ -15,7 +15,7 @@ from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.host import OsHost
 from kvstore.store.storage import lmdb_engine
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import StoreCorrupt, StoreOfOtherEngine
+from kvstore.store.storage.errors import IncompatibleEngineError, StoreCorruptError
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
 
@@ -50,7 +50,7 @@ def test_a_file_is_opened_by_the_engine_that_wrote_it(tmp_path: Path, major: int
 
 @pytest.mark.parametrize("preferred", ["0", "1", "7"])
 def test_new_file_uses_oldest_engine_regardless_of_default(tmp_path: Path, preferred: str) -> None:
-    program = (
+    script = (
         "import sys; from pathlib import Path; "
         "from kvstore.store.storage.lmdb_store import LmdbStore; "
         "from kvstore.store.storage.store import TableSpec; "
@@ -59,7 +59,7 @@ def test_new_file_uses_oldest_engine_regardless_of_default(tmp_path: Path, prefe
     path = tmp_path / "store.mdb"
     env = os.environ | {"LMDB_DEFAULT_LIB_VERSION": preferred}
     for _ in range(2):
-        subprocess.run([sys.executable, "-c", program, path], check=True, env=env)
+        subprocess.run([sys.executable, "-c", script, path], check=True, env=env)
     assert lmdb_engine.engine_name(OsDisk(), path) == "LMDB 0.9"
 
 
@@ -85,10 +85,10 @@ def test_start_without_required_engine_fails_and_changes_nothing(
     )
     written_by = r"LMDB 0\.9" if major == 0 else r"LMDB 1\.0"
     for _ in range(2):
-        with pytest.raises(StoreOfOtherEngine, match=f"written by {written_by}.*both engines"):
+        with pytest.raises(IncompatibleEngineError, match=f"written by {written_by}.*both engines"):
             MemberFiles.lock(config, OsHost())
         assert files_of(tmp_path) == before
-    with pytest.raises(StoreOfOtherEngine):
+    with pytest.raises(IncompatibleEngineError):
         LmdbStore(layout.store, TABLES)
     monkeypatch.undo()
     MemberFiles.lock(config, OsHost()).close()
@@ -99,7 +99,7 @@ def test_library_with_unknown_format_is_rejected_immediately(
 ) -> None:
     """Simulates a future library version that writes an unknown format."""
     monkeypatch.setattr(lmdb_engine, "_INSTALLED", {})
-    with pytest.raises(StoreOfOtherEngine, match="no known engine"):
+    with pytest.raises(IncompatibleEngineError, match="no known engine"):
         LmdbStore(tmp_path / "store.mdb", TABLES)
 
 
@@ -114,7 +114,7 @@ def test_corrupt_format_version_is_reported_as_corruption(
     with open(path, "r+b") as file:
         file.seek(page * 4096 + (16, 24)[major] + 4)
         file.write(b"\x09")
-    with pytest.raises(StoreCorrupt):
+    with pytest.raises(StoreCorruptError):
         LmdbStore(path, TABLES)
 
 

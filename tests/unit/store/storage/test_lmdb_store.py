@@ -20,8 +20,13 @@ import lmdb
 import pytest
 
 from kvstore.store.storage import lmdb_store
-from kvstore.store.storage.errors import CopyStopped, StoreCorrupt, StoreFailed, StoreFull
-from kvstore.store.storage.limits import AHEAD_BYTES_MAX
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    StoreCorruptError,
+    StoreFailedError,
+    StoreFullError,
+)
+from kvstore.store.storage.limits import PREALLOCATE_BYTES_MAX
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec
 
@@ -121,26 +126,26 @@ def test_flipped_bit_is_detected(path: Path, table: str, key: bytes, needle: byt
     store.close()
     content = path.read_bytes()
     for shift in range(8):
-        damaged = bytearray(content)
+        corrupt = bytearray(content)
         at = content.index(needle)
         while at >= 0:  # the current copy and any older ones
-            damaged[at + 3] ^= 1 << shift
+            corrupt[at + 3] ^= 1 << shift
             at = content.find(needle, at + 1)
-        path.write_bytes(damaged)
+        path.write_bytes(corrupt)
         store = open_store(path)
         view = store.read()
-        with pytest.raises(StoreCorrupt, match="next start rebuilds it"):
+        with pytest.raises(StoreCorruptError, match="next start rebuilds it"):
             list(view.scan(table))
-        with pytest.raises(StoreCorrupt):
+        with pytest.raises(StoreCorruptError):
             list(view.scan(table, reverse=True))
-        with pytest.raises(StoreCorrupt):
+        with pytest.raises(StoreCorruptError):
             view.last_keys(table, None, 10)
-        with pytest.raises(StoreCorrupt):
+        with pytest.raises(StoreCorruptError):
             view.seek(table, b"")
         if needle.startswith(b"value"):
-            with pytest.raises(StoreCorrupt):
+            with pytest.raises(StoreCorruptError):
                 view.get(table, key)
-            with pytest.raises(StoreCorrupt):
+            with pytest.raises(StoreCorruptError):
                 view.get_many(table, [key])
         view.close()
         store.close()
@@ -156,13 +161,13 @@ def test_table_with_corrupt_name_is_not_recreated(path: Path, empty: bool) -> No
     store.close()
     content = path.read_bytes()
     # Old pages contain the name too, so corrupt every occurrence.
-    places = [match.start() for match in re.finditer(b"plain", content)]
+    offsets = [match.start() for match in re.finditer(b"plain", content)]
     for number in range(8 * len(b"plain")):
-        damaged = bytearray(content)
-        for at in places:
-            damaged[at + number // 8] ^= 1 << number % 8
-        path.write_bytes(damaged)
-        with pytest.raises(StoreCorrupt, match=r"store\.mdb is corrupt in its table names"):
+        corrupt = bytearray(content)
+        for at in offsets:
+            corrupt[at + number // 8] ^= 1 << number % 8
+        path.write_bytes(corrupt)
+        with pytest.raises(StoreCorruptError, match=r"store\.mdb is corrupt in its table names"):
             open_store(path)
     path.write_bytes(content)
     store = open_store(path)
@@ -175,11 +180,11 @@ def test_table_with_ordering_flags_is_corrupt(path: Path) -> None:
     content = path.read_bytes()
     # The name is followed by the record's padding and flags.
     for flag in (0x02, 0x04, 0x08):
-        damaged = bytearray(content)
+        corrupt = bytearray(content)
         for match in re.finditer(b"plain", content):
-            damaged[match.end() + 4] ^= flag
-        path.write_bytes(damaged)
-        with pytest.raises(StoreCorrupt):
+            corrupt[match.end() + 4] ^= flag
+        path.write_bytes(corrupt)
+        with pytest.raises(StoreCorruptError):
             open_store(path)
 
 
@@ -195,12 +200,12 @@ def test_record_under_wrong_key_or_table_is_corrupt(path: Path) -> None:
     txn.commit()
     view = store.read()
     assert view.get("plain", b"a") == b"v"
-    with pytest.raises(StoreCorrupt):
+    with pytest.raises(StoreCorruptError):
         view.get("plain", b"b")
-    with pytest.raises(StoreCorrupt):
+    with pytest.raises(StoreCorruptError):
         view.get("long", b"a")
     assert view.last_keys("plain", None, 1) == ([b"c"], [5])
-    with pytest.raises(StoreCorrupt, match="key 62 "):
+    with pytest.raises(StoreCorruptError, match="key 62 "):
         view.last_keys("plain", None, 3)
     view.close()
     store.close()
@@ -212,7 +217,7 @@ def test_file_that_is_not_a_store_is_rejected(path: Path, content: bytes) -> Non
     if not content:
         open_store(path).close()
         return
-    with pytest.raises(StoreCorrupt, match="opening"):
+    with pytest.raises(StoreCorruptError, match="opening"):
         open_store(path)
 
 
@@ -234,10 +239,10 @@ def test_failed_commit_is_rolled_back_and_reports_free_space(
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
-    with pytest.raises(StoreFailed, match="MiB are free on its file system"):
+    with pytest.raises(StoreFailedError, match="MiB are free on its file system"):
         commit_beyond_the_limit()
     monkeypatch.setattr(lmdb_store, "_free_bytes", lambda path: 1024)
-    with pytest.raises(StoreFull, match="0 MiB are free"):
+    with pytest.raises(StoreFullError, match="0 MiB are free"):
         commit_beyond_the_limit()
     view = store.read()
     assert [key for key, _ in view.scan("plain")] == [b"kept"]
@@ -247,9 +252,9 @@ def test_failed_commit_is_rolled_back_and_reports_free_space(
 
 def test_lmdb_errors_are_translated(path: Path) -> None:
     store = open_store(path)
-    assert isinstance(store._meaning("x", lmdb.CorruptedError("c")), StoreCorrupt)
-    assert isinstance(store._meaning("x", lmdb.MapFullError("m")), StoreFull)
-    full = store._meaning("x", lmdb.ReadersFullError("r"))
+    assert isinstance(store._translate_error("x", lmdb.CorruptedError("c")), StoreCorruptError)
+    assert isinstance(store._translate_error("x", lmdb.MapFullError("m")), StoreFullError)
+    full = store._translate_error("x", lmdb.ReadersFullError("r"))
     assert "1024 read transactions are already open" in str(full)
     store.close()
 
@@ -257,11 +262,11 @@ def test_lmdb_errors_are_translated(path: Path) -> None:
 def test_failed_put_aborts_transaction(path: Path) -> None:
     store = LmdbStore(path, TABLES, map_bytes=256 * 1024)
     txn = store.write()
-    with pytest.raises(StoreFull):
+    with pytest.raises(StoreFullError):
         txn.put("plain", b"k", b"v" * 1024**2)
-    with pytest.raises(StoreFailed):
+    with pytest.raises(StoreFailedError):
         txn.put("plain", b"k", b"v")
-    with pytest.raises(StoreFailed):
+    with pytest.raises(StoreFailedError):
         txn.commit()
     txn.close()
     store.write().close()
@@ -278,10 +283,10 @@ def test_closing_waits_for_a_running_copy(path: Path) -> None:
     store = open_store(path)
     fill(store, 8)
     began, go_on, closed = threading.Event(), threading.Event(), threading.Event()
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
 
-    def write(piece: bytes) -> None:
-        pieces.append(piece)
+    def write(chunk: bytes) -> None:
+        chunks.append(chunk)
         began.set()
         go_on.wait(10)
 
@@ -301,20 +306,20 @@ def test_closing_waits_for_a_running_copy(path: Path) -> None:
     copying.join(10)
     closing.join(10)
     assert closed.is_set()
-    assert sum(map(len, pieces)) > 8_000_000
-    with pytest.raises(StoreFailed, match="closed"):
-        store.copy_into(txn, pieces.append)
+    assert sum(map(len, chunks)) > 8_000_000
+    with pytest.raises(StoreFailedError, match="closed"):
+        store.copy_into(txn, chunks.append)
 
 
 def test_writes_continue_during_copy(path: Path) -> None:
     store = open_store(path)
     fill(store, 8)
     commits = 0
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
 
-    def write(piece: bytes) -> None:
+    def write(chunk: bytes) -> None:
         nonlocal commits
-        pieces.append(piece)
+        chunks.append(chunk)
         other = threading.Thread(target=commit)
         other.start()
         other.join(10)
@@ -329,9 +334,9 @@ def test_writes_continue_during_copy(path: Path) -> None:
     txn = store.read()
     store.copy_into(txn, write)
     txn.close()
-    assert commits == len(pieces) > 4
+    assert commits == len(chunks) > 4
     copy_path = path.with_name("copy.mdb")
-    copy_path.write_bytes(b"".join(pieces))
+    copy_path.write_bytes(b"".join(chunks))
     copy = open_store(copy_path)
     view = copy.read()
     assert view.count("plain") == 80
@@ -345,7 +350,7 @@ def test_copy_can_be_canceled_midway(path: Path) -> None:
     fill(store, 8)
     polls = iter([False, False, True])
     target = path.with_name("copy.mdb")
-    with pytest.raises(CopyStopped):
+    with pytest.raises(CopyCanceledError):
         store.copy_to(target, stop=lambda: next(polls))
     assert not target.exists()
     assert not [thread for thread in threading.enumerate() if thread.name == "lmdb-copy"]
@@ -354,7 +359,7 @@ def test_copy_can_be_canceled_midway(path: Path) -> None:
 
 def test_copy_to_unwritable_path_fails(path: Path) -> None:
     store = open_store(path)
-    with pytest.raises(StoreFailed, match="copying to"):
+    with pytest.raises(StoreFailedError, match="copying to"):
         store.copy_to(path.parent / "missing" / "copy.mdb")
     store.close()
 
@@ -364,9 +369,9 @@ def test_closed_transaction_is_unusable(path: Path) -> None:
     view = store.read()
     view.close()
     view.close()
-    with pytest.raises(StoreFailed):
+    with pytest.raises(StoreFailedError):
         view.get("plain", b"k")
-    with pytest.raises(StoreFailed):
+    with pytest.raises(StoreFailedError):
         list(view.scan("plain"))
     store.close()
 
@@ -379,7 +384,7 @@ def test_truncated_file_is_rejected_before_reading(path: Path, missing_bytes: in
     store.close()
     os.truncate(path, size_bytes - missing_bytes)
     for _ in range(2):
-        with pytest.raises(StoreCorrupt, match=f"{size_bytes - missing_bytes} bytes of"):
+        with pytest.raises(StoreCorruptError, match=f"{size_bytes - missing_bytes} bytes of"):
             open_store(path)
 
 
@@ -390,7 +395,7 @@ def test_file_is_preallocated_beyond_last_page(path: Path) -> None:
         txn.put("plain", b"k%d" % len(grown), grown)
         txn.commit()
     used_bytes, there_bytes = store.size_bytes(), path.stat().st_size
-    assert 2 * 3_000_000 < there_bytes - used_bytes <= AHEAD_BYTES_MAX
+    assert 2 * 3_000_000 < there_bytes - used_bytes <= PREALLOCATE_BYTES_MAX
     with path.open("rb") as file:
         file.seek(used_bytes)
         assert not file.read().strip(b"\0")
@@ -423,17 +428,17 @@ def test_preallocation_failure_is_ignored(path: Path, monkeypatch: pytest.Monkey
 
 def test_file_and_copy_always_cover_last_page(path: Path) -> None:
     """LMDB does not write pages that are freed by the transaction that allocated them."""
-    chance = random.Random(3)
+    rng = random.Random(3)
     store = open_store(path)
     copy = path.with_name("copy.mdb")
     for number in range(60):
         txn = store.write()
-        for _ in range(chance.choice((1, 3, 60, 300))):
-            key = b"%d" % chance.randrange(300)
-            if chance.random() < 0.5:
+        for _ in range(rng.choice((1, 3, 60, 300))):
+            key = b"%d" % rng.randrange(300)
+            if rng.random() < 0.5:
                 txn.delete("plain", key)
             else:
-                txn.put("plain", key, b"v" * chance.choice((5, 100, 9000, 40000)))
+                txn.put("plain", key, b"v" * rng.choice((5, 100, 9000, 40000)))
         txn.commit()
         assert path.stat().st_size >= store.size_bytes()
         if number % 10 == 8:

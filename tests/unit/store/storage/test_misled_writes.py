@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.storage.errors import StoreCorrupt
+from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec, WriteTxn
 
@@ -37,6 +37,6 @@ def test_misdirected_write_fails(tmp_path: Path, write: str, letter: bytes, key:
     with (
         closing(LmdbStore(path, TABLES)) as store,
         closing(store.write()) as txn,
-        pytest.raises(StoreCorrupt, match="checksum mismatch"),
+        pytest.raises(StoreCorruptError, match="checksum mismatch"),
     ):
         WRITES[write](txn, key)

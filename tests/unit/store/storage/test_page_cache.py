@@ -29,12 +29,12 @@ def test_cache_id_survives_writes_and_renames(file: Path, tmp_path: Path) -> Non
 
 
 def test_copy_has_different_cache_id_even_at_same_path(file: Path, tmp_path: Path) -> None:
-    before, kept = cache_id(file), tmp_path / "kept"
-    shutil.copy2(file, kept)
-    assert cache_id(kept) != before
+    before, backup = cache_id(file), tmp_path / "kept"
+    shutil.copy2(file, backup)
+    assert cache_id(backup) != before
     for _ in range(20):  # File systems reuse inode numbers.
         file.unlink()
-        shutil.copy2(kept, file)
+        shutil.copy2(backup, file)
         assert cache_id(file) != before
 
 
@@ -43,7 +43,7 @@ def test_reboot_or_remount_changes_cache_id(file: Path, monkeypatch: pytest.Monk
     with monkeypatch.context() as patch:
         patch.setattr(page_cache, "boot_id", lambda: "another")
         names.add(cache_id(file))
-    monkeypatch.setattr(page_cache, "_mounted", lambda major, minor: "ext4 1")
+    monkeypatch.setattr(page_cache, "_mount_id", lambda major, minor: "ext4 1")
     names.add(cache_id(file))
     assert len(names) == 3
 

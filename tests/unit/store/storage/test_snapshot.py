@@ -9,19 +9,19 @@ import pytest
 
 from kvstore.base import faults
 from kvstore.store.storage.disk import File, OsDisk
-from kvstore.store.storage.errors import CopyStopped, DiskFailed, SnapshotCorrupt
-from kvstore.store.storage.limits import GENTLE_WRITE_BYTES
+from kvstore.store.storage.errors import CopyCanceledError, DiskError, SnapshotCorruptError
+from kvstore.store.storage.limits import THROTTLED_WRITE_BYTES
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.snapshot import (
     SnapshotHeader,
     SnapshotReceiver,
     SnapshotWriter,
     extract_to,
-    glance,
     image,
     newest_valid,
     prune,
-    raw_pieces,
+    quick_check,
+    raw_chunks,
     remove_unfinished,
     snapshots,
     verify,
@@ -54,16 +54,16 @@ def disk() -> FakeDisk:
 
 
 def test_snapshot_round_trips(disk: FakeDisk) -> None:
-    pieces = [random.Random(7).randbytes(size) for size in (0, 1, 3_000_000, 5, 1024**2)]
+    chunks = [random.Random(7).randbytes(size) for size in (0, 1, 3_000_000, 5, 1024**2)]
     with SnapshotWriter(disk, DIRECTORY, header(9)) as writer:
-        for piece in pieces:
-            writer.write(piece)
+        for chunk in chunks:
+            writer.write(chunk)
         path = writer.finish()
     assert path.name == "snap-0000000000000009-0000000000000003.kvs"
     assert verify(disk, path) == header(9)
-    assert b"".join(image(disk, path)) == b"".join(pieces)
+    assert b"".join(image(disk, path)) == b"".join(chunks)
     assert extract_to(disk, path, Path("/snap/out")) == header(9)
-    assert bytes(disk.content(Path("/snap/out"))) == b"".join(pieces)
+    assert bytes(disk.content(Path("/snap/out"))) == b"".join(chunks)
 
 
 def test_empty_image_is_valid(disk: FakeDisk) -> None:
@@ -77,9 +77,9 @@ def test_every_flipped_bit_is_detected(disk: FakeDisk) -> None:
     content = disk.content(path)
     for bit in range(len(content) * 8):
         content[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(SnapshotCorrupt, match="Move the file away"):
+        with pytest.raises(SnapshotCorruptError, match="Move the file away"):
             verify(disk, path)
-        with pytest.raises(SnapshotCorrupt):
+        with pytest.raises(SnapshotCorruptError):
             extract_to(disk, path, Path("/snap/out"))
         assert not disk.exists(Path("/snap/out"))
         content[bit // 8] ^= 1 << bit % 8
@@ -89,15 +89,15 @@ def test_every_flipped_bit_is_detected(disk: FakeDisk) -> None:
 def test_every_truncation_and_appended_byte_is_detected(disk: FakeDisk) -> None:
     path = make(disk, 5, b"image " * 20)
     size = len(disk.content(path))
-    glance(disk, path)
+    quick_check(disk, path)
     disk.resize(path, size + 1)
-    for look in (glance, verify):
-        with pytest.raises(SnapshotCorrupt):
+    for look in (quick_check, verify):
+        with pytest.raises(SnapshotCorruptError):
             look(disk, path)
     for left in range(size - 1, -1, -1):
         disk.resize(path, left)
-        for look in (glance, verify):
-            with pytest.raises(SnapshotCorrupt):
+        for look in (quick_check, verify):
+            with pytest.raises(SnapshotCorruptError):
                 look(disk, path)
 
 
@@ -112,20 +112,20 @@ def test_newest_valid_snapshot_is_found_and_corrupt_ones_are_reported(disk: Fake
     newest = newest_valid(disk, DIRECTORY)
     assert newest is not None
     assert newest.header.index == 10
-    assert [error.path.name for error in newest.damaged] == [
+    assert [error.path.name for error in newest.corrupt] == [
         "snap-00000000000000c8-0000000000000003.kvs"
     ]
 
 
 def test_error_if_all_snapshots_are_corrupt(disk: FakeDisk) -> None:
     disk.content(make(disk, 5))[30] ^= 1
-    with pytest.raises(SnapshotCorrupt):
+    with pytest.raises(SnapshotCorruptError):
         newest_valid(disk, DIRECTORY)
 
 
 def test_renamed_snapshot_is_invalid(disk: FakeDisk) -> None:
     disk.rename(make(disk, 5), DIRECTORY / "snap-0000000000000006-0000000000000003.kvs")
-    with pytest.raises(SnapshotCorrupt, match="does not match the name"):
+    with pytest.raises(SnapshotCorruptError, match="does not match the name"):
         newest_valid(disk, DIRECTORY)
 
 
@@ -148,7 +148,7 @@ def test_failure_while_publishing_leaves_no_file(disk: FakeDisk, point: str) -> 
     """Retries are immediate, so leftover files would soon fill the disk."""
     faults.arm(faults.parse(f"snapshot.{point}=eio"))
     try:
-        with pytest.raises(DiskFailed):
+        with pytest.raises(DiskError):
             make(disk, 5)
     finally:
         faults.install(None)
@@ -160,7 +160,7 @@ def test_extraction_on_full_disk_leaves_no_file(disk: FakeDisk) -> None:
     path = make(disk, 5)
     faults.arm(faults.parse("rebuild.piece=enospc"))
     try:
-        with pytest.raises(DiskFailed):
+        with pytest.raises(DiskError):
             extract_to(disk, path, DIRECTORY / "out")
     finally:
         faults.install(None)
@@ -171,8 +171,8 @@ def test_received_file_is_identical_to_sent_file(disk: FakeDisk) -> None:
     path = make(disk, 5, b"image" * 100)
     there = Path("/there")
     with SnapshotReceiver(disk, there, index=5, term=3) as receiver:
-        for piece in raw_pieces(disk, path, 64):
-            receiver.write(piece)
+        for chunk in raw_chunks(disk, path, 64):
+            receiver.write(chunk)
         received, found = receiver.finish()
     assert found == header(5)
     assert disk.content(received) == disk.content(path)
@@ -183,12 +183,12 @@ def test_corrupt_or_unexpected_snapshot_is_not_accepted(disk: FakeDisk) -> None:
     there = Path("/there")
     with SnapshotReceiver(disk, there, index=6, term=3) as receiver:
         receiver.write(bytes(raw))
-        with pytest.raises(SnapshotCorrupt, match="entry 5 and term 3"):
+        with pytest.raises(SnapshotCorruptError, match="entry 5 and term 3"):
             receiver.finish()
     raw[-1] ^= 1
     with SnapshotReceiver(disk, there, index=5, term=3) as receiver:
         receiver.write(bytes(raw))
-        with pytest.raises(SnapshotCorrupt):
+        with pytest.raises(SnapshotCorruptError):
             receiver.finish()
     assert disk.list(there) == []
 
@@ -207,7 +207,7 @@ def test_crash_at_any_operation_leaves_old_or_new_snapshot() -> None:
                 newest = newest_valid(disk, DIRECTORY)
                 assert newest is not None
                 assert newest.header.index in (5, 9)
-                assert newest.damaged == ()
+                assert newest.corrupt == ()
                 seen.add(newest.header.index)
                 remove_unfinished(disk, DIRECTORY)
                 assert all(name.endswith(".kvs") for name in disk.list(DIRECTORY))
@@ -219,17 +219,17 @@ def test_crash_at_any_operation_leaves_old_or_new_snapshot() -> None:
 
 
 def test_disk_failure_at_any_step_is_reported() -> None:
-    body = bytes(2 * GENTLE_WRITE_BYTES)
-    sound = FakeDisk()
-    make(sound, 5, body)
-    for step in range(sound.steps):
+    body = bytes(2 * THROTTLED_WRITE_BYTES)
+    healthy = FakeDisk()
+    make(healthy, 5, body)
+    for step in range(healthy.steps):
         disk = FakeDisk()
         disk.fail_at = step
-        with pytest.raises(DiskFailed):
+        with pytest.raises(DiskError):
             make(disk, 5, body)
         disk.fail_at = -1
-        assert newest_valid(disk, DIRECTORY) is None or step == sound.steps - 1
-    assert sound.steps >= 8
+        assert newest_valid(disk, DIRECTORY) is None or step == healthy.steps - 1
+    assert healthy.steps >= 8
 
 
 def describe(txn: ReadTxn) -> SnapshotHeader:
@@ -302,6 +302,6 @@ def test_a_stopped_snapshot_leaves_no_file(disk: FakeDisk) -> None:
     txn = store.write()
     txn.put("meta", b"applied", b"7")
     txn.commit()
-    with pytest.raises(CopyStopped):
+    with pytest.raises(CopyCanceledError):
         write_snapshot(disk, DIRECTORY, store, describe, stop=lambda: True)
     assert disk.list(DIRECTORY) == []

@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.disk import Disk, OsDisk
-from kvstore.store.storage.errors import CopyStopped, DiskFailed, StoreFailed
+from kvstore.store.storage.errors import CopyCanceledError, DiskError, StoreFailedError
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 
-PIECES = [bytes([number]) * 100_000 for number in range(5)]
+CHUNKS = [bytes([number]) * 100_000 for number in range(5)]
 
 
-class Drawn:
+class FakeImage:
     """An in-memory image that records whether it was closed."""
 
     def __init__(self) -> None:
-        self.size_bytes = sum(map(len, PIECES))
-        self.left = list(PIECES)
+        self.size_bytes = sum(map(len, CHUNKS))
+        self.left = list(CHUNKS)
         self.is_closed = False
 
     def read(self) -> bytes:
@@ -37,41 +37,41 @@ def _rest(stream: SnapshotStream) -> bytes:
 
 @pytest.mark.parametrize("aside_after", [None, 0, 1, 3])
 def test_stream_returns_whole_image(tmp_path: Path, aside_after: int | None) -> None:
-    image = Drawn()
+    image = FakeImage()
     stream = SnapshotStream(image)
     taken = b""
     if aside_after is not None:
         taken = b"".join(stream.read() for _ in range(aside_after))
         for _ in range(2):
-            stream.put_aside(OsDisk().gently, tmp_path / "aside")
+            stream.spill(OsDisk().throttled, tmp_path / "aside")
             assert not (tmp_path / "aside").exists()
         assert image.is_closed  # the store has been released
     taken += _rest(stream)
     stream.close()
-    stream.give_back()
-    assert taken == b"".join(PIECES)
+    stream.free_space()
+    assert taken == b"".join(CHUNKS)
     assert stream.size_bytes == len(taken)
 
 
 def test_failed_spill_fails_next_read(tmp_path: Path) -> None:
-    stream = SnapshotStream(Drawn())
+    stream = SnapshotStream(FakeImage())
     stream.read()
-    with pytest.raises(DiskFailed):
-        stream.put_aside(OsDisk(), tmp_path / "missing" / "aside")
-    with pytest.raises(StoreFailed, match="are missing"):
+    with pytest.raises(DiskError):
+        stream.spill(OsDisk(), tmp_path / "missing" / "aside")
+    with pytest.raises(StoreFailedError, match="are missing"):
         _rest(stream)
     stream.close()
 
 
 def test_canceled_stream_does_not_spill(tmp_path: Path) -> None:
     disk: Disk = OsDisk()
-    image = Drawn()
+    image = FakeImage()
     stream = SnapshotStream(image)
-    next_piece = stream.read()
-    assert next_piece == PIECES[0]
+    next_chunk = stream.read()
+    assert next_chunk == CHUNKS[0]
     stream._stopped.set()
-    with pytest.raises(CopyStopped):
-        stream.put_aside(disk, tmp_path / "aside")
+    with pytest.raises(CopyCanceledError):
+        stream.spill(disk, tmp_path / "aside")
     stream.close()
     assert image.is_closed
     assert list(tmp_path.glob("aside")) == []

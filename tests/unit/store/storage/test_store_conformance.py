@@ -206,10 +206,10 @@ def test_last_keys_below_any_bound(store: Store, long: bool) -> None:
     fill(store, "long", present)
     view = store.read()
     for stop in (None, *LONG_KEYS):
-        wanted = [key for key in reversed(present) if stop is None or key < stop]
-        for most in (1, 3, 100):
-            keys, sizes = view.last_keys("long", stop, most)
-            assert keys == wanted[:most]
+        expected = [key for key in reversed(present) if stop is None or key < stop]
+        for max_keys in (1, 3, 100):
+            keys, sizes = view.last_keys("long", stop, max_keys)
+            assert keys == expected[:max_keys]
             assert sizes == [len(b"value of " + key[:20]) for key in keys]
     view.close()
 
@@ -226,9 +226,11 @@ def test_long_key_scans_with_every_pair_of_bounds(store: Store) -> None:
         before = view.seek_last("long", start)
         assert (before and before[0]) == max((key for key in stored if key < start), default=None)
         for stop in LONG_KEYS:
-            wanted = [key for key in stored if start <= key < stop]
-            assert [key for key, _ in view.scan("long", start, stop)] == wanted
-            assert [key for key, _ in view.scan("long", start, stop, reverse=True)] == wanted[::-1]
+            expected = [key for key in stored if start <= key < stop]
+            assert [key for key, _ in view.scan("long", start, stop)] == expected
+            assert [key for key, _ in view.scan("long", start, stop, reverse=True)] == expected[
+                ::-1
+            ]
     view.close()
 
 

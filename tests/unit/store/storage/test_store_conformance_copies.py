@@ -10,7 +10,12 @@ import pytest
 
 from kvstore.base import faults
 from kvstore.store.storage.disk import Disk
-from kvstore.store.storage.errors import CopyStopped, DiskFailed, StoreFailed, StoreFull
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    DiskError,
+    StoreFailedError,
+    StoreFullError,
+)
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
@@ -24,9 +29,9 @@ def test_copy_has_state_of_its_transaction(store: Store, table: str, tmp_path: P
     fill(store, table, keys + (LONG_KEYS if table == "long" else []))
     pinned = store.read()
     fill(store, table, [b"later"])
-    pieces: list[bytes] = []
-    store.copy_into(pinned, pieces.append)
-    copy = open_image(store, pieces, tmp_path)
+    chunks: list[bytes] = []
+    store.copy_into(pinned, chunks.append)
+    copy = open_image(store, chunks, tmp_path)
     assert keys_of(copy, table) == [key for key, _ in pinned.scan(table)]
     view = copy.read()
     assert view.get(table, b"later") is None
@@ -38,16 +43,16 @@ def test_copy_has_state_of_its_transaction(store: Store, table: str, tmp_path: P
 
 def test_a_stopped_copy_leaves_no_file(store: Store, disk: Disk, tmp_path: Path) -> None:
     fill(store, "plain", [b"%05d" % number for number in range(3000)])
-    with pytest.raises(CopyStopped):
+    with pytest.raises(CopyCanceledError):
         store.copy_to(tmp_path / "copy", stop=lambda: True)
     assert not disk.exists(tmp_path / "copy")
     store.copy_to(tmp_path / "copy")
-    assert whole(disk, tmp_path / "copy")
+    assert read_file(disk, tmp_path / "copy")
     with pytest.raises(Exception, match="exists"):
         store.copy_to(tmp_path / "copy")
 
 
-def whole(disk: Disk, path: Path) -> bytes:
+def read_file(disk: Disk, path: Path) -> bytes:
     """Returns a file's contents."""
     file = disk.open(path)
     try:
@@ -74,14 +79,14 @@ class Report:
     """A `commit_in_background` callback that checks that it is called only once."""
 
     def __init__(self) -> None:
-        self._said: SimpleQueue[BaseException | None] = SimpleQueue()
+        self._results: SimpleQueue[BaseException | None] = SimpleQueue()
 
     def __call__(self, error: BaseException | None) -> None:
-        self._said.put(error)
+        self._results.put(error)
 
     def error(self) -> BaseException | None:
-        error = self._said.get(timeout=10)
-        assert self._said.empty(), "the callback was called twice"
+        error = self._results.get(timeout=10)
+        assert self._results.empty(), "the callback was called twice"
         return error
 
 
@@ -121,20 +126,20 @@ def test_copy_does_not_see_concurrent_writes(store: Store, tmp_path: Path) -> No
     """A commit happens after every chunk, but the image has the state at the start of its view."""
     fill_large(store)
     view = store.read()
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
 
-    def take(piece: bytes) -> None:
-        pieces.append(piece)
+    def take(chunk: bytes) -> None:
+        chunks.append(chunk)
         txn = store.write()
-        txn.put("plain", b"later %d" % len(pieces), piece[:100])
-        txn.delete("plain", b"%05d" % len(pieces))
-        txn.put("plain", LARGE[-len(pieces)], b"changed")
+        txn.put("plain", b"later %d" % len(chunks), chunk[:100])
+        txn.delete("plain", b"%05d" % len(chunks))
+        txn.put("plain", LARGE[-len(chunks)], b"changed")
         txn.commit()
 
     store.copy_into(view, take)
     view.close()
-    copy = open_image(store, pieces, tmp_path)
-    assert len(pieces) > 2
+    copy = open_image(store, chunks, tmp_path)
+    assert len(chunks) > 2
     assert keys_of(copy, "plain") == LARGE
     image = copy.read()
     assert all(value == large_value(key) for key, value in image.scan("plain"))
@@ -146,14 +151,14 @@ def test_copy_does_not_see_concurrent_writes(store: Store, tmp_path: Path) -> No
 def test_canceled_copy_leaves_view_usable(store: Store, tmp_path: Path) -> None:
     fill_large(store)
     view = store.read()
-    pieces: list[bytes] = []
-    with pytest.raises(CopyStopped):
-        store.copy_into(view, pieces.append, stop=lambda: len(pieces) == 1)
-    assert len(pieces) == 1
-    pieces.clear()
-    store.copy_into(view, pieces.append)
+    chunks: list[bytes] = []
+    with pytest.raises(CopyCanceledError):
+        store.copy_into(view, chunks.append, stop=lambda: len(chunks) == 1)
+    assert len(chunks) == 1
+    chunks.clear()
+    store.copy_into(view, chunks.append)
     view.close()
-    copy = open_image(store, pieces, tmp_path)
+    copy = open_image(store, chunks, tmp_path)
     assert keys_of(copy, "plain") == LARGE
     copy.close()
 
@@ -162,10 +167,10 @@ def test_copy_propagates_write_error(store: Store) -> None:
     fill_large(store)
     view = store.read()
 
-    def full(piece: bytes) -> None:
-        raise DiskFailed("writing", "snap", "No space left on device")
+    def full(chunk: bytes) -> None:
+        raise DiskError("writing", "snap", "No space left on device")
 
-    with pytest.raises(DiskFailed, match="No space left"):
+    with pytest.raises(DiskError, match="No space left"):
         store.copy_into(view, full)
     assert view.count("plain") == len(LARGE), "the view is still usable"
     view.close()
@@ -184,7 +189,7 @@ def test_file_copy_has_last_commit_and_is_compacted(
     txn.commit()
     path = tmp_path / "copy"
     store.copy_to(path)
-    image = whole(disk, path)
+    image = read_file(disk, path)
     assert len(image) < 200_000
     copy = open_image(store, [image], tmp_path)
     assert keys_of(copy, "plain") == [b"00000"]
@@ -210,7 +215,7 @@ def test_sizes_track_stored_data(store: Store) -> None:
 def test_closed_store_rejects_operations(store: Store) -> None:
     store.close()
     for use in (store.read, store.write, store.sync):
-        with pytest.raises(StoreFailed):
+        with pytest.raises(StoreFailedError):
             use()
 
 
@@ -236,7 +241,7 @@ def test_full_store_rolls_back_whole_transaction(make: FullStore, tmp_path: Path
             txn.put("plain", b"%05d" % number, b"v" * 1000)
         txn.commit()
 
-    with pytest.raises(StoreFull, match="rolled back"):
+    with pytest.raises(StoreFullError, match="rolled back"):
         write_too_much()
     txn.close()
     assert keys_of(store, "plain") == [b"kept"]
@@ -257,9 +262,9 @@ def test_full_store_fails_background_commit(make: FullStore, tmp_path: Path) -> 
         txn.put_many("plain", [(b"%05d" % number, b"v" * 1000) for number in range(3000)])
         txn.commit_in_background(report)
         error = report.error()
-    except StoreFull as raised:
+    except StoreFullError as raised:
         error = raised
-    assert isinstance(error, StoreFull)
+    assert isinstance(error, StoreFullError)
     txn.close()
     assert keys_of(store, "plain") == [b"kept"]
     fill(store, "plain", [b"more"])
@@ -277,7 +282,7 @@ def test_failed_commit_has_no_effect(store: Store, action: str) -> None:
             faults.arm(faults.parse(f"store.before_commit={action}:1"))
             txn = store.write(long=long)
             txn.put("plain", b"lost", b"")
-            with pytest.raises((StoreFailed, StoreFull)) as raised:
+            with pytest.raises((StoreFailedError, StoreFullError)) as raised:
                 txn.commit()
             txn.close()
             errors.append(type(raised.value))
@@ -290,7 +295,7 @@ def test_failed_commit_has_no_effect(store: Store, action: str) -> None:
         txn.close()
     finally:
         faults.install(None)
-    assert errors == [StoreFailed if action == "eio" else StoreFull] * 3
+    assert errors == [StoreFailedError if action == "eio" else StoreFullError] * 3
     assert keys_of(store, "plain") == [b"kept"]
     fill(store, "plain", [b"more"])
     assert keys_of(store, "plain") == [b"kept", b"more"]

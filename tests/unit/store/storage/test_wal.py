@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import DiskFailed, WalExists, WalMissing
+from kvstore.store.storage.errors import DiskError, WalExistsError, WalMissingError
 from kvstore.store.storage.wal import Wal, log_exists
 from raft.types import Entry, HardState
 
@@ -155,9 +155,9 @@ def test_log_can_start_after_restored_snapshot(disk: FakeDisk) -> None:
 
 
 def test_creating_twice_and_opening_missing_log_suggest_remedy(disk: FakeDisk, wal: Wal) -> None:
-    with pytest.raises(WalExists, match="Open it instead"):
+    with pytest.raises(WalExistsError, match="Open it instead"):
         Wal.create(disk, DIRECTORY, IDENTITY)
-    with pytest.raises(WalMissing, match="member replace"):
+    with pytest.raises(WalMissingError, match="member replace"):
         Wal.open(disk, Path("/elsewhere"), keep_after=0)
     assert log_exists(disk, DIRECTORY)
     assert not log_exists(disk, Path("/elsewhere"))
@@ -186,7 +186,7 @@ def test_size_since_an_entry_is_known_after_opening(disk: FakeDisk, wal: Wal) ->
 def test_all_operations_fail_after_a_failure(disk: FakeDisk, wal: Wal, step: int) -> None:
     disk.fail_at = disk.steps + step
     batches = [wal.encode(None, entries(index, index, size_bytes=3000)) for index in (1, 2)]
-    with pytest.raises(DiskFailed, match="made to fail"):  # noqa: PT012
+    with pytest.raises(DiskError, match="made to fail"):  # noqa: PT012
         for batch in batches:
             wal.write(batch, True)
     uses: tuple[Callable[[], None], ...] = (
@@ -195,7 +195,7 @@ def test_all_operations_fail_after_a_failure(disk: FakeDisk, wal: Wal, step: int
         lambda: wal.reset(9, 1, HardState(1, 1, 9)),
     )
     for use in uses:
-        with pytest.raises(DiskFailed, match="an earlier operation failed"):
+        with pytest.raises(DiskError, match="an earlier operation failed"):
             use()
     before = disk.steps
     wal.close()

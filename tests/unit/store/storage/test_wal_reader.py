@@ -9,10 +9,10 @@ import msgpack
 import pytest
 
 from kvstore.store.storage.disk import File, OsDisk
-from kvstore.store.storage.errors import WalCorrupt
+from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import Wal
 from kvstore.store.storage.wal_format import parse_name
-from kvstore.store.storage.wal_index import Mark
+from kvstore.store.storage.wal_index import RecordMark
 from kvstore.store.storage.wal_reader import decode_entries
 from raft.types import Entry
 
@@ -23,23 +23,23 @@ from .wal_kit import DIRECTORY, IDENTITY, entries, write
 @pytest.mark.parametrize("seed", range(20))
 def test_any_range_matches_model(seed: int) -> None:
     """Covers overwrites, segments and large and small records, before and after reopening."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=64 * 1024)
     model: list[Entry] = []
     for term in range(1, 40):
-        first = max(1, len(model) + 1 - chance.choice((0, 0, 0, 3)))
-        size = chance.choice((2, 200, 30_000))
-        new = entries(first, first + chance.randrange(6), term, size_bytes=size)
+        first = max(1, len(model) + 1 - rng.choice((0, 0, 0, 3)))
+        size = rng.choice((2, 200, 30_000))
+        new = entries(first, first + rng.randrange(6), term, size_bytes=size)
         model[first - 1 :] = new
         write(wal, new)
-        if chance.random() < 0.1:
+        if rng.random() < 0.1:
             wal.close()
             wal, recovered = Wal.open(disk, DIRECTORY, keep_after=0, segment_bytes=64 * 1024)
             assert recovered.entries == model
             assert [recovered.term_at(e.index) for e in model] == [e.term for e in model]
-        begin = chance.randint(1, len(model))
-        end = chance.randint(begin, len(model))
+        begin = rng.randint(1, len(model))
+        end = rng.randint(begin, len(model))
         assert wal.reader.read(begin, end, 10**9) == model[begin - 1 : end]
         some = wal.reader.read(begin, end, 1)
         assert some
@@ -70,8 +70,8 @@ def test_release_during_read_is_not_reported_as_corruption(tmp_path: Path) -> No
             file = super().open(path, writable=writable)
             if self.wal is not None:
                 wal, self.wal = self.wal, None
-                for give_back in wal.release(8):
-                    give_back()
+                for free_space in wal.release(8):
+                    free_space()
             return file
 
     disk, size = Busy(), 1024**2
@@ -97,11 +97,11 @@ def test_large_batch_is_read_back_in_chunks() -> None:
 
 
 def test_record_with_wrong_or_huge_index_range_is_rejected() -> None:
-    record = Mark(1, DIRECTORY, 0, 512, 600, 0)
+    record = RecordMark(1, DIRECTORY, 0, 512, 600, 0)
     payload = msgpack.packb(entries(1, 3))
     assert decode_entries(record, 3, payload) == entries(1, 3)
     for last in (2, 4, 2**53):
-        with pytest.raises(WalCorrupt, match="do not match its index range"):
+        with pytest.raises(WalCorruptError, match="do not match its index range"):
             decode_entries(record, last, payload)
 
 
@@ -115,7 +115,7 @@ def test_corrupt_entries_are_never_returned() -> None:
         content[at] ^= 4
         try:
             found = wal.reader.read(1, 8, 10**9)
-        except WalCorrupt:
+        except WalCorruptError:
             pass
         else:
             assert found == entries(1, 8, size_bytes=900), "padding"

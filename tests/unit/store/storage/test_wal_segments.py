@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvstore.store.storage.errors import WalCorrupt
+from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.size_marks import SizeMarks
 from kvstore.store.storage.wal import Wal
 from kvstore.store.storage.wal_format import parse_name
@@ -29,37 +29,37 @@ def long_log(disk: FakeDisk, last: int) -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_recovered_log_is_same_for_any_settled_index(seed: int) -> None:
     """Covers term changes, overwritten entries and released segments."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     disk = FakeDisk()
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=SEGMENT)
     model: list[Entry] = []
     committed, term = 0, 2
     for _ in range(150):
-        if chance.random() < 0.05:
+        if rng.random() < 0.05:
             # A new leader: its term is persisted first, and its replacement entries come later.
             # Their term may be older than our last entry's, but is never one that we have seen.
             before, term = term, term + 2
             write(wal, [], HardState(term, 1, committed))
-            if len(model) > committed and chance.random() < 0.7:
-                first = chance.randint(committed + 1, len(model))
+            if len(model) > committed and rng.random() < 0.7:
+                first = rng.randint(committed + 1, len(model))
                 fits_behind = first == 1 or model[first - 2].term < before
-                theirs = before - 1 if fits_behind and chance.random() < 0.7 else term
-                model[first - 1 :] = entries(first, first + chance.randrange(3), theirs)
+                theirs = before - 1 if fits_behind and rng.random() < 0.7 else term
+                model[first - 1 :] = entries(first, first + rng.randrange(3), theirs)
                 write(wal, model[first - 1 :])
         first = len(model) + 1
-        new = entries(first, first + chance.randrange(4), term, size_bytes=chance.choice((2, 700)))
+        new = entries(first, first + rng.randrange(4), term, size_bytes=rng.choice((2, 700)))
         model += new
         write(wal, new, HardState(term, 1, committed))
-        committed = chance.randint(committed, len(model))
+        committed = rng.randint(committed, len(model))
     wal.close()
-    settled = chance.randint(0, committed)
+    settled = rng.randint(0, committed)
     wal, recovered = Wal.open(disk, DIRECTORY, keep_after=0, settled=settled, segment_bytes=SEGMENT)
     assert recovered.last == (len(model), model[-1].term)
     assert recovered.hard_state.term == term
     assert [recovered.term_at(each.index) for each in model] == [each.term for each in model]
     for _ in range(20):
-        begin = chance.randint(1, len(model))
-        end = chance.randint(begin, len(model))
+        begin = rng.randint(1, len(model))
+        end = rng.randint(begin, len(model))
         assert wal.reader.read(begin, end, 10**9) == model[begin - 1 : end]
     more = entries(len(model) + 1, len(model) + 9, term, size_bytes=900)
     write(wal, more)
@@ -106,11 +106,11 @@ def test_corruption_in_skipped_segment_is_detected_on_read() -> None:
     parsed = parse_name(name)
     assert parsed is not None
     disk.content(DIRECTORY / name)[700] ^= 4
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0, segment_bytes=SEGMENT)
     wal, recovered = Wal.open(disk, DIRECTORY, keep_after=0, settled=39, segment_bytes=SEGMENT)
     assert recovered.last == (40, 1)
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         wal.reader.read(parsed[1], 40, 10**9)
 
 
@@ -119,10 +119,10 @@ def test_missing_or_truncated_segment_is_detected_at_open() -> None:
     long_log(disk, 40)
     content = disk.content(DIRECTORY / disk.list(DIRECTORY)[3])
     del content[1000:]
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0, settled=39, segment_bytes=SEGMENT)
     disk.unlink(DIRECTORY / disk.list(DIRECTORY)[3])
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0, settled=39, segment_bytes=SEGMENT)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.storage.errors import WalCorrupt
+from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import Wal, WalIdentity
 from kvstore.store.storage.wal_format import (
     HEADER_BYTES,
@@ -65,7 +65,7 @@ def test_every_truncation_is_classified_correctly_and_log_stays_usable(close: bo
     for left in range(len(whole)):
         disk.content(path)[:] = whole[:left]
         if left < HEADER_BYTES:
-            with pytest.raises(WalCorrupt):
+            with pytest.raises(WalCorruptError):
                 Wal.open(disk, DIRECTORY, keep_after=0)
             continue
         batches = sum(end <= left for end in ends)
@@ -124,7 +124,9 @@ def test_truncation_of_applied_entries_is_corrupt() -> None:
     disk.resize(path, HEADER_BYTES + 2 * 512 + 100)  # inside the batch of entries 3 and 4
     before = bytes(disk.content(path))
     for keep_after in (0, 3, 4):
-        with pytest.raises(WalCorrupt, match="ends at entry 2, but this member has applied") as e:
+        with pytest.raises(
+            WalCorruptError, match="ends at entry 2, but this member has applied"
+        ) as e:
             Wal.open(disk, DIRECTORY, keep_after=keep_after, applied=3)
         assert "member replace" in str(e.value)
         assert (e.value.path, e.value.offset) == (path, HEADER_BYTES + 2 * 512)
@@ -144,18 +146,18 @@ def test_truncation_does_not_hide_corruption() -> None:
     last = HEADER_BYTES + 2 * 512
     end = last + len(whole[last:].rstrip(b"\0"))
 
-    def refused(left: int, at: int) -> None:
+    def assert_corrupt(left: int, at: int) -> None:
         disk.content(path)[:] = whole[:left]
         disk.content(path)[at] ^= 1
-        with pytest.raises(WalCorrupt):
+        with pytest.raises(WalCorruptError):
             Wal.open(disk, DIRECTORY, keep_after=0)
 
     for left in (len(whole) - 1, end + 1, end):
-        refused(left, end - 10)  # only zeros are missing, and the records are complete
-        refused(left, last + 8)
-    refused(last + 200, last + 8)  # the head is present but corrupt
-    refused(last + 20, last + 1)  # this is not the start of a batch
-    refused(last + 200, HEADER_BYTES + 60)  # an earlier batch
+        assert_corrupt(left, end - 10)  # only zeros are missing, and the records are complete
+        assert_corrupt(left, last + 8)
+    assert_corrupt(last + 200, last + 8)  # the head is present but corrupt
+    assert_corrupt(last + 20, last + 1)  # this is not the start of a batch
+    assert_corrupt(last + 200, HEADER_BYTES + 60)  # an earlier batch
 
 
 def test_short_earlier_segment_and_any_long_segment_are_corrupt(disk: FakeDisk, wal: Wal) -> None:
@@ -169,7 +171,7 @@ def test_short_earlier_segment_and_any_long_segment_are_corrupt(disk: FakeDisk, 
             whole = bytes(disk.content(path))
             disk.resize(path, len(whole) + change)
             if change > 0 or number < len(names) - 1:
-                with pytest.raises(WalCorrupt, match="but was created with"):
+                with pytest.raises(WalCorruptError, match="but was created with"):
                     Wal.open(disk, DIRECTORY, keep_after=0)
             disk.content(path)[:] = whole
 
@@ -179,7 +181,7 @@ def test_lost_sector_is_torn_only_if_not_recorded_as_synced(sector: int) -> None
     disk, path = small_log(close=False)
     disk.content(path)[sector * 512 : sector * 512 + 512] = bytes(512)
     if sector in (0, 1, 2):
-        with pytest.raises(WalCorrupt):
+        with pytest.raises(WalCorruptError):
             Wal.open(disk, DIRECTORY, keep_after=0)
         return
     _, recovered = Wal.open(disk, DIRECTORY, keep_after=0)
@@ -190,7 +192,7 @@ def test_lost_sector_is_torn_only_if_not_recorded_as_synced(sector: int) -> None
 def test_any_lost_sector_is_corrupt_after_clean_close(sector: int) -> None:
     disk, path = small_log(close=True)
     disk.content(path)[sector * 512 : sector * 512 + 512] = bytes(512)
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0)
 
 
@@ -227,7 +229,7 @@ def test_zero_value_does_not_make_corruption_look_torn() -> None:
     path = DIRECTORY / disk.list(DIRECTORY)[0]
     assert Wal.open(disk, DIRECTORY, keep_after=0)[1].entries == [zeros]
     disk.content(path)[HEADER_BYTES + 60] ^= 1
-    with pytest.raises(WalCorrupt, match="checksum mismatch"):
+    with pytest.raises(WalCorruptError, match="checksum mismatch"):
         Wal.open(disk, DIRECTORY, keep_after=0)
 
 
@@ -240,7 +242,7 @@ def test_missing_sector_is_not_torn_if_next_batch_is_corrupt() -> None:
     content = disk.content(path)
     content[HEADER_BYTES + 512 : HEADER_BYTES + 1024] = bytes(512)
     content[HEADER_BYTES + 5 * 512 + 10] ^= 1
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0)
 
 
@@ -253,7 +255,7 @@ def test_a_lost_write_at_the_end_of_an_earlier_segment_is_corrupt(disk: FakeDisk
     content = disk.content(DIRECTORY / first)
     end = len(content.rstrip(b"\0")) // 512 * 512
     content[end : end + 512] = bytes(512)  # the vote is lost, as if it had never been written
-    with pytest.raises(WalCorrupt, match="records are missing") as caught:
+    with pytest.raises(WalCorruptError, match="records are missing") as caught:
         Wal.open(disk, DIRECTORY, keep_after=0)
     assert caught.value.path == DIRECTORY / second
 
@@ -285,12 +287,12 @@ def test_corruption_before_last_segment_is_never_torn(disk: FakeDisk, wal: Wal) 
     first = DIRECTORY / disk.list(DIRECTORY)[0]
     content = disk.content(first)
     for sector in range(1, len(content) // 512):
-        kept = bytes(content)
+        original = bytes(content)
         content[sector * 512 : sector * 512 + 512] = bytes(512)
-        if content != kept:
-            with pytest.raises(WalCorrupt):
+        if content != original:
+            with pytest.raises(WalCorruptError):
                 Wal.open(disk, DIRECTORY, keep_after=0)
-        content[:] = kept
+        content[:] = original
 
 
 def test_missing_swapped_and_foreign_segments_are_corrupt(disk: FakeDisk, wal: Wal) -> None:
@@ -305,9 +307,9 @@ def test_missing_swapped_and_foreign_segments_are_corrupt(disk: FakeDisk, wal: W
         write(foreign, entries(index, index, size_bytes=900))
     foreign.close()
 
-    def damaged(change: Callable[[], None], match: str) -> None:
+    def assert_corrupt_after(change: Callable[[], None], match: str) -> None:
         change()
-        with pytest.raises(WalCorrupt, match=match):
+        with pytest.raises(WalCorruptError, match=match):
             Wal.open(disk, DIRECTORY, keep_after=0)
         for name, content in zip(names, contents, strict=True):
             if not disk.exists(DIRECTORY / name):
@@ -317,12 +319,12 @@ def test_missing_swapped_and_foreign_segments_are_corrupt(disk: FakeDisk, wal: W
         contents[-1] = bytes(disk.content(DIRECTORY / names[-1]))  # closing appends a batch
 
     second, third = DIRECTORY / names[1], DIRECTORY / names[2]
-    damaged(lambda: disk.unlink(second), "is missing")
-    damaged(
+    assert_corrupt_after(lambda: disk.unlink(second), "is missing")
+    assert_corrupt_after(
         lambda: disk.content(second).__setitem__(slice(None), contents[2]),
         "does not match the file name",
     )
-    damaged(
+    assert_corrupt_after(
         lambda: disk.content(third).__setitem__(slice(None), other.content(third)),
         "another member",
     )
@@ -332,7 +334,7 @@ def test_record_of_unknown_kind_is_rejected(disk: FakeDisk, wal: Wal) -> None:
     batch = wal.encode(None, entries(1, 1))
     records, crc = build_record(0, 99, 1, 1, b"")
     wal.write(batch._replace(records=records, crc=crc), True)
-    with pytest.raises(WalCorrupt, match="kind 99"):
+    with pytest.raises(WalCorruptError, match="kind 99"):
         Wal.open(disk, DIRECTORY, keep_after=0)
 
 
@@ -343,14 +345,14 @@ def test_record_with_invalid_payload_is_rejected(disk: FakeDisk, wal: Wal, paylo
     batch = wal.encode(None, entries(1, 1))
     records, crc = build_record(0, RecordKind.ENTRIES, 1, 1, payload)
     wal.write(batch._replace(records=records, crc=crc), True)
-    with pytest.raises(WalCorrupt):
+    with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0)
 
 
 def test_lost_committed_entries_are_detected(disk: FakeDisk, wal: Wal) -> None:
     write(wal, entries(1, 2), HardState(1, 1, 5))
     wal.close()
-    with pytest.raises(WalCorrupt, match="entry 5 was committed"):
+    with pytest.raises(WalCorruptError, match="entry 5 was committed"):
         Wal.open(disk, DIRECTORY, keep_after=0)
     Wal.open(disk, DIRECTORY, keep_after=5)
 
@@ -358,7 +360,7 @@ def test_lost_committed_entries_are_detected(disk: FakeDisk, wal: Wal) -> None:
 def test_error_gives_location_and_remedy() -> None:
     disk, path = small_log(close=True)
     disk.content(path)[HEADER_BYTES + 20] ^= 1
-    with pytest.raises(WalCorrupt) as caught:
+    with pytest.raises(WalCorruptError) as caught:
         Wal.open(disk, DIRECTORY, keep_after=0)
     assert caught.value.path == path
     assert caught.value.offset == HEADER_BYTES

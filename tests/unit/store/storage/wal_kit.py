@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.store.storage.wal import Recovered, Wal, WalIdentity
+from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity
 from raft.types import Entry, EntryKind, HardState
 
 from .fake_disk import FakeDisk
@@ -26,7 +26,7 @@ def write(
     wal.write(wal.encode(hard_state, new), sync)
 
 
-def reopen(disk: FakeDisk, keep_after: int = 0) -> Recovered:
+def reopen(disk: FakeDisk, keep_after: int = 0) -> RecoveredLog:
     wal, recovered = Wal.open(disk, DIRECTORY, keep_after=keep_after, segment_bytes=4096)
     wal.close()
     return recovered

@@ -38,7 +38,7 @@ def test_rejections_match_generated_classes(reason: str) -> None:
     response = rpc_pb2.WatchResponse(
         header=HEADER, watch_id=-1, created=True, canceled=True, cancel_reason=reason
     )
-    assert decode(encoding.refused(header(9), reason)) == response
+    assert decode(encoding.rejected(header(9), reason)) == response
 
 
 def events_of(
@@ -69,7 +69,7 @@ def test_event_responses_match_generated_classes(watch_id: int, events: list[kv_
         header(9), encoding.watch_id_field(watch_id), fields_of(events), None
     )
     expected = rpc_pb2.WatchResponse(header=HEADER, watch_id=watch_id, events=events)
-    assert response.pieces == [expected.SerializeToString()]
+    assert response.messages == [expected.SerializeToString()]
     assert response.events == len(events)
     assert response.size_bytes == expected.ByteSize()
 
@@ -81,16 +81,16 @@ def test_fragments_carry_all_events_and_stay_below_the_limit(
     response = encoding.event_responses(
         header(9), encoding.watch_id_field(watch_id), fields_of(events), split_bytes
     )
-    pieces = [decode(piece) for piece in response.pieces if isinstance(piece, bytes)]
-    assert [event for piece in pieces for event in piece.events] == events
-    assert [piece.fragment for piece in pieces] == [True] * (len(pieces) - 1) + [False]
-    assert {piece.watch_id for piece in pieces} == {watch_id}
-    assert all(piece.header == HEADER for piece in pieces)
-    for piece in pieces:
-        assert len(piece.events) == 1 or piece.ByteSize() < split_bytes
+    messages = [decode(message) for message in response.messages if isinstance(message, bytes)]
+    assert [event for message in messages for event in message.events] == events
+    assert [message.fragment for message in messages] == [True] * (len(messages) - 1) + [False]
+    assert {message.watch_id for message in messages} == {watch_id}
+    assert all(message.header == HEADER for message in messages)
+    for message in messages:
+        assert len(message.events) == 1 or message.ByteSize() < split_bytes
     whole = rpc_pb2.WatchResponse(header=HEADER, watch_id=watch_id, events=events)
-    assert (len(pieces) > 1) == (whole.ByteSize() >= split_bytes and len(events) > 1)
-    assert response.size_bytes == sum(map(len, response.pieces))
+    assert (len(messages) > 1) == (whole.ByteSize() >= split_bytes and len(events) > 1)
+    assert response.size_bytes == sum(map(len, response.messages))
 
 
 def test_response_without_events_is_rejected() -> None:
@@ -103,9 +103,9 @@ def test_large_messages_are_assembled_lazily_and_once(split_bytes: int | None) -
     kv = kv_pb2.KeyValue(key=b"k", value=bytes(100_000))
     events = [kv_pb2.Event(kv=kv)] * 5
     response = encoding.event_responses(header(9), b"", fields_of(events), split_bytes)
-    late = [piece for piece in response.pieces if isinstance(piece, encoding.Late)]
-    assert len(late) == len(response.pieces) == (1 if split_bytes is None else 3)
-    wholes = [piece.whole() for piece in late]
+    late = [message for message in response.messages if isinstance(message, encoding.LazyMessage)]
+    assert len(late) == len(response.messages) == (1 if split_bytes is None else 3)
+    wholes = [message.assemble() for message in late]
     assert [event for whole in wholes for event in decode(whole).events] == events
     assert list(map(len, late)) == list(map(len, wholes))
-    assert all(piece.whole() is whole for piece, whole in zip(late, wholes, strict=True))
+    assert all(message.assemble() is whole for message, whole in zip(late, wholes, strict=True))

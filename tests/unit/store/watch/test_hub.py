@@ -131,12 +131,12 @@ def test_client_that_sends_without_reading_is_rejected() -> None:
     while stream.accepts_requests:
         stream.request(progress())
     assert stream.pending == limits.READING_PAUSED_AT
-    while stream.pending < limits.ANSWERS_QUEUED_MAX:
+    while stream.pending < limits.MESSAGES_QUEUED_MAX:
         stream.request(progress())
     with pytest.raises(errors.EtcdError) as caught:
         stream.request(progress())
     assert caught.value == errors.TOO_MANY_REQUESTS
-    assert stream.pending == limits.ANSWERS_QUEUED_MAX
+    assert stream.pending == limits.MESSAGES_QUEUED_MAX
 
 
 def test_too_many_watchers_on_one_stream_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,7 +169,7 @@ def test_take_respects_limits_but_always_makes_progress() -> None:
 def test_rejected_create_leaves_stream_open() -> None:
     hub = hub_on(ModelHistory())
     stream = hub.open(lambda: None)
-    stream.refuse_create("rpc error: code = PermissionDenied desc = etcdserver: permission denied")
+    stream.reject_create("rpc error: code = PermissionDenied desc = etcdserver: permission denied")
     (message,) = take(stream)
     assert (message.created, message.canceled, message.watch_id) == (True, True, -1)
     assert message.header.revision == 1
@@ -185,7 +185,7 @@ def test_unknown_request_is_ignored_and_closed_stream_sends_nothing() -> None:
     stream.close()
     stream.close()
     stream.request(create(b"k"))
-    stream.refuse_create("no")
+    stream.reject_create("no")
     assert stream.take(10, 1 << 20) == []
     assert not woken
     assert (hub.streams, hub.watchers) == (0, 0)
@@ -362,7 +362,7 @@ def test_huge_revision_replay_matches_live_delivery(
 ) -> None:
     """Its events are buffered in encoded form, by type and in both encodings, and stay in order."""
     monkeypatch.setattr(limits, "ROUND_EVENTS_MAX", 3)
-    monkeypatch.setattr(limits, "PACKED_EVENTS", 4)
+    monkeypatch.setattr(limits, "CHUNK_EVENTS", 4)
     keys = [b"k%02d" % number for number in range(30)]
     forms: list[dict[str, Any]] = [
         {},
@@ -383,22 +383,22 @@ def test_huge_revision_replay_matches_live_delivery(
     for form in forms:
         stream.request(create(b"k", b"l", **{"start_revision": 4, "fragment": fragment, **form}))
     pump_dry(hub)
-    told: dict[int, list[rpc_pb2.WatchResponse]] = {}
+    received: dict[int, list[rpc_pb2.WatchResponse]] = {}
     for message in take(stream):
         if message.events:
-            told.setdefault(message.watch_id, []).append(message)
+            received.setdefault(message.watch_id, []).append(message)
     for watch_id, form in enumerate(forms):
-        pieces = told[watch_id]
-        assert (len(pieces) > 1) == fragment
-        assert [piece.fragment for piece in pieces] == [True] * (len(pieces) - 1) + [False]
-        events = [event for piece in pieces for event in piece.events]
+        responses = received[watch_id]
+        assert (len(responses) > 1) == fragment
+        assert [piece.fragment for piece in responses] == [True] * (len(responses) - 1) + [False]
+        events = [event for piece in responses for event in piece.events]
         if form.get("start_revision") == 3:
             assert [event.kv.value for event in events[:2]] == [b"newer", b"newer"]
             events = events[2:]
         dropped = {int(kind) for kind in form.get("filters", [])}
-        wanted = [change for change in huge if change.kind not in dropped]
-        assert [event.kv.SerializeToString() for event in events] == [c.kv for c in wanted]
-        assert [event.type for event in events] == [change.kind for change in wanted]
+        expected = [change for change in huge if change.kind not in dropped]
+        assert [event.kv.SerializeToString() for event in events] == [c.kv for c in expected]
+        assert [event.type for event in events] == [change.kind for change in expected]
         for event in events:
             before = history.value_at(event.kv.key, 3) if form.get("prev_kv") else None
             assert event.HasField("prev_kv") == bool(before)

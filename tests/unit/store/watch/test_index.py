@@ -60,10 +60,10 @@ def holds(each: Watcher, key: bytes) -> bool:
 
 @given(st.lists(st.tuples(KEYS, ENDS), max_size=30), st.lists(KEYS, max_size=8), st.data())
 def test_index_finds_exactly_the_watchers_of_a_key(
-    wanted: list[tuple[bytes, bytes | None]], keys: list[bytes], data: st.DataObject
+    ranges: list[tuple[bytes, bytes | None]], keys: list[bytes], data: st.DataObject
 ) -> None:
     index, present = WatcherIndex(pseudo_random()), []
-    for key, end in wanted:
+    for key, end in ranges:
         if end and key >= end:
             continue
         each = watcher(key, end)

@@ -98,7 +98,7 @@ class Raw:
         self.begin(stream_id, name)
         self.data(stream_id, message(payload), end=True)
 
-    def widen(self, stream_id: int, increment: int) -> None:
+    def window_update(self, stream_id: int, increment: int) -> None:
         self.send(frames.window_update(stream_id, increment))
 
     # Receiving

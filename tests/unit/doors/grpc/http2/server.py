@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from kvstore.doors.grpc.call import Call, MethodTable, Outlet
+from kvstore.doors.grpc.call import Call, MethodTable, StreamWriter
 from kvstore.errors import EMPTY_KEY
 from tests.unit.doors.grpc.http2.raw import PATH
 
 
-class Reflection:
+class EchoSession:
     """An echo session whose attributes tests can read and set."""
 
-    def __init__(self, outlet: Outlet) -> None:
-        self.outlet = outlet
+    def __init__(self, writer: StreamWriter) -> None:
+        self.writer = writer
         self.accepting = True
         self.taking = True
         self.held: list[bytes] = []
@@ -30,11 +30,11 @@ class Reflection:
             raise ZeroDivisionError("a secret")
         self.received_count += 1
         self.held.append(payload)
-        self.outlet.wake()
+        self.writer.wake()
 
     def half_closed(self) -> None:
         self.half_closes += 1
-        self.outlet.finish(None)
+        self.writer.finish(None)
 
     def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
         if not self.taking:
@@ -54,9 +54,9 @@ class Methods:
     """The method table and the state that its handlers record."""
 
     def __init__(self) -> None:
-        self.sessions: list[Reflection] = []
-        self.kept: list[Call] = []
-        self.drawn = 0
+        self.sessions: list[EchoSession] = []
+        self.held_calls: list[Call] = []
+        self.last_yielded = 0
         self.stream_ends = 0
         self.ticks: asyncio.Queue[bytes] = asyncio.Queue()
 
@@ -64,7 +64,7 @@ class Methods:
         table = MethodTable()
         table.unary(PATH + "Echo", lambda call: call.payload)
         table.unary(PATH + "Large", lambda call: bytes(int(call.payload)))
-        table.unary(PATH + "Keep", self.kept.append)
+        table.unary(PATH + "Keep", self.held_calls.append)
         table.unary(PATH + "Sleep", self._sleep)
         table.unary(PATH + "Fail", self._fail)
         table.stream(PATH + "Count", self._count)
@@ -83,7 +83,7 @@ class Methods:
         """Yields the requested number of 1000-byte messages."""
         try:
             for number in range(int(call.payload)):
-                self.drawn = number
+                self.last_yielded = number
                 yield b"%04d" % number + bytes(996)
         finally:
             self.stream_ends += 1
@@ -93,6 +93,6 @@ class Methods:
         while True:
             yield await self.ticks.get()
 
-    def _reflect(self, outlet: Outlet) -> Any:
-        self.sessions.append(Reflection(outlet))
+    def _reflect(self, writer: StreamWriter) -> Any:
+        self.sessions.append(EchoSession(writer))
         return self.sessions[-1]

@@ -13,9 +13,9 @@ import pytest
 from hpack import Encoder
 
 from kvstore.doors.grpc.http2 import frames, limits
-from kvstore.doors.grpc.http2.compression import ENCODINGS, expand
+from kvstore.doors.grpc.http2.compression import ENCODINGS, decompress
 from kvstore.errors import Code, EtcdError
-from tests.support.http2_world import World
+from tests.support.http2_world import Http2Harness
 from tests.unit.doors.grpc.client import Client, create
 from tests.unit.doors.grpc.conftest import Local
 from tests.unit.doors.grpc.http2.raw import Raw, frame, message, request_headers
@@ -76,11 +76,11 @@ def test_compressed_message_in_one_frame_or_byte_by_byte(
         raw.begin(3, name, grpc_encoding=encoding)
         for position in range(len(framed)):
             raw.data(3, framed[position : position + 1], end=position == len(framed) - 1)
-        whole, pieces = raw.response(1), raw.response(3)
-    assert whole == pieces
-    headers, answer, trailers = whole
+        unfragmented, fragmented = raw.response(1), raw.response(3)
+    assert unfragmented == fragmented
+    headers, response, trailers = unfragmented
     assert trailers == {"grpc-status": "0"}
-    assert answer == message(body) or (name == "Count" and len(answer) == 3 * 1005)
+    assert response == message(body) or (name == "Count" and len(response) == 3 * 1005)
     assert headers["grpc-accept-encoding"] == "identity,deflate,gzip"
     assert "grpc-encoding" not in headers, "responses are not compressed"
 
@@ -113,11 +113,11 @@ def test_decompression_bomb_is_rejected_early(server: Running, encoding: str, na
 @pytest.mark.parametrize("encoding", COMPRESS)
 @pytest.mark.parametrize("name", ["Echo", "Reflect", "Count"])
 def test_corrupt_data_is_reported(server: Running, encoding: str, name: str) -> None:
-    sound = COMPRESS[encoding](b"some text")
-    flipped = sound[:-1] + bytes((sound[-1] ^ 1,))
-    damaged = (b"", b"no such format", sound[:-1], sound + b"more", sound * 2, flipped)
+    valid = COMPRESS[encoding](b"some text")
+    flipped = valid[:-1] + bytes((valid[-1] ^ 1,))
+    corrupt = (b"", b"no such format", valid[:-1], valid + b"more", valid * 2, flipped)
     with Raw(server.target) as raw:
-        for stream_id, data in enumerate(damaged):
+        for stream_id, data in enumerate(corrupt):
             raw.begin(2 * stream_id + 1, name, grpc_encoding=encoding)
             raw.data(2 * stream_id + 1, message(data, compressed=1), end=True)
             code, text = raw.status(2 * stream_id + 1)
@@ -128,14 +128,14 @@ def test_corrupt_data_is_reported(server: Running, encoding: str, name: str) -> 
 def test_decompression_is_spread_over_loop_iterations() -> None:
     count, body = 200, bytes(1990)
     compressed = message(gzip.compress(body), compressed=1)
-    most = limits.EXPANDED_BYTES // len(body) + 1
+    most = limits.DECOMPRESSED_BYTES // len(body) + 1
 
     def opening(stream_id: int, name: str) -> bytes:
         block = Encoder().encode(request_headers(name, grpc_encoding="gzip"))
         return frame(frames.HEADERS, frames.END_HEADERS, stream_id, block)
 
     async def run() -> None:
-        world = World()
+        world = Http2Harness()
         connection, methods = world.connection, world.methods
         wide = frames.settings([(4, 2**20)]) + frames.window_update(0, 2**20)
         await world.feed(frames.PREFACE + wide)
@@ -144,11 +144,11 @@ def test_decompression_is_spread_over_loop_iterations() -> None:
             for number in range(1, 2 * count, 2)
         ]
         connection.feed(b"".join(calls))
-        assert len(methods.kept) == most
+        assert len(methods.held_calls) == most
         connection.feed(b"")
-        assert len(methods.kept) == 2 * most
+        assert len(methods.held_calls) == 2 * most
         await world.feed(b"")
-        assert [call.payload for call in methods.kept] == [body] * count
+        assert [call.payload for call in methods.held_calls] == [body] * count
 
         stream_id = 2 * count + 1
         connection.feed(
@@ -160,7 +160,7 @@ def test_decompression_is_spread_over_loop_iterations() -> None:
         while session.received_count < count:
             before = session.received_count
             connection.pump()
-            connection.taken()
+            connection.flushed()
             assert before < session.received_count <= before + most
         await world.end()
         assert session.half_closes == 1
@@ -171,7 +171,7 @@ def test_decompression_is_spread_over_loop_iterations() -> None:
 @pytest.mark.parametrize("encoding", COMPRESS)
 def test_size_limit_applies_to_decompressed_message(encoding: str) -> None:
     number = ENCODINGS[encoding.encode()]
-    assert expand(COMPRESS[encoding](bytes(1000)), number, 1000) == bytes(1000)
-    assert expand(COMPRESS[encoding](b""), number, 0) == b""
+    assert decompress(COMPRESS[encoding](bytes(1000)), number, 1000) == bytes(1000)
+    assert decompress(COMPRESS[encoding](b""), number, 0) == b""
     with pytest.raises(EtcdError, match="larger than max 999"):
-        expand(COMPRESS[encoding](bytes(1000)), number, 999)
+        decompress(COMPRESS[encoding](bytes(1000)), number, 999)

@@ -13,8 +13,8 @@ from kvstore.base import arriving
 from kvstore.doors.grpc.http2 import frames, limits
 from kvstore.doors.grpc.http2.errors import ErrorCode
 from kvstore.doors.grpc.http2.frames import Setting
-from kvstore.doors.grpc.http2.kept_bytes import Load
-from kvstore.doors.grpc.http2.peer import Shared
+from kvstore.doors.grpc.http2.kept_bytes import BufferUsage
+from kvstore.doors.grpc.http2.peer import ServerState
 from tests.support.quiet import until, within_s
 from tests.unit.doors.grpc.http2.raw import (
     ClosedError,
@@ -30,7 +30,7 @@ from tests.unit.doors.grpc.serving import Served
 TOO_MANY = ("2", "etcdserver: too many requests")
 
 
-class World:
+class Harness:
     def __init__(self) -> None:
         self.methods = Methods()
         self.server = Served(self.methods.build)
@@ -39,35 +39,35 @@ class World:
         return Raw(self.server.target, settings)
 
     @property
-    def load(self) -> Load:
+    def load(self) -> BufferUsage:
         """The server-wide buffer usage."""
-        shared = self.server.transport._shared
-        assert isinstance(shared, Shared)
-        return shared.load
+        shared = self.server.transport._server
+        assert isinstance(shared, ServerState)
+        return shared.usage
 
     def wait(self, condition: Callable[[], bool]) -> None:
         until(lambda: self.server.thread.call(condition))
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[World]:
-    world = World()
-    yield world
-    world.server.close()
+def shared() -> Iterator[Harness]:
+    harness = Harness()
+    yield harness
+    harness.server.close()
 
 
 @pytest.fixture
-def world(shared: World) -> World:
+def harness(shared: Harness) -> Harness:
     """The module's server, with the state of earlier tests cleared."""
     shared.methods.sessions.clear()
-    shared.methods.kept.clear()
+    shared.methods.held_calls.clear()
     shared.methods.stream_ends = 0
     return shared
 
 
 @pytest.fixture
-def raw(world: World) -> Iterator[Raw]:
-    with world.connect() as connection:
+def raw(harness: Harness) -> Iterator[Raw]:
+    with harness.connect() as connection:
         yield connection
 
 
@@ -85,8 +85,8 @@ def test_server_sends_settings_first(raw: Raw) -> None:
     assert raw.read()[:3] == (frames.SETTINGS, frames.ACK, 0)
 
 
-def test_call_sent_byte_by_byte(world: World) -> None:
-    with world.connect(None) as raw:
+def test_call_sent_byte_by_byte(harness: Harness) -> None:
+    with harness.connect(None) as raw:
         call = (
             frames.PREFACE
             + frames.settings(())
@@ -101,8 +101,8 @@ def test_call_sent_byte_by_byte(world: World) -> None:
         assert (body, last) == (message(b"hello"), {"grpc-status": "0"})
 
 
-def test_preface_and_call_in_one_packet(world: World) -> None:
-    with world.connect(None) as raw:
+def test_preface_and_call_in_one_packet(harness: Harness) -> None:
+    with harness.connect(None) as raw:
         raw.send(
             frames.PREFACE,
             frames.settings(()),
@@ -116,25 +116,25 @@ def test_preface_and_call_in_one_packet(world: World) -> None:
     "start",
     [b"\x16\x03\x01\x02\x00", b"\0" * 24, b"get /", b"\r\n" + frames.PREFACE],
 )
-def test_other_protocols_are_rejected(world: World, start: bytes) -> None:
-    with world.connect(None) as raw:
+def test_other_protocols_are_rejected(harness: Harness, start: bytes) -> None:
+    with harness.connect(None) as raw:
         raw.send(start)
         assert raw.goaway() == ErrorCode.PROTOCOL_ERROR
 
 
 @pytest.mark.parametrize("first", [frames.ping(bytes(8), ack=False), frames.SETTINGS_ACK])
-def test_the_first_frame_must_be_settings(world: World, first: bytes) -> None:
-    with world.connect(None) as raw:
+def test_the_first_frame_must_be_settings(harness: Harness, first: bytes) -> None:
+    with harness.connect(None) as raw:
         raw.send(frames.PREFACE, first)
         assert raw.goaway() == ErrorCode.PROTOCOL_ERROR
 
 
 @pytest.mark.parametrize("start", [b"", b"PRI", frames.PREFACE])
 def test_connection_without_preface_times_out(
-    world: World, start: bytes, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, start: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "PREFACE_S", 0.1)
-    with world.connect(None) as raw:
+    with harness.connect(None) as raw:
         raw.send(start)
         begin = time.monotonic()
         assert raw.is_closed()
@@ -182,17 +182,17 @@ FATAL = {
 
 @pytest.mark.parametrize(("sent", "code"), FATAL.values(), ids=FATAL)
 def test_connection_error_sends_goaway_and_cancels_calls(
-    world: World, raw: Raw, sent: bytes, code: ErrorCode
+    harness: Harness, raw: Raw, sent: bytes, code: ErrorCode
 ) -> None:
     raw.begin(1, "Keep")
     before = raw.headers(3, request_headers("Keep"))
     raw.send(before, frame(frames.DATA, frames.END_STREAM, 3, message(b"")))
-    world.wait(lambda: len(world.methods.kept) == 1)
+    harness.wait(lambda: len(harness.methods.held_calls) == 1)
     if sent[3] == frames.HEADERS:
         sent = sent[:5] + sent[5:9].replace(b"\x01", b"\x05") + sent[9:]
     raw.send(sent)
     assert raw.goaway() == code
-    world.wait(lambda: world.methods.kept[0].cancelled)
+    harness.wait(lambda: harness.methods.held_calls[0].cancelled)
 
 
 @pytest.mark.parametrize(
@@ -272,11 +272,11 @@ def test_in_flight_data_of_rejected_request_is_tolerated(raw: Raw) -> None:
 
 
 @pytest.mark.parametrize("late", [0, frames.END_STREAM])
-def test_data_after_the_end_of_the_request(world: World, raw: Raw, late: int) -> None:
+def test_data_after_the_end_of_the_request(harness: Harness, raw: Raw, late: int) -> None:
     raw.call(1, name="Keep")
     raw.send(frame(frames.DATA, late, 1, b"x"))
     assert raw.reset(1) == ErrorCode.STREAM_CLOSED
-    world.wait(lambda: world.methods.kept[0].cancelled)
+    harness.wait(lambda: harness.methods.held_calls[0].cancelled)
     assert raw.is_alive()
 
 
@@ -299,26 +299,26 @@ def test_headers_on_a_finished_stream(raw: Raw) -> None:
 def test_a_window_update_or_reset_for_a_finished_stream_is_harmless(raw: Raw) -> None:
     raw.call(1)
     raw.response(1)
-    raw.widen(1, 100)
+    raw.window_update(1, 100)
     raw.send(frames.rst_stream(1, ErrorCode.CANCEL))
     assert raw.is_alive()
 
 
-def test_headers_after_the_end_of_the_request(world: World, raw: Raw) -> None:
+def test_headers_after_the_end_of_the_request(harness: Harness, raw: Raw) -> None:
     raw.call(1, name="Keep")
     raw.begin(1, "Keep")
     assert raw.reset(1) == ErrorCode.STREAM_CLOSED
-    world.wait(lambda: world.methods.kept[0].cancelled)
+    harness.wait(lambda: harness.methods.held_calls[0].cancelled)
     assert raw.is_alive()
 
 
-def test_half_closed_stream_accepts_priority_and_window_update(world: World) -> None:
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 3),)) as raw:
+def test_half_closed_stream_accepts_priority_and_window_update(harness: Harness) -> None:
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 3),)) as raw:
         raw.call(1, name="Keep")
         raw.send(frame(frames.PRIORITY, 0, 1, bytes(5)))
-        raw.widen(1, 100)
-        world.wait(lambda: bool(world.methods.kept))
-        world.server.thread.call(world.methods.kept[0].reply, b"x" * 50)
+        raw.window_update(1, 100)
+        harness.wait(lambda: bool(harness.methods.held_calls))
+        harness.server.thread.call(harness.methods.held_calls[0].reply, b"x" * 50)
         assert raw.response(1)[1] == message(b"x" * 50)
 
 
@@ -343,22 +343,22 @@ def test_a_stream_that_depends_on_itself_is_served(raw: Raw) -> None:
 def test_padding_consumes_flow_control_window(raw: Raw) -> None:
     """Half of the request is padding, so it needs more window than its messages alone."""
     raw.begin(1, "Reflect")
-    piece = frame(frames.DATA, frames.PADDED, 1, b"\xff" + message(bytes(250)) + bytes(255))
-    given = 0
+    chunk = frame(frames.DATA, frames.PADDED, 1, b"\xff" + message(bytes(250)) + bytes(255))
+    granted = 0
     for _ in range(2 * limits.STREAM_WINDOW_BYTES // 511 // 4):
-        raw.send(piece * 2)
+        raw.send(chunk * 2)
     raw.send(frames.ping(b"all read", ack=False))
     while True:
         kind, _, stream_id, payload = raw.read()
         if kind == frames.PING:
             break
         if (kind, stream_id) == (frames.WINDOW_UPDATE, 1):
-            given += int.from_bytes(payload, "big")
-    assert given >= limits.STREAM_WINDOW_BYTES // 2
+            granted += int.from_bytes(payload, "big")
+    assert granted >= limits.STREAM_WINDOW_BYTES // 2
 
 
-def test_settings_apply_in_order(world: World) -> None:
-    with world.connect(None) as raw:
+def test_settings_apply_in_order(harness: Harness) -> None:
+    with harness.connect(None) as raw:
         sizes = [(Setting.INITIAL_WINDOW_SIZE, size) for size in (5, 100, 7)]
         raw.send(frames.PREFACE, frames.settings(sizes))
         raw.call(1, b"20", "Large")
@@ -367,10 +367,10 @@ def test_settings_apply_in_order(world: World) -> None:
 
 
 def test_initial_window_flood_closes_connection(
-    world: World, raw: Raw, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each change visits every open stream, and one frame can hold thousands of changes."""
-    monkeypatch.setattr(limits, "STREAMS_PER_NUISANCE", 1)
+    monkeypatch.setattr(limits, "STREAMS_PER_OVERHEAD_FRAME", 1)
     for number in range(50):
         raw.call(2 * number + 1, name="Keep")
     raw.send(frames.settings([(Setting.INITIAL_WINDOW_SIZE, number) for number in (0, 9) * 4]))
@@ -410,32 +410,32 @@ def test_content_length_mismatch_resets_stream(raw: Raw, announced: str) -> None
     assert raw.response(3)[1] == message(b"x")
 
 
-def test_a_reset_cancels_the_call(world: World, raw: Raw) -> None:
+def test_a_reset_cancels_the_call(harness: Harness, raw: Raw) -> None:
     raw.call(1, name="Keep")
-    world.wait(lambda: bool(world.methods.kept))
+    harness.wait(lambda: bool(harness.methods.held_calls))
     raw.send(frames.rst_stream(1, ErrorCode.CANCEL))
-    world.wait(lambda: world.methods.kept[0].cancelled)
-    world.server.thread.call(world.methods.kept[0].reply, b"too late")
+    harness.wait(lambda: harness.methods.held_calls[0].cancelled)
+    harness.server.thread.call(harness.methods.held_calls[0].reply, b"too late")
     assert raw.is_alive()
 
 
-def test_open_calls_complete_after_client_goaway(world: World, raw: Raw) -> None:
+def test_open_calls_complete_after_client_goaway(harness: Harness, raw: Raw) -> None:
     raw.call(1, name="Keep")
     raw.send(frames.goaway(0, ErrorCode.NO_ERROR))
-    world.wait(lambda: bool(world.methods.kept))
-    world.server.thread.call(world.methods.kept[0].reply, b"fine")
+    harness.wait(lambda: bool(harness.methods.held_calls))
+    harness.server.thread.call(harness.methods.held_calls[0].reply, b"fine")
     assert raw.response(1)[1] == message(b"fine")
 
 
-def test_concurrent_streams_are_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_streams_are_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STREAMS_PER_CONNECTION", 3)
-    with world.connect() as raw:
+    with harness.connect() as raw:
         for stream_id in (1, 3, 5):
             raw.call(stream_id, name="Keep")
         raw.begin(7)
         assert raw.reset(7) == ErrorCode.REFUSED_STREAM
-        world.wait(lambda: len(world.methods.kept) == 3)
-        world.server.thread.call(world.methods.kept[0].reply, b"")
+        harness.wait(lambda: len(harness.methods.held_calls) == 3)
+        harness.server.thread.call(harness.methods.held_calls[0].reply, b"")
         raw.response(1)
         raw.call(9, b"room again")
         assert raw.response(9)[1] == message(b"room again")
@@ -477,7 +477,7 @@ def test_oversized_message_is_rejected_from_its_prefix(raw: Raw) -> None:
     assert raw.response(3)[1] == message(b"others go on")
 
 
-def test_server_enforces_deadlines(world: World, raw: Raw) -> None:
+def test_server_enforces_deadlines(harness: Harness, raw: Raw) -> None:
     begin = time.monotonic()
     raw.begin(1, "Keep", grpc_timeout="100m")
     raw.data(1, message(b""), end=True)
@@ -493,8 +493,8 @@ def test_server_enforces_deadlines(world: World, raw: Raw) -> None:
             ends[stream_id] = dict(raw.decoder.decode(payload))["grpc-status"]
     assert ends == {1: "4", 3: "4", 5: "4", 7: "4"}
     assert 0.05 < time.monotonic() - begin < within_s(2)
-    world.wait(lambda: world.methods.kept[0].cancelled)
-    world.wait(lambda: world.methods.sessions[0].closes == 1)
+    harness.wait(lambda: harness.methods.held_calls[0].cancelled)
+    harness.wait(lambda: harness.methods.sessions[0].closes == 1)
 
 
 def test_url_authorities_are_served(raw: Raw) -> None:
@@ -506,38 +506,38 @@ def test_url_authorities_are_served(raw: Raw) -> None:
 # Flow control
 
 
-def test_response_waits_for_stream_window(world: World) -> None:
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 10),)) as raw:
+def test_response_waits_for_stream_window(harness: Harness) -> None:
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 10),)) as raw:
         raw.call(1, b"20", "Large")
         assert raw.next()[0] == frames.HEADERS
         kind, flags, _, payload = raw.next()
         assert (kind, flags, len(payload)) == (frames.DATA, 0, 10)
         assert raw.is_alive()
-        raw.widen(1, 5)
+        raw.window_update(1, 5)
         assert len(raw.next()[3]) == 5
-        raw.widen(1, 100)
+        raw.window_update(1, 100)
         assert len(raw.next()[3]) == 10
         assert raw.next()[:3] == (frames.HEADERS, 5, 1)
 
 
-def test_new_initial_window_applies_to_open_streams(world: World) -> None:
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 10),)) as raw:
+def test_new_initial_window_applies_to_open_streams(harness: Harness) -> None:
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 10),)) as raw:
         raw.call(1, b"95", "Large")
         raw.next()
         assert len(raw.next()[3]) == 10
         raw.send(frames.settings([(Setting.INITIAL_WINDOW_SIZE, 4)]))  # the window is now -6
-        raw.widen(1, 6)
+        raw.window_update(1, 6)
         assert raw.is_alive()
         raw.send(frames.settings([(Setting.INITIAL_WINDOW_SIZE, 50)]))
         assert len(raw.next()[3]) == 46
-        raw.widen(1, 44)
+        raw.window_update(1, 44)
         assert len(raw.next()[3]) == 44
         assert raw.next()[0] == frames.HEADERS
 
 
-def test_initial_window_overflow_closes_connection(world: World, raw: Raw) -> None:
+def test_initial_window_overflow_closes_connection(harness: Harness, raw: Raw) -> None:
     raw.begin(1, "Reflect")
-    raw.widen(1, 2**31 - 1 - 65_535)
+    raw.window_update(1, 2**31 - 1 - 65_535)
     assert raw.is_alive()
     raw.send(frames.settings([(Setting.INITIAL_WINDOW_SIZE, 65_536)]))
     assert raw.goaway() == ErrorCode.FLOW_CONTROL_ERROR
@@ -546,10 +546,10 @@ def test_initial_window_overflow_closes_connection(world: World, raw: Raw) -> No
 @pytest.mark.parametrize("name", ["Keep", "Reflect", "Count"])
 def test_stream_window_overflow_resets_stream(raw: Raw, name: str) -> None:
     raw.begin(1, name)
-    raw.widen(1, 2**31 - 1)
+    raw.window_update(1, 2**31 - 1)
     assert raw.reset(1) == ErrorCode.FLOW_CONTROL_ERROR
     raw.begin(3, name)
-    raw.widen(3, 0)
+    raw.window_update(3, 0)
     assert raw.reset(3) == ErrorCode.PROTOCOL_ERROR
     assert raw.is_alive()
 
@@ -568,21 +568,21 @@ def test_connection_window_is_shared_fairly(raw: Raw) -> None:
 
     read(65_535)
     assert raw.is_alive()
-    raw.widen(1, 1 << 20)
-    raw.widen(3, 1 << 20)
+    raw.window_update(1, 1 << 20)
+    raw.window_update(3, 1 << 20)
     for _ in range(4):
-        raw.widen(0, 65_536)
+        raw.window_update(0, 65_536)
         read(65_536)
     assert min(received.values()) >= 65_536
     raw.call(5, b"")  # a small call is not blocked by the large ones
-    raw.widen(0, 1 << 20)
+    raw.window_update(0, 1 << 20)
     for _ in range(2):
         while raw.next()[0] != frames.HEADERS:
             pass
 
 
 def test_small_call_overtakes_flow_controlled_call(raw: Raw) -> None:
-    raw.widen(0, 1 << 20)
+    raw.window_update(0, 1 << 20)
     raw.call(1, b"500000", "Large")
     raw.call(3, b"small")
     while True:
@@ -596,8 +596,8 @@ def test_window_is_replenished_during_large_request(raw: Raw) -> None:
     body = message(bytes(2 << 20))
     raw.begin(1)
     window, at = limits.STREAM_WINDOW_BYTES, 0
-    raw.widen(0, 1 << 24)
-    raw.widen(1, 1 << 24)
+    raw.window_update(0, 1 << 24)
+    raw.window_update(1, 1 << 24)
     while at < len(body):
         while window < 16_384:
             kind, _, stream_id, payload = raw.read()
@@ -609,27 +609,27 @@ def test_window_is_replenished_during_large_request(raw: Raw) -> None:
     assert raw.response(1)[1] == body
 
 
-def test_session_that_stops_reading_applies_backpressure(world: World, raw: Raw) -> None:
+def test_session_that_stops_reading_applies_backpressure(harness: Harness, raw: Raw) -> None:
     raw.begin(1, "Reflect")
-    world.wait(lambda: bool(world.methods.sessions))
-    session = world.methods.sessions[0]
-    world.server.thread.call(setattr, session, "accepting", False)
+    harness.wait(lambda: bool(harness.methods.sessions))
+    session = harness.methods.sessions[0]
+    harness.server.thread.call(setattr, session, "accepting", False)
     for _ in range(limits.STREAM_WINDOW_BYTES // 16_384):
         raw.data(1, bytes(16_384))
     assert raw.is_alive()
     assert not session.received_count
     raw.data(1, b"x")
     assert raw.reset(1) == ErrorCode.FLOW_CONTROL_ERROR
-    world.wait(lambda: session.closes == 1)
+    harness.wait(lambda: session.closes == 1)
     raw.call(3, b"others go on")
     assert raw.response(3)[1] == message(b"others go on")
 
 
 def test_buffered_requests_per_connection_are_limited(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HELD_BYTES", 50_000)
-    with world.connect() as raw:
+    monkeypatch.setattr(limits, "BUFFERED_REQUEST_BYTES", 50_000)
+    with harness.connect() as raw:
         for stream_id in (1, 3, 5, 7):
             raw.begin(stream_id, "Reflect" if stream_id == 7 else "Echo")
             raw.data(stream_id, b"\0" + (100_000).to_bytes(4, "big") + bytes(14_000))
@@ -643,17 +643,17 @@ def test_buffered_requests_per_connection_are_limited(
 
 
 def test_queued_responses_per_connection_are_limited(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "QUEUED_BYTES", 50_000)
-    with world.connect() as raw:
+    with harness.connect() as raw:
         raw.call(1, b"200000", "Large")  # two thirds of it are blocked by flow control
         raw.call(3, b"refused")
         frame_of_3 = next(each for each in iter(raw.next, None) if each[2] == 3)
-        refusal = dict(raw.decoder.decode(frame_of_3[3]))
-        assert (refusal["grpc-status"], refusal["grpc-message"]) == TOO_MANY
-        raw.widen(0, 1 << 20)
-        raw.widen(1, 1 << 20)
+        rejection = dict(raw.decoder.decode(frame_of_3[3]))
+        assert (rejection["grpc-status"], rejection["grpc-message"]) == TOO_MANY
+        raw.window_update(0, 1 << 20)
+        raw.window_update(1, 1 << 20)
         while raw.next(frames.RST_STREAM)[0] != frames.HEADERS:
             pass  # drain the first response up to its trailers
         raw.call(5, b"room again")
@@ -661,21 +661,21 @@ def test_queued_responses_per_connection_are_limited(
 
 
 def test_large_responses_over_the_queue_limit_are_dropped(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ten calls are accepted while the queue is empty, but only responses within the limit are
     queued."""
     monkeypatch.setattr(limits, "QUEUED_BYTES", 300_000)
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
         for stream_id in range(1, 21, 2):
             raw.call(stream_id, name="Keep")
-        world.wait(lambda: len(world.methods.kept) == 10)
+        harness.wait(lambda: len(harness.methods.held_calls) == 10)
 
         def answer() -> None:
-            for call in world.methods.kept:
+            for call in harness.methods.held_calls:
                 call.reply(bytes(100_000))
 
-        world.server.thread.call(answer)
+        harness.server.thread.call(answer)
         ends = []
         for _ in range(10):
             kind, flags, _, payload = raw.next()
@@ -683,12 +683,12 @@ def test_large_responses_over_the_queue_limit_are_dropped(
             opened = dict(raw.decoder.decode(payload))
             ends.append(opened["grpc-status"] if flags & frames.END_STREAM else "")
         assert ends == [""] * 3 + ["8"] * 7
-        assert world.load.queued_bytes == 3 * 100_005
-    world.wait(lambda: world.load.queued_bytes == 0)
+        assert harness.load.queued_bytes == 3 * 100_005
+    harness.wait(lambda: harness.load.queued_bytes == 0)
 
 
 def test_server_wide_buffer_limits_throttle_only_heavy_connections(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Over the server-wide limit, connections with large buffers are rejected and others are still
     served."""
@@ -698,18 +698,18 @@ def test_server_wide_buffer_limits_throttle_only_heavy_connections(
     monkeypatch.setattr(arriving, "SHARE_BYTES", 10_000)
     shut = ((Setting.INITIAL_WINDOW_SIZE, 0),)
     with contextlib.ExitStack() as stack:
-        greedy = [stack.enter_context(world.connect(shut)) for _ in range(5)]
+        greedy = [stack.enter_context(harness.connect(shut)) for _ in range(5)]
         for raw in greedy:
             raw.call(1, b"100000", "Large")
             assert raw.next()[:3] == (frames.HEADERS, frames.END_HEADERS, 1)
         for raw in greedy:
             raw.call(3, b"10")
             assert raw.status(3) == TOO_MANY
-        modest = stack.enter_context(world.connect())
+        modest = stack.enter_context(harness.connect())
         modest.call(1, b"served on")
         assert modest.response(1)[1] == message(b"served on")
-    world.wait(lambda: world.load.queued_bytes == 0)
-    with world.connect() as one, world.connect() as two:
+    harness.wait(lambda: harness.load.queued_bytes == 0)
+    with harness.connect() as one, harness.connect() as two:
         unfinished = b"\0" + (100_000).to_bytes(4, "big") + bytes(14_000)
         for raw in (one, two):
             raw.begin(1)
@@ -719,30 +719,30 @@ def test_server_wide_buffer_limits_throttle_only_heavy_connections(
         assert one.status(1) == TOO_MANY
         two.call(3, b"small ones")
         assert two.response(3)[1] == message(b"small ones")
-    world.wait(lambda: arriving.ARRIVING.bytes == 0)
+    harness.wait(lambda: arriving.REQUEST_BUDGET.bytes == 0)
 
 
 @pytest.mark.patches
 @pytest.mark.parametrize("name", ["Echo", "Reflect"])
 def test_incomplete_message_times_out(
-    world: World, monkeypatch: pytest.MonkeyPatch, name: str
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    monkeypatch.setattr(arriving, "ARRIVAL_S", 0.05)
+    monkeypatch.setattr(arriving, "READ_TIMEOUT_S", 0.05)
     monkeypatch.setattr(limits, "SLOW_SWEEP_S", 0.05)
-    with world.connect() as raw:
+    with harness.connect() as raw:
         raw.begin(1, "Reflect")
         raw.begin(3, name)
         raw.data(3, message(b"not quite whole")[:-1])
         assert raw.status(3) == ("4", "context deadline exceeded")
         raw.data(1, message(b"whole"), end=True)
         assert raw.response(1)[1] == message(b"whole"), "other streams are unaffected"
-    world.wait(lambda: arriving.ARRIVING.bytes == 0)
+    harness.wait(lambda: arriving.REQUEST_BUDGET.bytes == 0)
 
 
 # Sessions
 
 
-def test_session_handles_arbitrarily_fragmented_messages(world: World, raw: Raw) -> None:
+def test_session_handles_arbitrarily_fragmented_messages(harness: Harness, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     sent = [b"x" * size for size in (0, 1, 100, 5000, 3)]
     stream = b"".join(map(message, sent))
@@ -753,30 +753,30 @@ def test_session_handles_arbitrarily_fragmented_messages(world: World, raw: Raw)
     assert first[":status"] == "200"
     assert body == stream
     assert last == {"grpc-status": "0"}
-    session = world.methods.sessions[0]
-    world.wait(lambda: (session.half_closes, session.closes) == (1, 1))
+    session = harness.methods.sessions[0]
+    harness.wait(lambda: (session.half_closes, session.closes) == (1, 1))
 
 
-def test_complete_and_fragmented_messages_stay_in_order(world: World, raw: Raw) -> None:
+def test_complete_and_fragmented_messages_stay_in_order(harness: Harness, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     whole, cut = message(b"whole"), message(b"cut")
-    for piece in (whole, cut[:2], cut[2:] + whole[:5], whole[5:], whole, cut[:7], whole[:0]):
-        raw.data(1, piece)
+    for chunk in (whole, cut[:2], cut[2:] + whole[:5], whole[5:], whole, cut[:7], whole[:0]):
+        raw.data(1, chunk)
     raw.data(1, cut[7:] + whole, end=True)
     assert raw.response(1)[1] == whole + cut + whole + whole + cut + whole
-    assert world.methods.sessions[0].received_count == 6
+    assert harness.methods.sessions[0].received_count == 6
 
 
-def test_batched_messages_share_one_frame(world: World, raw: Raw) -> None:
+def test_batched_messages_share_one_frame(harness: Harness, raw: Raw) -> None:
     raw.begin(1, "Reflect")
-    world.wait(lambda: bool(world.methods.sessions))
-    session = world.methods.sessions[0]
+    harness.wait(lambda: bool(harness.methods.sessions))
+    session = harness.methods.sessions[0]
 
     def give() -> None:
         session.held += [b"%d" % number for number in range(60)]
-        session.outlet.wake()
+        session.writer.wake()
 
-    world.server.thread.call(give)
+    harness.server.thread.call(give)
     assert raw.next()[0] == frames.HEADERS
     kind, _, _, payload = raw.next()
     assert kind == frames.DATA
@@ -784,7 +784,7 @@ def test_batched_messages_share_one_frame(world: World, raw: Raw) -> None:
 
 
 @pytest.mark.parametrize(("sent", "code"), [(b"fail", "3"), (b"crash", "13")])
-def test_session_error_closes_stream(world: World, raw: Raw, sent: bytes, code: str) -> None:
+def test_session_error_closes_stream(harness: Harness, raw: Raw, sent: bytes, code: str) -> None:
     raw.begin(1, "Reflect")
     raw.data(1, message(b"before") + message(sent) + message(b"after"))
     _, body, last = raw.response(1)
@@ -794,66 +794,66 @@ def test_session_error_closes_stream(world: World, raw: Raw, sent: bytes, code: 
     assert raw.reset(1) == ErrorCode.NO_ERROR
     raw.data(1, message(b"late"))
     assert raw.is_alive()
-    world.wait(lambda: world.methods.sessions[0].closes == 1)
+    harness.wait(lambda: harness.methods.sessions[0].closes == 1)
 
 
-def test_stream_closed_mid_message_is_an_error(world: World, raw: Raw) -> None:
+def test_stream_closed_mid_message_is_an_error(harness: Harness, raw: Raw) -> None:
     raw.begin(1, "Reflect")
     raw.data(1, message(b"abc")[:6], end=True)
     assert raw.status(1)[0] == "13"
 
 
-def test_closing_session_waits_for_window(world: World) -> None:
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
+def test_closing_session_waits_for_window(harness: Harness) -> None:
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
         raw.begin(1, "Reflect")
         raw.data(1, message(b"abc"), end=True)
         assert raw.next()[0] == frames.HEADERS
         assert raw.is_alive()
-        raw.widen(1, 8)
+        raw.window_update(1, 8)
         assert raw.next()[3] == message(b"abc")
         assert raw.next()[:3] == (frames.HEADERS, 5, 1)
 
 
-def test_empty_session_closes_without_window(world: World) -> None:
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
+def test_empty_session_closes_without_window(harness: Harness) -> None:
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
         raw.begin(1, "Reflect")
         raw.data(1, b"", end=True)
         assert raw.status(1) == ("0", "")
 
 
-@pytest.mark.parametrize("way", ["reset", "close"])
-def test_session_is_closed_when_client_disconnects(world: World, way: str) -> None:
-    with world.connect() as raw:
+@pytest.mark.parametrize("mode", ["reset", "close"])
+def test_session_is_closed_when_client_disconnects(harness: Harness, mode: str) -> None:
+    with harness.connect() as raw:
         raw.begin(1, "Reflect")
-        world.wait(lambda: bool(world.methods.sessions))
-        session = world.methods.sessions[0]
-        if way == "reset":
+        harness.wait(lambda: bool(harness.methods.sessions))
+        session = harness.methods.sessions[0]
+        if mode == "reset":
             raw.send(frames.rst_stream(1, ErrorCode.CANCEL))
-    world.wait(lambda: session.closes == 1)
-    world.server.thread.call(session.outlet.wake)
-    world.server.thread.call(session.outlet.finish, None)
+    harness.wait(lambda: session.closes == 1)
+    harness.server.thread.call(session.writer.wake)
+    harness.server.thread.call(session.writer.finish, None)
 
 
 # Server streams
 
 
-def test_server_stream_respects_flow_control(world: World, raw: Raw) -> None:
+def test_server_stream_respects_flow_control(harness: Harness, raw: Raw) -> None:
     raw.call(1, b"5000", "Count")
     assert raw.next()[0] == frames.HEADERS
     time.sleep(0.05)
     assert raw.is_alive()
-    assert world.methods.drawn <= 66, "only this many fit in 65,535 bytes"
-    raw.widen(0, 1 << 24)
-    raw.widen(1, 1 << 24)
+    assert harness.methods.last_yielded <= 66, "only this many fit in 65,535 bytes"
+    raw.window_update(0, 1 << 24)
+    raw.window_update(1, 1 << 24)
     assert raw.next()[0] == frames.DATA
     while raw.next()[0] == frames.DATA:
         pass
-    assert world.methods.stream_ends == 1
+    assert harness.methods.stream_ends == 1
 
 
-def test_server_stream_delivers_all_messages(world: World) -> None:
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 2**31 - 1),)) as raw:
-        raw.widen(0, 1 << 30)
+def test_server_stream_delivers_all_messages(harness: Harness) -> None:
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 2**31 - 1),)) as raw:
+        raw.window_update(0, 1 << 30)
         raw.call(1, b"3000", "Count")
         _, body, last = raw.response(1)
         assert last == {"grpc-status": "0"}
@@ -861,18 +861,18 @@ def test_server_stream_delivers_all_messages(world: World) -> None:
         assert [int(body[at + 5 : at + 9]) for at in range(0, len(body), 1005)] == list(range(3000))
 
 
-def test_server_stream_stops_when_client_resets(world: World, raw: Raw) -> None:
+def test_server_stream_stops_when_client_resets(harness: Harness, raw: Raw) -> None:
     raw.call(1, b"5000", "Count")
     assert raw.next()[0] == frames.HEADERS
     raw.send(frames.rst_stream(1, ErrorCode.CANCEL))
-    world.wait(lambda: world.methods.stream_ends == 1)
+    harness.wait(lambda: harness.methods.stream_ends == 1)
 
 
 # Header tables
 
 
-def test_header_table_size_zero_is_acknowledged(world: World) -> None:
-    with world.connect(((Setting.HEADER_TABLE_SIZE, 0),)) as raw:
+def test_header_table_size_zero_is_acknowledged(harness: Harness) -> None:
+    with harness.connect(((Setting.HEADER_TABLE_SIZE, 0),)) as raw:
         raw.decoder.max_allowed_table_size = 0
         for stream_id in (1, 3):
             raw.call(stream_id, b"x")
@@ -893,12 +893,12 @@ def test_oversized_header_list_is_rejected(raw: Raw) -> None:
     assert raw.response(3)[1] == message(b"still in step")
 
 
-def flood(raw: Raw, piece: bytes, count: int) -> ErrorCode:
+def flood(raw: Raw, chunk: bytes, count: int) -> ErrorCode:
     """Sends a frame repeatedly without reading, and returns the error code of the resulting
     GOAWAY."""
     try:
         for _ in range(count // 100):
-            raw.send(piece * 100)
+            raw.send(chunk * 100)
     except OSError:
         pass
     try:
@@ -923,21 +923,21 @@ FLOODS = {
 }
 
 
-@pytest.mark.parametrize("piece", FLOODS.values(), ids=FLOODS)
-def test_floods_close_the_connection(raw: Raw, piece: bytes) -> None:
+@pytest.mark.parametrize("chunk", FLOODS.values(), ids=FLOODS)
+def test_floods_close_the_connection(raw: Raw, chunk: bytes) -> None:
     raw.begin(1)
-    assert flood(raw, piece, 2 * limits.NUISANCES) == ErrorCode.ENHANCE_YOUR_CALM
+    assert flood(raw, chunk, 2 * limits.OVERHEAD_FRAMES) == ErrorCode.ENHANCE_YOUR_CALM
 
 
 @pytest.mark.parametrize("payload", [b"", bytes(8000)])
 def test_continuation_floods_close_the_connection(raw: Raw, payload: bytes) -> None:
     raw.send(frame(frames.HEADERS, 0, 1, b"\x82"))
-    piece = frame(frames.CONTINUATION, 0, 1, payload)
-    assert flood(raw, piece, 100) == ErrorCode.ENHANCE_YOUR_CALM
+    chunk = frame(frames.CONTINUATION, 0, 1, payload)
+    assert flood(raw, chunk, 100) == ErrorCode.ENHANCE_YOUR_CALM
 
 
 def test_rapid_reset_closes_the_connection(
-    world: World, raw: Raw, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RESETS", 200)
     raw.encoder.encode(request_headers("Keep"))
@@ -953,12 +953,12 @@ def test_rapid_reset_closes_the_connection(
     ]
     raw.send(*parts)
     assert raw.goaway() == ErrorCode.ENHANCE_YOUR_CALM
-    assert 200 <= len(world.methods.kept) <= 210
-    world.wait(lambda: all(call.cancelled for call in world.methods.kept))
+    assert 200 <= len(harness.methods.held_calls) <= 210
+    harness.wait(lambda: all(call.cancelled for call in harness.methods.held_calls))
 
 
-def test_legitimate_pings_and_resets_are_not_throttled(world: World, raw: Raw) -> None:
-    for number in range(3 * limits.NUISANCES):
+def test_legitimate_pings_and_resets_are_not_throttled(harness: Harness, raw: Raw) -> None:
+    for number in range(3 * limits.OVERHEAD_FRAMES):
         raw.send(frames.ping(bytes(8), ack=False))
         raw.call(2 * number + 1, b"x")
         if number % 50 == 49:
@@ -967,11 +967,11 @@ def test_legitimate_pings_and_resets_are_not_throttled(world: World, raw: Raw) -
     assert raw.is_alive()
 
 
-def test_client_that_does_not_read_gets_backpressure(world: World) -> None:
+def test_client_that_does_not_read_gets_backpressure(harness: Harness) -> None:
     """Once its responses fill the socket, its requests are not read, so server memory stays
     bounded."""
-    with world.connect(((Setting.INITIAL_WINDOW_SIZE, 2**31 - 1),)) as raw:
-        raw.widen(0, 2**31 - 1 - 65_535)
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 2**31 - 1),)) as raw:
+        raw.window_update(0, 2**31 - 1 - 65_535)
         raw.call(1, b"1000000", "Large")
         raw.response(1)
         # The kernel may buffer up to 32 MB for a reader.
@@ -987,10 +987,10 @@ def test_client_that_does_not_read_gets_backpressure(world: World) -> None:
                 )
                 sent += 1
         assert sent < 99_000, "the socket never filled"
-        with world.connect() as other:
+        with harness.connect() as other:
             other.call(1, b"others go on")
             assert other.response(1)[1] == message(b"others go on")
-        method = world.server.table.get("/test.Service/Large")
+        method = harness.server.table.get("/test.Service/Large")
         assert method is not None
         assert method.started < sent
         raw.socket.settimeout(within_s(5))

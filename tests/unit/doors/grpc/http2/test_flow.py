@@ -21,16 +21,16 @@ def test_window_is_replenished_in_large_increments() -> None:
     announced = 0
     for _ in range(20):
         assert window.take(10)
-        announced += (increment := window.give_back(10))
+        announced += (increment := window.release(10))
         assert increment in (0, 50)
     assert announced == 200
-    assert window.left == 100
+    assert window.remaining == 100
 
 
 def test_pass_through_rejects_bytes_beyond_the_window() -> None:
     window = ReceiveWindow(100)
     assert [window.pass_through(count) for count in (30, 71, 30, 100)] == [0, -1, 60, 100]
-    assert window.left == 100
+    assert window.remaining == 100
 
 
 def test_window_is_exhausted_without_release() -> None:

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.doors.grpc.http2.errors import ErrorCode, Http2Error
-from kvstore.doors.grpc.http2.headers import EMPTY_THE_TABLE, Field, HeaderDecoder, encode
+from kvstore.doors.grpc.http2.headers import ZERO_TABLE_SIZE, Field, HeaderDecoder, encode
 
 Fields = tuple[Field, ...]
 
@@ -111,7 +111,7 @@ def test_cached_block_is_invalidated_when_table_shrinks() -> None:
     ours.read(encoder.encode([(b"a", b"1")]))
     one = encoder.encode([(b"a", b"1")])
     assert ours.read(one) == ((b"a", b"1"),)
-    ours.read(EMPTY_THE_TABLE)
+    ours.read(ZERO_TABLE_SIZE)
     with pytest.raises(Http2Error):
         ours.read(one)
 

@@ -5,28 +5,28 @@ from __future__ import annotations
 import pytest
 
 from kvstore.doors.grpc.http2 import limits
-from kvstore.doors.grpc.http2.output import Output, Verdict
+from kvstore.doors.grpc.http2.output import Output, SendState
 from kvstore.doors.grpc.http2.sender import Sender
 
 
 class Stream:
     """A fake stream that returns the given states in order and then repeats the last."""
 
-    def __init__(self, *verdicts: Verdict) -> None:
+    def __init__(self, *states: SendState) -> None:
         self.open = False
         self.delta = 0
-        self.turns = 0
-        self._verdicts = verdicts
+        self.drains = 0
+        self._states = states
 
-    def drain(self) -> Verdict:
-        self.turns += 1
-        return self._verdicts[min(self.turns, len(self._verdicts)) - 1]
+    def drain(self) -> SendState:
+        self.drains += 1
+        return self._states[min(self.drains, len(self._states)) - 1]
 
     def data(self, payload: bytes, size: int, end: bool) -> None: ...
 
-    def ended(self) -> None: ...
+    def half_closed(self) -> None: ...
 
-    def widen(self, increment: int) -> bool:
+    def increase_window(self, increment: int) -> bool:
         return True
 
     def lost(self) -> None: ...
@@ -44,52 +44,52 @@ class Counter:
 
 
 def test_many_streams_are_served_over_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "TURN_STREAMS", 10)
+    monkeypatch.setattr(limits, "ITERATION_STREAMS", 10)
     announced = Counter()
     output = Output(announced)
-    streams = [Stream(Verdict.IDLE) for _ in range(25)]
+    streams = [Stream(SendState.IDLE) for _ in range(25)]
     for number, stream in enumerate(streams):
-        output.want(number, stream)
+        output.mark_ready(number, stream)
     announced.count = 0
     for turn, done in ((1, 10), (2, 20), (3, 25)):
         output.pump()
-        assert sum(stream.turns for stream in streams) == done
+        assert sum(stream.drains for stream in streams) == done
         assert announced.count == min(turn, 2), "remaining streams trigger another flush"
     output.pump()
-    assert all(stream.turns == 1 for stream in streams)
+    assert all(stream.drains == 1 for stream in streams)
 
 
 def test_stream_with_more_data_yields_to_others() -> None:
     output = Output(Counter())
-    greedy, modest = Stream(Verdict.MORE, Verdict.MORE, Verdict.IDLE), Stream(Verdict.IDLE)
-    output.want(1, greedy)
-    output.want(3, modest)
+    greedy, modest = Stream(SendState.MORE, SendState.MORE, SendState.IDLE), Stream(SendState.IDLE)
+    output.mark_ready(1, greedy)
+    output.mark_ready(3, modest)
     output.pump()
-    assert (greedy.turns, modest.turns) == (3, 1)
+    assert (greedy.drains, modest.drains) == (3, 1)
 
 
 def test_starved_stream_resumes_when_capacity_returns() -> None:
     announced = Counter()
     output = Output(announced)
-    stream = Stream(Verdict.STARVED, Verdict.STARVED, Verdict.IDLE)
-    output.want(1, stream)
+    stream = Stream(SendState.STARVED, SendState.STARVED, SendState.IDLE)
+    output.mark_ready(1, stream)
     output.paused = True
     output.pump()
-    output.taken()
+    output.flushed()
     output.pump()
-    assert stream.turns == 1
+    assert stream.drains == 1
     output.resume()
     output.pump()
     output.send_window = 0
-    output.taken()
+    output.flushed()
     output.pump()
-    assert stream.turns == 2, "an empty window must not wake the stream"
+    assert stream.drains == 2, "an empty window must not wake the stream"
     output.send_window = 1
     announced.count = 0
-    output.taken()
+    output.flushed()
     assert announced.count == 1
     output.pump()
-    assert stream.turns == 3
+    assert stream.drains == 3
 
 
 def test_immediate_send_schedules_a_flush() -> None:
@@ -105,19 +105,19 @@ def test_immediate_send_schedules_a_flush() -> None:
 def started_sender() -> tuple[Output, Sender]:
     output = Output(Counter())
     sender = Sender(output, 1)
-    assert not sender.send_whole(b"first"), "the headers have not been sent"
+    assert not sender.try_send(b"first"), "the headers have not been sent"
     sender.send([b"first"])
-    output.taken()
+    output.flushed()
     return output, sender
 
 
 def test_fast_path_produces_same_output_as_send() -> None:
-    (one, quick), (other, usual) = started_sender(), started_sender()
-    assert quick.send_whole(b"second")
-    usual.send([b"second"])
+    (one, quick), (other, regular) = started_sender(), started_sender()
+    assert quick.try_send(b"second")
+    regular.send([b"second"])
     assert b"".join(one.out) == b"".join(other.out)
-    assert (quick.delta, one.send_window, one.turn_left, one.sent) == (
-        usual.delta, other.send_window, other.turn_left, other.sent,
+    assert (quick.delta, one.send_window, one.iteration_budget, one.sent) == (
+        regular.delta, other.send_window, other.iteration_budget, other.sent,
     )  # fmt: skip
 
 
@@ -128,15 +128,15 @@ def test_fast_path_produces_same_output_as_send() -> None:
 def test_fast_path_requires_capacity(name: str, value: int) -> None:
     output, sender = started_sender()
     setattr(output, name, value)
-    assert not sender.send_whole(b"second")
+    assert not sender.try_send(b"second")
     assert not output.out
 
 
 def test_fast_path_preserves_order_and_frame_size() -> None:
     output, sender = started_sender()
-    assert not sender.send_whole(bytes(16_380))
+    assert not sender.try_send(bytes(16_380))
     output.paused = True
     sender.send([b"waits"])
     output.paused = False
-    assert not sender.send_whole(b"later")
+    assert not sender.try_send(b"later")
     assert not output.out

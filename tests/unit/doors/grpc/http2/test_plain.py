@@ -121,8 +121,8 @@ def test_large_bodies_respect_flow_control(server: Running) -> None:
             for _ in range(size // frames.MAX_FRAME):
                 raw.data(stream_id, bytes(frames.MAX_FRAME))
             raw.data(stream_id, b"", end=True)
-            raw.widen(stream_id, WIDE)
-            raw.widen(0, WIDE // 2)
+            raw.window_update(stream_id, WIDE)
+            raw.window_update(0, WIDE // 2)
             assert raw.response(stream_id)[1] == bytes(size)
 
 

@@ -14,9 +14,9 @@ from kvstore.doors.grpc.http2.requests import (
     MALFORMED,
     RequestReader,
     parse_timeout,
-    trailers_are_sound,
+    trailers_are_valid,
 )
-from kvstore.doors.grpc.http2.responses import refusal, trailers
+from kvstore.doors.grpc.http2.responses import trailers, trailers_only
 from kvstore.errors import Code
 from tests.unit.doors.grpc.http2.raw import PATH, Headers, request_headers
 
@@ -35,11 +35,11 @@ def reader() -> RequestReader:
     return RequestReader(find, lambda service: service == "test.Service")
 
 
-def refused(fields: Headers) -> dict[str, str]:
+def rejected(fields: Headers) -> dict[str, str]:
     request, _ = reader().read(raw(fields))
     assert request.method is None
-    assert request.refusal
-    return dict(Decoder().decode(request.refusal))
+    assert request.rejection
+    return dict(Decoder().decode(request.rejection))
 
 
 def test_metadata_contains_only_application_headers() -> None:
@@ -99,16 +99,16 @@ def test_grpc_content_types_are_accepted(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["application/json", "application/grpcx", "", None])
 def test_other_content_types_are_http_415(kind: str | None) -> None:
-    assert refused(request_headers(content_type=kind))[":status"] == "415"
+    assert rejected(request_headers(content_type=kind))[":status"] == "415"
 
 
 def test_other_methods_are_http_405() -> None:
-    got = refused(request_headers(method="GET"))
+    got = rejected(request_headers(method="GET"))
     assert (got[":status"], got["grpc-status"]) == ("405", "13")
 
 
 def test_unsupported_encoding_is_rejected_with_accepted_encodings() -> None:
-    got = refused(request_headers(grpc_encoding="snappy"))
+    got = rejected(request_headers(grpc_encoding="snappy"))
     assert got["grpc-status"] == "12"
     assert got["grpc-accept-encoding"] == "identity,deflate,gzip"
     assert "snappy" in got["grpc-message"]
@@ -124,13 +124,13 @@ def test_unsupported_encoding_is_rejected_with_accepted_encodings() -> None:
     ],
 )
 def test_unknown_method_error_names_it(path: str, text: str) -> None:
-    got = refused(request_headers(path=path))
+    got = rejected(request_headers(path=path))
     assert (got["grpc-status"], got["grpc-message"]) == ("12", text)
 
 
 @pytest.mark.parametrize("value", ["", "5", "S", "123456789S", "5s", "-1S", "1.5S", "5 S"])
 def test_malformed_timeouts_are_rejected(value: str) -> None:
-    got = refused(request_headers(grpc_timeout=value))
+    got = rejected(request_headers(grpc_timeout=value))
     assert got["grpc-status"] == "13"
 
 
@@ -149,7 +149,7 @@ def test_timeouts_in_all_units() -> None:
 
 def test_large_header_list_is_rejected() -> None:
     request, _ = reader().read(None)
-    assert dict(Decoder().decode(request.refusal))["grpc-status"] == "8"
+    assert dict(Decoder().decode(request.rejection))["grpc-status"] == "8"
 
 
 GOOD = request_headers()
@@ -182,9 +182,9 @@ def test_malformed_lists(fields: Headers) -> None:
 
 
 def test_request_trailer_validation() -> None:
-    assert trailers_are_sound(((b"a", b"b"), (b"x-bin", b"")))
-    assert not trailers_are_sound(((b":path", b"/"),))
-    assert not trailers_are_sound(((b"A", b"b"),))
+    assert trailers_are_valid(((b"a", b"b"), (b"x-bin", b"")))
+    assert not trailers_are_valid(((b":path", b"/"),))
+    assert not trailers_are_valid(((b"A", b"b"),))
 
 
 def test_request_cache_is_bounded() -> None:
@@ -192,7 +192,7 @@ def test_request_cache_is_bounded() -> None:
     for number in range(limits.REQUEST_CACHE_ENTRIES + 10):
         requests.read(raw(request_headers("Echo", ("id", str(number)))))
         requests.read(raw(request_headers("Echo", ("id", "x" * limits.REQUEST_CACHE_BYTES))))
-    assert len(requests._known) <= limits.REQUEST_CACHE_ENTRIES
+    assert len(requests._cache) <= limits.REQUEST_CACHE_ENTRIES
 
 
 def test_messages_are_percent_encoded_and_truncated() -> None:
@@ -200,7 +200,7 @@ def test_messages_are_percent_encoded_and_truncated() -> None:
     assert block["grpc-message"] == "gr%C3%BC%C3%9Fe %25%0A"
     for padding in range(3):
         text = "x" * padding + "%" * 5000
-        cut = dict(Decoder().decode(refusal(Code.UNKNOWN, text)))["grpc-message"]
+        cut = dict(Decoder().decode(trailers_only(Code.UNKNOWN, text)))["grpc-message"]
         assert limits.MESSAGE_TEXT_BYTES - 2 <= len(cut) <= limits.MESSAGE_TEXT_BYTES
         assert cut == "x" * padding + "%25" * ((len(cut) - padding) // 3)
-    assert "grpc-message" not in dict(Decoder().decode(refusal(Code.OK, "")))
+    assert "grpc-message" not in dict(Decoder().decode(trailers_only(Code.OK, "")))

@@ -63,7 +63,8 @@ def running(*arguments: Any, **options: Any) -> Iterator[Running]:
 
 
 def test_responses_can_be_flushed_within_a_loop_iteration() -> None:
-    """Used for puts that are acknowledged before they are applied (`Node.answer_first`)."""
+    """Used for puts that are acknowledged before they are applied
+    (`Node.enable_early_responses`)."""
     table = MethodTable()
     held: list[Call] = []
     table.unary("/t.T/Hold", held.append)
@@ -77,7 +78,7 @@ def test_responses_can_be_flushed_within_a_loop_iteration() -> None:
 
     async def answer(future: grpc.Future) -> bool:
         held[0].reply(b"x")
-        table.write_answers()
+        table.flush_responses()
         deadline = time.monotonic() + 3
         while not future.done() and time.monotonic() < deadline:
             time.sleep(0.01)  # noqa: ASYNC251 - the turn goes on
@@ -219,7 +220,7 @@ def test_unresponsive_client_is_pinged_and_then_disconnected(
         begin = time.monotonic()
         assert raw.is_closed()
         assert time.monotonic() - begin < within_s(2)
-        assert server.methods.kept[0].cancelled
+        assert server.methods.held_calls[0].cancelled
 
 
 # Shutdown
@@ -239,7 +240,7 @@ def test_stop_sends_goaway_and_waits_for_calls(uvloop: bool) -> None:
         assert raw.reset(5) == ErrorCode.REFUSED_STREAM
         raw.data(3, message(b"still there"), end=True)
         assert raw.response(3)[1] == message(b"still there")
-        server.thread.call(server.methods.kept[0].reply, b"done")
+        server.thread.call(server.methods.held_calls[0].reply, b"done")
         assert raw.response(1)[1] == message(b"done")
         assert raw.is_closed()
         stopped.result(5)

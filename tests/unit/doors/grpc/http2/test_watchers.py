@@ -53,8 +53,8 @@ class Watchers:
         kind, _, stream_id, payload = self.raw.next()
         if kind != frames.DATA:
             return
-        self.raw.widen(0, len(payload))
-        self.raw.widen(stream_id, len(payload))
+        self.raw.window_update(0, len(payload))
+        self.raw.window_update(stream_id, len(payload))
         data = self._rest[stream_id] + payload
         while len(data) >= 5 and len(data) >= (end := 5 + int.from_bytes(data[1:5], "big")):
             response = rpc_pb2.WatchResponse.FromString(data[5:end])
@@ -77,7 +77,7 @@ def test_stalled_watchers_do_not_block_others(local: Local, stall: str) -> None:
     client = Client(local.channel)
     with Raw(local.target, wide) as stalled, Raw(local.target) as reading:
         if stall == "socket":
-            stalled.widen(0, 2**30)
+            stalled.window_update(0, 2**30)
         Watchers(stalled, STALLED)  # this connection is never read again
         readers = Watchers(reading, 5)
         before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
