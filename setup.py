@@ -26,25 +26,26 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/store/storage": "lmdb_txn sealed size_marks wal wal_format wal_writer",
-    "kvstore/store/machine": "apply batch command compaction draft foresight handlers journal "
-    "key_sweep leases live_counts machine mvcc overwritten range_cache ranges results tables txn "
-    "view wire",
+    "kvstore/store/storage": "lmdb_txn checksummed size_marks wal wal_format wal_writer",
+    "kvstore/store/statemachine": (
+        "apply batch command compaction write_txn prediction handlers journal key_sweep leases "
+        "live_counts machine mvcc overwritten range_cache ranges results tables txn view wire"
+    ),
     "kvstore/store/watch": "hub",
-    "kvstore/store/node": "answers applying busy_polling commit_notices early_answers lease_calls "
-    "lease_clock lease_deadlines loop lost_leader member member_calls proposals read_index "
-    "read_queue threads thrift work",
-    "kvstore/store/peers": "connection dialling lane link network outbox server "
+    "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
+    "lease_clock lease_deadlines loop lost_leader member peer_rpc proposals read_index "
+    "read_queue threads deferred_replication work",
+    "kvstore/store/peers": "connection dialer channel link network outbox server "
     "snapshot_transfer window wire",
-    "kvstore/doors/grpc": "call encoding guard ordered_session validation",
-    "kvstore/doors/grpc/http2": "*",
-    "kvstore/doors/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/doors/xds": "cache delta dialogue lanes needs stream whole",
+    "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
+    "kvstore/frontends/grpc/http2": "*",
+    "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
+    "kvstore/frontends/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/model": "instances names times",
-    "kvstore/registry": "catalog catalog_entries changes expiry feeds guard heartbeats "
+    "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
     "lifecycle liveness lookups selection service",
-    "kvstore/mesh/plans": "ledger stock",
-    "kvstore/doors/quotas": "account gate response",
+    "kvstore/mesh/quotas": "ledger local_allowance",
+    "kvstore/frontends/ext_authz": "account authorizer response",
 }
 """The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
 registrations, heartbeats, lookups, xDS updates and gateway authorization checks.

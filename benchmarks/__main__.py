@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from benchmarks import report
+from benchmarks.host import describe
 from benchmarks.loads import Timing
-from benchmarks.machine import describe
 from benchmarks.rows import LOADS, SPECIALS, UNARY, Row, Selection, select, table, target_of
 from benchmarks.running import Plan, Result, ceilings, measure
 from benchmarks.sides import FLAGS, StoreError, kinds

@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.mesh import PROGRAM, Caller, await_up
-from benchmarks.registry.stage import percentile
+from benchmarks.registry.harness import percentile
 from kvstore.client import Client, gateway
 from tests.support.agents import GatewayAgent
 from tests.support.quiet import until

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from benchmarks import calls
 from benchmarks.generator.jobs import Job, Outcome
 from benchmarks.generator.requests import Method
-from benchmarks.judging import reasons_void
 from benchmarks.rows import STREAMS, Row
 from benchmarks.sides import Side, generate
+from benchmarks.validation import reasons_void
 from kvstore.pb import rpc_pb2
 
 __all__ = ("Run", "Timing", "run_load")

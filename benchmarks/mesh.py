@@ -31,7 +31,7 @@ from pathlib import Path
 from time import perf_counter, sleep
 from typing import Any
 
-from benchmarks.registry.stage import cpu_s, percentile
+from benchmarks.registry.harness import cpu_s, percentile
 from kvstore.agent.transparent.enter import CLONE_NEWNET
 from kvstore.client import Client
 from tests.support.agents import Agent

@@ -15,15 +15,15 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from kvstore.doors.grpc.gateway_calls import CallerInfo, InProcessCalls
-from kvstore.mesh.plans.names import usage_key
-from kvstore.mesh.plans.usage import add
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.mesh.quotas.names import usage_key
+from kvstore.mesh.quotas.usage import add
 from kvstore.pb import gateway_pb2 as gateway
 from kvstore.pb import mesh_pb2 as mesh
 from kvstore.registry.registry import Registry
 from tests.support.browser import Tab, browser
 from tests.support.builds import ROOT
-from tests.support.doors import Frontends
+from tests.support.frontends import Frontends
 from tests.support.shop import open_shop, wall_clock, write_traffic_reports
 from tests.support.site import site
 from tests.unit.store.node.nodes import put

@@ -25,7 +25,7 @@ from benchmarks.generator.caller import Caller
 from benchmarks.generator.clocks import cpu_s
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.requests import framed, request
-from benchmarks.registry.stage import percentile
+from benchmarks.registry.harness import percentile
 from kvstore.pb import authorization_pb2, gateway_pb2
 from tests.support.builds import BUILDS, ROOT, choose
 from tests.support.servers import Server, make_cluster

@@ -15,8 +15,8 @@ from typing import Any
 from benchmarks import calls
 from benchmarks.generator.jobs import Job
 from benchmarks.loads import CONNECTIONS, Run, Timing, run_load
-from benchmarks.protection import Security
 from benchmarks.rows import ONCE, SPECIALS, Row
+from benchmarks.security import Security
 from benchmarks.sides import Kind, Side, generate
 from benchmarks.specials import run_special
 from tests.support.builds import ROOT

@@ -20,10 +20,10 @@ from pathlib import Path
 
 from benchmarks.calls import load, load_batch
 from benchmarks.generator.caller import Caller, CallError
-from benchmarks.generator.entrance import ConnectionSettings
 from benchmarks.generator.jobs import Job, Outcome
 from benchmarks.generator.requests import key_of
-from benchmarks.protection import Security
+from benchmarks.generator.transport import ConnectionSettings
+from benchmarks.security import Security
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
 from tests.support.servers import Cluster, Server, make_cluster

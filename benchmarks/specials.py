@@ -10,15 +10,15 @@ import tempfile
 import time
 
 from benchmarks import calls
-from benchmarks.against_itself import own_snapshot_p99, put_keys, snapshot_p99
 from benchmarks.generator.caller import Caller, CallError
 from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job
 from benchmarks.generator.requests import framed, request
-from benchmarks.judging import reasons_void
 from benchmarks.loads import CONNECTIONS, Run, Timing
 from benchmarks.rows import Row
+from benchmarks.self_comparison import own_snapshot_p99, put_keys, snapshot_p99
 from benchmarks.sides import Side, StoreError, generate, memory_mb
+from benchmarks.validation import reasons_void
 from tests.support.servers import Server
 
 __all__ = ("run_special",)

@@ -27,12 +27,12 @@ from pathlib import Path
 from time import perf_counter, sleep
 from types import SimpleNamespace
 
-from benchmarks.company.audience import ClientPool, called_services
-from benchmarks.company.followers import Proxy
-from benchmarks.company.staff import HOT, route_revision, routes
+from benchmarks.company.client_pool import ClientPool, called_services
+from benchmarks.company.topology import HOT, route_revision, routes
+from benchmarks.company.xds_clients import Proxy
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.requests import Request, framed, request
-from benchmarks.registry.stage import Report, cpu_s, memory_mb, milliseconds, percentile
+from benchmarks.registry.harness import Report, cpu_s, memory_mb, milliseconds, percentile
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.pb import mesh_pb2, registry_pb2, rpc_pb2
 from tests.support.envoys import Envoy

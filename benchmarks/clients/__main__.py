@@ -26,7 +26,7 @@ from typing import Any
 from benchmarks import calls
 from benchmarks.clients.worker import EVENTS_EACH, LOADS, Task, WorkerResult
 from benchmarks.generator.jobs import Job, Outcome
-from benchmarks.machine import describe
+from benchmarks.host import describe
 from benchmarks.sides import Side, StoreError, environment, generate, kinds
 from benchmarks.stats import median_interval, ratios
 from tests.support.builds import ROOT

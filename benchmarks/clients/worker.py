@@ -17,7 +17,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass
 
-from benchmarks.clients.faces import ADAPTERS, Adapter, AsyncAdapter
+from benchmarks.clients.adapters import ADAPTERS, Adapter, AsyncAdapter
 
 __all__ = ("EVENTS_EACH", "LOADS", "WorkerResult", "EventChecker", "Task", "key_of", "value_of")
 

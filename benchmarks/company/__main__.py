@@ -16,11 +16,11 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.company.audience import run_clients
-from benchmarks.company.measures import MEASUREMENTS, Scenario
-from benchmarks.company.staff import Company, apply, manifest
+from benchmarks.company.client_pool import run_clients
+from benchmarks.company.measurements import MEASUREMENTS, Scenario
+from benchmarks.company.topology import Company, apply, manifest
 from benchmarks.registry.command import parser, run_measurements
-from benchmarks.registry.stage import Report, memory_mb, start
+from benchmarks.registry.harness import Report, memory_mb, start
 
 _INSTANCES = 20
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 
-from benchmarks.generator import keepalive, leases, reading, steady, unary, watching
+from benchmarks.generator import backups, keepalive, leases, steady, unary, watching
 from benchmarks.generator.jobs import Job
 
 LOOPS = {
@@ -14,7 +14,7 @@ LOOPS = {
     "watch": watching.run,
     "leases": leases.run,
     "steady": steady.run,
-    "reading": reading.run,
+    "reading": backups.run,
 }
 
 

@@ -6,8 +6,8 @@ import select
 import time
 
 from benchmarks.generator.connection import Connection, ConnectionLostError
-from benchmarks.generator.entrance import PLAINTEXT, ConnectionSettings
 from benchmarks.generator.requests import framed, request
+from benchmarks.generator.transport import PLAINTEXT, ConnectionSettings
 
 __all__ = ("CallError", "Caller")
 

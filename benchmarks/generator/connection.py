@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Callable
 from time import perf_counter
 
-from benchmarks.generator.entrance import PLAINTEXT, ConnectionSettings
 from benchmarks.generator.requests import Request
-from kvstore.doors.grpc.http2 import frames
-from kvstore.doors.grpc.http2.flow import DEFAULT_WINDOW
-from kvstore.doors.grpc.http2.frames import Setting
-from kvstore.doors.grpc.http2.headers import Field, HeaderDecoder
+from benchmarks.generator.transport import PLAINTEXT, ConnectionSettings
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2.flow import DEFAULT_WINDOW
+from kvstore.frontends.grpc.http2.frames import Setting
+from kvstore.frontends.grpc.http2.headers import Field, HeaderDecoder
 
 __all__ = ("Connection", "ConnectionLostError")
 

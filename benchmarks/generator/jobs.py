@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.generator.clocks import CpuWatch
 from benchmarks.generator.connection import Connection
-from benchmarks.generator.entrance import ConnectionSettings
+from benchmarks.generator.transport import ConnectionSettings
 
 __all__ = ("Job", "Outcome", "latency_ms", "outcome")
 

@@ -11,7 +11,7 @@ from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
 from benchmarks.generator.messages import Messages, fields, varint
 from benchmarks.generator.requests import framed, request
-from kvstore.doors.grpc.http2 import frames
+from kvstore.frontends.grpc.http2 import frames
 
 __all__ = ("run",)
 

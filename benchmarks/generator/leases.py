@@ -15,7 +15,7 @@ from benchmarks.generator.keepalive import PATH
 from benchmarks.generator.messages import Messages, fields, varint
 from benchmarks.generator.requests import Request, framed, request
 from benchmarks.generator.unary import Loop
-from kvstore.doors.grpc.http2 import frames
+from kvstore.frontends.grpc.http2 import frames
 from kvstore.pb import rpc_pb2
 
 __all__ = ("LeaseRenewer", "run")

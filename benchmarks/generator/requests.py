@@ -14,8 +14,8 @@ from functools import lru_cache
 from itertools import cycle
 from typing import Any
 
-from kvstore.doors.grpc.http2 import frames
-from kvstore.doors.grpc.http2.headers import encode
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2.headers import encode
 
 __all__ = ("KEY_BYTES", "Method", "Request", "Space", "draw", "framed", "key_of", "request")
 

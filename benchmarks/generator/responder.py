@@ -10,8 +10,8 @@ import socket
 import struct
 
 from benchmarks.generator.requests import framed
-from kvstore.doors.grpc.http2 import frames
-from kvstore.doors.grpc.http2.headers import encode
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2.headers import encode
 
 __all__ = ("Responder",)
 

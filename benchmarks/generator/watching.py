@@ -19,7 +19,7 @@ from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
 from benchmarks.generator.messages import Messages, fields
 from benchmarks.generator.requests import Method, Request, framed, key_of, request
-from kvstore.doors.grpc.http2 import frames
+from kvstore.frontends.grpc.http2 import frames
 
 __all__ = ("EVENT_BYTES", "event_name", "run")
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Final
 
 from benchmarks.generator.clocks import cpu_s
+from benchmarks.operations.maintenance import backup, compact, idle_rate, page, put_again
 from benchmarks.operations.sizes import Sizes
-from benchmarks.operations.upkeep import backup, compact, idle_rate, page, put_again
 from benchmarks.sides import Side
 
 __all__ = ("growth",)

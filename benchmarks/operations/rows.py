@@ -11,8 +11,8 @@ from benchmarks.background import Background
 from benchmarks.generator.caller import CallError
 from benchmarks.generator.steady import END
 from benchmarks.operations.growth import growth
+from benchmarks.operations.maintenance import backup, compaction, page
 from benchmarks.operations.sizes import Sizes, steady_puts
-from benchmarks.operations.upkeep import backup, compaction, page
 from benchmarks.sides import Side, StoreError, memory_mb
 from kvstore.pb import rpc_pb2
 from tests.support.servers import Server, free_ports

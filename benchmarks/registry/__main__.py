@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 
 from benchmarks.registry.command import Work, parser, run_measurements
-from benchmarks.registry.lives import crash, quorum, stop
+from benchmarks.registry.lifecycle import crash, quorum, stop
 from benchmarks.registry.scale import heartbeats, subscribers, vanish
 
 _MEASUREMENTS = {

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from benchmarks.registry.stage import Report
+from benchmarks.registry.harness import Report
 from tests.support.builds import ROOT
 
 __all__ = ("Work", "run_measurements", "parser")

@@ -10,9 +10,9 @@ from typing import Any
 
 import grpc.aio
 
-from benchmarks.registry.beside import background_calls
-from benchmarks.registry.crowd import Fleet, instance_of, instances_of
-from benchmarks.registry.stage import (
+from benchmarks.registry.background_load import background_calls
+from benchmarks.registry.fleet import Fleet, instance_of, instances_of
+from benchmarks.registry.harness import (
     Api,
     BenchCluster,
     Report,

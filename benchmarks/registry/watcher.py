@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import grpc.aio
 
-from benchmarks.registry.stage import Api
+from benchmarks.registry.harness import Api
 from kvstore.pb import registry_pb2 as pb
 
 __all__ = ("ReceivedEvent", "Watcher")

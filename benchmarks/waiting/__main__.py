@@ -23,7 +23,7 @@ from benchmarks import calls as requests
 from benchmarks.generator.clocks import cpu_s
 from benchmarks.generator.requests import Method
 from benchmarks.registry.command import parser, run_measurements
-from benchmarks.registry.stage import REGISTRY, Report
+from benchmarks.registry.harness import REGISTRY, Report
 from benchmarks.sides import Kind, Side, kinds
 from benchmarks.stats import median_interval, ratios
 from benchmarks.waiting.bare import bare_cluster, syncing

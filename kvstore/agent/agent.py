@@ -21,26 +21,26 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.agent import restarting
+from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_listen
 from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.health import HealthAggregator
 from kvstore.agent.instance_ids import IdLock
-from kvstore.agent.program import ChildProcess
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
-from kvstore.base.loading import load
+from kvstore.base.async_import import load
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import Scheduler
-from kvstore.model.checks.tally import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
 
 if TYPE_CHECKING:
     from kvstore.agent.gateway.gateway import Gateway
     from kvstore.agent.metrics import MetricsServer
-    from kvstore.agent.shared.seat import SharedEnvoy
+    from kvstore.agent.shared_proxy.shared_envoy import SharedEnvoy
     from kvstore.agent.sidecar.sidecar import Sidecar
-    from kvstore.agent.transparent.enclosure import Interception
+    from kvstore.agent.transparent.interception import Interception
 
 __all__ = ("Agent",)
 
@@ -119,7 +119,7 @@ class _Service:
         elif self.config.mesh:
             await load("kvstore.agent.sidecar.sidecar")
             if self.config.mesh.transparent:
-                await load("kvstore.agent.transparent.enclosure")
+                await load("kvstore.agent.transparent.interception")
             from kvstore.agent.sidecar.sidecar import Sidecar
 
             sidecar = Sidecar(
@@ -212,11 +212,11 @@ class Agent:
         stop_with_agent = self._config.stop_with_agent
         if self._config.one_envoy:
             try:
-                await load("kvstore.agent.shared.seat")
+                await load("kvstore.agent.shared_proxy.shared_envoy")
             except ImportError:
                 text = "one_envoy requires the xds-protos package; run: pip install xds-protos"
                 raise StartError(AgentExit.FAILED, text) from None
-            from kvstore.agent.shared.seat import SharedEnvoy
+            from kvstore.agent.shared_proxy.shared_envoy import SharedEnvoy
 
             sharing = [each.config for each in self._services if each.config.mesh]
             self._shared = SharedEnvoy(sharing, self._client, stop_with_agent=stop_with_agent)

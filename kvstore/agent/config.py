@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 from kvstore.agent import limits
 from kvstore.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
 from kvstore.agent.transparent.limits import LISTEN_PORT
-from kvstore.base.values import BadValueError, parse_duration, parse_size
+from kvstore.base.go_values import BadValueError, parse_duration, parse_size
+from kvstore.model.checks.addresses import BadAddressError
+from kvstore.model.checks.addresses import split_address as place
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S
-from kvstore.model.checks.places import BadAddressError
-from kvstore.model.checks.places import split_address as place
 from kvstore.model.checks.spec import (
     BadCheckError,
     Check,

@@ -17,7 +17,7 @@ from kvstore.model.checks.limits import OUTPUT_BYTES_MAX
 from kvstore.model.checks.probes import Target, ttl_result
 from kvstore.model.checks.scheduler import ProbeRunner
 from kvstore.model.checks.spec import Check, CommandProbe, TtlProbe
-from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
+from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict
 
 __all__ = ("ConfinedProber", "Confinement", "credential_variables", "warn_of_exposure")
 

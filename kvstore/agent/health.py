@@ -17,7 +17,7 @@ from kvstore.agent.config import ServiceConfig
 from kvstore.client.registry.values import CheckResult, Status
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.scheduler import Scheduler
-from kvstore.model.checks.tally import (
+from kvstore.model.checks.thresholds import (
     CheckStatus,
     ProbeResult,
     ThresholdState,

@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 from kvstore.agent.envoy.admin import Admin, AdminError
 from kvstore.agent.envoy.limits import ADMIN_S
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.mesh.figures import Callee, RequestStats
+from kvstore.mesh.traffic_stats import Callee, RequestStats
 
 __all__ = ("MetricsServer",)
 

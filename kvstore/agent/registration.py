@@ -25,7 +25,7 @@ from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
-from kvstore.client.registry.answers import AckSummary, RegisterResult, StatusResult
+from kvstore.client.registry.results import AckSummary, RegisterResult, StatusResult
 from kvstore.client.registry.values import CheckResult, Instance, Owner, Status
 from kvstore.errors import Code
 from kvstore.model.instances import ISSUERS
@@ -266,7 +266,7 @@ class Registration:
         if response is None:
             return
         self._reported[result.name] = _result_key(result)
-        is_logged = result.name == ISSUERS  # by `kvstore.agent.issuers`
+        is_logged = result.name == ISSUERS  # by `kvstore.agent.jwks`
         level = logging.INFO if result.status is Status.UP else logging.WARNING
         _LOG.log(
             logging.DEBUG if is_logged else level,

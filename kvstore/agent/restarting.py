@@ -7,10 +7,10 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.envoy import limits
 from kvstore.agent.exits import StartError
-from kvstore.agent.program import ChildProcess
-from kvstore.model.checks.tally import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 
 __all__ = ("CHECK_NAME", "keep_running")
 

@@ -1,7 +1,8 @@
 """The Prometheus metrics of a member, with etcd's names, in one registry.
 
 Hot paths update only counters and histograms. Gauges of the current state (revision, leader, sizes)
-are read at scrape time by the collectors in `doors.http.collectors` and `doors.grpc.metrics`.
+are read at scrape time by the collectors in `frontends.http.collectors` and
+`frontends.grpc.metrics`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 
 import click
 
-from kvstore.base.visible import escape_unprintable
+from kvstore.base.sanitize import escape_unprintable
 
 __all__ = (
     "BAD_ARGS",

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
 
-from kvstore.cli.gotext import duration, quoted
+from kvstore.cli.go_format import duration, quoted
 from kvstore.pb.names import alarm_name, permission_name
 
 __all__ = ("WRITERS",)

@@ -121,8 +121,8 @@ def _check_frontend_ports(nodes: int) -> None:
 
 def _make_certificates(directory: Path) -> None:
     """Creates the certificates on the first start, and renews expiring ones on later starts."""
-    from kvstore.security.files import BadFileError
     from kvstore.security.hosts import LOOPBACK
+    from kvstore.security.pem_files import BadFileError
 
     try:
         certificates(directory).prepare(LOOPBACK)

@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from kvstore.base.values import BadValueError, parse_duration
+from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.cli.abbreviations import expand
 from kvstore.cli.exits import BAD_ARGS, exit_on_error
 

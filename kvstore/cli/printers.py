@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from kvstore.base.visible import escape_unprintable
+from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.exits import BAD_FEATURE, CliError
 
 __all__ = (
@@ -69,8 +69,8 @@ class Printer:
             self._show_protobuf(response)
             return
         if self.output_format == "json":
-            from kvstore.cli.gotext import to_json
-            from kvstore.cli.shapes import json_value
+            from kvstore.cli.go_format import to_json
+            from kvstore.cli.json_output import json_value
 
             emit((to_json(json_value(kind, response, hex=self.hex)),))
             return
@@ -100,6 +100,6 @@ class Printer:
         """Returns a key or value, hex-escaped if --hex is set."""
         if not self.hex:
             return data
-        from kvstore.cli.gotext import escaped_hex
+        from kvstore.cli.go_format import escaped_hex
 
         return escaped_hex(data)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
-from kvstore.cli.gotext import duration, size
+from kvstore.cli.go_format import duration, size
 
 __all__ = ("TABLES", "Table", "ascii_table", "hashes", "members", "snapshot_status", "status")
 

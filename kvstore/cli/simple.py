@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Any, Protocol
 
 from kvstore.cli import rows
-from kvstore.cli.gotext import duration
+from kvstore.cli.go_format import duration
 from kvstore.client.keys import NUL, prefix_end
 from kvstore.pb.names import alarm_name, permission_name
 

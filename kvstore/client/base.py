@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from kvstore.client.bell import Wakeup
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint, Rotation, parse_endpoints
 from kvstore.client.errors import (
@@ -38,10 +37,11 @@ from kvstore.client.logins import Login, Secret
 from kvstore.client.retry import Attempts, backoff_s, blames_endpoint
 from kvstore.client.tls import Pem, Tls
 from kvstore.client.values import MembersResult
+from kvstore.client.wakeup import Wakeup
 
 if TYPE_CHECKING:
-    from kvstore.client.handshakes import TlsDiagnosis
-    from kvstore.client.unverified import Tunnels
+    from kvstore.client.insecure_tls import Tunnels
+    from kvstore.client.tls_diagnostics import TlsDiagnosis
 
 __all__ = (
     "ClientBase",
@@ -189,7 +189,7 @@ class ConnectionBase(ABC):
         now = self.clock()
         diagnosed_at, cause = self._tls_diagnoses.get(endpoint.text, (-math.inf, None))
         if now - diagnosed_at > TLS_DIAGNOSIS_INTERVAL_S:
-            from kvstore.client.handshakes import diagnose
+            from kvstore.client.tls_diagnostics import diagnose
 
             cause = diagnose(endpoint, self.tls)
             self._tls_diagnoses[endpoint.text] = now, cause
@@ -204,7 +204,7 @@ class ConnectionBase(ABC):
         if not endpoint.secure:
             return endpoint.target
         if self._tunnels is None:
-            from kvstore.client.unverified import Tunnels
+            from kvstore.client.insecure_tls import Tunnels
 
             self._tunnels = Tunnels(self.tls)
             self.closing.subscribe(self._tunnels.close)

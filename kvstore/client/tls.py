@@ -90,7 +90,7 @@ class Tls:
     def _check(self) -> None:
         if self.ca is not None or self.cert is not None:
             # Imported lazily, because the import is slow and most clients do not use TLS.
-            from kvstore.client.handshakes import context_of
+            from kvstore.client.tls_diagnostics import context_of
 
             context_of(self)
 

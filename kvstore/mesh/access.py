@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from kvstore.mesh.common_types import Labels, StringMatch
 from kvstore.mesh.issuers import configuration_url
-from kvstore.mesh.shapes import Labels, StringMatch
 from kvstore.model.names import ServiceName
 
 __all__ = (

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvstore.mesh.common_types import Labels
 from kvstore.mesh.merging import traffic_policy_of
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.precedence import destination_rule_of, routes_for, virtual_service_of
 from kvstore.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Target, weighted_targets
-from kvstore.mesh.shapes import Labels
 from kvstore.mesh.traffic import (
     Balance,
     ConnectionPool,

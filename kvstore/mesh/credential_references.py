@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import CREDENTIALS_LABEL, is_visible, matches_labels
 from kvstore.mesh.credentials import Credential
 from kvstore.mesh.gateway import Gateway, Server, ServerTlsMode
 from kvstore.mesh.gateway_api.values import KubernetesGateway, ListenerSet
@@ -12,7 +13,6 @@ from kvstore.mesh.gateway_reports import RunningGateway, credential_error
 from kvstore.mesh.gateway_selection import serves_listeners
 from kvstore.mesh.model import AnyDocument, Document
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.shapes import CREDENTIALS_LABEL, is_visible, matches_labels
 from kvstore.mesh.traffic import DestinationRule
 
 __all__ = ("CredentialReference", "backend_references", "listener_references", "server_field")

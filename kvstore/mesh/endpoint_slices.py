@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvstore.mesh.shapes import Protocol, ServicePort
+from kvstore.mesh.common_types import Protocol, ServicePort
 
 __all__ = (
     "SERVICE_NAME_LABEL",

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import ALL_NAMESPACES, TLS_MODE, Labels, ServicePort
 from kvstore.mesh.names import Host
-from kvstore.mesh.shapes import ALL_NAMESPACES, TLS_MODE, Labels, ServicePort
 
 __all__ = (
     "NO_LOCALITY",

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import Labels, Protocol
 from kvstore.mesh.credentials import Credential, CredentialUse
-from kvstore.mesh.shapes import Labels, Protocol
 
 __all__ = (
     "NO_ANNOTATIONS",

@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from kvstore.mesh.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS, Labels
 from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.gateway_selection import serves
 from kvstore.mesh.names import DocumentName
-from kvstore.mesh.shapes import CREDENTIALS_LABEL, GATEWAY_LABELS, Labels
 from kvstore.mesh.workloads import ServiceView
 
 __all__ = (

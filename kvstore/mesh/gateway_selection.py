@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.mesh.common_types import Labels, matches_labels
 from kvstore.mesh.gateway import Gateway
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import DocumentName
-from kvstore.mesh.shapes import Labels, matches_labels
 
 __all__ = ("DEDICATED_LABEL", "serves", "serves_listeners")
 

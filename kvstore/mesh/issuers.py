@@ -2,7 +2,7 @@
 
 Envoy cannot perform OpenID Connect Discovery; it only fetches keys from a fixed URL. If members
 did, any policy author could make them connect to arbitrary addresses. Envoy's local agent does it
-instead (`kvstore.agent.issuers`). It has the same network position as Envoy, which already fetches
+instead (`kvstore.agent.jwks`). It has the same network position as Envoy, which already fetches
 the URLs in policies.
 
     member ──► Envoy: fetch this issuer's keys from the cluster `issuers`, at this path

@@ -6,10 +6,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from kvstore.mesh.common_types import Match, StringMatch, is_visible
 from kvstore.mesh.model import Document, Remark
 from kvstore.mesh.names import DocumentName
 from kvstore.mesh.routing import DEFAULT_RETRIES, Headers, HttpMatch, HttpRoute, VirtualService
-from kvstore.mesh.shapes import Match, StringMatch, is_visible
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 
 __all__ = ("traffic_policy_of", "merge_rules", "with_delegates")

@@ -38,6 +38,7 @@ from enum import StrEnum
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.mesh.access import AuthorizationPolicy, PeerAuthentication, RequestAuthentication
+from kvstore.mesh.egress_policy import EgressPolicy
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
@@ -51,7 +52,6 @@ from kvstore.mesh.gateway_api.values import (
     Route,
 )
 from kvstore.mesh.names import DocumentName, document_key
-from kvstore.mesh.outside import EgressPolicy
 from kvstore.mesh.routing import VirtualService
 from kvstore.mesh.settings import MeshSettings
 from kvstore.mesh.traffic import DestinationRule

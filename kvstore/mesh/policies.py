@@ -16,21 +16,21 @@ from kvstore.mesh.access import (
     PeerAuthentication,
     RequestAuthentication,
 )
+from kvstore.mesh.common_types import Labels, matchable_labels, matches_labels
+from kvstore.mesh.egress_policy import EgressPolicy
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, ServiceEntry
-from kvstore.mesh.everywhere import with_domains, with_retries
 from kvstore.mesh.gateway import Gateway
-from kvstore.mesh.gateway_api.attaching import translated
-from kvstore.mesh.gateway_api.encrypting import client_certificates_of
+from kvstore.mesh.gateway_api.attachment import translated
+from kvstore.mesh.gateway_api.backend_tls import client_certificates_of
 from kvstore.mesh.gateway_api.targeting import target_gateways
 from kvstore.mesh.merging import with_delegates
+from kvstore.mesh.mesh_defaults import with_domains, with_retries
 from kvstore.mesh.model import AnyDocument, Document, Remark, SpecT, by_age, of_kind
 from kvstore.mesh.names import DEFAULT_SCOPE, MESH, DocumentName, Scope, covers
-from kvstore.mesh.outside import EgressPolicy
 from kvstore.mesh.reading import reread
 from kvstore.mesh.routing import DEFAULT_RETRIES, VirtualService
 from kvstore.mesh.settings import NO_SETTINGS, MeshSettings
-from kvstore.mesh.shapes import Labels, matchable_labels, matches_labels
 from kvstore.mesh.traffic import DestinationRule
 
 __all__ = ("Caller", "Choice", "Hidden", "HostIndex", "Policies", "SelectorIndex")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvstore.mesh.shapes import Protocol, protocol_of
+from kvstore.mesh.common_types import Protocol, protocol_of
 
 __all__ = (
     "WellKnown",

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import DocumentError, SourceNode, node_from_json, parse_yaml_stream
+from kvstore.base.strict_yaml import DocumentError, SourceNode, node_from_json, parse_yaml_stream
 from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import KubernetesService
@@ -36,6 +36,7 @@ from kvstore.mesh.schema.access import (
     PEER_AUTHENTICATION,
     REQUEST_AUTHENTICATION,
 )
+from kvstore.mesh.schema.annotations import read_annotations
 from kvstore.mesh.schema.endpoint_slices import DISCOVERY, ENDPOINT_SLICE, with_labels
 from kvstore.mesh.schema.entries import KUBERNETES_SERVICE, SERVICE_ENTRY, WORKLOAD_ENTRY
 from kvstore.mesh.schema.fields import (
@@ -46,14 +47,13 @@ from kvstore.mesh.schema.fields import (
     Reader,
 )
 from kvstore.mesh.schema.gateway import GATEWAY
-from kvstore.mesh.schema.left_out import KINDS, KUBERNETES_GROUPS
 from kvstore.mesh.schema.namespaces import KUBERNETES_NAMESPACE
-from kvstore.mesh.schema.notes import read_annotations
-from kvstore.mesh.schema.outside import SIDECAR
 from kvstore.mesh.schema.routing import VIRTUAL_SERVICE
 from kvstore.mesh.schema.settings import INSTALLATION, ISTIO_OPERATOR, as_operator, has_settings
+from kvstore.mesh.schema.sidecar import SIDECAR
 from kvstore.mesh.schema.targets import with_selector
 from kvstore.mesh.schema.traffic import DESTINATION_RULE
+from kvstore.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
 from kvstore.model.names import ServiceName, ValidationError, check_label
 
 __all__ = (

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import ALL_NAMESPACES, ONE_MILLION, Labels, Match, StringMatch
 from kvstore.mesh.gateway import NO_ANNOTATIONS, GatewayAnnotations
 from kvstore.mesh.names import MESH, DocumentName, Host
-from kvstore.mesh.shapes import ALL_NAMESPACES, ONE_MILLION, Labels, Match, StringMatch
 
 __all__ = (
     "DEFAULT_RETRIES",

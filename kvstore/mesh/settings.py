@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvstore.mesh.common_types import StringMatch
+from kvstore.mesh.egress_policy import OutboundMode
 from kvstore.mesh.names import ROOT_NAMESPACE, DocumentName, Host
-from kvstore.mesh.outside import OutboundMode
 from kvstore.mesh.routing import Retries
-from kvstore.mesh.shapes import StringMatch
 
 __all__ = (
     "NO_SETTINGS",

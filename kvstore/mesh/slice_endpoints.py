@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvstore.mesh.access import MutualTls
+from kvstore.mesh.common_types import TLS_MODE
 from kvstore.mesh.endpoint_slices import SliceTarget
 from kvstore.mesh.entries import Endpoint, KubernetesService, Locality
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
-from kvstore.mesh.shapes import TLS_MODE
 
 __all__ = ("as_endpoints",)
 

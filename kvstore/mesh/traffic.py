@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from kvstore.mesh.common_types import ALL_NAMESPACES, Labels
 from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.names import Host
-from kvstore.mesh.shapes import ALL_NAMESPACES, Labels
 
 __all__ = (
     "Balance",

@@ -25,10 +25,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeVar
 
 from kvstore.model import limits
-from kvstore.model.checks.places import is_ip
+from kvstore.model.checks.addresses import is_ip
+from kvstore.model.foreign_names import id_of, label_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
-from kvstore.model.written import id_of, label_of
 
 __all__ = (
     "KEY",

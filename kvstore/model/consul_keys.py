@@ -27,7 +27,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from kvstore.base.values import json_object
+from kvstore.base.go_values import json_object
 
 __all__ = (
     "DELETE",

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
+from kvstore.model.foreign_names import id_of, label_of
 from kvstore.model.instances import Instance, Status, eureka_status
 from kvstore.model.limits import DURATION_MAX_S, TEXT_CHARS_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
-from kvstore.model.written import id_of, label_of
 
 __all__ = (
     "AMAZON_CLASS",

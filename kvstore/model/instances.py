@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.model import fields, limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.model.checks.addresses import is_host
 from kvstore.model.checks.limits import CHECKS_MAX
-from kvstore.model.checks.places import is_host
 from kvstore.model.checks.spec import (
     BadCheckError,
     Check,

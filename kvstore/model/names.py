@@ -10,7 +10,7 @@
 /kvstore/addresses/<namespace>/<service>       the service's sidecar address in 127.0.0.0/8,
                                                the same on every host
 /kvstore/gateway/                              API keys, plans and quotas
-                                               (see kvstore/mesh/plans/names.py)
+                                               (see kvstore/mesh/quotas/names.py)
 /kvstore/consul/catalog/nodes/<node>           a Consul node record
 """
 

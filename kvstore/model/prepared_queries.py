@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 
-from kvstore.base.values import BadValueError, parse_duration
+from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.model.names import ValidationError
 
 __all__ = (

@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.base.values import json_object
+from kvstore.base.go_values import json_object
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model import names
 from kvstore.model.instances import Instance, Reason, ValidationError
@@ -38,11 +38,11 @@ from kvstore.registry.catalog_entries import (
     Subscription,
 )
 from kvstore.registry.catalog_tables import AddressTables, ResourceTable, StoredResource
-from kvstore.registry.guard import SelfPreservationSettings
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
+from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.vacant_services import VacantServices
-from kvstore.store.machine import DELETE, Change, Job, StateView
+from kvstore.store.statemachine import DELETE, Change, Job, StateView
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node

@@ -10,8 +10,8 @@ Concurrent single-key changes are batched into one log entry:
    Otherwise they wait for the in-flight entries, for at most `BATCH_WAIT_S`, and are proposed
    together. Batches therefore grow with the load.
 2. A log entry has one user, so only changes by the same user are batched.
-3. Each change has its own condition and outcome (`kvstore/store/machine/batch.py`). If an entry is
-   rejected for its size or for lack of space, its changes are retried individually.
+3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
+   entry is rejected for its size or for lack of space, its changes are retried individually.
 
 A health change that a full store rejects is retried in the reserve (see `reserve`).
 """
@@ -27,11 +27,11 @@ from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, REQUEST_TOO_LARGE, EtcdErro
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.registry import limits
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import BATCH_REJECTED, CONTENDED, no_instance, not_written
 from kvstore.registry.reserve import is_health_change, lacked_space, use_reserve
-from kvstore.registry.rights import PRINCIPAL
-from kvstore.store.machine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
+from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node

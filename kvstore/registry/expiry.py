@@ -43,11 +43,11 @@ from kvstore.model.names import (
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
-from kvstore.registry.guard import Decision, DecisionKind, SelfPreservation
 from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
 from kvstore.registry.liveness import Liveness, TrackedLease
 from kvstore.registry.reserve import submit_health
-from kvstore.store.machine import ABSENT, ANY_REVISION, BatchAction, BatchFailure, BatchItem
+from kvstore.registry.self_preservation import Decision, DecisionKind, SelfPreservation
+from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node

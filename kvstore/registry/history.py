@@ -1,6 +1,6 @@
 """Queries the registry's history: the instances at a past time or revision, and the events since.
 
-The source is the journal (`kvstore.store.machine.journal`), which outlives compaction. For a
+The source is the journal (`kvstore.store.statemachine.journal`), which outlives compaction. For a
 revision that is not compacted, instances are read from the store; for an earlier one, from each
 instance's last journal record. A query beyond the retained history fails with OUT_OF_RANGE, and the
 error reports where the journal starts.
@@ -24,7 +24,7 @@ from kvstore.model.times import rfc3339
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.lifecycle import event_of, reason_of
 from kvstore.registry.limits import HISTORY_SLICE_RECORDS
-from kvstore.store.machine import DELETE, Job, JournalRecord, StateView
+from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from kvstore.model.instances import ISSUERS, Instance, Reason, Status, ValidationError
 from kvstore.model.limits import CHECKS_MAX, REASON_CHARS_MAX
-from kvstore.store.machine import DELETE, ChangeCause, JournalRecord
+from kvstore.store.statemachine import DELETE, ChangeCause, JournalRecord
 
 __all__ = (
     "EVENTS",

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.model.checks.reach import Network
+from kvstore.model.checks.target_policy import Network
 from kvstore.registry.catalog import Catalog
-from kvstore.registry.checking import HealthChecker
 from kvstore.registry.expiry import ExpiryManager
+from kvstore.registry.health_checker import HealthChecker
 from kvstore.registry.history import History
 from kvstore.registry.service import RegistryService
 

@@ -21,11 +21,12 @@ from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, PERMISSION_DENIED, EtcdErro
 from kvstore.model.instances import Instance, results_of
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import GUARDS_PREFIX, SERVICES_PREFIX, ValidationError, split_key
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import not_written
 from kvstore.registry.ownership import token_of, with_token
-from kvstore.registry.rights import PRINCIPAL
-from kvstore.store.machine import (
+from kvstore.store.node.results import BatchResult, decode_batch_result
+from kvstore.store.statemachine import (
     ANY_REVISION,
     MEMBER,
     BatchAction,
@@ -33,11 +34,10 @@ from kvstore.store.machine import (
     BatchItem,
     Principal,
 )
-from kvstore.store.machine.batch import with_final_ttls
-from kvstore.store.machine.command import CommandKind, batch_payload
-from kvstore.store.machine.features import HEALTH_RESERVE
-from kvstore.store.machine.quota import batch_cost, reserve_bytes
-from kvstore.store.node.answers import BatchResult, decode_batch_result
+from kvstore.store.statemachine.batch import with_final_ttls
+from kvstore.store.statemachine.command import CommandKind, batch_payload
+from kvstore.store.statemachine.features import HEALTH_RESERVE
+from kvstore.store.statemachine.quota import batch_cost, reserve_bytes
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node

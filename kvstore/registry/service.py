@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
-from kvstore.model.checks.places import BadAddressError, default_instance_id, split_address
+from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
 from kvstore.model.checks.spec import Check, sets_tls
 from kvstore.model.instances import Instance, Status, check, encode, ports_in_order
 from kvstore.model.limits import DEFAULT_TTL_S, REASON_CHARS_MAX
@@ -36,12 +36,12 @@ from kvstore.model.names import (
 )
 from kvstore.model.registration import after_register
 from kvstore.registry import limits
+from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
 from kvstore.registry.changes import InstanceUpdate, Writer
 from kvstore.registry.errors import CONTENDED, NO_CHECKERS, NO_TLS_CHECKERS, no_namespace
 from kvstore.registry.expiry import CONFIRMED
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
-from kvstore.registry.guard import SelfPreservationSettings
 from kvstore.registry.heartbeats import HeartbeatCallback, Heartbeats
 from kvstore.registry.history import History
 from kvstore.registry.lifecycle import (
@@ -52,16 +52,16 @@ from kvstore.registry.lifecycle import (
 )
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, superseded, token_of, with_token
-from kvstore.registry.rights import PRINCIPAL, permit_key
 from kvstore.registry.selection import HEALTHY, Selection
+from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.subscribers import AckResult, AckTracker
 from kvstore.registry.watching import WatchManager
-from kvstore.store.machine import ABSENT, BatchAction, BatchItem
 from kvstore.store.node.callbacks import awaited
+from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Principal
     from kvstore.store.node.node import Node
+    from kvstore.store.statemachine import Principal
 
 __all__ = (
     "DeregisterResult",

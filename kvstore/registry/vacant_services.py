@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model.names import ServiceName, ValidationError, split_key
 from kvstore.registry.limits import HISTORY_SLICE_RECORDS, REBUILD_RETRY_S
-from kvstore.store.machine import DELETE, Job, StateView
+from kvstore.store.statemachine import DELETE, Job, StateView
 
 if TYPE_CHECKING:
     from kvstore.registry.catalog_entries import Delta, DeltaCallback, Service, Subscription

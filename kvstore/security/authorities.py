@@ -35,8 +35,8 @@ from kvstore.security.certificates import (
     pem,
     private_pem,
 )
-from kvstore.security.files import BadFileError, read_authorities
-from kvstore.security.folder import signed_by
+from kvstore.security.pem_files import BadFileError, read_authorities
+from kvstore.security.pki_directory import signed_by
 
 __all__ = (
     "Authorities",

@@ -21,11 +21,11 @@ from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 
-from kvstore.security import files
+from kvstore.security import pem_files
 from kvstore.security.certificates import make_self_signed, pem, private_pem, write_atomic
 from kvstore.security.contexts import client_context, server_context
-from kvstore.security.files import BadFileError, LoadedKeyPair, RevokedSerials, read_pair
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
+from kvstore.security.pem_files import BadFileError, LoadedKeyPair, RevokedSerials, read_pair
 from kvstore.security.settings import SelfSignedSettings, TlsSettings
 
 __all__ = ("Credentials", "PROTOCOLS", "TlsSnapshot", "self_signed_pair")
@@ -129,7 +129,7 @@ class Credentials:
             _LOG.warning("%s", note)
 
     def _stat_files(self) -> _FileStamps:
-        return tuple(map(files.file_stamp, self.settings.files))
+        return tuple(map(pem_files.file_stamp, self.settings.files))
 
     async def _reload(self, stamps: _FileStamps) -> None:
         previous = self.load_error
@@ -163,13 +163,15 @@ class Credentials:
         authorities: tuple[x509.Certificate, ...] = ()
         if settings.authorities:
             flag = f"{settings.prefix}trusted-ca-file"
-            ca_pem, authorities, note = files.read_listener_authorities(settings.authorities, flag)
+            ca_pem, authorities, note = pem_files.read_listener_authorities(
+                settings.authorities, flag
+            )
             if note:
                 _LOG.warning("%s", note)
         revoked = RevokedSerials({})
         if settings.revoked:
             flag = f"{settings.prefix or 'client-'}crl-file"
-            revoked = files.read_revoked(settings.revoked, flag, authorities)
+            revoked = pem_files.read_revoked(settings.revoked, flag, authorities)
         previous = self.snapshot
         try:
             pair, client_pair = self._read_pairs(first)
@@ -188,12 +190,12 @@ class Credentials:
         if settings.self_signed is not None:
             pair = self_signed_pair(settings.self_signed)
             return pair, pair
-        pair = files.read_pair(
+        pair = pem_files.read_pair(
             settings.certificate, settings.key, f"{prefix}cert-file", f"{prefix}key-file"
         )
         client_pair = pair
         if settings.calling_certificate:
-            client_pair = files.read_pair(
+            client_pair = pem_files.read_pair(
                 settings.calling_certificate,
                 settings.calling_key,
                 f"{prefix}client-cert-file",
@@ -204,7 +206,7 @@ class Credentials:
                 (settings.key, "key-file"),
                 (settings.calling_key, "client-key-file"),
             ):
-                warning = files.key_warning(key, f"{prefix}{flag}") if key else ""
+                warning = pem_files.key_warning(key, f"{prefix}{flag}") if key else ""
                 if warning:
                     _LOG.warning("%s", warning)
             if prefix and settings.demands_certificates and not client_pair.allows_client_auth:

@@ -13,7 +13,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from kvstore.security.authorities import Authorities, Authority, BadAuthorityError
-from kvstore.security.certificate_facts import key_type
+from kvstore.security.certificate_info import key_type
 from kvstore.security.certificates import PublicKey, extension, make_identity, pem
 from kvstore.security.limits import REQUEST_BYTES_MAX, RSA_BITS_MAX, RSA_BITS_MIN
 

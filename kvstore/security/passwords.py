@@ -11,8 +11,8 @@ import base64
 from collections import OrderedDict
 from typing import Any, Final
 
+from kvstore.base.async_import import load
 from kvstore.base.fair_threads import FairExecutor
-from kvstore.base.loading import load
 from kvstore.errors import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS
 
 __all__ = ("Passwords",)

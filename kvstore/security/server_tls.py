@@ -11,12 +11,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from kvstore.security.credentials import Credentials
-from kvstore.security.door import TlsAcceptor, TlsAcceptorShared, check_names, peer_chain
-from kvstore.security.files import BadFileError
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import describe_error
 from kvstore.security.limits import EXPIRY_CHECK_S
+from kvstore.security.pem_files import BadFileError
 from kvstore.security.settings import TlsSettings
+from kvstore.security.tls_acceptor import TlsAcceptor, TlsAcceptorShared, check_names, peer_chain
 
 __all__ = ("TlsDialer", "Security")
 

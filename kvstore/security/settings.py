@@ -25,7 +25,8 @@ _ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
 class TlsWrapper(Protocol):
-    """The interface of `security.door.TlsAcceptor`, for modules that should not import it."""
+    """The interface of `security.tls_acceptor.TlsAcceptor`, for modules that should not import
+    it."""
 
     def wrap(self, factory: _ProtocolFactory, also_plain: bool = False) -> _ProtocolFactory:
         """Wraps a listener's protocol factory with TLS."""

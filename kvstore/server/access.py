@@ -6,7 +6,7 @@ import re
 from typing import Final
 from urllib.parse import urlsplit
 
-from kvstore.base.values import format_duration, parse_duration
+from kvstore.base.go_values import format_duration, parse_duration
 from kvstore.security.settings import IdentityConfig, LoginConfig, TlsSettings
 from kvstore.security.signed_tokens import METHODS
 from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if

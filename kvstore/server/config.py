@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.base.values import (
+from kvstore.base.go_values import (
     BadValueError,
     format_duration,
     parse_duration,
     parse_int,
     parse_list,
 )
-from kvstore.model.checks.reach import Network, network
+from kvstore.model.checks.target_policy import Network, network
 from kvstore.security.settings import IdentityConfig, LoginConfig, TlsSettings
 from kvstore.server.access import (
     allowed_hosts,
@@ -26,7 +26,7 @@ from kvstore.server.feature_gates import GATE_FLAGS, GATES, parse_gates
 from kvstore.server.flags import FLAGS_BY_NAME
 from kvstore.server.http_ports import default_http_urls
 from kvstore.server.logging import LEVELS, LogConfig, Rotation
-from kvstore.server.other_registries import (
+from kvstore.server.registry_apis import (
     RegistryApisConfig,
     build_registry_apis_config,
     unused_flag_warnings,
@@ -329,7 +329,7 @@ def _check_methods(settings: Settings, notes: list[str]) -> tuple[str, ...]:
 
 
 def _rotation(text: str) -> Rotation:
-    from kvstore.base.documents import parse_json  # imports YAML, which few servers need
+    from kvstore.base.strict_yaml import parse_json  # imports YAML, which few servers need
 
     try:
         options = parse_json(text)

@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from kvstore import __version__
-from kvstore.base.entrances import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
-from kvstore.base.loading import load
+from kvstore.base.async_import import load
+from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.gateway_calls import InProcessCalls
-from kvstore.doors.grpc.services.registration import GrpcApi, build_api
-from kvstore.doors.quotas.service import QuotaService
-from kvstore.doors.xds.service import DiscoveryService
+from kvstore.frontends.ext_authz.service import QuotaService
+from kvstore.frontends.grpc.in_process import InProcessCalls
+from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.frontends.xds.service import DiscoveryService
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
 from kvstore.security.signed_tokens import BadKeyError, signed_tokens
@@ -41,8 +41,8 @@ from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.grpc import GrpcServer, start_grpc_server
 from kvstore.server.http import HttpServers, Listener, RegistryApiServers, serving_probes
 from kvstore.server.logging import LogWriter
-from kvstore.server.other_registries import open_datacenters
-from kvstore.server.stopping import (
+from kvstore.server.registry_apis import open_datacenters
+from kvstore.server.shutdown import (
     listen_for_eof,
     listen_for_signals,
     report_stop,
@@ -60,11 +60,11 @@ from kvstore.store.peers.network import TLS_REQUIRED_FRAME, TcpNetwork
 from kvstore.store.storage.errors import StorageError
 
 if TYPE_CHECKING:
-    from kvstore.doors.datacenters.datacenters import Datacenters
-    from kvstore.doors.dns.server import DnsServer
-    from kvstore.doors.http.surroundings import ServerContext
+    from kvstore.frontends.dns.server import DnsServer
+    from kvstore.frontends.federation.datacenters import Datacenters
+    from kvstore.frontends.http.context import ServerContext
+    from kvstore.security.secret_encryption import SecretCipher
     from kvstore.security.server_tls import Security
-    from kvstore.security.vault import SecretCipher
 
 __all__ = ("READY_LINE", "MakeNode", "over_tcp", "run")
 
@@ -253,9 +253,9 @@ class _Server:
         )
         if config.dns.addresses:
             # Loaded lazily, because most servers do not need the DNS library.
-            await load("kvstore.doors.dns.server")
-            from kvstore.doors.dns.prepared_queries import PreparedQueries
-            from kvstore.doors.dns.server import DnsServer
+            await load("kvstore.frontends.dns.server")
+            from kvstore.frontends.dns.prepared_queries import PreparedQueries
+            from kvstore.frontends.dns.server import DnsServer
 
             catalog = self._registry.catalog
             queries = PreparedQueries(self.node, catalog, consul_checks, self._host)
@@ -297,7 +297,7 @@ class _Server:
         if config.client_tls is None and config.peer_tls is None:
             return
         await load("kvstore.security.server_tls")
-        from kvstore.security.files import BadFileError
+        from kvstore.security.pem_files import BadFileError
         from kvstore.security.server_tls import Security
 
         self._security = security = Security(config.client_tls, config.peer_tls)
@@ -321,9 +321,9 @@ class _Server:
         path = self._config.secrets_key_file
         if not path:
             return
-        await load("kvstore.security.vault")
-        from kvstore.security.files import BadFileError
-        from kvstore.security.vault import SecretCipher
+        await load("kvstore.security.secret_encryption")
+        from kvstore.security.pem_files import BadFileError
+        from kvstore.security.secret_encryption import SecretCipher
 
         self._vault = SecretCipher(path)
         with _usage(BadFileError):
@@ -333,7 +333,7 @@ class _Server:
         """Starts the Consul and Eureka APIs, if they are configured."""
         if not any(registry_sockets.values()):
             return
-        await load("kvstore.doors.http.surroundings")
+        await load("kvstore.frontends.http.context")
         assert self._api is not None
         self._registry_apis = RegistryApiServers(
             self._context(self._api), self._tls_acceptor("http")
@@ -349,8 +349,8 @@ class _Server:
 
     def _context(self, api: GrpcApi) -> ServerContext:
         """Returns the dependencies of the HTTP handlers. aiohttp must already be loaded."""
-        from kvstore.doors.http.callers import HttpAuthenticator
-        from kvstore.doors.http.surroundings import ServerContext
+        from kvstore.frontends.http.authentication import HttpAuthenticator
+        from kvstore.frontends.http.context import ServerContext
 
         assert self._registry is not None
         config = self._config

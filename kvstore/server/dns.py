@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from kvstore.doors.dns.names import packed_address
-from kvstore.doors.dns.settings import BadZoneError, DnsSettings, make_settings
+from kvstore.frontends.dns.names import packed_address
+from kvstore.frontends.dns.settings import BadZoneError, DnsSettings, make_settings
 from kvstore.model.instances import Instance
 from kvstore.server.binding import bind_all, bind_datagrams
 from kvstore.server.exits import ServerStopError
@@ -118,8 +118,8 @@ def consul_checks(instance: Instance, node: bytes) -> list[tuple[str, str]]:
     `node` is the stored record of the instance's node.
     """
     # Imported lazily, because only prepared queries that ignore checks need this.
-    from kvstore.doors.consul.check_states import checks_of
-    from kvstore.doors.consul.nodes import ConsulNode
+    from kvstore.frontends.consul.check_states import checks_of
+    from kvstore.frontends.consul.nodes import ConsulNode
 
     checks = (*ConsulNode.decode("", node, 0, 0).check_states(), *checks_of(instance))
     return [(each.definition.id, each.status) for each in checks]

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 
-from kvstore.base.values import BadValueError, parse_bool
+from kvstore.base.go_values import BadValueError, parse_bool
 from kvstore.server.flag import Flag, FlagSupport, FlagType
 
 __all__ = ("GATES", "GATE_FLAGS", "FeatureGate", "gate_flag_table", "parse_gates")

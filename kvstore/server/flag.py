@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from kvstore.base.values import BadValueError, parse_bool, parse_duration, parse_int, parse_list
+from kvstore.base.go_values import BadValueError, parse_bool, parse_duration, parse_int, parse_list
 
 __all__ = ("Flag", "FlagType", "FlagSupport", "Value", "ignored", "implemented", "unsupported")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from kvstore.doors.grpc.address import ListenError
-from kvstore.doors.grpc.call import MethodTable
-from kvstore.doors.grpc.http2.peer import ProtocolFactory
-from kvstore.doors.grpc.http2.transport import Http2Transport
+from kvstore.frontends.grpc.address import ListenError
+from kvstore.frontends.grpc.call import MethodTable
+from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory
+from kvstore.frontends.grpc.http2.transport import Http2Transport
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.config import GrpcConfig
 from kvstore.server.exits import ExitCode, ServerStopError

@@ -15,10 +15,10 @@ import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
-from kvstore.base.entrances import BACKLOG
-from kvstore.base.loading import load
+from kvstore.base.async_import import load
+from kvstore.base.listeners import BACKLOG
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.services.registration import GrpcApi
+from kvstore.frontends.grpc.services.wiring import GrpcApi
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.config import ServerConfig
 from kvstore.server.grpc import tls_wrapper
@@ -28,10 +28,10 @@ from kvstore.store.node.node import Node
 if TYPE_CHECKING:
     from aiohttp.web import Request
 
-    from kvstore.doors.http.server import HttpServer
-    from kvstore.doors.http.surroundings import ServerContext
-    from kvstore.doors.json.door import EtcdJsonApi
-    from kvstore.doors.web.door import WebUiMount
+    from kvstore.frontends.etcd_json.api import EtcdJsonApi
+    from kvstore.frontends.http.context import ServerContext
+    from kvstore.frontends.http.server import HttpServer
+    from kvstore.frontends.ui.mount import WebUiMount
 
 __all__ = (
     "RegistryApiServers",
@@ -46,8 +46,8 @@ _LOG = logging.getLogger(__name__)
 _WAITING_BYTES_MAX = 64 * 1024
 """The maximum bytes buffered for an early connection before reading is paused."""
 _REGISTRY_APPS: Final = {
-    "listen-consul": "kvstore.doors.consul.app",
-    "listen-eureka": "kvstore.doors.eureka.app",
+    "listen-consul": "kvstore.frontends.consul.app",
+    "listen-eureka": "kvstore.frontends.eureka.app",
 }
 """The module that implements the API of each flag, in a `make_app` function."""
 _QUICK_START_S: Final = 1.0
@@ -112,13 +112,13 @@ class HttpServers:
     async def _open(
         self, listeners: Sequence[Listener], metrics_listeners: Sequence[Listener]
     ) -> None:
-        await load("kvstore.doors.http.server")
-        await load("kvstore.doors.http.app")
+        await load("kvstore.frontends.http.server")
+        await load("kvstore.frontends.http.app")
         context = self._context()
         if self._config.json_api:
-            await load("kvstore.doors.json.door")
+            await load("kvstore.frontends.etcd_json.api")
             self._json = self._make_json(context)
-        await load("kvstore.doors.web.door")
+        await load("kvstore.frontends.ui.mount")
         main_server, metrics_server = self._make(context)
         self._servers = [main_server, metrics_server]
         self._connect = await main_server.prepare()
@@ -130,8 +130,8 @@ class HttpServers:
         await _serve(metrics_server, metrics_listeners, self._tls)
 
     def _make_json(self, context: ServerContext) -> EtcdJsonApi:
-        from kvstore.doors.http.foreign_pages import OriginPolicy
-        from kvstore.doors.json.door import EtcdJsonApi
+        from kvstore.frontends.etcd_json.api import EtcdJsonApi
+        from kvstore.frontends.http.cross_origin import OriginPolicy
 
         config, identities = self._config, self._api.authenticator
         origin_policy = OriginPolicy(context)
@@ -152,16 +152,16 @@ class HttpServers:
 
     def _make(self, context: ServerContext) -> tuple[HttpServer, HttpServer]:
         """Creates the main server and the metrics-only server."""
-        from kvstore.doors.http.app import make_app
-        from kvstore.doors.http.collectors import (
+        from kvstore.frontends.http.app import make_app
+        from kvstore.frontends.http.collectors import (
             HealthCollector,
             NodeCollector,
             OsCollector,
             PortsCollector,
         )
-        from kvstore.doors.http.health import HealthChecks
-        from kvstore.doors.http.server import HttpServer
-        from kvstore.doors.web.door import WebUiMount
+        from kvstore.frontends.http.health import HealthChecks
+        from kvstore.frontends.http.server import HttpServer
+        from kvstore.frontends.ui.mount import WebUiMount
 
         config, metrics = self._config, self._metrics
         for collector in (
@@ -270,9 +270,9 @@ class RegistryApiServers:
 
     async def open(self, flag: str, bound: Sequence[Listener]) -> None:
         """Serves the API that belongs to `flag` on the given sockets."""
-        await load("kvstore.doors.http.server")
+        await load("kvstore.frontends.http.server")
         await load(_REGISTRY_APPS[flag])
-        from kvstore.doors.http.server import HttpServer
+        from kvstore.frontends.http.server import HttpServer
 
         app = importlib.import_module(_REGISTRY_APPS[flag]).make_app(self._context)
         server = HttpServer(app, flag.removeprefix("listen-"))
@@ -318,10 +318,10 @@ async def _serve_probes(
     node: Node | None,
 ) -> None:
     await asyncio.sleep(_QUICK_START_S)
-    await load("kvstore.doors.http.server")
-    await load("kvstore.doors.http.starting")
-    from kvstore.doors.http.server import HttpServer
-    from kvstore.doors.http.starting import make_starting_app
+    await load("kvstore.frontends.http.server")
+    await load("kvstore.frontends.http.starting")
+    from kvstore.frontends.http.server import HttpServer
+    from kvstore.frontends.http.starting import make_starting_app
 
     server = HttpServer(make_starting_app(hosts, waits_for, node))
     try:

@@ -22,12 +22,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvstore.base.visible import escape_unprintable
+from kvstore.base.sanitize import escape_unprintable
 from kvstore.server.flags import ETCD_PREFIX, OWN_PREFIX
 from kvstore.server.local_ports import Layout, MemberPorts, registry_api_ports
 
 if TYPE_CHECKING:
-    from kvstore.security.folder import PkiDirectory
+    from kvstore.security.pki_directory import PkiDirectory
 
 __all__ = (
     "LocalCluster",
@@ -116,13 +116,13 @@ def make_secrets_keys(directory: Path) -> None:
 
 def certificates(directory: Path) -> PkiDirectory:
     """Returns the certificate directory of a local cluster with TLS."""
-    from kvstore.security.folder import PkiDirectory
+    from kvstore.security.pki_directory import PkiDirectory
 
     return PkiDirectory(directory / "certs")
 
 
 def _certificate_flags(directory: Path) -> Iterator[str]:
-    from kvstore.security.folder import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
+    from kvstore.security.pki_directory import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
 
     folder = certificates(directory)
     for prefix, own, ca in (
@@ -136,7 +136,7 @@ def _certificate_flags(directory: Path) -> Iterator[str]:
 
 def _client_flags(directory: Path) -> str:
     """Returns the TLS flags for `kvstore`, `etcdctl` and `curl`."""
-    from kvstore.security.folder import CLIENT, CLIENTS_AUTHORITY
+    from kvstore.security.pki_directory import CLIENT, CLIENTS_AUTHORITY
 
     folder = certificates(directory)
     files = (

@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
 
-from kvstore.base.visible import escape_unprintable
+from kvstore.base.sanitize import escape_unprintable
 
 __all__ = (
     "LEVELS",

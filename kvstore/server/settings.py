@@ -20,7 +20,7 @@ from kvstore.server.flag import Flag, FlagSupport, FlagType, Value
 from kvstore.server.flags import ETCD_PREFIX, FLAGS, FLAGS_BY_NAME, OWN_PREFIX, env_name
 
 if TYPE_CHECKING:
-    from kvstore.base.documents import SourceNode
+    from kvstore.base.strict_yaml import SourceNode
 
 __all__ = ("Settings", "UsageError", "parse_setting", "read_settings", "reject_if")
 
@@ -248,7 +248,7 @@ def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _Explicit
 
 def _from_file(path: Path, notes: list[str]) -> _ExplicitSettings:
     # Imported lazily, because most servers have no configuration file and YAML is slow to load.
-    from kvstore.base.documents import DocumentError, read_yaml
+    from kvstore.base.strict_yaml import DocumentError, read_yaml
 
     try:
         document = read_yaml(path, _MAX_CONFIG_BYTES)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.foreign import build, build_go, run, sources
 from tests.support.servers import make_cluster
+from tests.support.third_party import build, build_go, run, sources
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]

@@ -22,7 +22,7 @@ from tests.support.gateways import gateway_metadata
 from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 pytestmark = pytest.mark.compat
 

@@ -29,11 +29,11 @@ from kvstore.mesh.reading import read
 from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity
-from tests.support.grpc_programs import Shop, buy
+from tests.support.grpc_apps import Shop, buy
 from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
-from tests.support.web_programs import BackendResponse, EchoBackend, http_request
+from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
 pytestmark = pytest.mark.compat
 

@@ -29,22 +29,22 @@ from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.importing import import_file
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.backup.writing import BoltWriter
-from kvstore.store.machine import StateMachine, run
-from kvstore.store.machine.features import AUTH
-from kvstore.store.machine.leases import load_leases
-from kvstore.store.machine.tables import JOURNAL
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.host import OsHost
+from kvstore.store.statemachine import StateMachine, run
+from kvstore.store.statemachine.features import AUTH
+from kvstore.store.statemachine.leases import load_leases
+from kvstore.store.statemachine.tables import JOURNAL
 from kvstore.store.storage.errors import EtcdDirectoryError
 from tests.support.command import kvstore
-from tests.support.foreign import cached_go_build
 from tests.support.memory_store import MemoryStore
 from tests.support.night import NIGHT, fresh
 from tests.support.servers import make_cluster
-from tests.unit.store.machine.etcd import Etcd, etcdctl, running_etcd
-from tests.unit.store.machine.kit import Bench
-from tests.unit.store.machine.traffic import LEASES, Traffic
+from tests.support.third_party import cached_go_build
+from tests.unit.store.statemachine.etcd import Etcd, etcdctl, running_etcd
+from tests.unit.store.statemachine.kit import Bench
+from tests.unit.store.statemachine.traffic import LEASES, Traffic
 
 pytestmark = pytest.mark.compat
 

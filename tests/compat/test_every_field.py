@@ -23,7 +23,7 @@ from kvstore.mesh.schema.fields import ListOf, MapOf, Message
 from tests.support import gateways
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity
-from tests.support.grpc_programs import ProxylessClient
+from tests.support.grpc_apps import ProxylessClient
 from tests.support.sample_mesh import SHOP, instance, services
 from tests.support.servers import free_ports
 

@@ -33,7 +33,7 @@ from tests.support.gateway_api import (
 from tests.support.quiet import until
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
-from tests.support.web_programs import http_request
+from tests.support.web_backends import http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

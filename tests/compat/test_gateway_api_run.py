@@ -22,7 +22,7 @@ from tests.support.envoys import envoy
 from tests.support.gateway_api import document, gateway, listener, path, route, rule
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import EchoBackend
+from tests.support.web_backends import EchoBackend
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

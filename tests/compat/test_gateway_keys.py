@@ -17,7 +17,7 @@ from tests.support.member_thread import member_thread
 from tests.support.quiet import until
 from tests.support.servers import free_ports
 from tests.support.streams import Streams
-from tests.support.web_programs import EchoBackend, http_request
+from tests.support.web_backends import EchoBackend, http_request
 from tests.unit.store.node.on_loop import on_loop
 
 pytestmark = pytest.mark.compat

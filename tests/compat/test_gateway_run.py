@@ -24,10 +24,10 @@ from kvstore.client.registry import Health, Selection, Status
 from tests.support.agents import Agent, GatewayAgent
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import envoy
-from tests.support.foreign import leader_of
 from tests.support.quiet import until
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import EchoBackend, http_request
+from tests.support.third_party import leader_of
+from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

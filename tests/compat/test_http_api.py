@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.foreign import libraries
 from tests.support.servers import make_cluster
+from tests.support.third_party import libraries
 
 ENTRY_POINT = "from schemathesis.cli import schemathesis; schemathesis()"
 REQUESTS = 50

@@ -36,7 +36,7 @@ from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.sample_mesh import services
 from tests.support.servers import free_ports
-from tests.support.web_programs import EchoBackend, http_request
+from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = pytest.mark.compat
 

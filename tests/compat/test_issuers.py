@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.agent.issuers import limits
-from kvstore.agent.issuers.keeper import JwksCache
+from kvstore.agent.jwks import limits
+from kvstore.agent.jwks.cache import JwksCache
 from kvstore.client import Client, mesh
 from kvstore.mesh.envoy import tokens
 from kvstore.mesh.envoy.translation import Translation
@@ -27,7 +27,7 @@ from tests.support.issuers import Issuer
 from tests.support.quiet import until
 from tests.support.sample_mesh import SHOP
 from tests.support.servers import free_ports, make_cluster
-from tests.support.web_programs import EchoBackend, http_request
+from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

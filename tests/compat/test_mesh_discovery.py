@@ -19,11 +19,11 @@ from kvstore.client import Client, mesh
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
 from tests.support.envoys import Envoy, envoy
-from tests.support.grpc_programs import ProxylessClient, Shop
+from tests.support.grpc_apps import ProxylessClient, Shop
 from tests.support.quiet import until
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, free_ports, make_cluster
-from tests.support.web_programs import BackendResponse, EchoBackend, http_request
+from tests.support.web_backends import BackendResponse, EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process]
 

@@ -20,7 +20,7 @@ from tests.support import commits
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.quiet import until
 from tests.support.servers import free_ports
-from tests.support.web_programs import http_request
+from tests.support.web_backends import http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(180)]
 

@@ -15,15 +15,15 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.lasting import ActiveRules, OpenStream
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
+from kvstore.mesh.reauthorization import ActiveRules, OpenStream
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.quiet import until
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.servers import free_ports
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 pytestmark = pytest.mark.compat
 

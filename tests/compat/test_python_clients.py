@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.foreign import SOURCES, libraries, run
-from tests.support.front import front, leader_first
+from tests.support.haproxy import front, leader_first
 from tests.support.servers import make_cluster
+from tests.support.third_party import SOURCES, libraries, run
 
 CLIENTS = {
     # Its generated code needs protobuf 3. It works with this environment's grpcio and setuptools.

@@ -15,7 +15,10 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from tests.support.foreign import (
+from tests.support.quiet import until
+from tests.support.registries import Registries, registries
+from tests.support.servers import free_ports
+from tests.support.third_party import (
     SOURCES,
     build,
     cached_build,
@@ -25,9 +28,6 @@ from tests.support.foreign import (
     run,
     started,
 )
-from tests.support.quiet import until
-from tests.support.registries import Registries, registries
-from tests.support.servers import free_ports
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.timeout(300)]

@@ -22,12 +22,12 @@ from kvstore.agent.exits import StartError
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.registry import Health, Selection, Status
-from kvstore.mesh.shapes import TLS_MODE
+from kvstore.mesh.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.collectors import OtlpCollector, ZipkinCollector
 from tests.support.quiet import until
 from tests.support.servers import Cluster, free_ports, make_cluster
-from tests.support.web_programs import http_request
+from tests.support.web_backends import http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

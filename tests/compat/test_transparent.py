@@ -22,21 +22,21 @@ from typing import Any, Final
 import pytest
 
 from kvstore.agent.config import ServiceConfig
+from kvstore.agent.transparent.dedicated import DedicatedNetwork
 from kvstore.agent.transparent.limits import GROUP, LISTEN_PORT
-from kvstore.agent.transparent.own import DedicatedNetwork
 from kvstore.agent.transparent.rules import NamespaceConfig
 from kvstore.client import Client, mesh
 from kvstore.client.registry import Health, Selection, Status
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe, TcpProbe
-from kvstore.model.checks.tally import ProbeVerdict
+from kvstore.model.checks.thresholds import ProbeVerdict
 from tests.compat.test_sidecars import STRICT, cluster_with_ca
 from tests.support.agents import CALLING_SERVICE, Agent, is_alive
 from tests.support.quiet import until, within_s
 from tests.support.servers import Cluster, free_ports
 from tests.support.tools import require
 from tests.support.unmodified import PYTHON, programs
-from tests.support.web_programs import EchoBackend, http_request
+from tests.support.web_backends import EchoBackend, http_request
 
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")

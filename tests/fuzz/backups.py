@@ -17,12 +17,12 @@ from kvstore.store.backup.pages import BUCKET, PAGE_BYTES, pack_meta
 from kvstore.store.backup.reading import BoltFile
 from kvstore.store.backup.summary import summary
 from kvstore.store.backup.writing import BoltWriter
-from kvstore.store.machine import StateMachine
-from kvstore.store.machine.meta import FormatError
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine.meta import FormatError
 from kvstore.store.storage.errors import SnapshotCorruptError
 from tests.fuzz.registry import Feed, Target
 from tests.support.memory_store import MemoryStore
-from tests.unit.store.machine.kit import Bench
+from tests.unit.store.statemachine.kit import Bench
 
 __all__ = ("TARGETS",)
 

@@ -22,15 +22,15 @@ from kvstore.cli.main import cli
 from kvstore.cli.table import COMMANDS
 from kvstore.client.errors import ConnectError
 from kvstore.client.txn import Txn
-from kvstore.store.machine.machine import StateMachine
+from kvstore.store.statemachine.machine import StateMachine
 from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.layout import Layout, StoreMark, boot_id
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import Entry, EntryKind, HardState
+from tests.fuzz.configuration import argv_of
 from tests.fuzz.on_disk import TARGETS as ON_DISK
-from tests.fuzz.operators import argv_of
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.golden import runner
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from tests.fuzz.alone import isolated
+from tests.fuzz.isolation import isolated
 from tests.fuzz.mutate import Mutator
 from tests.fuzz.registry import Target
 from tests.sim.prng import Prng

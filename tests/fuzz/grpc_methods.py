@@ -12,11 +12,18 @@ from typing import Any
 
 from google.protobuf import message_factory
 
-from kvstore.doors.grpc.call import BidiMethod, Call, Method, MethodTable, StreamMethod, UnaryMethod
-from kvstore.doors.grpc.encoding import length_delimited
-from kvstore.doors.grpc.services.registration import build_api
-from kvstore.doors.grpc.services.secrets import PREFIX
 from kvstore.errors import Code, EtcdError
+from kvstore.frontends.grpc.call import (
+    BidiMethod,
+    Call,
+    Method,
+    MethodTable,
+    StreamMethod,
+    UnaryMethod,
+)
+from kvstore.frontends.grpc.encoding import length_delimited
+from kvstore.frontends.grpc.services.secrets import PREFIX
+from kvstore.frontends.grpc.services.wiring import build_api
 from kvstore.pb import (
     health_pb2,
     identity_pb2,
@@ -29,13 +36,13 @@ from kvstore.pb import (
     v3lock_pb2,
 )
 from kvstore.security.certificates import make_request, new_key
+from kvstore.security.secret_encryption import SecretCipher
 from kvstore.security.settings import LoginConfig
-from kvstore.security.vault import SecretCipher
-from kvstore.store.machine.auth.changes import AuthChange, change_payload
+from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from tests.fuzz.protobuf import WORDS, repairer
 from tests.fuzz.registry import Feed, Target
 from tests.fuzz.sockets import settle
-from tests.unit.doors.grpc.local_node import CLUSTER_ID, MEMBER_ID, LocalNode
+from tests.unit.frontends.grpc.local_node import CLUSTER_ID, MEMBER_ID, LocalNode
 
 __all__ = ("TARGETS", "nested", "request_class", "requests", "serve")
 

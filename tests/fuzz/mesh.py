@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from kvstore.mesh.diff import diff
-from kvstore.mesh.envoy.world import PushContext
+from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.explain import explain
 from kvstore.mesh.explain.wording import describe_subject
 from kvstore.mesh.lint import check

@@ -17,12 +17,13 @@ import msgpack
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import EtcdError
-from kvstore.store.machine import command
-from kvstore.store.machine.auth.asker import AuthMethod, Principal, split, unpack
-from kvstore.store.machine.auth.changes import apply_change
-from kvstore.store.machine.auth.state import AuthState, Role, Token, User
-from kvstore.store.machine.command import CommandError, CommandKind
+from kvstore.store.statemachine import command
+from kvstore.store.statemachine.auth.changes import apply_change
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, split, unpack
+from kvstore.store.statemachine.auth.state import AuthState, Role, Token, User
+from kvstore.store.statemachine.command import CommandError, CommandKind
 from kvstore.store.storage.backup import unwrap
+from kvstore.store.storage.checksummed import append_checksum, table_seed
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import (
     SnapshotCorruptError,
@@ -32,7 +33,6 @@ from kvstore.store.storage.errors import (
 )
 from kvstore.store.storage.layout import StoreMark, StoreTrust
 from kvstore.store.storage.lmdb_store import LmdbStore
-from kvstore.store.storage.sealed import append_checksum, table_seed
 from kvstore.store.storage.snapshot import (
     SnapshotHeader,
     SnapshotWriter,

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import json
 
-from kvstore.doors.datacenters.reply import BadResponseError, ResponseParser
-from kvstore.doors.dns.mirrors import read_instances, read_query_result
+from kvstore.frontends.dns.remote_cache import read_instances, read_query_result
+from kvstore.frontends.federation.response_parser import BadResponseError, ResponseParser
+from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
-from kvstore.model.written import label_of
 from tests.fuzz.registry import Target, stateless
 from tests.support.fake_consul import FakeConsul
-from tests.unit.doors.datacenters.test_reply import RESPONSES
-from tests.unit.doors.dns.shelf import FakeCatalog, ResponderHarness
+from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness
+from tests.unit.frontends.federation.test_response_parser import RESPONSES
 
 __all__ = ("TARGETS",)
 

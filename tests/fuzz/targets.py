@@ -1,12 +1,12 @@
 """The list of all fuzz targets, covering every parser and request converter.
 
 - Data directory: `on_disk`, `command_line` (`kvstore check`)
-- Peers: `between_members`
-- Clients: `grpc_methods`, `front_doors`, `whole_member`, and one module per other protocol
-- Operators: `operators`, `backups`, `command_line`, `mesh`, `mesh_answers`
+- Peers: `peer_protocol`
+- Clients: `grpc_methods`, `client_port`, `real_member`, and one module per other protocol
+- Operators: `operators`, `backups`, `command_line`, `mesh`, `mesh_translation`
 - Server responses to the client: `client_side`
-- Health check responses: `check_answers`
-- Token issuers: `issuer_answers`
+- Health check responses: `health_responses`
+- Token issuers: `issuer_responses`
 - Other datacenters: `other_datacenters`
 """
 
@@ -14,26 +14,26 @@ from __future__ import annotations
 
 from tests.fuzz import (
     backups,
-    between_members,
-    check_answers,
+    client_port,
     client_side,
     command_line,
-    consul_door,
-    discovery_door,
-    dns_door,
-    eureka_door,
-    front_doors,
-    gateway_door,
+    configuration,
+    consul_api,
+    dns_queries,
+    eureka_records,
+    gateway_quotas,
     grpc_methods,
-    issuer_answers,
-    json_door,
+    health_responses,
+    issuer_responses,
+    json_api,
     mesh,
-    mesh_answers,
+    mesh_translation,
     on_disk,
-    operators,
     other_datacenters,
-    page_door,
-    whole_member,
+    peer_protocol,
+    real_member,
+    ui_api,
+    xds_requests,
 )
 from tests.fuzz.registry import Target
 
@@ -42,24 +42,24 @@ __all__ = ("TARGETS",)
 TARGETS: tuple[Target, ...] = (
     *on_disk.TARGETS,
     *backups.TARGETS,
-    *between_members.TARGETS,
+    *peer_protocol.TARGETS,
     *grpc_methods.TARGETS,
-    *whole_member.TARGETS,
-    *front_doors.TARGETS,
-    *dns_door.TARGETS,
-    *discovery_door.TARGETS,
-    *gateway_door.TARGETS,
-    *json_door.TARGETS,
-    *consul_door.TARGETS,
-    *eureka_door.TARGETS,
-    *page_door.TARGETS,
-    *operators.TARGETS,
+    *real_member.TARGETS,
+    *client_port.TARGETS,
+    *dns_queries.TARGETS,
+    *xds_requests.TARGETS,
+    *gateway_quotas.TARGETS,
+    *json_api.TARGETS,
+    *consul_api.TARGETS,
+    *eureka_records.TARGETS,
+    *ui_api.TARGETS,
+    *configuration.TARGETS,
     *mesh.TARGETS,
-    *mesh_answers.TARGETS,
+    *mesh_translation.TARGETS,
     *command_line.TARGETS,
     *client_side.TARGETS,
-    *check_answers.TARGETS,
-    *issuer_answers.TARGETS,
+    *health_responses.TARGETS,
+    *issuer_responses.TARGETS,
     *other_datacenters.TARGETS,
 )
 

@@ -14,8 +14,8 @@ import subprocess
 
 import pytest
 
-from tests.fuzz.alone import isolated
 from tests.fuzz.engine import CampaignStats, campaign, memory
+from tests.fuzz.isolation import isolated
 from tests.fuzz.mutate import INPUT_BYTES_MAX, Mutator
 from tests.fuzz.registry import Target
 from tests.fuzz.targets import TARGETS

@@ -22,9 +22,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.doors.xds.delta import DeltaRequest, DeltaSession
-from kvstore.doors.xds.dialogue import WILDCARD_TYPES, XdsSession
-from kvstore.doors.xds.whole import SotwRequest, SotwSession
+from kvstore.frontends.xds.delta import DeltaRequest, DeltaSession
+from kvstore.frontends.xds.session import WILDCARD_TYPES, XdsSession
+from kvstore.frontends.xds.sotw import SotwRequest, SotwSession
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from tests.support.discovery_model import NOTHING, ModelResource
 

@@ -61,7 +61,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.store.machine import (
+from kvstore.store.statemachine import (
     ABSENT,
     ANY_REVISION,
     PUT,
@@ -79,14 +79,14 @@ from kvstore.store.machine import (
     read_outcomes,
     run,
 )
-from kvstore.store.machine.auth.asker import MEMBER, AuthMethod, Principal
-from kvstore.store.machine.auth.changes import AuthChange, change_payload
-from kvstore.store.machine.command import login_payload
-from kvstore.store.machine.compaction import keep_hash
+from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
+from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
+from kvstore.store.statemachine.command import login_payload
+from kvstore.store.statemachine.compaction import keep_hash
 from kvstore.store.storage.store import Store
 from raft.types import ConfChange, ConfChangeKind
 from tests.support.store_reads import journal_since
-from tests.unit.store.machine.kit import Bench
+from tests.unit.store.statemachine.kit import Bench
 
 __all__ = ("check_file", "scripts")
 

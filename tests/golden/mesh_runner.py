@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.mesh.envoy.askers import XdsClient
+from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.envoy.resources import Reference, Resource, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.model import AnyDocument

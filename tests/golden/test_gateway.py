@@ -16,8 +16,8 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.mesh.envoy.askers import client_of_node
 from kvstore.mesh.envoy.gateway import key_in_url, keys
+from kvstore.mesh.envoy.node_metadata import client_of_node
 from kvstore.mesh.names import Scope
 from kvstore.mesh.reading import read
 from tests.golden.mesh_runner import render
@@ -36,7 +36,7 @@ SHOP = services(
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_gateway_resources(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # tests/compat/test_busy_keys.py runs this code.
+    # tests/compat/test_hot_api_keys.py runs this code.
     monkeypatch.setattr(keys, "_SCRIPT", Template("(the script for busy keys)"))
     # tests/compat/test_gateway_keys.py runs this one.
     monkeypatch.setattr(key_in_url, "_SCRIPT", Template("(the script for keys in URLs)"))

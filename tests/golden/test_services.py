@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.gotext import to_json
+from kvstore.cli.go_format import to_json
 from kvstore.cli.rows import ascii_table
-from kvstore.cli.services import shapes, views
-from kvstore.cli.services.columns import Cell, Style, columns, sanitize
+from kvstore.cli.service_output import json_output, views
+from kvstore.cli.service_output.columns import Cell, Style, columns, sanitize
 from kvstore.client.registry.values import Settings
 from kvstore.client.registry.values import to_json as instance_json
 from tests.golden.runner import check
@@ -43,19 +43,19 @@ VIEWS: dict[str, Callable[[], tuple[views.TableView, Iterable[str]]]] = {
     "acknowledged": lambda: (views.TableView((), []), views.acknowledged(sample.ACKNOWLEDGED)),
 }
 JSON: dict[str, Callable[[], Any]] = {
-    "services": lambda: shapes.summaries(sample.SERVICES),
-    "instances": lambda: shapes.instances(sample.INSTANCES),
-    "no_instances": lambda: shapes.instances(sample.NO_INSTANCES),
+    "services": lambda: json_output.summaries(sample.SERVICES),
+    "instances": lambda: json_output.instances(sample.INSTANCES),
+    "no_instances": lambda: json_output.instances(sample.NO_INSTANCES),
     "status": lambda: instance_json(sample.SET),
-    "watch": lambda: shapes.event(sample.UNHEALTHY),
-    "snapshot": lambda: shapes.event(sample.REGISTERED, snapshot=True),
-    "guards": lambda: [shapes.self_preservation(sample.PAYMENT, sample.GUARD)],
-    "history": lambda: shapes.history(sample.HISTORY, point_in_time=False),
-    "then": lambda: shapes.history(sample.THEN, point_in_time=True),
-    "explanation": lambda: shapes.explanation(sample.EXPLANATION),
-    "deregistered": lambda: shapes.deregistered(sample.DEREGISTERED),
-    "drained": lambda: shapes.drained(sample.DRAINED),
-    "settings": lambda: shapes.settings(sample.SETTINGS, stored=True),
+    "watch": lambda: json_output.event(sample.UNHEALTHY),
+    "snapshot": lambda: json_output.event(sample.REGISTERED, snapshot=True),
+    "guards": lambda: [json_output.self_preservation(sample.PAYMENT, sample.GUARD)],
+    "history": lambda: json_output.history(sample.HISTORY, point_in_time=False),
+    "then": lambda: json_output.history(sample.THEN, point_in_time=True),
+    "explanation": lambda: json_output.explanation(sample.EXPLANATION),
+    "deregistered": lambda: json_output.deregistered(sample.DEREGISTERED),
+    "drained": lambda: json_output.drained(sample.DRAINED),
+    "settings": lambda: json_output.settings(sample.SETTINGS, stored=True),
 }
 
 

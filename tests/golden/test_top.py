@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.services.board import TopModel
-from kvstore.cli.services.frame import Size, draw
-from kvstore.cli.services.sight import TopState, handle_key, visible
-from kvstore.client.registry.answers import RegistryHeader, Update
+from kvstore.cli.service_output.frame import Size, draw
+from kvstore.cli.service_output.top_model import TopModel
+from kvstore.cli.service_output.top_state import TopState, handle_key, visible
+from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import InstanceEvent, Reason, Status
 from tests.golden.runner import check
 from tests.support import sample_services as sample

@@ -27,7 +27,6 @@ from itertools import pairwise
 from math import inf
 
 from tests.linear import model
-from tests.linear.finding import LEGAL, CheckResult, Verdict, illegal, outcome_text
 from tests.linear.history import (
     Compact,
     Delete,
@@ -41,6 +40,7 @@ from tests.linear.history import (
     Txn,
 )
 from tests.linear.models import is_verifiable_error, may_be_stale, reads_only
+from tests.linear.result import LEGAL, CheckResult, Verdict, illegal, outcome_text
 
 
 def check(history: Sequence[Operation]) -> CheckResult:

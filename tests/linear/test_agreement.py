@@ -11,10 +11,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.linear import generate, revision_check, wgl
-from tests.linear.finding import Verdict
 from tests.linear.generate import Profile
 from tests.linear.history import Operation, Outcome, Response
 from tests.linear.models import StoreModel
+from tests.linear.result import Verdict
 from tests.linear.settle import settle
 from tests.sim import counts
 from tests.sim.prng import Prng

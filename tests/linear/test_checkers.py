@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.linear import model, revision_check, wgl
-from tests.linear.finding import Verdict
 from tests.linear.history import (
     KV,
     Compact,
@@ -29,6 +28,7 @@ from tests.linear.models import (
     StoreModel,
     Write,
 )
+from tests.linear.result import Verdict
 
 A = KV(b"a", b"1", 2, 2, 1)
 A_NEW = KV(b"a", b"2", 2, 3, 2)

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.linear import published, wgl
-from tests.linear.finding import Verdict
 from tests.linear.history import Operation
 from tests.linear.models import RegisterModel, TextMapModel
+from tests.linear.result import Verdict
 from tests.sim import counts
 
 

@@ -21,7 +21,7 @@ from tests.linear.history import (
     WatchResponse,
     deleted,
 )
-from tests.linear.judge import check_run
+from tests.linear.run_check import check_run
 from tests.linear.watch_check import CHECKS, EventLog, faults
 from tests.sim.prng import Prng
 

@@ -14,8 +14,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from tests.linear.finding import text
 from tests.linear.history import KV, Event, RevisionLog, WatchRecord, covers, deleted
+from tests.linear.result import text
 
 __all__ = ("CHECKS", "EventLog", "faults")
 

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from tests.linear.finding import LEGAL, CheckResult, Verdict, illegal
 from tests.linear.history import Operation, Outcome
+from tests.linear.result import LEGAL, CheckResult, Verdict, illegal
 
 STATES_MAX = 500_000
 CONTEXT = 5  # number of linearized operations to show before the failing one

@@ -26,12 +26,12 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.machine import CommandKind, StateMachine, StateView, encode, run
-from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.recovery import apply_log, recover
 from kvstore.store.node.host import OsHost
+from kvstore.store.statemachine import CommandKind, StateMachine, StateView, encode, run
+from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.wal import WalIdentity
 from raft.types import Entry, EntryKind, HardState

@@ -18,9 +18,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import StateMachine, run
-from kvstore.store.machine.command import CommandKind, encode
 from kvstore.store.node.host import OsHost
+from kvstore.store.statemachine import StateMachine, run
+from kvstore.store.statemachine.command import CommandKind, encode
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.types import Entry, EntryKind

@@ -28,15 +28,15 @@ from typing import Any
 from kvstore.base import faults
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, StateMachine
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.recovery import recover
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
+from kvstore.store.statemachine import CommandKind, StateMachine
 from kvstore.store.storage.errors import StorageError
-from tests.unit.server.lonely import NoNetwork
+from tests.unit.server.single_member import NoNetwork
 from tests.unit.store.node.nodes import get, until
 
 KEYS = 24

@@ -26,7 +26,7 @@ def suite(server: Server) -> subprocess.CompletedProcess[str]:
             "-q",
             "-p",
             "no:cacheprovider",
-            "tests/unit/doors/grpc/test_semantics.py",
+            "tests/unit/frontends/grpc/test_semantics.py",
         ],
         capture_output=True,
         text=True,

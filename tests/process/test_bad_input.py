@@ -32,7 +32,7 @@ from tests.support.quiet import QUIET, until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
 from tests.support.traffic import disarm_all
-from tests.unit.doors.grpc.client import Client, op_delete, op_put, op_range, op_txn
+from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range, op_txn
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

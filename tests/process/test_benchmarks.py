@@ -8,10 +8,10 @@ import pytest
 
 from benchmarks.loads import Timing, run_load
 from benchmarks.operations.growth import growth
+from benchmarks.operations.maintenance import backup, compaction, page
 from benchmarks.operations.sizes import Sizes
-from benchmarks.operations.upkeep import backup, compaction, page
-from benchmarks.protection import Security
 from benchmarks.rows import LOADS, Row
+from benchmarks.security import Security
 from benchmarks.sides import Kind, Side
 from benchmarks.specials import run_special
 from tests.support.servers import KVSTORE

@@ -17,7 +17,7 @@ from kvstore.pb import rpc_pb2
 from tests.support.quiet import within_s
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.traffic import leader_of, settled_hashes
-from tests.unit.doors.grpc.client import Bidi, Client, create, op_put
+from tests.unit.frontends.grpc.client import Bidi, Client, create, op_put
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

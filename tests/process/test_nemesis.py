@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import campaign
-from tests.support.battlefield import mounted
-from tests.support.damage import CORRUPTIONS, REPLACEMENTS
+from tests.support.corruption import CORRUPTIONS, REPLACEMENTS
+from tests.support.fault_cluster import mounted
 from tests.support.nemesis import BAD_LINKS, DISKS, KILLS, PARTITIONS, PAUSES, Fault
 
 pytestmark = [pytest.mark.process]

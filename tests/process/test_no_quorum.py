@@ -17,7 +17,7 @@ from kvstore.pb import rpc_pb2
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
 from tests.support.traffic import leader_of, settled_hashes
-from tests.unit.doors.grpc.client import Client, create
+from tests.unit.frontends.grpc.client import Client, create
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(120)]
 

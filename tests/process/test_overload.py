@@ -15,15 +15,15 @@ from itertools import count
 
 import pytest
 
-from kvstore.doors.grpc.http2 import frames
-from kvstore.doors.grpc.http2.frames import Setting
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2.frames import Setting
 from kvstore.pb import rpc_pb2
 from tests.support.attacks import Bystander, anonymous_mib, p99_s
 from tests.support.quiet import within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
-from tests.unit.doors.grpc.client import create
-from tests.unit.doors.grpc.http2.raw import ClosedError, Raw, frame, message, request_headers
+from tests.unit.frontends.grpc.client import create
+from tests.unit.frontends.grpc.http2.raw import ClosedError, Raw, frame, message, request_headers
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -11,9 +11,9 @@ import grpc
 import pytest
 
 from kvstore.client import Client, gateway
-from tests.support.foreign import leader_of
 from tests.support.servers import make_cluster
-from tests.unit.doors.quotas.offices import CHECK, check_request, decode_response
+from tests.support.third_party import leader_of
+from tests.unit.frontends.ext_authz.cluster import CHECK, check_request, decode_response
 
 pytestmark = pytest.mark.process
 

@@ -18,7 +18,7 @@ from kvstore.pb import rpc_pb2
 from tests.support.quiet import until, within_s
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.traffic import leader_of
-from tests.unit.doors.grpc.client import Client
+from tests.unit.frontends.grpc.client import Client
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

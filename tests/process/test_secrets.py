@@ -22,7 +22,7 @@ from kvstore.client.errors import KvError
 from kvstore.pb import rpc_pb2, tokens_pb2
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import Server, make_cluster
-from tests.unit.security.doorstep import client_context
+from tests.unit.security.tls_harness import client_context
 
 pytestmark = pytest.mark.process
 

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from kvstore.errors import TOO_MANY_REQUESTS
-from tests.support.battlefield import FaultCluster, until
+from tests.support.fault_cluster import FaultCluster, until
 from tests.support.proxy import Rules
 from tests.support.rpc import Rpc
 from tests.support.servers import Server

@@ -14,7 +14,7 @@ from kvstore.client import Client
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.quiet import until
 from tests.support.servers import READY, Cluster, Server, make_cluster
-from tests.unit.security.doorstep import client_context
+from tests.unit.security.tls_harness import client_context
 
 pytestmark = pytest.mark.process
 

@@ -16,7 +16,7 @@ from tests.support.attacks import Bystander, open_files, rss_mib
 from tests.support.quiet import until, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
-from tests.unit.doors.grpc.client import create
+from tests.unit.frontends.grpc.client import create
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -21,7 +21,7 @@ from tests.support.quiet import QUIET, within_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.traffic import leader_of, metric
-from tests.unit.doors.grpc.client import Bidi, Client, create
+from tests.unit.frontends.grpc.client import Bidi, Client, create
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

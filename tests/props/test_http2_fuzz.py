@@ -13,11 +13,11 @@ from hpack import Encoder
 from hypothesis import HealthCheck, given
 from hypothesis import strategies as st
 
-from kvstore.doors.grpc.http2 import frames
-from kvstore.doors.grpc.http2.errors import ErrorCode
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2.errors import ErrorCode
 from tests.props.effort import examples
-from tests.support.http2_world import Http2Harness, split_at
-from tests.unit.doors.grpc.http2.raw import PATH, frame, message, request_headers
+from tests.support.http2_harness import Http2Harness, split_at
+from tests.unit.frontends.grpc.http2.raw import PATH, frame, message, request_headers
 
 
 @pytest.fixture(scope="module")

@@ -21,12 +21,12 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
-from kvstore.store.machine import StateMachine, run
-from kvstore.store.machine.wire import bytes_field, int_field
+from kvstore.store.statemachine import StateMachine, run
+from kvstore.store.statemachine.wire import bytes_field, int_field
 from tests.support.memory_store import MemoryStore
-from tests.unit.store.machine.etcd import Etcd, etcdctl, running_etcd
-from tests.unit.store.machine.kit import Bench
-from tests.unit.store.machine.traffic import Traffic
+from tests.unit.store.statemachine.etcd import Etcd, etcdctl, running_etcd
+from tests.unit.store.statemachine.kit import Bench
+from tests.unit.store.statemachine.traffic import Traffic
 
 pytestmark = pytest.mark.compat
 

@@ -17,7 +17,7 @@ from kvstore.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     PutRequest,
 )
-from kvstore.store.machine import (
+from kvstore.store.statemachine import (
     DELETE,
     PUT,
     ApplyResult,
@@ -35,7 +35,7 @@ from kvstore.store.machine import (
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
 from tests.support.store_reads import journal_since
-from tests.unit.store.machine.kit import Bench, tiny_slices
+from tests.unit.store.statemachine.kit import Bench, tiny_slices
 
 KEYS = (b"in/a", b"in/a\0", b"in/b", b"out/a", b"in/")
 CONFIG = StateMachineConfig(journal_prefix=b"in/", journal_max_records=12, journal_max_age_ms=500)

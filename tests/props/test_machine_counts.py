@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from kvstore.store.machine import StateMachine, StateView, run
-from kvstore.store.machine.live_counts import LiveCounts
-from kvstore.store.machine.tables import range_bounds
+from kvstore.store.statemachine import StateMachine, StateView, run
+from kvstore.store.statemachine.live_counts import LiveCounts
+from kvstore.store.statemachine.tables import range_bounds
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
-from tests.unit.store.machine.kit import Bench, tiny_slices
+from tests.unit.store.statemachine.kit import Bench, tiny_slices
 
 _KEYS = [b"%02d" % number for number in range(60)]
 _KEYS += [b"\0", b"0\0", b"07\0", b"07\0\xff", b"3" * 30, b"3" * 30 + b"4", b"\xff"]
@@ -80,9 +80,9 @@ def test_cached_counts_match_full_scan(seed: int, length: int) -> None:
     counts: list[_Count] = []
     with ExitStack() as small:
         small.enter_context(tiny_slices())
-        small.enter_context(patch("kvstore.store.machine.draft.CHANGES_MAX", 12))
+        small.enter_context(patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 12))
         for name, value in _BOUNDS.items():
-            small.enter_context(patch(f"kvstore.store.machine.live_counts.{name}", value))
+            small.enter_context(patch(f"kvstore.store.statemachine.live_counts.{name}", value))
         for _ in range(length):
             _write(rng, bench)
             for _ in range(2):

@@ -24,12 +24,12 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.store.machine import DELETE, StateMachine, run
+from kvstore.store.statemachine import DELETE, StateMachine, run
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
-from tests.unit.store.machine.kit import Bench, force_key_sweep, tiny_slices
-from tests.unit.store.machine.model import Model
-from tests.unit.store.machine.traffic import Traffic
+from tests.unit.store.statemachine.kit import Bench, force_key_sweep, tiny_slices
+from tests.unit.store.statemachine.model import Model
+from tests.unit.store.statemachine.traffic import Traffic
 
 RESPONSES = {
     PutRequest: PutResponse,
@@ -177,7 +177,7 @@ def test_older_version_can_continue_interrupted_key_sweep(
     with force_key_sweep():
         for _ in range(steps):
             swept.machine.sweep(rng.randint(1, 3))
-    with patch("kvstore.store.machine.machine.was_cut_off", return_value=False):
+    with patch("kvstore.store.statemachine.machine.was_cut_off", return_value=False):
         swept.reopen()
         swept.sweep()
         _apply(_history(seed + 1, length), model, swept, plain)

@@ -20,14 +20,14 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.machine import StateMachine, StateView, run
-from kvstore.store.machine.jobs import Job
-from kvstore.store.machine.limits import RANGE_CACHE_BYTES
-from kvstore.store.machine.range_cache import RangeCache
-from kvstore.store.machine.ranges import RangeReader, RangeResult
+from kvstore.store.statemachine import StateMachine, StateView, run
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.limits import RANGE_CACHE_BYTES
+from kvstore.store.statemachine.range_cache import RangeCache
+from kvstore.store.statemachine.ranges import RangeReader, RangeResult
 from tests.props.effort import examples
 from tests.support.memory_store import MemoryStore
-from tests.unit.store.machine.kit import Bench, tiny_slices
+from tests.unit.store.statemachine.kit import Bench, tiny_slices
 
 _KEYS = [b"k%02d" % number for number in range(40)] + [
     b"k\x00",
@@ -145,9 +145,9 @@ def test_cached_ranges_match_store(max_bytes: int, tiny: bool, seed: int, length
     bench = Bench(MemoryStore(StateMachine.TABLES))
     bench.machine._cache = RangeCache(bench.machine.revision, max_bytes)
     readers: list[_Reader] = []
-    few = patch("kvstore.store.machine.range_cache.RANGE_CACHE_KEYS", 1)
+    few = patch("kvstore.store.statemachine.range_cache.RANGE_CACHE_KEYS", 1)
     slices = tiny_slices() if tiny else nullcontext()
-    with few, slices, patch("kvstore.store.machine.draft.CHANGES_MAX", 6):
+    with few, slices, patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 6):
         bench.apply_all([PutRequest(key=key, value=b"first") for key in _KEYS[::2]])
         for _ in range(length):
             _write(rng, bench)

@@ -23,8 +23,8 @@ from kvstore.store.storage.store import Store
 from kvstore.store.watch import limits
 from kvstore.store.watch.history import HistoryView
 from tests.props.watch_world import TINY, World, walk
-from tests.unit.store.machine.kit import Bench
-from tests.unit.store.machine.stores import open_store
+from tests.unit.store.statemachine.kit import Bench
+from tests.unit.store.statemachine.stores import open_store
 from tests.unit.store.watch.model import Change, ModelHistory, create, hub_on, pump_dry, take
 
 

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import StateMachine
-from kvstore.store.machine.jobs import run
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine.jobs import run
 from tests.linear.history import KV
+from tests.sim.client_network import ServerStream
 from tests.sim.clients import Clients, Script, Sleep, Wait, run_script
-from tests.sim.frontdoor import ServerStream
-from tests.sim.tracking.canon import kv_of
+from tests.sim.tracking.canonical_history import kv_of
 from tests.sim.world import MS
 from tests.support.memory_store import MemoryStore
 

@@ -27,9 +27,9 @@ from tests.linear.history import (
     Response,
     Txn,
 )
-from tests.sim.badges import ROOT, Credentials
+from tests.sim.client_network import CallResult, CallStatus, ClientNetwork, Stream
 from tests.sim.cluster import Cluster
-from tests.sim.frontdoor import CallResult, CallStatus, ClientNetwork, Stream
+from tests.sim.credentials import ROOT, Credentials
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.requests import decode, encode

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.statemachine import Member
 from raft.types import Role
 from tests.sim.clock import Clock
 from tests.sim.network import SimNetwork

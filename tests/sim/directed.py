@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from kvstore.pb import rpc_pb2
+from tests.sim.client_network import CallResult, CallStatus, ClientNetwork
 from tests.sim.cluster import Cluster, config_of
 from tests.sim.disk import CrashPolicy
-from tests.sim.frontdoor import CallResult, CallStatus, ClientNetwork
 from tests.sim.params import Params, overridden
 from tests.sim.process import Process
 from tests.sim.world import SECOND

@@ -13,19 +13,19 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
-from kvstore.store.machine import StateMachine
 from kvstore.store.node.data import restore
 from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import CopyCanceledError, StorageError
 from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster, config_of
 from tests.sim.faults import Faults
+from tests.sim.history_checks import EndedCluster
 from tests.sim.host import SimHost
-from tests.sim.judging import EndedCluster
 from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registers import Registers
-from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Disasters",)

@@ -21,8 +21,8 @@ from typing import Final
 from kvstore.store.storage.limits import SECTOR_BYTES
 from kvstore.store.storage.wal_scan import Scan
 from raft.types import Entry
+from tests.sim.directory_tree import DirectoryTree
 from tests.sim.medium import CrashPolicy, Inode
-from tests.sim.names import DirectoryTree
 from tests.sim.prng import Prng
 from tests.sim.session import DiskSession, DurableView, ProcessDied, SimFile
 

@@ -16,7 +16,7 @@ from kvstore.errors import EtcdError
 from kvstore.store.peers import outbox
 from kvstore.store.peers.limits import PING_TIMEOUT_S, RECONNECT_MAX_S
 from raft.messages import Message, from_wire, to_wire
-from tests.sim.narrow import WINDOW_NS, Throttle
+from tests.sim.throttle import WINDOW_NS, Throttle
 from tests.sim.world import MS, SECOND
 
 if TYPE_CHECKING:

@@ -13,28 +13,28 @@ from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.base.entrances import ReservedFiles
-from kvstore.doors.dns.responder import Responder
-from kvstore.doors.grpc.services.watch import WatchService
+from kvstore.base.listeners import ReservedFiles
+from kvstore.frontends.dns.responder import Responder
+from kvstore.frontends.grpc.services.watch import WatchService
 from kvstore.registry.catalog import CatalogEntry as InstanceEntry
 from kvstore.registry.expiry import ExpiryManager
 from kvstore.registry.feeds import Feed
-from kvstore.registry.guard import SelfPreservation
-from kvstore.store.machine import compaction, handlers, machine
-from kvstore.store.machine.auth.asker import AuthMethod, Principal
-from kvstore.store.machine.auth.state import AuthState
-from kvstore.store.machine.command import CommandKind, read_expiry
-from kvstore.store.machine.draft import PendingState
-from kvstore.store.machine.leases import expire
-from kvstore.store.machine.meta import save_state
-from kvstore.store.machine.tables import LEASE_KEYS, Version, lease_id
-from kvstore.store.node.admission import JoinChecker
+from kvstore.registry.self_preservation import SelfPreservation
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.free_space import DiskMonitor
+from kvstore.store.node.join_check import JoinChecker
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.member_news import MembershipPropagation
+from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.node import Node
 from kvstore.store.node.transport import JoinState, JoinStatus
+from kvstore.store.statemachine import compaction, handlers, machine
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
+from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.command import CommandKind, read_expiry
+from kvstore.store.statemachine.leases import expire
+from kvstore.store.statemachine.meta import save_state
+from kvstore.store.statemachine.tables import LEASE_KEYS, Version, lease_id
+from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.storage import wal, wal_scan
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.store import WriteTxn
@@ -381,7 +381,7 @@ def _leases_follow_settings() -> Patches:
     def shortest(draft: PendingState, request: bytes) -> int:
         return draft.config.min_lease_ttl_s
 
-    return [patch("kvstore.store.machine.leases.min_grant_ttl", shortest)]
+    return [patch("kvstore.store.statemachine.leases.min_grant_ttl", shortest)]
 
 
 @_mutant("M35", "a removed member exits before the others learn of its removal", "edges")

@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import Code, EtcdError
-from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
 from kvstore.store.peers.limits import FORMER_PEERS_WAIT_S, QUERY_TIMEOUT_S
 from kvstore.store.peers.wire import FrameReader, cluster_frame, read_cluster, unpack
+from kvstore.store.statemachine import Member
 from raft.messages import InstallSnapshot, Message
 from tests.sim.link import Link, settle
-from tests.sim.narrow import Throttle
 from tests.sim.prng import Prng
 from tests.sim.streams import Transfers
+from tests.sim.throttle import Throttle
 from tests.sim.world import MS, World
 
 if TYPE_CHECKING:

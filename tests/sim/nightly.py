@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from tests.props import effort
-from tests.sim import counts, nights
+from tests.sim import counts, full_runs
 from tests.sim.campaign import Campaign
 from tests.sim.pool import Job, run_jobs
 from tests.sim.stages import PROGRESS, SEEDS, STAGES, Stage
@@ -66,7 +66,7 @@ _PYTEST = (sys.executable, "-m", "pytest", "-q", "--timeout", "0", "-p", "tests.
 
 def _commit() -> str:
     """Describes the code under test: the commit, any uncommitted changes, and the build."""
-    git = ("git", "-C", str(nights.PAGE.parent))
+    git = ("git", "-C", str(full_runs.PAGE.parent))
     head = subprocess.run([*git, "rev-parse", "--short=8", "HEAD"], capture_output=True, text=True)
     code = ("--", ":/kvstore", ":/raft", ":/tests")
     changed = subprocess.run([*git, "diff", "--quiet", "HEAD", *code]).returncode
@@ -81,14 +81,14 @@ def _finish(stage: Stage, directory: Path) -> None:
         return
     commits, skipped = progress.commits, len(progress.named("skipped"))
     tests = len(progress.ended) - skipped if stage.tests else 0
-    run = nights.FullRun(
+    run = full_runs.FullRun(
         stage=stage.name,
         day=time.strftime("%Y-%m-%d"),
         commit=" to ".join(dict.fromkeys((commits[0], commits[-1]))),
         minutes=f"{progress.minutes / stage.processes:.0f}",
         tried=stage.summary(counts.read(directory), tests, skipped),
     )
-    nights.record(run)
+    full_runs.record(run)
 
 
 # ---- fresh seeds --------------------------------------------------------------------------------
@@ -186,7 +186,7 @@ def _select_stages(names: list[str]) -> list[Stage]:
     """Returns the named stages, or all stages ordered by their last full run, oldest first."""
     if names:
         return [stage for name in names for stage in STAGES if stage.name == name]
-    last = nights.last_runs()
+    last = full_runs.last_runs()
     others = [stage for stage in STAGES if stage is not SEEDS]
     others.sort(key=lambda stage: last[stage.name].day if stage.name in last else "")
     return [SEEDS, *others]

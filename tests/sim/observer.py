@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from raft.messages import Message
     from raft.types import Entry
     from tests.linear.history import Operation, WatchRecord, WatchResponse
     from tests.sim.backups import Backup
-    from tests.sim.badges import AccessRecord
+    from tests.sim.credentials import AccessRecord
     from tests.sim.process import Process
     from tests.sim.registry_history import (
         HistoryResult,

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.pb import rpc_pb2
+from tests.sim.client_network import CallResult, CallStatus
 from tests.sim.clients import Clients, Rpc, Script, Sleep, run_script
 from tests.sim.cluster import Cluster, config_of, url_of
-from tests.sim.frontdoor import CallResult, CallStatus
 from tests.sim.process import Process
 from tests.sim.world import MS, SECOND
 

@@ -27,11 +27,11 @@ from tests.linear.history import (
     covers,
 )
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canonical_history_of
-from tests.sim.tracking.writing import values_written
+from tests.sim.tracking.canonical_history import canonical_history_of
+from tests.sim.tracking.written_values import values_written
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 

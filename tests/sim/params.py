@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvstore.registry.guard import SelfPreservationSettings
+from kvstore.registry.self_preservation import SelfPreservationSettings
 from tests.sim.network import NetworkParams
 from tests.sim.prng import Prng
 from tests.sim.secrets import replacements
@@ -118,10 +118,10 @@ _CHOICES: Final[dict[str, tuple[int, ...]]] = {
 _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", (0.1, 0.3)),
     ("kvstore.store.node.data.snapshots.SNAPSHOT_SEND_RETRY_S", (0.1,)),
-    ("kvstore.store.node.applying.APPLY_BATCH_ENTRIES", (1, 4)),
-    ("kvstore.store.node.applying.APPLY_SLICE_OPERATIONS", (1, 2)),
-    ("kvstore.store.node.applying.FORESIGHT_AFTER_SLICES", (0,)),
-    ("kvstore.store.node.applying.LONG_BATCH_SLICES", (2,)),
+    ("kvstore.store.node.applier.APPLY_BATCH_ENTRIES", (1, 4)),
+    ("kvstore.store.node.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
+    ("kvstore.store.node.applier.FORESIGHT_AFTER_SLICES", (0,)),
+    ("kvstore.store.node.applier.LONG_BATCH_SLICES", (2,)),
     ("kvstore.store.peers.snapshot_transfer.CHUNK_BYTES", (512, 4096)),
     ("kvstore.store.node.lifecycle.SWEEP_SLICE_REVISIONS", (1, 7)),
     ("kvstore.store.node.member_checks.HEALTHY_CONNECTION_S", (0.2, 1.0)),
@@ -328,7 +328,7 @@ def _members(params: Params, rng: Prng) -> None:
     if sweep.chance(1, 2):
         # Otherwise simulated stores are too small to use the key-order sweep.
         for name, choices in _KEY_SWEEP_LIMITS:
-            params.bounds[f"kvstore.store.machine.key_sweep.{name}"] = sweep.pick(choices)
+            params.bounds[f"kvstore.store.statemachine.key_sweep.{name}"] = sweep.pick(choices)
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))
@@ -448,7 +448,7 @@ def _learners(params: Params, rng: Prng) -> None:
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.slow_disk_per_mille = params.client_loss_rate = 0
     params.clients, params.lease_clients = 3, 1
-    params.bounds["kvstore.store.node.following.LEARNERS_FED"] = rng.between(1, 2)
+    params.bounds["kvstore.store.node.learner_relay.LEARNERS_FED"] = rng.between(1, 2)
     # With few learners, the leader would otherwise reach each one before its source does.
     params.bounds["kvstore.store.node.loop.LEARNERS_AT_ONCE"] = 1
     params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2

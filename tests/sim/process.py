@@ -13,11 +13,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.call import MethodTable
-from kvstore.doors.grpc.services.registration import build_api
+from kvstore.frontends.grpc.call import MethodTable
+from kvstore.frontends.grpc.services.wiring import build_api
 from kvstore.registry.registry import Registry
-from kvstore.server.stopping import until
-from kvstore.store.machine import StateMachine
+from kvstore.server.shutdown import until
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.recovery import RaftStartState
@@ -32,6 +31,7 @@ from kvstore.store.node.errors import (
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import DiskError, StorageError
 from kvstore.store.storage.wal import Wal
 from kvstore.store.watch.hub import WatchHub
@@ -42,7 +42,7 @@ from tests.sim.host import SimHost
 from tests.sim.loop import SimLoop
 from tests.sim.observer import ViolationError
 from tests.sim.prng import Prng
-from tests.sim.tracking.inside import durable_log, fingerprint
+from tests.sim.tracking.internals import durable_log, fingerprint
 from tests.sim.world import SECOND, World
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from typing import Any, Final
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2
 from tests.linear.history import Outcome
+from tests.sim.client_network import CallResult, CallStatus
 from tests.sim.clients import Clients, Rpc, Script, Sleep, Wait, run_script
-from tests.sim.frontdoor import CallResult, CallStatus
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.registry_history import RegistryCall

@@ -8,13 +8,13 @@ from typing import Any, Final
 import dns.message
 import dns.rdatatype
 
-from kvstore.doors.dns.counts import DnsCounters
-from kvstore.doors.dns.responder import Deferred, Responder
-from kvstore.doors.dns.settings import make_settings
 from kvstore.errors import EtcdError
+from kvstore.frontends.dns.metrics import DnsCounters
+from kvstore.frontends.dns.responder import Deferred, Responder
+from kvstore.frontends.dns.settings import make_settings
 from kvstore.pb import registry_pb2 as pb
+from tests.sim.client_network import CallResult, CallStatus, ServerStream
 from tests.sim.clients import Clients, Rpc, Script, Sleep, Wait, run_script
-from tests.sim.frontdoor import CallResult, CallStatus, ServerStream
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.registrants import NAMESPACE, REGISTRY, service_of

@@ -20,7 +20,7 @@ import subprocess
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from tests.sim import counts, nights
+from tests.sim import counts, full_runs
 from tests.sim.stages import PROGRESS, STAGES
 from tests.support.pieces import Progress
 
@@ -71,7 +71,7 @@ def _tables(recorded: Counts) -> Iterable[tuple[str, list[tuple[str, str]]]]:
 
 def stages(directory: Path) -> list[tuple[str, str]]:
     """Returns each nightly stage's name, with its progress and last full run."""
-    last = nights.last_runs()
+    last = full_runs.last_runs()
     rows = []
     for stage in STAGES:
         state, run = Progress.read(directory / stage.name / PROGRESS), last.get(stage.name)

@@ -22,15 +22,15 @@ from typing import Any, Final
 from tests.linear.history import Operation, WatchRecord
 from tests.sim import canary
 from tests.sim.backups import start_backups
+from tests.sim.client_network import ClientNetwork
 from tests.sim.clients import Clients, Recorder
 from tests.sim.cluster import Cluster
-from tests.sim.complaints import LoggedErrorHandler
 from tests.sim.disasters import Disasters
-from tests.sim.endgame import LivenessPhase
 from tests.sim.faults import Faults, plan
-from tests.sim.frontdoor import ClientNetwork
+from tests.sim.history_checks import check_histories
 from tests.sim.invariants import ALL
-from tests.sim.judging import check_histories
+from tests.sim.liveness import LivenessPhase
+from tests.sim.logged_errors import LoggedErrorHandler
 from tests.sim.observer import Invariant, ViolationError
 from tests.sim.operator import Operator
 from tests.sim.params import PROFILES, Params, draw, overridden

@@ -44,6 +44,6 @@ def replacements(rng: Prng) -> Sequence[tuple[str, Any]]:
 
     return (
         ("kvstore.security.passwords._load_bcrypt", library),
-        ("kvstore.doors.grpc.logins.new_letters", new_letters),
-        ("kvstore.doors.grpc.services.tokens.new_secret", lambda: f"kvstore-{new_letters()}"),
+        ("kvstore.frontends.grpc.logins.new_letters", new_letters),
+        ("kvstore.frontends.grpc.services.tokens.new_secret", lambda: f"kvstore-{new_letters()}"),
     )

@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
 from kvstore.errors import EtcdError
-from kvstore.store.machine import StateMachine, StateView
-from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.bootstrap import open_member
 from kvstore.store.node.host import Host, Lock
@@ -23,6 +21,8 @@ from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.threads import Report
 from kvstore.store.node.timing import Timing
 from kvstore.store.node.transport import PeerNetwork
+from kvstore.store.statemachine import StateMachine, StateView
+from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.store import Store, TableSpec
 from kvstore.store.storage.wal import WalBatch

@@ -76,7 +76,7 @@ STAGES = (
     ),
     Stage("crashes", ("tests/sim/test_sweep.py",), {"recoveries": "recoveries"}, 2),
     Stage("faultpoints", (_FAULT_POINTS,)),
-    Stage("stores", ("tests/process/test_store_damage.py", "-m", "slow"), {"flips": "flips"}),
+    Stage("stores", ("tests/process/test_store_corruption.py", "-m", "slow"), {"flips": "flips"}),
     Stage("bounds", ("tests/process/test_bad_input.py", _OVERLOAD)),
     Stage(
         "servers",

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.machine import ApplyResult, Member, StateMachine
-from kvstore.store.machine.command import CommandKind, encode
+from kvstore.store.statemachine import ApplyResult, Member, StateMachine
+from kvstore.store.statemachine.command import CommandKind, encode
 from raft.config import Config
 from raft.log import RaftLog
 from raft.state import ReadQueue

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import COMPACTED, EtcdError
-from kvstore.store.machine import StateMachine, run
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.bootstrap import GENESIS, initial_members
+from kvstore.store.statemachine import StateMachine, run
 from raft.types import Entry, EntryKind
 from tests.sim.disk import CrashPolicy, ProcessDied, VirtualDisk
 from tests.sim.prng import Prng

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from kvstore.pb import rpc_pb2
+from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
 from tests.sim.directed import DirectedCluster, directed
-from tests.sim.frontdoor import CallStatus
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 

@@ -15,7 +15,7 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.machine.command import CommandKind
+from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.watch import limits
 from raft.messages import ForwardRead, Heartbeat, HeartbeatReply, ReadReply
 from tests.linear.history import (
@@ -32,20 +32,20 @@ from tests.linear.history import (
     WatchResponse,
     deleted,
 )
-from tests.sim.invariants.i08_committed_for_ever import CommittedEntriesImmutable
+from tests.sim.invariants.i08_committed_entries_immutable import CommittedEntriesImmutable
 from tests.sim.invariants.i18_reads_see_acknowledged_writes import ReadsSeeAcknowledgedWrites
-from tests.sim.invariants.i19_confirmations_fit_attempts import ReadRepliesMatchRequests
-from tests.sim.invariants.i20_no_clock_answers_reads import MonotonicReads
+from tests.sim.invariants.i19_read_replies_match_requests import ReadRepliesMatchRequests
+from tests.sim.invariants.i20_reads_monotonic import MonotonicReads
 from tests.sim.invariants.i21_one_revision_per_write import OneRevisionPerWrite
-from tests.sim.invariants.i31_watches_go_forward import MonotonicWatches
-from tests.sim.invariants.i32_no_event_twice import NoDuplicateEvents
-from tests.sim.invariants.i33_exactly_its_events import ExactWatchEvents
-from tests.sim.invariants.i34_revisions_arrive_whole import AtomicWatchRevisions
-from tests.sim.invariants.i35_marks_are_true import AccurateProgressNotifications
-from tests.sim.invariants.i36_compacted_only_below import WatchCompaction
+from tests.sim.invariants.i31_watches_monotonic import MonotonicWatches
+from tests.sim.invariants.i32_no_duplicate_events import NoDuplicateEvents
+from tests.sim.invariants.i33_exact_watch_events import ExactWatchEvents
+from tests.sim.invariants.i34_atomic_watch_revisions import AtomicWatchRevisions
+from tests.sim.invariants.i35_progress_notifications import AccurateProgressNotifications
+from tests.sim.invariants.i36_watch_compaction import WatchCompaction
 from tests.sim.invariants.i37_nothing_before_the_start import NothingBeforeTheStart
 from tests.sim.invariants.i41_fencing_tokens_grow import FencingTokensGrow
-from tests.sim.invariants.i48_refused_stays_refused import RejectedRequestsHaveNoEffect
+from tests.sim.invariants.i48_rejected_requests import RejectedRequestsHaveNoEffect
 from tests.sim.invariants.i50_stalled_clients_are_bounded import StalledClientsAreBounded
 from tests.sim.observer import Invariant, ViolationError
 from tests.sim.oracle import Oracle

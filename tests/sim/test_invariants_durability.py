@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
-from kvstore.store.machine.command import CommandKind, expiry_payload
+from kvstore.store.statemachine.command import CommandKind, expiry_payload
 from tests.linear.history import KV, Put, Response
 from tests.sim.backups import Backup
 from tests.sim.invariants.i21_one_revision_per_write import OneRevisionPerWrite

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.machine import ApplyResult
 from kvstore.store.node import limits
+from kvstore.store.statemachine import ApplyResult
 from raft.messages import (
     Append,
     AppendReply,
@@ -32,20 +32,20 @@ from raft.types import (
 )
 from tests.sim.invariants import ALL
 from tests.sim.invariants.i01_one_leader_per_term import OneLeaderPerTerm
-from tests.sim.invariants.i02_term_and_vote_stay import MonotonicTermAndVote
+from tests.sim.invariants.i02_term_and_vote_monotonic import MonotonicTermAndVote
 from tests.sim.invariants.i03_one_vote_per_term import OneVotePerTerm
 from tests.sim.invariants.i04_leaders_only_append import LeadersOnlyAppend
 from tests.sim.invariants.i05_commit_in_own_term import CommitInOwnTerm
 from tests.sim.invariants.i06_logs_match import LogsMatch
 from tests.sim.invariants.i07_leaders_are_complete import LeadersAreComplete
-from tests.sim.invariants.i08_committed_for_ever import CommittedEntriesImmutable
+from tests.sim.invariants.i08_committed_entries_immutable import CommittedEntriesImmutable
 from tests.sim.invariants.i09_one_change_at_a_time import OneChangeAtATime
-from tests.sim.invariants.i10_majorities_meet import QuorumsIntersect, quorums_intersect
+from tests.sim.invariants.i10_quorums_intersect import QuorumsIntersect, quorums_intersect
 from tests.sim.invariants.i11_commit_needs_a_quorum import CommitNeedsAQuorum
-from tests.sim.invariants.i12_a_leader_stays import StableLeader
+from tests.sim.invariants.i12_stable_leader import StableLeader
 from tests.sim.invariants.i13_indexes_in_order import IndexesInOrder
-from tests.sim.invariants.i14_never_back import MonotonicIndexes
-from tests.sim.invariants.i15_snapshots_fit import SnapshotsMatchLog
+from tests.sim.invariants.i14_indexes_monotonic import MonotonicIndexes
+from tests.sim.invariants.i15_snapshots_match_log import SnapshotsMatchLog
 from tests.sim.invariants.i16_queues_are_bounded import QueuesAreBounded
 from tests.sim.invariants.i49_former_members_excluded import FormerMembersExcluded
 from tests.sim.invariants.i56_leaders_can_write import LeadersCanWrite

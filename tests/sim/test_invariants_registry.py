@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
-from kvstore.store.machine.command import BatchAction, BatchItem, CommandKind, batch_payload
+from kvstore.store.statemachine.command import BatchAction, BatchItem, CommandKind, batch_payload
 from tests.linear.history import Outcome
-from tests.sim.invariants.i30_all_or_nothing import AtomicTransactions
+from tests.sim.invariants.i30_atomic_transactions import AtomicTransactions
 from tests.sim.invariants.i40_revocation_is_exact import RevocationIsExact
-from tests.sim.invariants.i42_instances_live_out_their_time import TimelyInstanceExpiry
-from tests.sim.invariants.i43_registry_watches_are_true import AccurateRegistryWatches
-from tests.sim.invariants.i44_names_lead_to_the_living import RoutableLookups
-from tests.sim.invariants.i51_guards_hold import SelfPreservationHolds
-from tests.sim.invariants.i52_deregistered_stays_away import NoGhostInstances
-from tests.sim.invariants.i53_history_tells_the_same import HistoryMatchesWatches
+from tests.sim.invariants.i42_timely_instance_expiry import TimelyInstanceExpiry
+from tests.sim.invariants.i43_registry_watches import AccurateRegistryWatches
+from tests.sim.invariants.i44_routable_lookups import RoutableLookups
+from tests.sim.invariants.i51_self_preservation import SelfPreservationHolds
+from tests.sim.invariants.i52_no_ghost_instances import NoGhostInstances
+from tests.sim.invariants.i53_history_matches_watches import HistoryMatchesWatches
 from tests.sim.observer import Invariant
 from tests.sim.params import Params
 from tests.sim.prng import Prng

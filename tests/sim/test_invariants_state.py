@@ -21,8 +21,8 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.machine.command import CommandKind, expiry_payload
-from kvstore.store.machine.tables import LEASES, META, REVISIONS, lease_id, revision_key
+from kvstore.store.statemachine.command import CommandKind, expiry_payload
+from kvstore.store.statemachine.tables import LEASES, META, REVISIONS, lease_id, revision_key
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.messages import Append, AppendReply, Heartbeat, RequestVote, VoteReply
@@ -30,23 +30,23 @@ from raft.types import HardState
 from tests.sim.disk import CrashPolicy, VirtualDisk
 from tests.sim.invariants.i17_promises_are_durable import PromisesAreDurable
 from tests.sim.invariants.i21_one_revision_per_write import OneRevisionPerWrite
-from tests.sim.invariants.i22_revisions_only_grow import MonotonicRevisions
+from tests.sim.invariants.i22_revisions_monotonic import MonotonicRevisions
 from tests.sim.invariants.i23_versions_count_puts import VersionsCountPuts
-from tests.sim.invariants.i24_past_stays import StableHistoricalReads
+from tests.sim.invariants.i24_historical_reads import StableHistoricalReads
 from tests.sim.invariants.i25_nothing_after_a_failed_write import NothingAfterAFailedWrite
-from tests.sim.invariants.i26_state_is_its_entries import StateMatchesAppliedIndex
-from tests.sim.invariants.i27_damage_is_never_cut_away import NoSilentTruncation
-from tests.sim.invariants.i28_same_on_all import ReplicasAgree
+from tests.sim.invariants.i26_state_matches_applied_index import StateMatchesAppliedIndex
+from tests.sim.invariants.i27_no_silent_truncation import NoSilentTruncation
+from tests.sim.invariants.i28_replicas_agree import ReplicasAgree
 from tests.sim.invariants.i29_differences_raise_the_alarm import DifferencesRaiseTheAlarm
-from tests.sim.invariants.i30_all_or_nothing import AtomicTransactions
-from tests.sim.invariants.i38_leases_live_out_their_time import NoEarlyLeaseExpiry
-from tests.sim.invariants.i39_expiry_of_one_term import ExpiryInOwnTerm
+from tests.sim.invariants.i30_atomic_transactions import AtomicTransactions
+from tests.sim.invariants.i38_no_early_lease_expiry import NoEarlyLeaseExpiry
+from tests.sim.invariants.i39_expiry_in_own_term import ExpiryInOwnTerm
 from tests.sim.invariants.i40_revocation_is_exact import RevocationIsExact
-from tests.sim.invariants.i54_gone_leases_are_not_renewed import NoRenewalAfterRevocation
+from tests.sim.invariants.i54_no_renewal_after_revocation import NoRenewalAfterRevocation
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, entry, expect_violation
-from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 from tests.unit.store.storage.wal_kit import DIRECTORY
 

@@ -10,17 +10,17 @@ import pytest
 from kvstore import errors
 from kvstore.pb import auth_pb2, rpc_pb2
 from kvstore.security.tokens import digest_of
-from kvstore.store.machine.auth.asker import MEMBER, AuthMethod, Principal
-from kvstore.store.machine.auth.changes import AuthChange, change_payload
-from kvstore.store.machine.command import CommandKind, encode_as
-from tests.sim.badges import AccessRecord, Credentials, RequiredAccess
-from tests.sim.invariants.i30_all_or_nothing import AtomicTransactions
-from tests.sim.invariants.i46_rights_decide import PermissionsEnforced
-from tests.sim.invariants.i47_same_users_on_all import AuthStateAgrees
-from tests.sim.invariants.i55_taken_rights_are_gone import RevokedPermissionsDenied
+from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
+from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
+from kvstore.store.statemachine.command import CommandKind, encode_as
+from tests.sim.credentials import AccessRecord, Credentials, RequiredAccess
+from tests.sim.invariants.i30_atomic_transactions import AtomicTransactions
+from tests.sim.invariants.i46_permissions_enforced import PermissionsEnforced
+from tests.sim.invariants.i47_auth_state_agrees import AuthStateAgrees
+from tests.sim.invariants.i55_revoked_permissions import RevokedPermissionsDenied
 from tests.sim.observer import Invariant
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, expect_violation
-from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.canonical_history import canonical_history_of
 
 S = 1_000_000_000
 KEY, OTHER = b"u1", b"u2"

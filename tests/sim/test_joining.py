@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvstore.pb import rpc_pb2
+from tests.sim.client_network import CallStatus
 from tests.sim.cluster import config_of, url_of
 from tests.sim.directed import DirectedCluster, directed
-from tests.sim.frontdoor import CallStatus
 from tests.sim.process import Process
 from tests.sim.test_lost_disks import link
 

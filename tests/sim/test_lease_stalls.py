@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from kvstore.pb import rpc_pb2
+from tests.sim.client_network import CallStatus, Stream
 from tests.sim.directed import DirectedCluster, directed
 from tests.sim.disk import Hang
-from tests.sim.frontdoor import CallStatus, Stream
 from tests.sim.process import Process
 from tests.sim.world import MS
 

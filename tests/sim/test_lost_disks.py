@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from raft.types import Role
+from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
 from tests.sim.directed import KEY, DirectedCluster, directed
-from tests.sim.frontdoor import CallStatus
 from tests.sim.process import Process
 
 ACKNOWLEDGED_VALUE = b"acknowledged"

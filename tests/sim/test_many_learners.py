@@ -10,9 +10,9 @@ from kvstore.store.node.limits import (
     LEARNER_ROUND_INTERVAL_S,
     RELAY_POLL_INTERVAL_S,
 )
+from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
 from tests.sim.directed import DirectedCluster, directed
-from tests.sim.frontdoor import CallStatus
 from tests.sim.process import Process
 
 LEARNERS = 30

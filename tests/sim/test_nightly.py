@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim import nightly, nights, report
-from tests.sim.nights import FullRun, last_runs
+from tests.sim import full_runs, nightly, report
+from tests.sim.full_runs import FullRun, last_runs
 from tests.sim.stages import PROGRESS, STAGES, Stage
 from tests.support import night, pieces
 from tests.support.pieces import Progress
@@ -47,7 +47,7 @@ def run(directory: Path, *more: str) -> Progress:
             *(f"--rootdir={directory}", f"--progress={file}", "--commit=abc"),
             *("-k", "not another", directory / "test_three.py", *more),
         ],
-        cwd=nights.PAGE.parents[1],
+        cwd=full_runs.PAGE.parents[1],
         check=False,
         capture_output=True,
     )
@@ -105,14 +105,14 @@ def test_truncated_lines_and_expired_results_are_ignored(tmp_path: Path) -> None
 
 def test_full_run_replaces_the_previous_row(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
-    page.write_text(nights.PAGE.read_text())
+    page.write_text(full_runs.PAGE.read_text())
     before = last_runs(page)
-    nights.record(RUN, page)
+    full_runs.record(RUN, page)
     assert last_runs(page) == {**before, "fuzz": RUN}
-    nights.record(RUN._replace(minutes="8"), page)
+    full_runs.record(RUN._replace(minutes="8"), page)
     assert last_runs(page)["fuzz"].minutes == "8"
     rows = re.compile(r"^\| \w+ \| 2.*\n", re.MULTILINE)
-    assert rows.sub("", page.read_text()) == rows.sub("", nights.PAGE.read_text())
+    assert rows.sub("", page.read_text()) == rows.sub("", full_runs.PAGE.read_text())
 
 
 def test_every_row_names_a_stage() -> None:
@@ -123,11 +123,11 @@ def test_stage_with_the_oldest_full_run_is_scheduled_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = tmp_path / "page.md"
-    page.write_text(nights.PAGE.read_text())
+    page.write_text(full_runs.PAGE.read_text())
     for stage in STAGES:
-        nights.record(RUN._replace(stage=stage.name, day="2026-12-02"), page)
-    nights.record(RUN, page)
-    monkeypatch.setattr(nights, "last_runs", lambda: last_runs(page))
+        full_runs.record(RUN._replace(stage=stage.name, day="2026-12-02"), page)
+    full_runs.record(RUN, page)
+    monkeypatch.setattr(full_runs, "last_runs", lambda: last_runs(page))
     assert [stage.name for stage in nightly._select_stages([])][:2] == ["seeds", "fuzz"]
     assert [stage.name for stage in nightly._select_stages(["logs", "fuzz"])] == ["logs", "fuzz"]
 
@@ -151,7 +151,7 @@ def test_stage_summary_sums_matching_counters() -> None:
 def test_report_shows_the_progress_of_each_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nights, "last_runs", lambda: {"fuzz": RUN})
+    monkeypatch.setattr(full_runs, "last_runs", lambda: {"fuzz": RUN})
     ended = {"outcome": "passed", "seconds": 60, "commit": "abc", "at": time.time()}
     for stage, outcomes in {"fuzz": ["passed"], "logs": ["passed", "failed"]}.items():
         pieces.note(tmp_path / stage / PROGRESS, planned=["t0", "t1"])

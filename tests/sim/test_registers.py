@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.client_network import ClientNetwork
 from tests.sim.clients import Clients, Recorder
 from tests.sim.cluster import Cluster
-from tests.sim.frontdoor import ClientNetwork
 from tests.sim.params import Params
 from tests.sim.registers import Registers
 

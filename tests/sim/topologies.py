@@ -11,12 +11,12 @@ from collections.abc import Callable, Generator
 from typing import Any, Final
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine.command import CommandKind
+from kvstore.store.statemachine.command import CommandKind
 from tests.linear.history import Put
+from tests.sim.client_network import CallStatus
 from tests.sim.clients import Clients, Rpc, Script, Sleep, run_script
 from tests.sim.cluster import url_of
 from tests.sim.faults import Faults
-from tests.sim.frontdoor import CallStatus
 from tests.sim.observer import ViolationError
 from tests.sim.process import Process
 from tests.sim.world import MS, SECOND

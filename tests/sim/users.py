@@ -25,9 +25,9 @@ from tests.linear.history import (
     WatchRecord,
     WatchResponse,
 )
-from tests.sim.badges import AccessRecord, Credentials, RequiredAccess
+from tests.sim.client_network import CallResult, CallStatus
 from tests.sim.clients import Clients, Rpc, Script, Sleep, Wait, run_script
-from tests.sim.frontdoor import CallResult, CallStatus
+from tests.sim.credentials import AccessRecord, Credentials, RequiredAccess
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.registrants import NAMESPACE, REGISTRY, service_of

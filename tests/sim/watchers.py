@@ -7,9 +7,9 @@ from typing import Any, Final
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from tests.linear.history import WatchRecord, WatchResponse
-from tests.sim.badges import ROOT, Credentials
+from tests.sim.client_network import ClientNetwork, Stream
 from tests.sim.clients import Clients
-from tests.sim.frontdoor import ClientNetwork, Stream
+from tests.sim.credentials import ROOT, Credentials
 from tests.sim.prng import Prng
 from tests.sim.requests import watch_response
 from tests.sim.world import MS, SECOND, World

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.store.storage.errors import StorageError
-from tests.sim.chronicle import EventLog
 from tests.sim.disk import ProcessDied
+from tests.sim.event_log import EventLog
 from tests.sim.observer import Invariant, ViolationError
 from tests.sim.prng import Prng
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import Member, StateMachine
+    from kvstore.store.statemachine import Member, StateMachine
     from tests.sim.params import Params
     from tests.sim.process import Process
 
@@ -71,7 +71,7 @@ class World:
         self.decided: tuple[Mapping[int, Member], int] = ({}, 0)
         """The membership on the process with the highest applied index, and that index."""
         self.shared_state: dict[Any, Any] = {}
-        """The invariants' shared state; see `tests.sim.tracking.shelf`."""
+        """The invariants' shared state; see `tests.sim.tracking.singletons`."""
         self.outdated: list[Process] = []
         """Processes left over from an earlier cluster, which clients may still contact."""
         self.inherit: Callable[[StateMachine], None] | None = None

@@ -15,9 +15,9 @@ from itertools import islice
 from pathlib import Path
 
 from tests.linear.history import Outcome, Range
-from tests.linear.judge import check_run
+from tests.linear.run_check import check_run
 from tests.sim import counts
-from tests.support.battlefield import HEALTHY_S, FaultCluster, until
+from tests.support.fault_cluster import HEALTHY_S, FaultCluster, until
 from tests.support.load import Load, replayed
 from tests.support.nemesis import Fault
 from tests.support.rpc import Rpc

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from kvstore.doors.xds.delta import DeltaRequest, DeltaSession
-from kvstore.doors.xds.dialogue import WILDCARD, Push, XdsSession
-from kvstore.doors.xds.lanes import ABSENT
-from kvstore.doors.xds.whole import SotwRequest, SotwSession
+from kvstore.frontends.xds.ack_state import ABSENT
+from kvstore.frontends.xds.delta import DeltaRequest, DeltaSession
+from kvstore.frontends.xds.session import WILDCARD, Push, XdsSession
+from kvstore.frontends.xds.sotw import SotwRequest, SotwSession
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 
 CLUSTER, ENDPOINTS, LISTENER, ROUTES = ResourceType

@@ -122,7 +122,7 @@ class _Stream:
     def identify(self, request: Any, dialect: str) -> None:
         from google.protobuf.json_format import MessageToDict
 
-        from kvstore.mesh.envoy.askers import Dialect, client_of_node
+        from kvstore.mesh.envoy.node_metadata import Dialect, client_of_node
 
         node = request.node
         self.xds_client = client_of_node(
@@ -173,7 +173,7 @@ class _DeltaStream(_Stream):
     def _secrets(self, names: list[str]) -> Iterator[Any]:
         from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryResponse
 
-        from kvstore.doors.xds.messages import secrets
+        from kvstore.frontends.xds.messages import secrets
 
         for each in secrets(names, 1, "test"):
             self.unacked += 1

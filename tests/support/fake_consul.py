@@ -14,7 +14,7 @@ from typing import Any
 
 from aiohttp import web
 
-from kvstore.doors.http.server import HttpServer
+from kvstore.frontends.http.server import HttpServer
 
 __all__ = ("FakeConsul", "fake_consul", "unreachable_url")
 

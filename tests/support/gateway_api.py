@@ -10,9 +10,9 @@ import yaml
 from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.gateways import Gateway
-from tests.support.grpc_programs import Shop
+from tests.support.grpc_apps import Shop
 from tests.support.servers import free_ports
-from tests.support.web_programs import BackendResponse, EchoBackend
+from tests.support.web_backends import BackendResponse, EchoBackend
 
 __all__ = (
     "GatewayFixture",

@@ -11,14 +11,14 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
-from kvstore.doors.grpc.services.registration import GrpcApi, build_api
-from kvstore.doors.quotas.service import QuotaService
+from kvstore.frontends.ext_authz.service import QuotaService
+from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
+from kvstore.mesh.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.mesh.proxies import Proxy
-from kvstore.mesh.shapes import GATEWAY_LABELS, TLS_MODE
 from kvstore.model.names import ServiceName
 from kvstore.security.settings import LoginConfig
-from tests.unit.doors.grpc.serving import LoopThread, transport
-from tests.unit.registry.world import payment, register, registry_cluster
+from tests.unit.frontends.grpc.serving import LoopThread, transport
+from tests.unit.registry.cluster import payment, register, registry_cluster
 
 __all__ = ("MemberThread", "member_thread")
 

@@ -16,7 +16,7 @@ from itertools import combinations, permutations
 import grpc
 
 from kvstore.errors import STANDS_ASIDE
-from tests.support.battlefield import FaultCluster, fill_disk, until
+from tests.support.fault_cluster import FaultCluster, fill_disk, until
 from tests.support.proxy import UNKNOWN_PEER, Cut, Rules
 from tests.support.rpc import Rpc
 from tests.support.servers import Server

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.front import front, leader_first
+from tests.support.haproxy import front, leader_first
 from tests.support.servers import Cluster, free_ports, make_cluster
 
 __all__ = ("Registries", "registries")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvstore.client.registry import answers
+from kvstore.client.registry import results
 from kvstore.client.registry.values import (
     CheckResult,
     Instance,
@@ -20,7 +20,7 @@ from kvstore.client.registry.values import (
 
 NOW_MS: Final = 1_767_268_800_000
 """2026-01-01T12:00:00Z."""
-HEADER: Final = answers.RegistryHeader(cluster_id=0xC1, member_id=0xA1, revision=41)
+HEADER: Final = results.RegistryHeader(cluster_id=0xC1, member_id=0xA1, revision=41)
 
 
 def instance(id: str, **fields: Any) -> Instance:
@@ -83,16 +83,16 @@ PAYMENT: Final = ServiceName("default", "payment")
 SHOP: Final = ServiceName("shop", "cart")
 STRAY: Final = InvalidEntry("/kvstore/services/default/payment/x", "value is not JSON")
 
-INSTANCES: Final = answers.InstancesResult(
+INSTANCES: Final = results.InstancesResult(
     HEADER, ALL_INSTANCES, 38, GUARD, (STRAY,), fell_back=False
 )
-NO_INSTANCES: Final = answers.InstancesResult(
-    answers.RegistryHeader(revision=41, no_leader=True), (), 0, None, (), fell_back=False
+NO_INSTANCES: Final = results.InstancesResult(
+    results.RegistryHeader(revision=41, no_leader=True), (), 0, None, (), fell_back=False
 )
-SERVICES: Final = answers.ServicesResult(
+SERVICES: Final = results.ServicesResult(
     HEADER,
     (
-        answers.ServiceSummary(
+        results.ServiceSummary(
             name=PAYMENT,
             instances=4,
             routable=2,
@@ -103,7 +103,7 @@ SERVICES: Final = answers.ServicesResult(
             service_revision=38,
             guard=GUARD,
         ),
-        answers.ServiceSummary(
+        results.ServiceSummary(
             name=SHOP,
             instances=1,
             routable=0,
@@ -124,40 +124,40 @@ UNHEALTHY: Final = InstanceEvent(
 EXPIRED: Final = InstanceEvent(
     "expired", Reason("expired", "no heartbeat for 10 s and a grace period of 30 s"), 41, DOWN, True
 )
-HISTORY: Final = answers.HistoryResult(
+HISTORY: Final = results.HistoryResult(
     HEADER,
     tuple(
-        answers.PastEvent(NOW_MS - ago_ms, event)
+        results.PastEvent(NOW_MS - ago_ms, event)
         for ago_ms, event in ((500, EXPIRED), (30_500, UNHEALTHY), (7_500_000, REGISTERED))
     ),
 )
-THEN: Final = answers.HistoryResult(
+THEN: Final = results.HistoryResult(
     HEADER,
     instances=(UP, DOWN),
     unknown=(InstanceName("default", "payment", "payment-0"),),
     as_of_revision=38,
     as_of_ms=NOW_MS - 4_000,
 )
-EXPLANATION: Final = answers.Explanation(
+EXPLANATION: Final = results.Explanation(
     HEADER,
     DOWN,
     routable=False,
     findings=(
-        answers.RuleResult("registered", True, "since 2026-01-01T09:55:00.000Z"),
-        answers.RuleResult("heartbeat", False, "none for 14 s; its TTL is 10 s"),
-        answers.RuleResult("selection", False, "DOWN is not healthy"),
+        results.RuleResult("registered", True, "since 2026-01-01T09:55:00.000Z"),
+        results.RuleResult("heartbeat", False, "none for 14 s; its TTL is 10 s"),
+        results.RuleResult("selection", False, "DOWN is not healthy"),
     ),
     recent=(UNHEALTHY,),
     verdict="payment-2 receives no traffic: it has missed its heartbeats",
 )
-ACKNOWLEDGED: Final = answers.AckSummary(
+ACKNOWLEDGED: Final = results.AckSummary(
     complete=False,
     acknowledged=2,
-    laggards=(answers.Subscriber("cart-7", 0xA2, "n2", 37),),
+    laggards=(results.Subscriber("cart-7", 0xA2, "n2", 37),),
     silent_members=(0xA3,),
     cannot_acknowledge={"dns": 1, "etcd watch": 2},
     waited_s=5.0,
 )
-DEREGISTERED: Final = answers.DeregisterResult(HEADER, True, UP, ACKNOWLEDGED)
-DRAINED: Final = answers.DrainResult(HEADER, (SET,), None)
+DEREGISTERED: Final = results.DeregisterResult(HEADER, True, UP, ACKNOWLEDGED)
+DRAINED: Final = results.DrainResult(HEADER, (SET,), None)
 SETTINGS: Final = Settings(guard_enabled=False, guard_percent=50, guard_window_s=60)

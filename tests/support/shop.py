@@ -12,14 +12,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from kvstore.mesh.figures import Callee, RequestStats, TrafficReport, report_key, write_report
+from kvstore.mesh.traffic_stats import Callee, RequestStats, TrafficReport, report_key, write_report
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from kvstore.model.times import rfc3339
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.registry.registry import Registry
-from kvstore.store.machine import CommandKind
 from kvstore.store.node.host import OsHost
+from kvstore.store.statemachine import CommandKind
 
 __all__ = ("SERVICES", "WallClock", "open_shop", "write_traffic_reports", "wall_clock")
 

@@ -13,11 +13,11 @@ from typing import Any
 
 from aiohttp import web
 
-from kvstore.doors.http.app import make_app
-from kvstore.doors.http.health import HealthChecks
-from kvstore.doors.http.surroundings import ServerContext
-from kvstore.doors.web.door import WebUiMount
-from tests.support.doors import Frontends, http_frontends
+from kvstore.frontends.http.app import make_app
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.health import HealthChecks
+from kvstore.frontends.ui.mount import WebUiMount
+from tests.support.frontends import Frontends, http_frontends
 
 __all__ = ("site",)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from itertools import islice
 
-from kvstore.store.machine.journal import JournalRecord
-from kvstore.store.machine.view import StateView
 from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine.journal import JournalRecord
+from kvstore.store.statemachine.view import StateView
 
 
 def journal_since(view: StateView, revision: int, limit: int) -> list[JournalRecord]:

@@ -27,28 +27,28 @@ ALLOWED = {
     # Display only: the time of a health check and the age of files and events.
     "kvstore/agent/health.py": 1,
     "kvstore/model/checks/probes.py": 1,
-    "kvstore/cli/services/present.py": 1,
+    "kvstore/cli/service_output/present.py": 1,
     "kvstore/agent/confinement.py": 1,
     # Shown to users: a condition's `lastTransitionTime`, and whether a token in `mesh explain`
     # has expired.
-    "kvstore/doors/grpc/services/mesh_status.py": 1,
-    "kvstore/doors/grpc/services/mesh_questions.py": 1,
+    "kvstore/frontends/grpc/services/mesh_status.py": 1,
+    "kvstore/frontends/grpc/services/mesh_queries.py": 1,
     # The source of wall time, which the simulator replaces.
     "kvstore/store/node/host.py": 1,
     # Certificates, CRLs and signed tokens have expiry dates.
     "kvstore/agent/identity.py": 1,
-    "kvstore/doors/grpc/identities.py": 1,
-    "kvstore/client/handshakes.py": 1,
+    "kvstore/frontends/grpc/authentication.py": 1,
+    "kvstore/client/tls_diagnostics.py": 1,
     "kvstore/security/credentials.py": 3,
-    "kvstore/security/door.py": 1,
-    "kvstore/security/certificate_facts.py": 1,
-    "kvstore/security/files.py": 1,
-    "kvstore/security/folder.py": 2,
+    "kvstore/security/tls_acceptor.py": 1,
+    "kvstore/security/certificate_info.py": 1,
+    "kvstore/security/pem_files.py": 1,
+    "kvstore/security/pki_directory.py": 2,
     "kvstore/security/certificates.py": 4,
     "kvstore/security/signed_tokens.py": 1,
 }
-IO_THROTTLE = "kvstore/store/storage/pace.py"
-CLOCKLESS = ("raft", "kvstore/store/machine", "kvstore/store/watch", "kvstore/store/storage")
+IO_THROTTLE = "kvstore/store/storage/io_throttle.py"
+CLOCKLESS = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/store/storage")
 """Packages that receive the time as an argument or need none. The I/O throttle is the exception."""
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.faults import CHOICES, POINTS
-from kvstore.mesh.grpc.bootstrap import XdsServer, bootstrap
+from kvstore.mesh.proxyless.bootstrap import XdsServer, bootstrap
 from tests.support.quiet import within_s
 from tests.support.servers import free_ports
 

@@ -21,8 +21,8 @@ from kvstore.base import faults
 from kvstore.base.faults import Fault, FaultsError
 from kvstore.cli.serve import serve
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, StateMachine
-from kvstore.store.machine.command import encode
+from kvstore.store.statemachine import CommandKind, StateMachine
+from kvstore.store.statemachine.command import encode
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DiskError, StoreFailedError, StoreFullError
 from kvstore.store.storage.fault_points import disk_point, store_point

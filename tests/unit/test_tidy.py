@@ -30,30 +30,40 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.model": set(),
     "kvstore.security": set(),
     "kvstore.store.storage": {"raft"},
-    "kvstore.store.machine": {"raft", "kvstore.store.storage"},
-    "kvstore.store.backup": {"kvstore.store.machine", "kvstore.store.storage"},
-    "kvstore.store.watch": {"kvstore.store.machine"},
+    "kvstore.store.statemachine": {"raft", "kvstore.store.storage"},
+    "kvstore.store.backup": {"kvstore.store.statemachine", "kvstore.store.storage"},
+    "kvstore.store.watch": {"kvstore.store.statemachine"},
     "kvstore.store.node": {"raft"} | STORE - {"kvstore.store.peers"},
     "kvstore.store.peers": {"raft", "kvstore.security"} | STORE,
-    "kvstore.registry": {"kvstore.model", "kvstore.store.machine", "kvstore.store.node"},
+    "kvstore.registry": {"kvstore.model", "kvstore.store.statemachine", "kvstore.store.node"},
     "kvstore.mesh": {"kvstore.model"},
-    "kvstore.doors.datacenters": {"kvstore.security"},
-    "kvstore.doors.grpc": BELOW_FRONTENDS,
-    "kvstore.doors.http": {*BELOW_FRONTENDS, "kvstore.doors.grpc", "kvstore.doors.datacenters"},
+    "kvstore.frontends.federation": {"kvstore.security"},
+    "kvstore.frontends.grpc": BELOW_FRONTENDS,
+    "kvstore.frontends.http": {
+        *BELOW_FRONTENDS,
+        "kvstore.frontends.grpc",
+        "kvstore.frontends.federation",
+    },
     "kvstore.client": {"kvstore.model"},
     "kvstore.agent": {"kvstore.model", "kvstore.security", "kvstore.mesh", "kvstore.client"},
-    "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.doors"},
+    "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.frontends"},
     "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.node"}
-    | {"kvstore.doors", "kvstore.client", "kvstore.agent", "kvstore.server"}
+    | {"kvstore.frontends", "kvstore.client", "kvstore.agent", "kvstore.server"}
     # The CLI inspects the data files of stopped members.
     | {"kvstore.store.storage"},
 }
-SHARED_FRONTENDS = {"kvstore.doors.grpc", "kvstore.doors.http", "kvstore.doors.datacenters"}
+SHARED_FRONTENDS = {
+    "kvstore.frontends.grpc",
+    "kvstore.frontends.http",
+    "kvstore.frontends.federation",
+}
 """The packages that all front ends may import. The other front ends are independent of each
 other."""
 for frontend in ("consul", "dns", "eureka", "json", "web", "xds"):
-    PACKAGES[f"kvstore.doors.{frontend}"] = BELOW_FRONTENDS | SHARED_FRONTENDS
-PACKAGES["kvstore.doors.quotas"] = BELOW_FRONTENDS | SHARED_FRONTENDS | {"kvstore.store.machine"}
+    PACKAGES[f"kvstore.frontends.{frontend}"] = BELOW_FRONTENDS | SHARED_FRONTENDS
+PACKAGES["kvstore.frontends.ext_authz"] = (
+    BELOW_FRONTENDS | SHARED_FRONTENDS | {"kvstore.store.statemachine"}
+)
 LINES_MAX = 600
 FUNCTION_LINES_MAX = 100
 
@@ -164,7 +174,7 @@ def test_request_bodies_are_read_in_one_module() -> None:
     """That module, `bodies`, enforces size limits and decompresses in time slices."""
     read = [
         f"{path.relative_to(ROOT)}:{node.lineno}: {ast.unparse(node)}"
-        for path in sources("kvstore/doors")
+        for path in sources("kvstore/frontends")
         if path.name != "bodies.py" and "grpc" not in path.parts
         for node in ast.walk(tree_of(path))
         if isinstance(node, ast.Attribute)
@@ -197,8 +207,8 @@ def test_no_import_cycles_between_modules() -> None:
 
 def test_layer_check_rejects_forbidden_imports() -> None:
     assert not allowed("raft.core", "kvstore.errors")
-    assert not allowed("kvstore.store.storage.wal", "kvstore.store.machine.machine")
-    assert not allowed("kvstore.doors.grpc.services.kv", "kvstore.store.machine.machine")
+    assert not allowed("kvstore.store.storage.wal", "kvstore.store.statemachine.machine")
+    assert not allowed("kvstore.frontends.grpc.services.kv", "kvstore.store.statemachine.machine")
     assert not allowed("kvstore.client.kv", "kvstore.store.node.node")
     assert not allowed("kvstore.cli.main", "kvstore.store.node.node")
     assert allowed("kvstore.store.node.node", "raft.node")
@@ -271,23 +281,23 @@ def test_functions_have_limited_length() -> None:
     assert not long, "\n".join(long)
 
 
-PURE = ("raft", "kvstore/store/machine", "kvstore/store/watch", "kvstore/mesh")
+PURE = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/mesh")
 PURE_MODULES = {
     "kvstore/model": (
         "consul",
         "eureka",
-        "fixed_names",
+        "gateway_hostnames",
         "instances",
         "limits",
         "names",
         "prepared_queries",
         "times",
-        "written",
+        "foreign_names",
     ),
-    "kvstore/model/checks": ("limits", "spec", "tally"),
-    "kvstore/registry": ("lifecycle", "liveness", "guard"),
-    "kvstore/doors/dns": ("answers", "cache", "limits", "records", "settings", "wire"),
-    "kvstore/doors/consul": (
+    "kvstore/model/checks": ("limits", "spec", "thresholds"),
+    "kvstore/registry": ("lifecycle", "liveness", "self_preservation"),
+    "kvstore/frontends/dns": ("answers", "cache", "limits", "records", "settings", "wire"),
+    "kvstore/frontends/consul": (
         "body_fields",
         "check_definitions",
         "check_states",

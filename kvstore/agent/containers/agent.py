@@ -13,8 +13,8 @@ from contextlib import suppress
 
 from kvstore.agent.containers import limits
 from kvstore.agent.containers.engine import Engine, EngineError, Event
-from kvstore.agent.containers.keeper import ContainerReconciler
 from kvstore.agent.containers.labels import Host
+from kvstore.agent.containers.reconciler import ContainerReconciler
 from kvstore.agent.exits import AgentExit
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober

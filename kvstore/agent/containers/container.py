@@ -11,7 +11,7 @@ from datetime import datetime
 from ipaddress import ip_address
 from typing import Any, Final
 
-from kvstore.model.checks.tally import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 
 __all__ = ("PREFIX", "Container", "read_container", "signal_number")
 

@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.addresses import format_address
-from kvstore.mesh.figures import STATS, Callee, RequestStats, read_stats
-from kvstore.mesh.lasting import ActiveRules
+from kvstore.mesh.reauthorization import ActiveRules
+from kvstore.mesh.traffic_stats import STATS, Callee, RequestStats, read_stats
 
 __all__ = ("Admin", "AdminError", "SendRequest", "Requests", "admin_request")
 

@@ -44,8 +44,8 @@ _REGEX_SIZE: Final = 32_768
 
 
 def node(config: ServiceConfig, authorities: str, **extra_metadata: Any) -> dict[str, Any]:
-    """Returns the xDS node that `kvstore.mesh.envoy.askers` parses. `extra_metadata` holds optional
-    metadata."""
+    """Returns the xDS node that `kvstore.mesh.envoy.node_metadata` parses. `extra_metadata` holds
+    optional metadata."""
     labels = {
         "version": config.version,
         "tags": list(config.tags),

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.admin import AdminError
-from kvstore.agent.envoy.fronted import ProxiedInstance
+from kvstore.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.client.errors import KvError
-from kvstore.model.checks.tally import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 
 __all__ = ("READY", "EnvoyCheck", "ReportState", "EnvoyState")
 

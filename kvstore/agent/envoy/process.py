@@ -14,13 +14,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.limits import REPEATED_S, REPEATS_TRACKED
 from kvstore.agent.exits import StartError
-from kvstore.agent.program import ChildProcess
 from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.mesh.issuers import ISSUERS
-from kvstore.mesh.lasting import OpenStream, parse_stream_report
+from kvstore.mesh.reauthorization import OpenStream, parse_stream_report
 
 __all__ = ("Envoy", "EnvoyLog", "FORMAT", "StreamFailure")
 

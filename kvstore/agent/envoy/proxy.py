@@ -22,16 +22,16 @@ from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.addresses import ReservedAddresses
 from kvstore.agent.envoy.admin import Admin, AdminError
 from kvstore.agent.envoy.bootstrap import KEYS_SOCKET
-from kvstore.agent.envoy.ending import ConnectionTerminator
-from kvstore.agent.envoy.folder import RuntimeDirectory
-from kvstore.agent.envoy.fronted import (
+from kvstore.agent.envoy.members import Members
+from kvstore.agent.envoy.process import Envoy
+from kvstore.agent.envoy.proxied_instance import (
     BootstrapBuilder,
     ProxiedInstance,
     UpdateRegistration,
     failed,
 )
-from kvstore.agent.envoy.members import Members
-from kvstore.agent.envoy.process import Envoy
+from kvstore.agent.envoy.runtime_directory import RuntimeDirectory
+from kvstore.agent.envoy.terminator import ConnectionTerminator
 from kvstore.agent.exits import StartError
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of

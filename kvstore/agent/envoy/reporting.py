@@ -18,7 +18,7 @@ from kvstore.agent.envoy.admin import Admin, AdminError
 from kvstore.client.aio import AsyncClient, AsyncTreeCache
 from kvstore.client.errors import KvError
 from kvstore.errors import Code
-from kvstore.mesh.figures import (
+from kvstore.mesh.traffic_stats import (
     WATCHERS_PREFIX,
     Callee,
     RequestStats,

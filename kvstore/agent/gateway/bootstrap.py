@@ -10,10 +10,10 @@ from kvstore.agent.envoy import bootstrap as envoy
 from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.access_log import resolve_log_path
 from kvstore.agent.envoy.addresses import format_address
-from kvstore.agent.envoy.spans import collector_cluster, parse_collector, tracing
+from kvstore.agent.envoy.tracing import collector_cluster, parse_collector, tracing
 from kvstore.agent.gateway.limits import AUTHZ_REQUESTS_MAX, MEMBER_EJECTION_S
-from kvstore.mesh.shapes import CREDENTIALS_LABEL
-from kvstore.model.fixed_names import OPEN_LABEL, TCP_LABEL
+from kvstore.mesh.common_types import CREDENTIALS_LABEL
+from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
 
 __all__ = ("bootstrap", "labels_of")
 

@@ -24,8 +24,8 @@ from kvstore.agent.envoy.addresses import format_address
 from kvstore.agent.envoy.admin import AdminError
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.envoy.check import EnvoyCheck, ReportState
-from kvstore.agent.envoy.fronted import UpdateRegistration
 from kvstore.agent.envoy.members import system_ca_bundle
+from kvstore.agent.envoy.proxied_instance import UpdateRegistration
 from kvstore.agent.envoy.proxy import Proxy
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.gateway import limits
@@ -34,7 +34,7 @@ from kvstore.agent.gateway.bootstrap import bootstrap, labels_of
 from kvstore.agent.gateway.certificate import Certificate
 from kvstore.agent.gateway.ports import allocate_ports
 from kvstore.agent.gateway.reporting import PortErrors, with_report
-from kvstore.base.loading import load
+from kvstore.base.async_import import load
 from kvstore.client.aio import AsyncClient
 from kvstore.mesh.gateway_reports import GatewayReport
 from kvstore.model.names import ServiceName

@@ -22,9 +22,9 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError, WatchCompacted
 from kvstore.client.txn import ModRevision, Put
 from kvstore.client.values import KeyValue
+from kvstore.mesh.common_types import Protocol, application_ports, protocol_of
 from kvstore.mesh.names import DocumentName, document_key
-from kvstore.mesh.shapes import Protocol, application_ports, protocol_of
-from kvstore.model.fixed_names import (
+from kvstore.model.gateway_hostnames import (
     GATEWAYS_PREFIX,
     TCP_LABEL,
     fixed_port_key,

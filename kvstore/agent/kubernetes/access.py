@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.base.documents import DocumentError, SourceNode, read_yaml
-from kvstore.client.handshakes import context_of
+from kvstore.base.strict_yaml import DocumentError, SourceNode, read_yaml
 from kvstore.client.tls import Tls
+from kvstore.client.tls_diagnostics import context_of
 
 __all__ = ("ApiAccess", "from_file", "from_pod", "load_access")
 

@@ -21,7 +21,7 @@ from jinja2 import FileSystemLoader, StrictUndefined, TemplateError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from kvstore.agent.on_change import limits
-from kvstore.agent.on_change.facts import InstanceData
+from kvstore.agent.on_change.instance_data import InstanceData
 from kvstore.agent.on_change.settings import ServiceArgument
 
 __all__ = ("BadTemplateError", "TemplateFile", "replace_file")

@@ -10,7 +10,7 @@ from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.agent.envoy import bootstrap as envoy
 from kvstore.agent.envoy.access_log import resolve_log_path
 from kvstore.agent.envoy.addresses import format_address
-from kvstore.agent.envoy.spans import collector_cluster, parse_collector, tracing
+from kvstore.agent.envoy.tracing import collector_cluster, parse_collector, tracing
 from kvstore.mesh.envoy.names import CALL
 
 __all__ = ("Inbound", "Outbound", "SidecarContext", "bootstrap")
@@ -49,7 +49,8 @@ class SidecarContext:
     authorities: str
     """Path of the system's CA bundle."""
     redirected: Mapping[str, Any] = field(default_factory=dict)
-    """Transparent interception settings, in the format that `kvstore.mesh.envoy.askers` parses."""
+    """Transparent interception settings, in the format that `kvstore.mesh.envoy.node_metadata`
+    parses."""
     calls: str = ""
     """Socket on which Envoy is notified of a transparent application's upstreams."""
 
@@ -99,7 +100,7 @@ def _on_demand_listener(path: str) -> dict[str, Any]:
     """Returns a listener that requests the cluster named in the `x-call` header on demand.
 
     The name tells the control plane which upstream the application uses
-    (`kvstore.mesh.envoy.redirected`).
+    (`kvstore.mesh.envoy.transparent_listener`).
     """
     odcds = {"source": {"ads": {}, "resource_api_version": "V3"}, "timeout": "1s"}
     on_demand = {"@type": f"{_HTTP}on_demand.v3.OnDemand", "odcds": odcds}

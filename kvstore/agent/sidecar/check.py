@@ -17,10 +17,10 @@ from typing import Final
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.envoy.check import READY, EnvoyCheck, EnvoyState
-from kvstore.agent.envoy.fronted import ProxiedInstance
+from kvstore.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.agent.registration import RegistrationRejectedError
 from kvstore.agent.sidecar.environment import LOOPBACK
-from kvstore.model.checks.tally import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 
 __all__ = ("SidecarCheck", "listening_at", "read_listening")
 

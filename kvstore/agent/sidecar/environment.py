@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from kvstore.agent.envoy.addresses import format_address
-from kvstore.mesh.shapes import protocol_of
+from kvstore.mesh.common_types import protocol_of
 
 __all__ = ("LOOPBACK", "UpstreamAddress", "variables")
 

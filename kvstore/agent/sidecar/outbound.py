@@ -22,15 +22,15 @@ from kvstore.agent.envoy.addresses import ReservedAddresses, format_address
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.agent.sidecar.bootstrap import Outbound
-from kvstore.agent.sidecar.calls import Upstream, parse_upstreams
 from kvstore.agent.sidecar.environment import UpstreamAddress
 from kvstore.agent.sidecar.limits import PORT_STEP
+from kvstore.agent.sidecar.upstreams import Upstream, parse_upstreams
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.client.registry.values import Health, Instance, Selection
 from kvstore.client.txn import Get, ModRevision, Put
 from kvstore.client.values import KeyValue, RangeResult
-from kvstore.mesh.shapes import application_ports
+from kvstore.mesh.common_types import application_ports
 from kvstore.model.names import ADDRESSES_PREFIX, ServiceName, address_key
 
 __all__ = (

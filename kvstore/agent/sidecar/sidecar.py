@@ -21,8 +21,8 @@ from kvstore.agent.envoy import limits
 from kvstore.agent.envoy.addresses import format_address, listening_ip
 from kvstore.agent.envoy.binary import find_envoy
 from kvstore.agent.envoy.check import ReportState
-from kvstore.agent.envoy.fronted import ProxiedInstance, UpdateRegistration
 from kvstore.agent.envoy.members import system_ca_bundle
+from kvstore.agent.envoy.proxied_instance import ProxiedInstance, UpdateRegistration
 from kvstore.agent.envoy.proxy import Proxy
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.sidecar.bootstrap import Inbound, SidecarContext, bootstrap
@@ -30,12 +30,12 @@ from kvstore.agent.sidecar.check import SidecarCheck
 from kvstore.agent.sidecar.environment import LOOPBACK, UpstreamAddress, variables
 from kvstore.agent.sidecar.outbound import allocate_upstreams, offset_port
 from kvstore.client.aio import AsyncClient
-from kvstore.mesh.shapes import APP_PORTS_KEY
+from kvstore.mesh.common_types import APP_PORTS_KEY
 from kvstore.model.checks.spec import Check, TcpProbe
 
 if TYPE_CHECKING:
-    from kvstore.agent.shared.seat import SharedEnvoy
-    from kvstore.agent.transparent.enclosure import Interception
+    from kvstore.agent.shared_proxy.shared_envoy import SharedEnvoy
+    from kvstore.agent.transparent.interception import Interception
 
 __all__ = ("Sidecar",)
 
@@ -89,7 +89,7 @@ class Sidecar:
             own = Proxy(self.program, client, binary, stop_with_agent=stop_with_agent)
             self._proxy = own
             if self._mesh.transparent:
-                from kvstore.agent.transparent.enclosure import Interception
+                from kvstore.agent.transparent.interception import Interception
 
                 self.interception = Interception(self.program, client, own, has_program=has_program)
         self.admin: Final = self._proxy.admin

@@ -19,7 +19,7 @@ from kvstore.agent.transparent.limits import GUARD_POLL_S
 from kvstore.agent.transparent.local_routes import local_networks
 from kvstore.agent.transparent.rules import host_rules
 from kvstore.agent.transparent.tools import failed
-from kvstore.base.entrances import ConnectionListener
+from kvstore.base.listeners import ConnectionListener
 
 __all__ = ("HostGuard",)
 

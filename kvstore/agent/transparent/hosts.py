@@ -14,9 +14,8 @@ from typing import Final
 from kvstore.agent.envoy.addresses import format_address
 from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.agent.sidecar.bootstrap import Outbound
-from kvstore.agent.sidecar.calls import Upstream
 from kvstore.agent.sidecar.environment import UpstreamAddress
-from kvstore.agent.transparent.documented import ServiceEntryHosts
+from kvstore.agent.sidecar.upstreams import Upstream
 from kvstore.agent.transparent.limits import (
     LOOKUP_TIMEOUT_S,
     NAMES_MAX,
@@ -24,12 +23,13 @@ from kvstore.agent.transparent.limits import (
     REFRESH_S,
     VIRTUAL,
 )
+from kvstore.agent.transparent.service_entries import ServiceEntryHosts
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.client.registry.values import Health, Selection
+from kvstore.mesh.common_types import application_ports, protocol_of
 from kvstore.mesh.envoy.names import DEFAULT_PORT
 from kvstore.mesh.names import DOMAIN, Host, Scope, parse_host
-from kvstore.mesh.shapes import application_ports, protocol_of
 from kvstore.model.names import ValidationError
 
 __all__ = ("Hosts", "UnknownServiceError")

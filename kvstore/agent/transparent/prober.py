@@ -17,7 +17,7 @@ from typing import Final
 from kvstore.agent.envoy.claims import SIDECAR_ADDRESSES
 from kvstore.agent.sidecar.check import listening_at
 from kvstore.agent.transparent.network import NetworkNamespace
-from kvstore.base.entrances import ConnectionListener
+from kvstore.base.listeners import ConnectionListener
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import (
     Check,
@@ -28,7 +28,7 @@ from kvstore.model.checks.spec import (
     host_and_port,
     split_url,
 )
-from kvstore.model.checks.tally import ProbeResult
+from kvstore.model.checks.thresholds import ProbeResult
 
 __all__ = ("NamespaceProber",)
 

@@ -23,7 +23,7 @@ import dns.rrset
 
 from kvstore.agent.transparent.hosts import UnknownServiceError
 from kvstore.agent.transparent.limits import ANSWER_TTL_S, DNS_TIMEOUT_S
-from kvstore.base.entrances import ConnectionListener
+from kvstore.base.listeners import ConnectionListener
 
 __all__ = ("Find", "Resolver")
 

@@ -22,7 +22,7 @@ from kvstore.agent.transparent.rules import shared_commands, shared_rules
 from kvstore.agent.transparent.tools import run_tools
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check
-from kvstore.model.checks.tally import ProbeResult
+from kvstore.model.checks.thresholds import ProbeResult
 
 __all__ = ("SharedNetwork",)
 

@@ -427,7 +427,7 @@ def _config(options: dict[str, Any]) -> AgentConfig:
     command = options["command"]
     explicit = _explicit_options()
     if options["config"] is not None:
-        from kvstore.agent.file import read_config
+        from kvstore.agent.config_file import read_config
 
         if conflicting := [
             flag for name, flag in explicit.items() if name not in _ALLOWED_WITH_CONFIG
@@ -513,7 +513,7 @@ def _mesh(options: dict[str, Any], ports: Mapping[str, int]) -> MeshConfig | Non
                 flag = name.removesuffix("s") if name.startswith("sidecar") else name
                 raise ConfigError(f"--{flag.replace('_', '-')} requires --mesh")
         return None
-    from kvstore.agent.sidecar.calls import check_mesh
+    from kvstore.agent.sidecar.upstreams import check_mesh
 
     host_ports = options["host_ports"]
     mesh = MeshConfig(

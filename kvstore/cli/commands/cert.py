@@ -16,7 +16,7 @@ from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.options import ClientCommand, ClientGroup
 
 if TYPE_CHECKING:
-    from kvstore.security.folder import CertificateAction, PkiDirectory
+    from kvstore.security.pki_directory import CertificateAction, PkiDirectory
 
 __all__ = ("cert",)
 
@@ -70,7 +70,7 @@ def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bo
     Running it again adds new hosts and renews certificates that expire within 30 days. The CAs and
     all other certificates are left unchanged.
     """
-    from kvstore.security.folder import PkiDirectory
+    from kvstore.security.pki_directory import PkiDirectory
 
     folder = PkiDirectory(directory)
     with _file_errors():
@@ -97,7 +97,7 @@ def user(session: Session, /, name: str, directory: Path, renew: bool) -> None:
     Members started with --client-cert-auth authenticate the certificate's holder as that user,
     without a password. DIR is the directory created by `cert init`.
     """
-    from kvstore.security.folder import PkiDirectory
+    from kvstore.security.pki_directory import PkiDirectory
 
     folder = PkiDirectory(directory)
     with _file_errors():
@@ -116,7 +116,7 @@ def revoke(session: Session, /, file: Path) -> None:
     Adds the certificate to the revocation list (CRL) of its CA, which must be in the same
     directory.
     """
-    from kvstore.security.folder import CLIENTS_AUTHORITY, PkiDirectory
+    from kvstore.security.pki_directory import CLIENTS_AUTHORITY, PkiDirectory
 
     with _file_errors():
         path, authority = PkiDirectory(file.parent).revoke(file)
@@ -141,7 +141,7 @@ def show(session: Session, /, files: tuple[Path, ...]) -> None:
     Shows each certificate's subject, validity period, issuer and matching key. Keys and CAs are
     looked up in the same directory and among the FILE arguments.
     """
-    from kvstore.security.certificate_facts import explain
+    from kvstore.security.certificate_info import explain
 
     with _file_errors():
         infos = explain(files)
@@ -153,7 +153,7 @@ def show(session: Session, /, files: tuple[Path, ...]) -> None:
 
 @contextmanager
 def _file_errors() -> Iterator[None]:
-    from kvstore.security.files import BadFileError
+    from kvstore.security.pem_files import BadFileError
 
     try:
         yield
@@ -190,7 +190,7 @@ def _print_json(value: Any) -> None:
 
 
 def _print_steps(session: Session, steps: Sequence[CertificateAction]) -> None:
-    from kvstore.security.folder import hosts_of
+    from kvstore.security.pki_directory import hosts_of
 
     if session.output_format == "json":
         _print_json([{"file": str(each.path), "done": each.done} for each in steps])
@@ -205,7 +205,7 @@ def _print_steps(session: Session, steps: Sequence[CertificateAction]) -> None:
 
 
 def _print_server_example(folder: PkiDirectory) -> None:
-    from kvstore.security.folder import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
+    from kvstore.security.pki_directory import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
     from kvstore.server.local import own_command
 
     def listener_flags(prefix: str, port: int, name: str, authority: str) -> str:
@@ -228,7 +228,7 @@ def _print_server_example(folder: PkiDirectory) -> None:
 
 
 def _print_client_example(folder: PkiDirectory, stem: str) -> None:
-    from kvstore.security.folder import CLIENTS_AUTHORITY
+    from kvstore.security.pki_directory import CLIENTS_AUTHORITY
     from kvstore.server.local import own_command
 
     click.echo(

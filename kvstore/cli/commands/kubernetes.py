@@ -13,7 +13,7 @@ from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import ClientCommand, RenamedOption
-from kvstore.cli.services.present import now_ms
+from kvstore.cli.service_output.present import now_ms
 from kvstore.model.names import ValidationError, check_label
 
 if TYPE_CHECKING:

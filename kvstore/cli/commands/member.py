@@ -7,7 +7,7 @@ import click
 from kvstore import client
 from kvstore.cli.context import Session, parse_member, single_argument
 from kvstore.cli.exits import CliError, bad_args
-from kvstore.cli.gotext import quoted
+from kvstore.cli.go_format import quoted
 from kvstore.cli.options import ClientGroup
 from kvstore.cli.printers import emit
 

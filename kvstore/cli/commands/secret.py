@@ -65,7 +65,7 @@ def list_(session: Session, /) -> None:
     """List secrets and the ID of the key that encrypts each."""
     response = session.call(client.secrets.secrets())
     if session.output_format == "json":
-        from kvstore.cli.services.present import show_json
+        from kvstore.cli.service_output.present import show_json
 
         show_json([{"name": each.name, "key": each.key} for each in response.secrets])
         return

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 import click
 
-from kvstore.base.visible import escape_unprintable
+from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import ERROR, IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup

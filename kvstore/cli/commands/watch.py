@@ -15,7 +15,7 @@ import click
 from kvstore import client
 from kvstore.cli.context import Session, as_bytes, text_input
 from kvstore.cli.exits import INTERRUPTED, INVALID_INPUT, CliError, bad_args, print_error
-from kvstore.cli.gotext import quoted
+from kvstore.cli.go_format import quoted
 from kvstore.cli.options import TextCommand
 from kvstore.errors import EtcdError
 

@@ -11,7 +11,7 @@ import click
 from kvstore.cli.context import read_input
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ClientCommand
-from kvstore.cli.services.arguments import candidates
+from kvstore.cli.service_output.arguments import candidates
 from kvstore.client.mesh import KINDS, Name
 
 __all__ = (

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from kvstore.cli.services.columns import BOLD, DIM, Cell, Style, columns
-from kvstore.cli.services.views import GREEN, RED, YELLOW, TableView
-from kvstore.mesh.figures import TrafficEdge, failed_share, short_host
+from kvstore.cli.service_output.columns import BOLD, DIM, Cell, Style, columns
+from kvstore.cli.service_output.views import GREEN, RED, YELLOW, TableView
+from kvstore.mesh.traffic_stats import TrafficEdge, failed_share, short_host
 
 __all__ = ("SortState", "render_frame", "handle_key", "table")
 

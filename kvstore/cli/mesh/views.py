@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from kvstore.cli.services.columns import BOLD, DIM, Cell
-from kvstore.cli.services.views import CYAN, GREEN, MAGENTA, RED, YELLOW, TableView
+from kvstore.cli.service_output.columns import BOLD, DIM, Cell
+from kvstore.cli.service_output.views import CYAN, GREEN, MAGENTA, RED, YELLOW, TableView
 from kvstore.mesh.status.summary import summarize
 from kvstore.pb import mesh_pb2 as pb
 

@@ -11,7 +11,7 @@ import grpc
 
 from kvstore.client import lazy, operations, recipes
 from kvstore.client.aio.connection import AsyncConnection, as_method
-from kvstore.client.aio.entered import ContextManagerBase
+from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.platform import auto_start, in_thread
 from kvstore.client.base import ClientBase
 from kvstore.client.call import Unary

@@ -110,7 +110,7 @@ class AsyncConnection(AsyncTransport):
             """Runs a recipe's generator in the calling task."""
 
     else:
-        run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.aio.running", "run_recipe"))
+        run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.aio.runner", "run_recipe"))
 
 
 class _HasConnection(Protocol):

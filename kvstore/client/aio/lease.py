@@ -14,7 +14,7 @@ import grpc
 
 from kvstore.client import operations
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import AutoStarted
+from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Signal, Task
 from kvstore.client.call import Effect
 from kvstore.client.endpoints import Endpoint

@@ -5,14 +5,14 @@
 from __future__ import annotations
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import ContextManagerBase
-from kvstore.client.aio.face import Holder, awaited
+from kvstore.client.aio.context_manager import ContextManagerBase
+from kvstore.client.aio.recipe_base import Holder, awaited
 from kvstore.client.aio.tree import AsyncTreeCache
 from kvstore.client.keys import Key
-from kvstore.client.recipes.line import queue_prefix
 from kvstore.client.recipes.partitioner import PartitionerRecipe, PartitionState
 from kvstore.client.recipes.steps import deadline_of
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
+from kvstore.client.recipes.wait_queue import queue_prefix
 from kvstore.client.txn import Compare
 
 __all__ = ("AsyncPartitioner",)

@@ -7,10 +7,10 @@ from typing import TypeVar
 
 from kvstore.client import recipes
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import ContextManagerBase
-from kvstore.client.aio.face import Acquirable, Holder, RecipeBase, awaited
+from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.lease import AsyncLease
 from kvstore.client.aio.partitioner import AsyncPartitioner
+from kvstore.client.aio.recipe_base import Acquirable, Holder, RecipeBase, awaited
 from kvstore.client.aio.tree import AsyncTreeCache
 from kvstore.client.aio.watch import AsyncWatch
 from kvstore.client.base import ClientBase, connection_of

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Self
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import ContextManagerBase
+from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.platform import Signal, Task, cancel
 from kvstore.client.aio.watch import AsyncWatch
 from kvstore.client.base import ClientBase, check_process, connection_of

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from typing import Generic, TypeVar
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import AutoStarted
+from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Signal
 from kvstore.client.base import check_process
 from kvstore.client.errors import DeadlineError, KvError

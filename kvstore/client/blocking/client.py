@@ -11,7 +11,7 @@ import grpc
 from kvstore.client import lazy, operations, recipes
 from kvstore.client.base import ClientBase
 from kvstore.client.blocking.connection import Connection, as_method
-from kvstore.client.blocking.entered import ContextManagerBase
+from kvstore.client.blocking.context_manager import ContextManagerBase
 from kvstore.client.blocking.platform import auto_start, in_thread
 from kvstore.client.call import Unary
 from kvstore.client.keys import Key, span

@@ -109,7 +109,7 @@ class Connection(Transport):
             """Runs a recipe's generator in the calling thread."""
 
     else:
-        run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.blocking.running", "run_recipe"))
+        run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.blocking.runner", "run_recipe"))
 
 
 class _HasConnection(Protocol):

@@ -13,7 +13,7 @@ import grpc
 
 from kvstore.client import operations
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import AutoStarted
+from kvstore.client.blocking.context_manager import AutoStarted
 from kvstore.client.blocking.platform import Signal, Thread
 from kvstore.client.call import Effect
 from kvstore.client.endpoints import Endpoint

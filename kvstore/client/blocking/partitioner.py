@@ -4,14 +4,14 @@
 from __future__ import annotations
 
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import ContextManagerBase
-from kvstore.client.blocking.face import Holder, blocking
+from kvstore.client.blocking.context_manager import ContextManagerBase
+from kvstore.client.blocking.recipe_base import Holder, blocking
 from kvstore.client.blocking.tree import TreeCache
 from kvstore.client.keys import Key
-from kvstore.client.recipes.line import queue_prefix
 from kvstore.client.recipes.partitioner import PartitionerRecipe, PartitionState
 from kvstore.client.recipes.steps import deadline_of
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
+from kvstore.client.recipes.wait_queue import queue_prefix
 from kvstore.client.txn import Compare
 
 __all__ = ("Partitioner",)

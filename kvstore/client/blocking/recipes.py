@@ -9,10 +9,10 @@ from typing import TypeVar
 from kvstore.client import recipes
 from kvstore.client.base import ClientBase, connection_of
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import ContextManagerBase
-from kvstore.client.blocking.face import Acquirable, Holder, RecipeBase, blocking
+from kvstore.client.blocking.context_manager import ContextManagerBase
 from kvstore.client.blocking.lease import Lease
 from kvstore.client.blocking.partitioner import Partitioner
+from kvstore.client.blocking.recipe_base import Acquirable, Holder, RecipeBase, blocking
 from kvstore.client.blocking.tree import TreeCache
 from kvstore.client.blocking.watch import Watch
 from kvstore.client.errors import WatchCompacted

@@ -9,7 +9,7 @@ from typing import Self
 
 from kvstore.client.base import ClientBase, check_process, connection_of
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import ContextManagerBase
+from kvstore.client.blocking.context_manager import ContextManagerBase
 from kvstore.client.blocking.platform import Signal, Thread, cancel
 from kvstore.client.blocking.watch import Watch
 from kvstore.client.errors import ClientClosedError, CompactedError, KvError

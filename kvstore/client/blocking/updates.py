@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import AutoStarted
+from kvstore.client.blocking.context_manager import AutoStarted
 from kvstore.client.blocking.platform import Signal
 from kvstore.client.errors import DeadlineError, KvError
 from kvstore.client.limits import WATCH_BUFFER

@@ -12,20 +12,6 @@ if TYPE_CHECKING:
     from kvstore.client.recipes.barrier import BarrierRecipe, DoubleBarrierRecipe
     from kvstore.client.recipes.counter import CounterRecipe, Number
     from kvstore.client.recipes.holder import HolderRecipe
-    from kvstore.client.recipes.line import (
-        Claim,
-        Contender,
-        claim,
-        contenders,
-        enqueue,
-        leader,
-        proclaim,
-        queue_key,
-        queue_prefix,
-        resign,
-        unexpected_response,
-        wait_for_predecessors,
-    )
     from kvstore.client.recipes.lock import (
         ExclusiveRecipe,
         LeadershipRecipe,
@@ -57,6 +43,20 @@ if TYPE_CHECKING:
         WaitDeleted,
     )
     from kvstore.client.recipes.tree import Tree, TreeChange, TreeEvent, read_tree
+    from kvstore.client.recipes.wait_queue import (
+        Claim,
+        Contender,
+        claim,
+        contenders,
+        enqueue,
+        leader,
+        proclaim,
+        queue_key,
+        queue_prefix,
+        resign,
+        unexpected_response,
+        wait_for_predecessors,
+    )
 
 __all__ = (
     "PRIORITY_DEFAULT",

@@ -8,15 +8,6 @@ from kvstore.client import operations
 from kvstore.client.errors import LeaseLostError, LockTimeoutError
 from kvstore.client.keys import Key, to_bytes
 from kvstore.client.recipes.holder import Clock, HolderRecipe
-from kvstore.client.recipes.line import (
-    Claim,
-    Contender,
-    contenders,
-    queue_key,
-    queue_prefix,
-    resign,
-    unexpected_response,
-)
 from kvstore.client.recipes.steps import (
     HeldLease,
     LeaseStop,
@@ -28,6 +19,15 @@ from kvstore.client.recipes.steps import (
     ensuring,
     waiting_until,
     within,
+)
+from kvstore.client.recipes.wait_queue import (
+    Claim,
+    Contender,
+    contenders,
+    queue_key,
+    queue_prefix,
+    resign,
+    unexpected_response,
 )
 from kvstore.client.txn import CreateRevision, Delete, Get, Put, Txn
 from kvstore.client.values import (

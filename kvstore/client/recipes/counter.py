@@ -12,8 +12,8 @@ from typing import TypeAlias
 from kvstore.client import operations
 from kvstore.client.errors import PreconditionError
 from kvstore.client.keys import Key, to_bytes
-from kvstore.client.recipes.line import unexpected_response
 from kvstore.client.recipes.steps import RecipeGenerator
+from kvstore.client.recipes.wait_queue import unexpected_response
 from kvstore.client.txn import Get, ModRevision, Put, Txn
 from kvstore.client.values import KeyValue, RangeResult, TxnResult
 

@@ -24,15 +24,6 @@ from kvstore.client.errors import (
     PreconditionError,
 )
 from kvstore.client.keys import Key, to_bytes
-from kvstore.client.recipes.line import (
-    Claim,
-    Contender,
-    contenders,
-    create_claim,
-    queue_key,
-    queue_prefix,
-    resign,
-)
 from kvstore.client.recipes.steps import (
     Bounded,
     Grant,
@@ -47,6 +38,15 @@ from kvstore.client.recipes.steps import (
     deadline_of,
     waiting_until,
     within,
+)
+from kvstore.client.recipes.wait_queue import (
+    Claim,
+    Contender,
+    contenders,
+    create_claim,
+    queue_key,
+    queue_prefix,
+    resign,
 )
 from kvstore.client.retry import backoff_s
 from kvstore.client.txn import Compare, CreateRevision

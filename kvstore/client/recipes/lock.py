@@ -15,7 +15,8 @@ from kvstore.client.errors import (
 )
 from kvstore.client.keys import Key
 from kvstore.client.recipes.holder import Clock, HolderRecipe
-from kvstore.client.recipes.line import (
+from kvstore.client.recipes.steps import HeldLease, RecipeGenerator, WaitChange
+from kvstore.client.recipes.wait_queue import (
     Claim,
     Contender,
     claim,
@@ -28,7 +29,6 @@ from kvstore.client.recipes.line import (
     unexpected_response,
     wait_for_predecessors,
 )
-from kvstore.client.recipes.steps import HeldLease, RecipeGenerator, WaitChange
 from kvstore.client.txn import CreateRevision, Delete, Get, Put, Txn, Value
 from kvstore.client.values import KeyValue, RangeResult, TxnResult, WatchFilter
 

@@ -21,14 +21,6 @@ from kvstore.client import operations
 from kvstore.client.errors import KvError, LeaseLostError, LockTimeoutError
 from kvstore.client.keys import Key, to_bytes
 from kvstore.client.recipes.holder import Clock, HolderRecipe
-from kvstore.client.recipes.line import (
-    Claim,
-    Contender,
-    contenders,
-    queue_key,
-    queue_prefix,
-    unexpected_response,
-)
 from kvstore.client.recipes.steps import (
     Bounded,
     HeldLease,
@@ -40,6 +32,14 @@ from kvstore.client.recipes.steps import (
     Wakeup,
     deadline_of,
     within,
+)
+from kvstore.client.recipes.wait_queue import (
+    Claim,
+    Contender,
+    contenders,
+    queue_key,
+    queue_prefix,
+    unexpected_response,
 )
 from kvstore.client.txn import Compare, CreateRevision, Delete, Get, Put, Txn
 from kvstore.client.values import KeyValue, RangeResult, TxnResult

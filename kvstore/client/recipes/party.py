@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvstore.client.recipes.holder import HolderRecipe
-from kvstore.client.recipes.line import Contender
 from kvstore.client.recipes.steps import RecipeGenerator
+from kvstore.client.recipes.wait_queue import Contender
 
 __all__ = ("PartyRecipe",)
 

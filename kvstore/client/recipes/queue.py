@@ -10,15 +10,6 @@ from kvstore.client.errors import LeaseLostError, LockTimeoutError, Outcome
 from kvstore.client.keys import Key, prefix_end, to_bytes
 from kvstore.client.limits import SCAN_PAGE
 from kvstore.client.recipes.holder import Clock, HolderRecipe
-from kvstore.client.recipes.line import (
-    Claim,
-    Contender,
-    claim,
-    contenders,
-    queue_key,
-    queue_prefix,
-    unexpected_response,
-)
 from kvstore.client.recipes.lock import LockRecipe
 from kvstore.client.recipes.steps import (
     HeldLease,
@@ -30,6 +21,15 @@ from kvstore.client.recipes.steps import (
     ensuring,
     waiting_until,
     within,
+)
+from kvstore.client.recipes.wait_queue import (
+    Claim,
+    Contender,
+    claim,
+    contenders,
+    queue_key,
+    queue_prefix,
+    unexpected_response,
 )
 from kvstore.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put, Txn
 from kvstore.client.values import KeyValue, LeaseTimes, RangeResult, TxnResult, WatchFilter

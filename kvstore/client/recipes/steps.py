@@ -2,7 +2,7 @@
 
 A `RecipeGenerator` is a generator that yields steps and returns a result. The driver sends each
 step's result back, or throws in its exception. Generators use no threads or event loop, so each
-recipe is written once and run by either client (`blocking/running.py`, `aio/running.py`).
+recipe is written once and run by either client (`blocking/runner.py`, `aio/runner.py`).
 
 A wait step returns nothing, and the generator reads the store again afterwards. It therefore does
 not matter whether the watch saw the event or its revision was compacted.
@@ -16,13 +16,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from kvstore.client.bell import Wakeup
 from kvstore.client.call import Unary
 from kvstore.client.errors import KvError, LeaseLostError
 from kvstore.client.keys import prefix_end
 from kvstore.client.limits import CLEANUP_FRACTION, CLEANUP_S
 from kvstore.client.requests import watch_request
 from kvstore.client.values import WatchFilter
+from kvstore.client.wakeup import Wakeup
 from kvstore.pb import rpc_pb2 as pb
 
 __all__ = (

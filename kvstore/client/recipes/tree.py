@@ -9,8 +9,8 @@ from enum import Enum
 from kvstore.client import operations
 from kvstore.client.keys import Key, span, to_bytes
 from kvstore.client.limits import SCAN_PAGE
-from kvstore.client.recipes.line import unexpected_response
 from kvstore.client.recipes.steps import RecipeGenerator
+from kvstore.client.recipes.wait_queue import unexpected_response
 from kvstore.client.values import Event, KeyValue, RangeResult
 
 __all__ = ("Tree", "TreeChange", "TreeEvent", "read_tree")

@@ -10,27 +10,6 @@ from kvstore.client.registry.aio import (
     AsyncRegistryWatch,
     AsyncResolver,
 )
-from kvstore.client.registry.answers import (
-    AckResult,
-    AckSummary,
-    DeregisterResult,
-    DrainResult,
-    Explanation,
-    HeartbeatResult,
-    HistoryResult,
-    InstancesResult,
-    NamespacesResult,
-    PastEvent,
-    RegisterResult,
-    RegistryHeader,
-    RuleResult,
-    ServicesResult,
-    ServiceSummary,
-    SettingsResult,
-    StatusResult,
-    Subscriber,
-    Update,
-)
 from kvstore.client.registry.balancers import (
     Balancer,
     ConsistentHash,
@@ -55,6 +34,27 @@ from kvstore.client.registry.failures import Failure, judge
 from kvstore.client.registry.limiter import RateLimiter
 from kvstore.client.registry.outliers import OutlierPolicy, Outliers
 from kvstore.client.registry.registration import RegistrationState
+from kvstore.client.registry.results import (
+    AckResult,
+    AckSummary,
+    DeregisterResult,
+    DrainResult,
+    Explanation,
+    HeartbeatResult,
+    HistoryResult,
+    InstancesResult,
+    NamespacesResult,
+    PastEvent,
+    RegisterResult,
+    RegistryHeader,
+    RuleResult,
+    ServicesResult,
+    ServiceSummary,
+    SettingsResult,
+    StatusResult,
+    Subscriber,
+    Update,
+)
 from kvstore.client.registry.retries import NO_RETRY, RetryBudget, RetryPolicy
 from kvstore.client.registry.values import (
     DEFAULT_NAMESPACE,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from kvstore.client.call import Effect, Unary
 from kvstore.client.registry import convert
-from kvstore.client.registry.answers import (
+from kvstore.client.registry.results import (
     NamespacesResult,
     RegistryHeader,
     SettingsResult,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any, Final
 
-from kvstore.client.registry.answers import (
+from kvstore.client.registry.results import (
     AckSummary,
     HeartbeatResult,
     PastEvent,

@@ -19,7 +19,8 @@ from kvstore.client.registry.admin_operations import (
     list_namespaces,
     set_settings,
 )
-from kvstore.client.registry.answers import (
+from kvstore.client.registry.limits import WAIT_MARGIN_S
+from kvstore.client.registry.results import (
     AckResult,
     DeregisterResult,
     DrainResult,
@@ -32,7 +33,6 @@ from kvstore.client.registry.answers import (
     ServicesResult,
     StatusResult,
 )
-from kvstore.client.registry.limits import WAIT_MARGIN_S
 from kvstore.client.registry.values import (
     DEFAULT_NAMESPACE,
     HEALTHY,

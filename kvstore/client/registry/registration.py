@@ -18,7 +18,6 @@ from typing import Generic, NamedTuple, TypeVar
 
 from kvstore.client.endpoints import Endpoint, outgoing_address
 from kvstore.client.errors import KvError
-from kvstore.client.registry.answers import RegisterResult
 from kvstore.client.registry.limits import (
     HEARTBEAT_BATCH_MAX,
     HEARTBEAT_BATCH_WINDOW,
@@ -29,6 +28,7 @@ from kvstore.client.registry.limits import (
     HEARTBEAT_TIMEOUT_MIN_S,
     REGISTER_RETRY_MAX_S,
 )
+from kvstore.client.registry.results import RegisterResult
 from kvstore.client.registry.values import Check, Instance, Owner, Status
 from kvstore.model.addresses import is_wildcard
 

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 
 from kvstore.client.base import check_process
 from kvstore.client.errors import KvError
-from kvstore.client.registry.answers import Update
 from kvstore.client.registry.balancers import Balancer, RoundRobin
 from kvstore.client.registry.deadlines import deadline_at
 from kvstore.client.registry.errors import NoInstanceError
 from kvstore.client.registry.failures import Failure, judge
-from kvstore.client.registry.manners import NO_MESH_POLICY, components_of
+from kvstore.client.registry.mesh_policy import NO_MESH_POLICY, components_of
 from kvstore.client.registry.outliers import Outliers
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.retries import RetryBudget, RetryPolicy
 from kvstore.client.registry.values import Instance, Selection
 from kvstore.client.registry.view import EMPTY, Change, View, apply_update

@@ -16,8 +16,8 @@ from kvstore.client.call import Method
 from kvstore.client.errors import DeadlineError, KvError, TooManyRequestsError, UnavailableError
 from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.registry import convert, operations
-from kvstore.client.registry.answers import Update
 from kvstore.client.registry.limits import BEHIND_ROUNDS
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.values import Selection
 from kvstore.client.values import RangeResult
 from kvstore.errors import Code

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from kvstore.client.registry.answers import Update
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.values import (
     Health,
     Instance,

@@ -36,13 +36,14 @@ from kvstore.mesh.access import (
     Operation,
     Source,
 )
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy import principals
-from kvstore.mesh.envoy.askers import Inbound
 from kvstore.mesh.envoy.authorizers import ExternalCheck, unchecked
 from kvstore.mesh.envoy.matching import header_match, text_match
 from kvstore.mesh.envoy.messages import Message, packed
+from kvstore.mesh.envoy.node_metadata import Inbound
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.tokens import authentication
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.model import Document
 from kvstore.mesh.precedence import (
     authorization_policies_of,
@@ -50,7 +51,6 @@ from kvstore.mesh.precedence import (
     request_authentications_of,
 )
 from kvstore.mesh.settings import Authorizer
-from kvstore.mesh.shapes import Match, StringMatch
 from kvstore.model.names import ServiceName
 
 __all__ = (

@@ -37,12 +37,12 @@ from envoy.type.matcher.v3.string_pb2 import ListStringMatcher, StringMatcher
 from envoy.type.matcher.v3.value_pb2 import ValueMatcher
 from envoy.type.v3.http_status_pb2 import HttpStatus
 
+from kvstore.mesh.common_types import StringMatch
 from kvstore.mesh.envoy.matching import text_match
 from kvstore.mesh.envoy.messages import Message, boolean, duration, packed, struct
 from kvstore.mesh.envoy.names import ClusterName, by_grpc
 from kvstore.mesh.envoy.principals import every, none_of
 from kvstore.mesh.settings import Authorizer, HttpAuthorizer
-from kvstore.mesh.shapes import StringMatch
 
 __all__ = (
     "NOT_CHECKED",

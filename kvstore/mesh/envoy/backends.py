@@ -15,13 +15,13 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import Protocol, ServicePort, application_ports, protocol_of
 from kvstore.mesh.endpoint_slices import EndpointSlice, targets_of, usable
 from kvstore.mesh.entries import Endpoint, KubernetesService, Resolution, ServiceEntry, lookup_of
 from kvstore.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
-from kvstore.mesh.envoy.world import TranslationContext, accepts_mutual_tls
+from kvstore.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
-from kvstore.mesh.shapes import Protocol, ServicePort, application_ports, protocol_of
 from kvstore.mesh.slice_endpoints import as_endpoints
 from kvstore.mesh.workloads import identity_of
 from kvstore.model.instances import EDS_HEALTH, Instance, is_routable

@@ -14,15 +14,17 @@ from envoy.extensions.clusters.dynamic_forward_proxy.v3.cluster_pb2 import Clust
 from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
 from kvstore.mesh.access import MutualTls
+from kvstore.mesh.common_types import Protocol, protocol_of
 from kvstore.mesh.credentials import Credential
 from kvstore.mesh.entries import Resolution
-from kvstore.mesh.envoy.askers import Address, Inbound, XdsClient
 from kvstore.mesh.envoy.backends import Backend, Port
 from kvstore.mesh.envoy.endpoints import IN_MESH
 from kvstore.mesh.envoy.filters import DNS_CACHE
 from kvstore.mesh.envoy.limits import CONNECT_TIMEOUT_MS, DNS_REFRESH_MS
 from kvstore.mesh.envoy.messages import ADS, duration, packed, socket_address, struct
 from kvstore.mesh.envoy.names import PASSTHROUGH, ClusterName, stat_name
+from kvstore.mesh.envoy.node_metadata import Address, Inbound, XdsClient
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.tls import custom_tls, plaintext, upstream_mutual_tls
 from kvstore.mesh.envoy.tokens import KeyServer
 from kvstore.mesh.envoy.traffic_policy import (
@@ -36,9 +38,7 @@ from kvstore.mesh.envoy.traffic_policy import (
     outlier_detection,
     panic_threshold,
 )
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.precedence import mutual_tls_of
-from kvstore.mesh.shapes import Protocol, protocol_of
 from kvstore.mesh.traffic import (
     ClientTls,
     ClientTlsMode,

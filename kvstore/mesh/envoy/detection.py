@@ -17,15 +17,15 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from kvstore.mesh.access import Action, AuthorizationPolicy, AuthorizationRule
+from kvstore.mesh.common_types import Labels, ServicePort
 from kvstore.mesh.entries import Resolution
 from kvstore.mesh.envoy.backends import Backend, backend_of
-from kvstore.mesh.envoy.world import TranslationContext
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.model import Document
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of, request_authentications_of
 from kvstore.mesh.protocols import WellKnown, declares_protocol, well_known_name, well_known_port
 from kvstore.mesh.routing import Destination, Target, weighted_targets
-from kvstore.mesh.shapes import Labels, ServicePort
 from kvstore.mesh.traffic import ClientTlsMode
 
 __all__ = (

@@ -31,17 +31,22 @@ from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, Localit
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.mesh.access import MutualTls
+from kvstore.mesh.common_types import Labels, matches_labels
 from kvstore.mesh.entries import NO_LOCALITY, Resolution
 from kvstore.mesh.entries import Locality as Place
-from kvstore.mesh.envoy.askers import Dialect, XdsClient
 from kvstore.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
 from kvstore.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.mesh.envoy.messages import embedded, number, struct
 from kvstore.mesh.envoy.names import ClusterName
-from kvstore.mesh.envoy.world import GATEWAY, TLS_MODE, TranslationContext, accepts_mutual_tls
+from kvstore.mesh.envoy.node_metadata import Dialect, XdsClient
+from kvstore.mesh.envoy.push_context import (
+    GATEWAY,
+    TLS_MODE,
+    TranslationContext,
+    accepts_mutual_tls,
+)
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
-from kvstore.mesh.shapes import Labels, matches_labels
 from kvstore.mesh.traffic import Distribution, LocalityBalance
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable

@@ -37,10 +37,10 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 from envoy.type.v3.percent_pb2 import Percent
 
-from kvstore.mesh.envoy.askers import STDOUT, SpanFormat, XdsClient
 from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, ON_DEMAND_MS
 from kvstore.mesh.envoy.messages import ADS, Message, boolean, duration, number, packed, struct
 from kvstore.mesh.envoy.names import KEY_FILTER, flat
+from kvstore.mesh.envoy.node_metadata import STDOUT, SpanFormat, XdsClient
 
 __all__ = (
     "DNS_CACHE",

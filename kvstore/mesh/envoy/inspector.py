@@ -16,7 +16,6 @@ from envoy.extensions.filters.listener.http_inspector.v3.http_inspector_pb2 impo
 from envoy.extensions.filters.network.set_filter_state.v3 import set_filter_state_pb2
 
 from kvstore.mesh.envoy.access import RbacRules, rules_of
-from kvstore.mesh.envoy.askers import Inbound
 from kvstore.mesh.envoy.backends import Backend
 from kvstore.mesh.envoy.detection import (
     Detection,
@@ -33,8 +32,9 @@ from kvstore.mesh.envoy.limits import (
     PLAINTEXT_DETECTION_MS,
 )
 from kvstore.mesh.envoy.messages import duration, packed
+from kvstore.mesh.envoy.node_metadata import Inbound
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.tls import MESH_PROTOCOL
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.protocols import declares_protocol
 from kvstore.mesh.routing import Target
 

@@ -31,10 +31,11 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import (
 )
 
 from kvstore.mesh.access import MutualTls
+from kvstore.mesh.common_types import Protocol, protocol_of
 from kvstore.mesh.envoy.access import InboundPolicies, RbacRules, connection_rules
-from kvstore.mesh.envoy.askers import Address, Inbound, XdsClient
 from kvstore.mesh.envoy.authorizers import ExternalCheck, network_authz_filters
 from kvstore.mesh.envoy.backends import backend_of
+from kvstore.mesh.envoy.connection_reports import connection_reports, request_reports
 from kvstore.mesh.envoy.detection import detection_at, detection_of, outbound_obstacle
 from kvstore.mesh.envoy.filters import (
     grpc_web,
@@ -52,10 +53,11 @@ from kvstore.mesh.envoy.inspector import (
     announcement,
     fallback_rules,
 )
-from kvstore.mesh.envoy.lasting import connection_reports, request_reports
 from kvstore.mesh.envoy.limits import CHAIN_CACHE_SIZE, EARLY_BYTES, PLAINTEXT_DETECTION_MS
 from kvstore.mesh.envoy.messages import Message, duration, number, packed, socket_address
 from kvstore.mesh.envoy.names import PROXY, ClusterName, flat, inbound_name
+from kvstore.mesh.envoy.node_metadata import Address, Inbound, XdsClient
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.request_rules import (
     add_external_checks,
     add_rules,
@@ -68,7 +70,6 @@ from kvstore.mesh.envoy.request_rules import (
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.routes import application_table
 from kvstore.mesh.envoy.tls import MESH_PROTOCOL, downstream_mutual_tls
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.names import Host
 from kvstore.mesh.precedence import (
     mode_of,
@@ -76,7 +77,6 @@ from kvstore.mesh.precedence import (
 )
 from kvstore.mesh.protocols import sends_greeting
 from kvstore.mesh.routing import Destination, Target, weighted_targets
-from kvstore.mesh.shapes import Protocol, protocol_of
 
 __all__ = (
     "TcpChainBuilder",

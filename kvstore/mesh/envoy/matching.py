@@ -14,9 +14,9 @@ from envoy.config.route.v3.route_components_pb2 import (
 from envoy.type.matcher.v3.regex_pb2 import RegexMatchAndSubstitute, RegexMatcher
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy.messages import boolean
 from kvstore.mesh.routing import HttpMatch
-from kvstore.mesh.shapes import Match, StringMatch
 
 _WILDCARDS: Final = {"{*}": "[^/]+", "{**}": ".*"}
 

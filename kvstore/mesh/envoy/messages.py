@@ -18,7 +18,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.struct_pb2 import Struct
 from google.protobuf.wrappers_pb2 import BoolValue, UInt32Value
 
-from kvstore.mesh.envoy.askers import Address
+from kvstore.mesh.envoy.node_metadata import Address
 from kvstore.mesh.envoy.resources import Resource, ResourceType, resource
 
 __all__ = (

@@ -20,9 +20,9 @@ from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.matcher.v3.value_pb2 import ListMatcher, OrMatcher, ValueMatcher
 
 from kvstore.mesh.access import Source
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy.matching import text_match
 from kvstore.mesh.envoy.messages import number
-from kvstore.mesh.shapes import Match, StringMatch
 from kvstore.model.names import ServiceName
 
 __all__ = (

@@ -34,15 +34,16 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from google.protobuf.any_pb2 import Any
 from google.protobuf.wrappers_pb2 import UInt64Value
 
+from kvstore.mesh.common_types import ONE_MILLION, Match, Protocol, StringMatch, is_visible
 from kvstore.mesh.envoy.backends import Port, port_of
 from kvstore.mesh.envoy.limits import RETRY_BUFFER_BYTES
 from kvstore.mesh.envoy.matching import header_match, route_match, without_prefix
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed
 from kvstore.mesh.envoy.names import DEFAULT_PORT, INTERNAL_CLUSTERS, PASSTHROUGH, ClusterName
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.resources import ANY_HOST
 from kvstore.mesh.envoy.route_options import cors_policy, http_fault, retry_policy, share
 from kvstore.mesh.envoy.traffic_policy import hash_policy
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.limits import BODY_BYTES_MAX
 from kvstore.mesh.names import DOMAIN, Host, covers, host_of_service
 from kvstore.mesh.routing import (
@@ -58,7 +59,6 @@ from kvstore.mesh.routing import (
     Target,
     weighted_targets,
 )
-from kvstore.mesh.shapes import ONE_MILLION, Match, Protocol, StringMatch, is_visible
 from kvstore.mesh.traffic import ConsistentHash
 from kvstore.model.names import ServiceName
 

@@ -36,8 +36,8 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.mesh.credentials import Credential
-from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.messages import boolean, packed
+from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 
 __all__ = (

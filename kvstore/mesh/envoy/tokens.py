@@ -24,13 +24,13 @@ from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import (
 from google.protobuf.empty_pb2 import Empty
 
 from kvstore.mesh.access import JwtRule
+from kvstore.mesh.common_types import StringMatch
 from kvstore.mesh.envoy.limits import AGENT_KEYS_MS, AGENT_MS, AGENT_RETRY_MS
 from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import duration
 from kvstore.mesh.envoy.names import port_number
 from kvstore.mesh.envoy.principals import TOKEN_PAYLOAD
 from kvstore.mesh.issuers import ISSUERS, KeyRequest
-from kvstore.mesh.shapes import StringMatch
 from kvstore.model.names import ValidationError
 
 __all__ = ("KEYS", "KeyServer", "authentication")

@@ -29,10 +29,10 @@ from envoy.type.matcher.v3.regex_pb2 import RegexMatchAndSubstitute, RegexMatche
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.v3.percent_pb2 import Percent
 
-from kvstore.mesh.envoy.askers import Dialect, XdsClient
 from kvstore.mesh.envoy.backends import Port
 from kvstore.mesh.envoy.limits import UNLIMITED
 from kvstore.mesh.envoy.messages import duration, number
+from kvstore.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.mesh.traffic import (
     Balance,
     ConnectionPool,

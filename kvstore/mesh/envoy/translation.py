@@ -14,13 +14,13 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.entries import Resolution
-from kvstore.mesh.envoy import clusters, listeners, redirected, routes
-from kvstore.mesh.envoy.askers import Address, Dialect, Inbound, XdsClient
+from kvstore.mesh.envoy import clusters, listeners, routes, transparent_listener
 from kvstore.mesh.envoy.backends import Backend, backend_of, for_gateway, foreign_backend
+from kvstore.mesh.envoy.egress import blocking_policy
 from kvstore.mesh.envoy.endpoints import assignment_of, subset_of
 from kvstore.mesh.envoy.gateway.client_certificates import split_cluster_name
-from kvstore.mesh.envoy.gateway.entrances import GatewayPort, gateway_ports_of
 from kvstore.mesh.envoy.gateway.listeners import gateway_listener
+from kvstore.mesh.envoy.gateway.ports import GatewayPort, gateway_ports_of
 from kvstore.mesh.envoy.gateway.tables import closed_table, gateway_table
 from kvstore.mesh.envoy.messages import finished
 from kvstore.mesh.envoy.names import (
@@ -40,17 +40,17 @@ from kvstore.mesh.envoy.names import (
     listener_name,
     split_authority,
 )
-from kvstore.mesh.envoy.outside import blocking_policy
+from kvstore.mesh.envoy.node_metadata import Address, Dialect, Inbound, XdsClient
+from kvstore.mesh.envoy.push_context import PushContext, RegisteredService, TranslationContext
 from kvstore.mesh.envoy.resources import BuildResult, Reference, ResourceType, resource
 from kvstore.mesh.envoy.routes import RouteBuilder
 from kvstore.mesh.envoy.tokens import KEYS, KeyServer
-from kvstore.mesh.envoy.world import PushContext, RegisteredService, TranslationContext
-from kvstore.mesh.grpc.dialect import grpc_cluster, server_listener, target_listener
-from kvstore.mesh.grpc.dialect import routes_of as grpc_routes
-from kvstore.mesh.grpc.named import InstanceClusterName
 from kvstore.mesh.names import DOMAIN, Host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import mutual_tls_of
+from kvstore.mesh.proxyless.dns_clusters import InstanceClusterName
+from kvstore.mesh.proxyless.resources import grpc_cluster, server_listener, target_listener
+from kvstore.mesh.proxyless.resources import routes_of as grpc_routes
 from kvstore.mesh.routing import HttpMatch, StreamMatch
 from kvstore.mesh.traffic import DestinationRule, TrafficPolicy
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
@@ -109,7 +109,7 @@ class Translation:
             names.append(PROXY)
         if client.redirected:
             names.append(REDIRECTED)
-            names += redirected.addressed(self._world.policies, client.namespace)
+            names += transparent_listener.addressed(self._world.policies, client.namespace)
         names += self._gateway_ports_of(client)
         return tuple(Reference(ResourceType.LISTENER, name) for name in names)
 
@@ -228,13 +228,17 @@ class Translation:
             built = clusters.passthrough_cluster()
             return BuildResult(finished(ResourceType.CLUSTER, name, built))
         if name == ORIGINAL:
-            return BuildResult(finished(ResourceType.CLUSTER, name, redirected.original_cluster()))
+            return BuildResult(
+                finished(ResourceType.CLUSTER, name, transparent_listener.original_cluster())
+            )
         if name.startswith(CALL):
-            return BuildResult(finished(ResourceType.CLUSTER, name, redirected.call_cluster(name)))
+            return BuildResult(
+                finished(ResourceType.CLUSTER, name, transparent_listener.call_cluster(name))
+            )
         if inbound := _inbound(name.removesuffix("||"), context.client):
             built = clusters.inbound_cluster(name, inbound)
             if context.client.redirected:
-                built = redirected.inward(built, context.client.redirected)
+                built = transparent_listener.inward(built, context.client.redirected)
             return BuildResult(finished(ResourceType.CLUSTER, name, built))
         if name.startswith(f"{KEYS}|"):
             built = clusters.key_cluster(name, KeyServer.of(name), context.client)
@@ -285,7 +289,7 @@ class Translation:
             built = listeners.proxy_listener(client.proxy, client)
             refers_to = (*_clusters([PASSTHROUGH]), Reference(ResourceType.ROUTES, PROXY))
         elif name == REDIRECTED and client.redirected:
-            built = redirected.redirected_listener(context, client.redirected)
+            built = transparent_listener.redirected_listener(context, client.redirected)
             refers_to = _clusters([ORIGINAL])
         elif inbound := _inbound(name, client):
             built, refers_to = listeners.inbound_listener(context, inbound)
@@ -304,7 +308,7 @@ class Translation:
             about = host.service
             built, refers_to = listeners.outbound_listener(context, name, at, host, parsed.port)
             if client.redirected:
-                built = redirected.unbound(built)
+                built = transparent_listener.unbound(built)
         return context.result(finished(ResourceType.LISTENER, name, built), refers_to, about)
 
     def _target(self, name: str, context: TranslationContext) -> BuildResult:

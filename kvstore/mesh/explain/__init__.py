@@ -5,8 +5,8 @@ It uses the same functions that translate resources for proxies.
 
 from __future__ import annotations
 
-from kvstore.mesh.explain.explaining import Explanation, explain
+from kvstore.mesh.explain.explanation import Explanation, explain
 from kvstore.mesh.explain.findings import ExplainFinding
-from kvstore.mesh.explain.ways import DestinationSummary, RouteSummary
+from kvstore.mesh.explain.routes import DestinationSummary, RouteSummary
 
 __all__ = ("Explanation", "ExplainFinding", "DestinationSummary", "RouteSummary", "explain")

@@ -11,12 +11,13 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from kvstore.mesh.access import Action, AuthorizationPolicy, MutualTls
+from kvstore.mesh.common_types import Labels
 from kvstore.mesh.envoy.backends import Backend
-from kvstore.mesh.envoy.world import TranslationContext, accepts_mutual_tls
+from kvstore.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.mesh.explain.rules import Attributes, Truth, evaluate
 from kvstore.mesh.explain.wording import describe_rule
-from kvstore.mesh.lint.advice import format_list
+from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import DOMAIN, identity_of
 from kvstore.mesh.precedence import (
@@ -26,7 +27,6 @@ from kvstore.mesh.precedence import (
     peer_authentication_of,
 )
 from kvstore.mesh.settings import NO_SETTINGS, MeshSettings
-from kvstore.mesh.shapes import Labels
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.names import ServiceName

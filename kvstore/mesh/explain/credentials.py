@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvstore.mesh.credential_references import backend_references, listener_references
-from kvstore.mesh.envoy.world import GATEWAY, PushContext
+from kvstore.mesh.envoy.push_context import GATEWAY, PushContext
 from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.gateway import Gateway, Server
 from kvstore.mesh.gateway_reports import running_gateways

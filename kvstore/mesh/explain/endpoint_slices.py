@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from kvstore.mesh.endpoint_slices import targets_of
 from kvstore.mesh.envoy.backends import Backend, slice_port
-from kvstore.mesh.envoy.world import TranslationContext
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.explain.findings import ExplainFinding
-from kvstore.mesh.lint.advice import format_list
+from kvstore.mesh.lint.warning import format_list
 
 __all__ = ("slice_findings",)
 

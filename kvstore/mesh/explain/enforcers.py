@@ -8,10 +8,10 @@ from dataclasses import replace
 from typing import Final
 
 from kvstore.mesh.access import MutualTls
-from kvstore.mesh.envoy.askers import Address, GatewaySettings, ListenAddress, XdsClient
 from kvstore.mesh.envoy.backends import Backend, is_address
-from kvstore.mesh.envoy.gateway.entrances import BoundServer, GatewayPort, gateway_ports_of
-from kvstore.mesh.envoy.world import GATEWAY, TranslationContext, is_in_mesh
+from kvstore.mesh.envoy.gateway.ports import BoundServer, GatewayPort, gateway_ports_of
+from kvstore.mesh.envoy.node_metadata import Address, GatewaySettings, ListenAddress, XdsClient
+from kvstore.mesh.envoy.push_context import GATEWAY, TranslationContext, is_in_mesh
 from kvstore.mesh.explain.access import ConnectionAnalysis
 from kvstore.mesh.explain.request import Request
 from kvstore.mesh.explain.rules import Attributes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from kvstore.mesh.lint.advice import format_list
+from kvstore.mesh.lint.warning import format_list
 
 __all__ = ("ExplainFinding", "by_instance")
 

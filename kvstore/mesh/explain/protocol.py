@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.mesh.access import Action
+from kvstore.mesh.common_types import APP_PORTS_KEY, protocol_of
 from kvstore.mesh.envoy.backends import Backend
 from kvstore.mesh.envoy.detection import (
     Detection,
@@ -17,13 +18,12 @@ from kvstore.mesh.envoy.detection import (
     service_port,
     token_obstacle,
 )
-from kvstore.mesh.envoy.world import TranslationContext, is_in_mesh
+from kvstore.mesh.envoy.push_context import TranslationContext, is_in_mesh
 from kvstore.mesh.explain.findings import ExplainFinding
 from kvstore.mesh.explain.rules import Attributes, evaluate
-from kvstore.mesh.lint.advice import format_list
+from kvstore.mesh.lint.warning import format_list
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.protocols import declares_protocol
-from kvstore.mesh.shapes import APP_PORTS_KEY, protocol_of
 from kvstore.mesh.workloads import labels_of
 from kvstore.model.instances import Instance
 

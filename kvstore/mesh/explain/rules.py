@@ -19,8 +19,8 @@ from kvstore.mesh.access import (
     Operation,
     Source,
 )
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.model import Document
-from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("Attributes", "Truth", "claim_values", "evaluate", "matches", "missing_attributes")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 
 from kvstore.mesh.envoy.backends import Backend
-from kvstore.mesh.envoy.world import TranslationContext, is_in_mesh
+from kvstore.mesh.envoy.push_context import TranslationContext, is_in_mesh
 from kvstore.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.mesh.issuers import parse_key_status
 from kvstore.mesh.precedence import request_authentications_of

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvstore.mesh.access import AuthorizationRule, Condition, Operation, Source
+from kvstore.mesh.common_types import ONE_MILLION, Labels, Match, StringMatch
 from kvstore.mesh.endpoint_slices import EndpointSlice
 from kvstore.mesh.entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.mesh.gateway import Gateway
@@ -22,7 +23,6 @@ from kvstore.mesh.routing import (
     VirtualService,
 )
 from kvstore.mesh.settings import MeshSettings
-from kvstore.mesh.shapes import ONE_MILLION, Labels, Match, StringMatch
 from kvstore.mesh.traffic import ConnectionPool, DestinationRule, LoadBalancer, TrafficPolicy
 
 __all__ = (

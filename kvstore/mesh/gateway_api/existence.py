@@ -21,10 +21,10 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from kvstore.mesh.common_types import is_visible
 from kvstore.mesh.names import Host
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import workload_entries_of
-from kvstore.mesh.shapes import is_visible
 from kvstore.model.names import ServiceName
 
 __all__ = ("backend_exists", "not_found_message")

@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.mesh.common_types import ONE_MILLION, Match, StringMatch
 from kvstore.mesh.gateway_api.reference_fields import (
     BACKEND_FIELDS,
     PRECISE_HOSTNAME,
@@ -33,7 +34,7 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     FLAG,
     HEADER,
     PERCENT,
@@ -44,7 +45,6 @@ from kvstore.mesh.schema.leaves import (
     number,
     one_line,
 )
-from kvstore.mesh.shapes import ONE_MILLION, Match, StringMatch
 
 __all__ = ("BACKEND", "GRPC_FILTERS", "HTTP_FILTERS", "Filters", "combine_filters")
 

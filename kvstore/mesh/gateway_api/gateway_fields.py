@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import Protocol
 from kvstore.mesh.gateway import ServerTls, ServerTlsMode
 from kvstore.mesh.gateway_api.reference_fields import (
     HOSTNAME,
@@ -33,8 +34,7 @@ from kvstore.mesh.schema.fields import (
     Message,
     PresentFields,
 )
-from kvstore.mesh.schema.leaves import LABELS, PORT, TEXT, choice
-from kvstore.mesh.shapes import Protocol
+from kvstore.mesh.schema.scalars import LABELS, PORT, TEXT, choice
 
 __all__ = ("CA_REFERENCE", "KUBERNETES_GATEWAY", "LISTENER_SET")
 

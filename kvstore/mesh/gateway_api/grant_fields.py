@@ -23,7 +23,7 @@ from kvstore.mesh.gateway_api.values import (
 )
 from kvstore.mesh.names import Scope
 from kvstore.mesh.schema.fields import Field, FieldError, ListOf, Message, PresentFields, Scalar
-from kvstore.mesh.schema.leaves import NAMESPACE, TEXT, choice, one_line
+from kvstore.mesh.schema.scalars import NAMESPACE, TEXT, choice, one_line
 from kvstore.mesh.traffic import ClientTls, ClientTlsMode
 
 __all__ = ("BACKEND_TLS_POLICY", "GATEWAY_CLASS", "REFERENCE_GRANT")

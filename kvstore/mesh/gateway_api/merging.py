@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import ONE_MILLION, Match, StringMatch
 from kvstore.mesh.gateway_api.grants import Grants
 from kvstore.mesh.gateway_api.values import GROUP, Backend, Grantee, Route, Rule
 from kvstore.mesh.model import AnyDocument, Document, Kind
@@ -27,7 +28,6 @@ from kvstore.mesh.routing import (
     Redirect,
     Target,
 )
-from kvstore.mesh.shapes import ONE_MILLION, Match, StringMatch
 
 __all__ = (
     "Attached",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
 from kvstore.mesh.gateway_api.values import GROUP, Backend, Parent, Referent
 from kvstore.mesh.names import Host, Scope, check_document_name, host_of_service
 from kvstore.mesh.routing import Destination, Headers, Target
@@ -16,7 +16,7 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import NAMESPACE, PORT, TEXT, number
+from kvstore.mesh.schema.scalars import NAMESPACE, PORT, TEXT, number
 from kvstore.model.names import ServiceName, ValidationError, check_label
 
 __all__ = (

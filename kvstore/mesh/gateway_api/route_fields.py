@@ -6,7 +6,8 @@ import re
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.gateway_api.filter_fields import (
     BACKEND,
     GRPC_FILTERS,
@@ -31,7 +32,7 @@ from kvstore.mesh.schema.fields import (
     Scalar,
 )
 from kvstore.mesh.schema.formats import check_regex
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     DURATION_OR_NONE,
     HEADER,
     TEXT,
@@ -39,7 +40,6 @@ from kvstore.mesh.schema.leaves import (
     number,
     one_line,
 )
-from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("GRPC_ROUTE", "HTTP_ROUTE", "TCP_ROUTE", "TLS_ROUTE", "UDP_ROUTE")
 

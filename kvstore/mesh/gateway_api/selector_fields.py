@@ -7,7 +7,7 @@ from typing import Final
 
 from kvstore.mesh.gateway_api.values import Expression, From, Namespaces
 from kvstore.mesh.schema.fields import Field, FieldError, ListOf, MapOf, Message, Scalar
-from kvstore.mesh.schema.leaves import TEXT, choice
+from kvstore.mesh.schema.scalars import TEXT, choice
 
 __all__ = ("namespaces_message",)
 

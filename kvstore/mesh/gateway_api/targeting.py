@@ -21,11 +21,7 @@ from kvstore.mesh.access import (
     Operation,
     RequestAuthentication,
 )
-from kvstore.mesh.gateway import Gateway
-from kvstore.mesh.gateway_selection import serves
-from kvstore.mesh.model import Document
-from kvstore.mesh.names import DocumentName, covers
-from kvstore.mesh.shapes import (
+from kvstore.mesh.common_types import (
     GATEWAY_LABELS,
     GATEWAY_NAME,
     Labels,
@@ -33,6 +29,10 @@ from kvstore.mesh.shapes import (
     StringMatch,
     matches_labels,
 )
+from kvstore.mesh.gateway import Gateway
+from kvstore.mesh.gateway_selection import serves
+from kvstore.mesh.model import Document
+from kvstore.mesh.names import DocumentName, covers
 
 __all__ = ("TargetGateway", "target_gateways", "rules_at", "tokens_at", "tokens_by_host")
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
+from kvstore.mesh.common_types import ONE_MILLION, Labels, Protocol
 from kvstore.mesh.gateway import NO_ANNOTATIONS, GatewayAnnotations, ServerTls, ServerTlsMode
 from kvstore.mesh.names import Host
 from kvstore.mesh.routing import HttpMatch, HttpRoute, Target
-from kvstore.mesh.shapes import ONE_MILLION, Labels, Protocol
 from kvstore.mesh.traffic import ClientTls
 
 __all__ = (

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvstore.mesh.lint.access import check_access
-from kvstore.mesh.lint.advice import LintWarning
 from kvstore.mesh.lint.authorizers import check_authorizers
 from kvstore.mesh.lint.credentials import check_credentials
 from kvstore.mesh.lint.directory import HostDirectory
@@ -20,6 +19,7 @@ from kvstore.mesh.lint.gateway_api import check_gateway_api
 from kvstore.mesh.lint.routes import check_routes
 from kvstore.mesh.lint.rules import check_rules
 from kvstore.mesh.lint.targets import ClientType, unsupported
+from kvstore.mesh.lint.warning import LintWarning
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import DOMAIN, Scope
 from kvstore.mesh.policies import Policies

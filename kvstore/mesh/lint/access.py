@@ -15,15 +15,15 @@ from kvstore.mesh.access import (
     PeerAuthentication,
     RequestAuthentication,
 )
-from kvstore.mesh.lint.advice import LintWarning, describe_label_values
+from kvstore.mesh.common_types import GATEWAY_NAME, Match, protocol_of
+from kvstore.mesh.egress_policy import EgressPolicy
 from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.lint.requests import check_requests
+from kvstore.mesh.lint.warning import LintWarning, describe_label_values
 from kvstore.mesh.model import AnyDocument, Document
 from kvstore.mesh.names import ROOT_NAMESPACE
-from kvstore.mesh.outside import EgressPolicy
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of
-from kvstore.mesh.shapes import GATEWAY_NAME, Match, protocol_of
 from kvstore.model.names import ServiceName
 
 __all__ = ("check_access", "without_keys")

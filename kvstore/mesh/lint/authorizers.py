@@ -6,15 +6,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.mesh.access import Action, AuthorizationPolicy, Operation
+from kvstore.mesh.common_types import Protocol, protocol_of
 from kvstore.mesh.gateway import Server, ServerTlsMode
 from kvstore.mesh.gateway_selection import serves_listeners
-from kvstore.mesh.lint.advice import LintWarning, format_list, unknown_host
 from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.warning import LintWarning, format_list, unknown_host
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import ROOT_NAMESPACE
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.protocols import sends_greeting
-from kvstore.mesh.shapes import Protocol, protocol_of
 
 __all__ = ("check_authorizers",)
 

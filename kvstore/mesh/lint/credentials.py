@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from kvstore.mesh.common_types import CREDENTIALS_LABEL, Protocol
 from kvstore.mesh.credential_references import (
     CredentialReference,
     backend_references,
@@ -15,10 +16,9 @@ from kvstore.mesh.credential_references import (
 from kvstore.mesh.credentials import CredentialUse
 from kvstore.mesh.gateway_reports import REPORT_KEY, RunningGateway, running_gateways
 from kvstore.mesh.gateway_selection import serves_listeners
-from kvstore.mesh.lint.advice import LintWarning, format_list
 from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.warning import LintWarning, format_list
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.shapes import CREDENTIALS_LABEL, Protocol
 
 __all__ = ("check_credentials",)
 

@@ -6,17 +6,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from kvstore.mesh.access import Action
-from kvstore.mesh.envoy.askers import GATEWAY_LABELS
+from kvstore.mesh.common_types import CREDENTIALS_LABEL, Labels, Match, Protocol, matches_labels
+from kvstore.mesh.envoy.node_metadata import GATEWAY_LABELS
 from kvstore.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
 from kvstore.mesh.gateway_selection import DEDICATED_LABEL, serves_listeners
-from kvstore.mesh.lint.advice import LintWarning, format_list
 from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.warning import LintWarning, format_list
 from kvstore.mesh.model import Document, SpecT, qualified_name
 from kvstore.mesh.names import MESH, ROOT_NAMESPACE
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import hosts_of
 from kvstore.mesh.routing import HttpMatch, VirtualService
-from kvstore.mesh.shapes import CREDENTIALS_LABEL, Labels, Match, Protocol, matches_labels
 
 __all__ = (
     "check_gateways",

@@ -6,12 +6,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.mesh.access import AuthorizationPolicy, RequestAuthentication
+from kvstore.mesh.common_types import GATEWAY_NAME, Protocol
 from kvstore.mesh.gateway_api.conditions import PROGRAMMED, ResourceCondition
 from kvstore.mesh.gateway_api.values import KubernetesGateway, ListenerSet, Route
 from kvstore.mesh.gateway_api.wording import failure_of
-from kvstore.mesh.lint.advice import LintWarning, format_list, unknown_host
 from kvstore.mesh.lint.directory import HostDirectory
 from kvstore.mesh.lint.gateway import running_gateways, serving, why_no_credentials, why_unserved
+from kvstore.mesh.lint.warning import LintWarning, format_list, unknown_host
 from kvstore.mesh.model import AnyDocument, Document, by_age, of_kind
 from kvstore.mesh.names import DocumentName
 from kvstore.mesh.policies import Caller, Policies
@@ -22,7 +23,6 @@ from kvstore.mesh.precedence import (
     virtual_service_of,
 )
 from kvstore.mesh.routing import Destination, VirtualService
-from kvstore.mesh.shapes import GATEWAY_NAME, Protocol
 
 __all__ = ("check_gateway_api",)
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvstore.mesh.access import Action, AuthorizationPolicy, AuthorizationRule
-from kvstore.mesh.lint.advice import LintWarning, format_list
+from kvstore.mesh.common_types import Match, StringMatch
+from kvstore.mesh.lint.warning import LintWarning, format_list
 from kvstore.mesh.model import Document
-from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("check_requests",)
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.mesh.lint.advice import LintWarning, format_list, unknown_host
+from kvstore.mesh.common_types import is_visible
 from kvstore.mesh.lint.directory import HostDirectory, KnownHost
+from kvstore.mesh.lint.warning import LintWarning, format_list, unknown_host
 from kvstore.mesh.model import Document, of_kind
 from kvstore.mesh.names import MESH
 from kvstore.mesh.policies import Caller, Policies
 from kvstore.mesh.precedence import destination_rule_of, virtual_service_of
 from kvstore.mesh.routing import Destination, HttpRoute, VirtualService, weighted_targets
-from kvstore.mesh.shapes import is_visible
 
 __all__ = ("check_routes",)
 

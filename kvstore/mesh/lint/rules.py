@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.mesh.access import MutualTls
-from kvstore.mesh.lint.advice import LintWarning, describe_label_values, format_list, unknown_host
+from kvstore.mesh.common_types import matches_labels
 from kvstore.mesh.lint.directory import HostDirectory
+from kvstore.mesh.lint.warning import LintWarning, describe_label_values, format_list, unknown_host
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import covers, host_of_service
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import peer_authentication_of
-from kvstore.mesh.shapes import matches_labels
 from kvstore.mesh.traffic import ClientTlsMode, DestinationRule, Distribution
 from kvstore.mesh.workloads import ServiceView, Workload
 

@@ -9,7 +9,7 @@ from string import punctuation
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
-from kvstore.base.documents import SourceNode, parse_json
+from kvstore.base.strict_yaml import SourceNode, parse_json
 from kvstore.mesh.access import (
     Action,
     AuthorizationPolicy,
@@ -23,6 +23,7 @@ from kvstore.mesh.access import (
     Source,
     TokenHeader,
 )
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.mesh.limits import RULES_MAX, SERVICE_ACCOUNTS_MAX
 from kvstore.mesh.names import Scope, parse_host
@@ -37,7 +38,7 @@ from kvstore.mesh.schema.fields import (
     Scalar,
 )
 from kvstore.mesh.schema.identities import resolve_principal, resolve_trust_domain
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     DURATION,
     FLAG,
     HEADER,
@@ -48,9 +49,8 @@ from kvstore.mesh.schema.leaves import (
     header_name,
     one_line,
 )
-from kvstore.mesh.schema.left_out import FIELDS
 from kvstore.mesh.schema.targets import EXCLUSIVE, TARGETS
-from kvstore.mesh.shapes import Match, StringMatch
+from kvstore.mesh.schema.unsupported import FIELDS
 from kvstore.model.names import ServiceName, check_label
 
 __all__ = (

@@ -8,8 +8,9 @@ import binascii
 from http import HTTPStatus
 from typing import Final
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
 from kvstore.mesh import routing
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.limits import BODY_BYTES_MAX, BODY_BYTES_WARN
 from kvstore.mesh.routing import DEFAULT_RETRY_ON, CorsPolicy, Retries
 from kvstore.mesh.schema.fields import (
@@ -22,7 +23,7 @@ from kvstore.mesh.schema.fields import (
     Scalar,
 )
 from kvstore.mesh.schema.formats import check_regex, check_substitution
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     DURATION,
     DURATION_OR_NONE,
     FLAG,
@@ -37,8 +38,7 @@ from kvstore.mesh.schema.leaves import (
     number,
     suggestion,
 )
-from kvstore.mesh.schema.left_out import FIELDS
-from kvstore.mesh.shapes import Match, StringMatch
+from kvstore.mesh.schema.unsupported import FIELDS
 
 __all__ = ("CORS", "DIRECT_RESPONSE", "FAULT", "REDIRECT", "RETRIES", "REWRITE")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
 from kvstore.mesh.limits import TABLE_SIZE_END
 from kvstore.mesh.schema.fields import (
     Field,
@@ -17,7 +17,7 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     DURATION,
     DURATION_OR_NONE,
     FLAG,
@@ -27,7 +27,7 @@ from kvstore.mesh.schema.leaves import (
     header_name,
     number,
 )
-from kvstore.mesh.schema.left_out import FIELDS
+from kvstore.mesh.schema.unsupported import FIELDS
 from kvstore.mesh.traffic import (
     Balance,
     ConsistentHash,

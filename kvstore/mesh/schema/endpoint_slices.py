@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.mesh.common_types import TLS_MODE
 from kvstore.mesh.endpoint_slices import (
     SERVICE_NAME_LABEL,
     EndpointSlice,
@@ -24,8 +25,7 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import FLAG, LABELS, PORT, TEXT, choice
-from kvstore.mesh.shapes import TLS_MODE
+from kvstore.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, choice
 from kvstore.model.names import check_label
 
 __all__ = ("DISCOVERY", "ENDPOINT_SLICE", "with_labels")

@@ -6,7 +6,8 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Final
 
-from kvstore.base import documents
+from kvstore.base import strict_yaml
+from kvstore.mesh.common_types import TLS_MODE, Protocol, ServicePort, protocol_of
 from kvstore.mesh.entries import Endpoint, KubernetesService, Locality, Resolution, ServiceEntry
 from kvstore.mesh.limits import ENDPOINTS_MAX, ENTRY_HOSTS_MAX
 from kvstore.mesh.names import Host, Scope, parse_host
@@ -20,7 +21,7 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     LABELS,
     PORT,
     TEXT,
@@ -30,8 +31,7 @@ from kvstore.mesh.schema.leaves import (
     number,
     one_line,
 )
-from kvstore.mesh.schema.left_out import FIELDS, IGNORED
-from kvstore.mesh.shapes import TLS_MODE, Protocol, ServicePort, protocol_of
+from kvstore.mesh.schema.unsupported import FIELDS, IGNORED
 from kvstore.model.names import check_label
 
 __all__ = ("APP_PROTOCOL", "TRANSPORT", "KUBERNETES_SERVICE", "SERVICE_ENTRY", "WORKLOAD_ENTRY")
@@ -92,14 +92,14 @@ def _check_ports(ports: tuple[ServicePort, ...]) -> None:
 # ---- endpoints ----------------------------------------------------------------------------------
 
 
-def _locality(node: documents.SourceNode, reader: Reader) -> Locality:
+def _locality(node: strict_yaml.SourceNode, reader: Reader) -> Locality:
     parts = node.text().split("/")
     if len(parts) > len(Locality._fields):
         reader.warn(node, "a locality is region/zone/subzone; extra segments are ignored")
     return Locality(*parts[: len(Locality._fields)])
 
 
-def _address(node: documents.SourceNode, _reader: Reader) -> str:
+def _address(node: strict_yaml.SourceNode, _reader: Reader) -> str:
     text = one_line(node.text())
     if text.startswith("unix://"):
         if not text.removeprefix("unix://").startswith(("/", "@")):
@@ -155,7 +155,7 @@ WORKLOAD_ENTRY: Final = Message(
 # ---- ServiceEntry -------------------------------------------------------------------------------
 
 
-def _host(node: documents.SourceNode, reader: Reader) -> Host:
+def _host(node: strict_yaml.SourceNode, reader: Reader) -> Host:
     """Parses a host. In a ServiceEntry, a two-label name such as `httpbin.org` is not a registry
     service."""
     text = node.text()
@@ -165,7 +165,7 @@ def _host(node: documents.SourceNode, reader: Reader) -> Host:
     return host
 
 
-def _addresses(node: documents.SourceNode, _reader: Reader) -> str:
+def _addresses(node: strict_yaml.SourceNode, _reader: Reader) -> str:
     """Parses an IP address or CIDR range. A range of one address is reduced to that address."""
     text = node.text()
     found = ipaddress.ip_network(text, strict=False)
@@ -313,7 +313,7 @@ SERVICE_ENTRY: Final = Message(
 # ---- Kubernetes Service -------------------------------------------------------------------------
 
 
-def _target(node: documents.SourceNode, _reader: Reader) -> int | str:
+def _target(node: strict_yaml.SourceNode, _reader: Reader) -> int | str:
     if node.is_number:
         found = node.number()
         if not 1 <= found <= 65_535:
@@ -334,7 +334,7 @@ def _service_port(
     return ServicePort(number, name, protocol or protocol_of(name), target, protocol is not None)
 
 
-def _app_protocol(node: documents.SourceNode, _reader: Reader) -> Protocol:
+def _app_protocol(node: strict_yaml.SourceNode, _reader: Reader) -> Protocol:
     """Parses an `appProtocol` such as `http`, `grpc` or `kubernetes.io/h2c`. Unknown protocols are
     treated as TCP."""
     word = node.text().removeprefix("kubernetes.io/").upper()

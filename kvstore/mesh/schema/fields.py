@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from kvstore.base.documents import DocumentError, SourceNode
+from kvstore.base.strict_yaml import DocumentError, SourceNode
 from kvstore.mesh.limits import DOCUMENT_VALUES_MAX, PROBLEMS_MAX
 from kvstore.mesh.names import Scope
 

@@ -8,7 +8,8 @@ import ipaddress
 import re
 from typing import Any, Final
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.mesh.common_types import Protocol
 from kvstore.mesh.gateway import (
     CertificateFiles,
     Gateway,
@@ -28,9 +29,8 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import FLAG, LABELS, PORT, TEXT, choice, one_line
-from kvstore.mesh.schema.left_out import FIELDS
-from kvstore.mesh.shapes import Protocol
+from kvstore.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, choice, one_line
+from kvstore.mesh.schema.unsupported import FIELDS
 from kvstore.model.names import check_label
 
 __all__ = ("GATEWAY",)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.names import DOMAIN
-from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("resolve_trust_domain", "resolve_principal")
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from kvstore.mesh.gateway_api.values import Namespace
 from kvstore.mesh.schema.fields import Field, ListOf, Message
-from kvstore.mesh.schema.leaves import TEXT
+from kvstore.mesh.schema.scalars import TEXT
 
 __all__ = ("KUBERNETES_NAMESPACE",)
 

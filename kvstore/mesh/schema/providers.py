@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.names import Host, parse_host
 from kvstore.mesh.schema.access import pattern, port_number
 from kvstore.mesh.schema.fields import Field, ListOf, MapOf, Message, Reader, Scalar
 from kvstore.mesh.schema.formats import check_format
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     DURATION,
     FLAG,
     TEXT,
@@ -19,7 +20,6 @@ from kvstore.mesh.schema.leaves import (
     one_line,
 )
 from kvstore.mesh.settings import Authorizer, HttpAuthorizer, Provider, RequestBody
-from kvstore.mesh.shapes import Match, StringMatch
 from kvstore.model.names import check_label
 
 __all__ = ("PROVIDERS",)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.routing import (
     Destination,
     HeaderChanges,
@@ -24,7 +25,7 @@ from kvstore.mesh.schema.fields import (
     Scalar,
 )
 from kvstore.mesh.schema.formats import check_format
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     FLAG,
     GATEWAY,
     HEADER,
@@ -41,8 +42,7 @@ from kvstore.mesh.schema.leaves import (
     label,
     number,
 )
-from kvstore.mesh.schema.left_out import FIELDS
-from kvstore.mesh.shapes import Match, StringMatch
+from kvstore.mesh.schema.unsupported import FIELDS
 
 __all__ = (
     "DESTINATION",

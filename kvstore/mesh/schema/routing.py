@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.mesh.common_types import ONE_MILLION, Match
 from kvstore.mesh.names import MESH, DocumentName, Host, covers, parse_host
 from kvstore.mesh.routing import (
     HttpMatch,
@@ -23,16 +24,6 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import (
-    DURATION,
-    GATEWAY,
-    HOST,
-    MILLIONTHS,
-    NAMESPACE,
-    PERCENTAGE,
-    TEXT,
-    export_to,
-)
 from kvstore.mesh.schema.requests import (
     DESTINATION,
     HEADERS,
@@ -43,7 +34,16 @@ from kvstore.mesh.schema.requests import (
     TLS_MATCH,
     check_weights,
 )
-from kvstore.mesh.shapes import ONE_MILLION, Match
+from kvstore.mesh.schema.scalars import (
+    DURATION,
+    GATEWAY,
+    HOST,
+    MILLIONTHS,
+    NAMESPACE,
+    PERCENTAGE,
+    TEXT,
+    export_to,
+)
 
 __all__ = ("VIRTUAL_SERVICE",)
 

@@ -13,7 +13,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.base.documents import SourceNode, node_from_json
+from kvstore.base.strict_yaml import SourceNode, node_from_json
 from kvstore.mesh.envoy.limits import TRUSTED_HOPS_MAX
 from kvstore.mesh.limits import HOST_CHARS_MAX
 from kvstore.mesh.names import ROOT_NAMESPACE
@@ -27,9 +27,9 @@ from kvstore.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import TEXT, number
-from kvstore.mesh.schema.outside import OUTBOUND
 from kvstore.mesh.schema.providers import PROVIDERS
+from kvstore.mesh.schema.scalars import TEXT, number
+from kvstore.mesh.schema.sidecar import OUTBOUND
 from kvstore.mesh.settings import NO_SETTINGS, SETTINGS_NAME, MeshSettings
 
 __all__ = ("INSTALLATION", "ISTIO_OPERATOR", "as_operator", "has_settings")

@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.base.documents import SourceNode
+from kvstore.base.strict_yaml import SourceNode
+from kvstore.mesh.common_types import GATEWAY_NAME, Labels
 from kvstore.mesh.names import check_document_name
 from kvstore.mesh.schema.fields import (
     Field,
@@ -21,8 +22,7 @@ from kvstore.mesh.schema.fields import (
     ReadValue,
     Scalar,
 )
-from kvstore.mesh.schema.leaves import TEXT
-from kvstore.mesh.shapes import GATEWAY_NAME, Labels
+from kvstore.mesh.schema.scalars import TEXT
 
 __all__ = ("EXCLUSIVE", "TARGETS", "with_selector")
 

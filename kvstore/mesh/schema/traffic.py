@@ -9,7 +9,7 @@ from typing import Any, Final
 from kvstore.mesh.names import Scope
 from kvstore.mesh.schema.balancing import LOAD_BALANCER
 from kvstore.mesh.schema.fields import Field, FieldError, ListOf, Message, PresentFields
-from kvstore.mesh.schema.leaves import (
+from kvstore.mesh.schema.scalars import (
     DURATION,
     DURATION_OR_NONE,
     FLAG,
@@ -25,7 +25,7 @@ from kvstore.mesh.schema.leaves import (
     label,
     number,
 )
-from kvstore.mesh.schema.left_out import FIELDS, IGNORED
+from kvstore.mesh.schema.unsupported import FIELDS, IGNORED
 from kvstore.mesh.traffic import (
     ClientTls,
     ClientTlsMode,

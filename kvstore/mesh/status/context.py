@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from kvstore.mesh.gateway_api.conditions import ResourceCondition
 from kvstore.mesh.gateway_api.existence import backend_exists, not_found_message
 from kvstore.mesh.gateway_api.grants import Grants
-from kvstore.mesh.gateway_api.listening import BoundListener
+from kvstore.mesh.gateway_api.listeners import BoundListener
 from kvstore.mesh.gateway_api.values import GatewayClass, KubernetesGateway
 from kvstore.mesh.gateway_reports import RunningGateway, serving
 from kvstore.mesh.model import AnyDocument, Document, Kind, of_kind

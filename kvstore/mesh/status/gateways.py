@@ -10,10 +10,11 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import Protocol
 from kvstore.mesh.credentials import Credential, CredentialUse
 from kvstore.mesh.gateway_api.conditions import ACCEPTED, CONFLICTED, PROGRAMMED, RESOLVED
 from kvstore.mesh.gateway_api.features import FEATURES
-from kvstore.mesh.gateway_api.listening import BoundListener, Unresolved
+from kvstore.mesh.gateway_api.listeners import BoundListener, Unresolved
 from kvstore.mesh.gateway_api.values import GROUP, GatewayClass, KubernetesGateway, ListenerSet
 from kvstore.mesh.gateway_reports import (
     RunningGateway,
@@ -22,7 +23,6 @@ from kvstore.mesh.gateway_reports import (
     credential_error,
 )
 from kvstore.mesh.model import Document
-from kvstore.mesh.shapes import Protocol
 from kvstore.mesh.status.context import (
     FALSE,
     TRUE,

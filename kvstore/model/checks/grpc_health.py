@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from kvstore.base.loading import load
+from kvstore.base.async_import import load
 from kvstore.errors import Code
 from kvstore.model.checks import limits
 

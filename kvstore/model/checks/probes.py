@@ -15,11 +15,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import SplitResult, urljoin
 
-from kvstore.base.loading import load
+from kvstore.base.async_import import load
 from kvstore.base.tls_contexts import new_context, web_context
 from kvstore.model.checks import limits
 from kvstore.model.checks.grpc_health import PROTOCOL, GrpcStatusError, NotGrpcError, check_health
-from kvstore.model.checks.reach import TargetError, TargetPolicy
 from kvstore.model.checks.spec import (
     BadCheckError,
     Check,
@@ -32,7 +31,8 @@ from kvstore.model.checks.spec import (
     host_and_port,
     split_url,
 )
-from kvstore.model.checks.tally import ProbeResult, ProbeVerdict, truncate_output
+from kvstore.model.checks.target_policy import TargetError, TargetPolicy
+from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict, truncate_output
 
 __all__ = ("Prober", "Target", "one_line", "run_command", "ttl_result")
 

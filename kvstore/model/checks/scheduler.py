@@ -11,7 +11,7 @@ from typing import Protocol
 from kvstore.model.checks import limits
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
-from kvstore.model.checks.tally import ProbeResult, ThresholdState, next_delay_s
+from kvstore.model.checks.thresholds import ProbeResult, ThresholdState, next_delay_s
 
 __all__ = ("ProbeRunner", "Scheduler", "ResultCallback")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from kvstore.store.machine.tables import TOMBSTONE_MARK
+from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 
 __all__ = (
     "AUTH",

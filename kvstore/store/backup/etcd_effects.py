@@ -18,8 +18,8 @@ from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.backup import buckets
 from kvstore.store.backup.reading import BoltFile
-from kvstore.store.machine.limits import LEASE_TTL_MAX_S
-from kvstore.store.machine.tables import TOMBSTONE_MARK
+from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
+from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 
 __all__ = ("missing_writes",)
 

@@ -19,12 +19,12 @@ import msgpack
 from kvstore.pb import auth_pb2, etcd_files_pb2
 from kvstore.store.backup import buckets
 from kvstore.store.backup.writing import Bucket, Record, in_memory
-from kvstore.store.machine.auth.state import AuthState
-from kvstore.store.machine.draft import AppliedState
-from kvstore.store.machine.leases import load_leases
-from kvstore.store.machine.membership import conf_state
-from kvstore.store.machine.meta import load_carried, load_state, load_sweep
-from kvstore.store.machine.tables import JOURNAL, REVISIONS, lease_id
+from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.leases import load_leases
+from kvstore.store.statemachine.membership import conf_state
+from kvstore.store.statemachine.meta import load_carried, load_state, load_sweep
+from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, lease_id
+from kvstore.store.statemachine.write_txn import AppliedState
 from kvstore.store.storage.store import ReadTxn
 
 __all__ = ("JOURNAL_CHUNK_RECORDS", "exported_buckets")

@@ -18,11 +18,10 @@ from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.store.backup import buckets
 from kvstore.store.backup.exporting import JOURNAL_CHUNK_RECORDS
 from kvstore.store.backup.reading import BoltFile
-from kvstore.store.machine.auth.state import AuthState, Permission, Role, User
-from kvstore.store.machine.draft import Lease
-from kvstore.store.machine.features import AUTH, KNOWN
-from kvstore.store.machine.leases import put_lease
-from kvstore.store.machine.meta import (
+from kvstore.store.statemachine.auth.state import AuthState, Permission, Role, User
+from kvstore.store.statemachine.features import AUTH, KNOWN
+from kvstore.store.statemachine.leases import put_lease
+from kvstore.store.statemachine.meta import (
     NEVER_COMPACTED,
     SweepState,
     load_state,
@@ -30,7 +29,7 @@ from kvstore.store.machine.meta import (
     save_state,
     save_sweep,
 )
-from kvstore.store.machine.tables import (
+from kvstore.store.statemachine.tables import (
     JOURNAL,
     KEYS,
     LEASE_KEYS,
@@ -43,6 +42,7 @@ from kvstore.store.machine.tables import (
     stamp_of,
     version_record,
 )
+from kvstore.store.statemachine.write_txn import Lease
 from kvstore.store.storage.errors import SnapshotCorruptError
 from kvstore.store.storage.store import ReadTxn, Store, WriteTxn
 

@@ -11,7 +11,7 @@ from google_crc32c import extend
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup import buckets
 from kvstore.store.backup.reading import BoltFile
-from kvstore.store.machine.tables import TOMBSTONE_MARK
+from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 from kvstore.store.storage.errors import SnapshotCorruptError
 
 __all__ = ("Summary", "summary")

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvstore.store.machine.membership import Member
+    from kvstore.store.statemachine.membership import Member
 
 __all__ = (
     "ConfigurationError",

@@ -1,4 +1,4 @@
-"""Enables features once every member supports them (see `kvstore.store.machine.features`).
+"""Enables features once every member supports them (see `kvstore.store.statemachine.features`).
 
 The leader enables some features as soon as possible. Others are enabled when a client first needs
 them.
@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.store.machine import ApplyResult, StateMachine
-from kvstore.store.machine.command import CommandKind
-from kvstore.store.machine.features import HEALTH_RESERVE, KNOWN, ON_DEMAND, features_payload
-from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
-from kvstore.store.node.member_calls import MALFORMED_RESPONSE, PeerRpcClient
+from kvstore.store.node.peer_rpc import MALFORMED_RESPONSE, PeerRpcClient
+from kvstore.store.statemachine import ApplyResult, StateMachine
+from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.features import HEALTH_RESERVE, KNOWN, ON_DEMAND, features_payload
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 
 __all__ = ("FeatureNegotiator",)
 

@@ -1,9 +1,9 @@
 """HashKV: the hash of the history up to a revision, which survives a compaction at that revision.
 
-To retain such a hash, every member must read its whole store (see `kvstore.store.machine.hashing`),
-and only clients that requested the hash earlier can notice whether it was retained. Members
-therefore notify each other of requested revisions before responding, and the hash is retained only
-for a compaction at one of those revisions.
+To retain such a hash, every member must read its whole store (see
+`kvstore.store.statemachine.hashing`), and only clients that requested the hash earlier can notice
+whether it was retained. Members therefore notify each other of requested revisions before
+responding, and the hash is retained only for a compaction at one of those revisions.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Any, Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import CompactionRequest
-from kvstore.store.machine import StateView
-from kvstore.store.machine.compaction import keep_hash
-from kvstore.store.node.answers import HashResult
 from kvstore.store.node.limits import HASH_NOTICE_TIMEOUT_S, MAX_HASHES_REQUESTED
-from kvstore.store.node.member_calls import PeerRpcClient, integer_of
+from kvstore.store.node.peer_rpc import PeerRpcClient, integer_of
+from kvstore.store.node.results import HashResult
+from kvstore.store.statemachine import StateView
+from kvstore.store.statemachine.compaction import keep_hash
 
 __all__ = ("HistoryHashes",)
 

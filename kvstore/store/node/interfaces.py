@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import Protocol, TypeVar
 
 from kvstore.errors import EtcdError
-from kvstore.store.machine import ApplyResult, Principal, StateMachine
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.member_calls import PeerRpcClient
+from kvstore.store.node.peer_rpc import PeerRpcClient
 from kvstore.store.node.read_queue import Caller, Reading
+from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
 
 __all__ = ("ClusterMember", "Proposer", "ServingReader", "StateReader")
 

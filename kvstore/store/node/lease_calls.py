@@ -12,16 +12,13 @@ from typing import Any
 
 from kvstore import errors
 from kvstore.errors import EtcdError
-from kvstore.store.machine import Job, StateView
-from kvstore.store.machine.features import AUTH
-from kvstore.store.node.answers import LeaseTimes
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.interfaces import ServingReader
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.member_calls import (
+from kvstore.store.node.peer_rpc import (
     MALFORMED_RESPONSE,
     RENEW,
     RENEW_PERMITTED,
@@ -30,6 +27,9 @@ from kvstore.store.node.member_calls import (
     integer_and_flag_of,
     integers_of,
 )
+from kvstore.store.node.results import LeaseTimes
+from kvstore.store.statemachine import Job, StateView
+from kvstore.store.statemachine.features import AUTH
 
 __all__ = ("LeaseCalls",)
 

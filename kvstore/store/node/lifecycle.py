@@ -17,12 +17,11 @@ from typing import Any
 
 from kvstore.base import faults
 from kvstore.base.metrics import Metrics
-from kvstore.store.machine import Member, StateMachine, StateView
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import OpenedMember, open_member
+from kvstore.store.node.data.empty_start import GENESIS
 from kvstore.store.node.data.first_member import ConflictMarker
-from kvstore.store.node.data.founding import GENESIS
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
@@ -37,9 +36,9 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.member_calls import Handler, PeerRpcClient, serve_call
 from kvstore.store.node.member_hooks import Overlay
 from kvstore.store.node.peer_history import PeerHistoryCheck
+from kvstore.store.node.peer_rpc import Handler, PeerRpcClient, serve_call
 from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.threads import Report, Worker
 from kvstore.store.node.timing import Timing
@@ -50,6 +49,7 @@ from kvstore.store.node.transport import (
     PeerNetwork,
     undecided,
 )
+from kvstore.store.statemachine import Member, StateMachine, StateView
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store
 from kvstore.store.watch.hub import WatchHub

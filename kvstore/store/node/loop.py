@@ -21,8 +21,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 
 from kvstore.base.metrics import Metrics
-from kvstore.store.machine.command import UnknownCommandError
 from kvstore.store.node.commit_notices import CommitNotifier
+from kvstore.store.node.deferred_replication import DeferredSender
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.limits import (
     APPLY_DELAY_S,
@@ -32,7 +32,7 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.member import MemberCore, Work
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.thrift import DeferredSender
+from kvstore.store.statemachine.command import UnknownCommandError
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.wal import Wal, WalBatch
 from raft.messages import Append, AppendReply, CommitNotice, Message

@@ -14,20 +14,20 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import MEMBER
-from kvstore.store.machine.command import CommandKind, member_attributes_payload
-from kvstore.store.node.admission import JoinChecker
-from kvstore.store.node.comparing import CorruptionChecker
+from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.features import FeatureNegotiator
-from kvstore.store.node.following import LearnerRelay
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.join_check import JoinChecker
+from kvstore.store.node.learner_relay import LearnerRelay
 from kvstore.store.node.learner_staleness import LearnerStaleness
 from kvstore.store.node.limits import (
     PUBLISH_RETRY_S,
     REVISION_COMPACTION_CHECK_S,
     VERSION_CHECK_S,
 )
-from kvstore.store.node.member_news import MembershipPropagation
+from kvstore.store.node.membership_propagation import MembershipPropagation
+from kvstore.store.statemachine import MEMBER
+from kvstore.store.statemachine.command import CommandKind, member_attributes_payload
 from kvstore.store.watch.hub import WatchHub
 
 if TYPE_CHECKING:

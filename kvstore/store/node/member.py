@@ -17,7 +17,7 @@ Rules:
 2. At most one WAL write is in flight, and entries that arrive meanwhile form the next one. On the
    leader, client writes wait for it too, so each WAL write yields one append per follower.
 3. Only the proposing member responds to an entry, once it has applied it. (After a slow entry, some
-   responses are sent on commit; see `early_answers`.)
+   responses are sent on commit; see `early_responses`.)
 4. The commit index is persisted with the next entries, not on its own, unless it covers a
    membership change. After a crash, the store's applied index is more recent anyway.
 5. The state and the applied index change in one transaction. Raft is notified only afterwards.
@@ -41,10 +41,7 @@ from kvstore.errors import (
     TOO_MANY_REQUESTS,
     EtcdError,
 )
-from kvstore.store.machine import MEMBER, ApplyResult, Principal, StateMachine
-from kvstore.store.machine.command import CommandKind, encode, encode_as, expiry_payload
-from kvstore.store.machine.features import AUTH
-from kvstore.store.node.applying import Applier
+from kvstore.store.node.applier import Applier
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.lease_clock import LeaseClock
 from kvstore.store.node.lease_deadlines import Lessor
@@ -56,6 +53,9 @@ from kvstore.store.node.read_index import ReadRounds
 from kvstore.store.node.read_queue import Read, ReadJobs
 from kvstore.store.node.timing import Timing, timeout_error
 from kvstore.store.node.work import Work
+from kvstore.store.statemachine import MEMBER, ApplyResult, Principal, StateMachine
+from kvstore.store.statemachine.command import CommandKind, encode, encode_as, expiry_payload
+from kvstore.store.statemachine.features import AUTH
 from kvstore.store.storage.wal import WalBatch
 from kvstore.store.watch.hub import WatchHub
 from raft.errors import ConfChangeRefused, DropReason, ProposalDropped

@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import MEMBER, ApplyResult, Member
-from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.limits import CONF_CHANGE_RETRY_S
-from kvstore.store.node.member_calls import PROMOTE, integer_of
 from kvstore.store.node.member_checks import (
     MembershipValidator,
     conf_change,
     learner_ready,
     member_id_of,
 )
-from kvstore.store.node.member_news import MembershipPropagation
+from kvstore.store.node.membership_propagation import MembershipPropagation
+from kvstore.store.node.peer_rpc import PROMOTE, integer_of
+from kvstore.store.statemachine import MEMBER, ApplyResult, Member
+from kvstore.store.statemachine.command import CommandKind
 from raft.types import ConfChange, ConfChangeKind, Role
 
 if TYPE_CHECKING:

@@ -1,9 +1,9 @@
 """Validates membership changes before they are proposed.
 
-Every member checks a change again, deterministically, when it is applied (`machine.membership`).
-The checks here depend on runtime state: how many members have ever started, how many are connected,
-and whether a learner has caught up. They reject changes that would leave too few started members
-for a quorum.
+Every member checks a change again, deterministically, when it is applied
+(`statemachine.membership`). The checks here depend on runtime state: how many members have ever
+started, how many are connected, and whether a learner has caught up. They reject changes that would
+leave too few started members for a quorum.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from kvstore import errors
-from kvstore.store.machine.membership import ConfContext, Member
 from kvstore.store.node.limits import HEALTHY_CONNECTION_S, LEARNER_READY_PERCENT
+from kvstore.store.statemachine.membership import ConfContext, Member
 from raft.types import ConfChange, ConfChangeKind
 
 __all__ = (

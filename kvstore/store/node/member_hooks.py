@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from kvstore.store.machine import Change
+from kvstore.store.statemachine import Change
 
 __all__ = ("Overlay",)
 

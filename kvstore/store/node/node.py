@@ -18,21 +18,6 @@ from kvstore import errors
 from kvstore.base.metrics import FastHistogram, Metrics
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import MEMBER, ApplyResult, Job, Principal, StateMachine, StateView
-from kvstore.store.machine.batch import largest, with_final_ttls
-from kvstore.store.machine.command import BatchItem, CommandKind, batch_payload
-from kvstore.store.machine.leases import with_final_ttl
-from kvstore.store.machine.membership import Member
-from kvstore.store.machine.quota import batch_cost
-from kvstore.store.node.answers import (
-    BatchResult,
-    HashResult,
-    LeaseTimes,
-    NodeStatus,
-    ReadResult,
-    decode_batch_result,
-    encode_header,
-)
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack, Warn
@@ -43,16 +28,31 @@ from kvstore.store.node.lease_calls import LeaseCalls
 from kvstore.store.node.lifecycle import MemberRuntime, launch
 from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
 from kvstore.store.node.maintenance import BackgroundTasks
-from kvstore.store.node.member_calls import Handler, PeerRpcClient
 from kvstore.store.node.member_changes import MemberChanges
 from kvstore.store.node.member_hooks import Overlay
+from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
 from kvstore.store.node.pending_renewals import PendingRenewals
 from kvstore.store.node.range_responses import LargeResponses
 from kvstore.store.node.range_streams import range_chunks
 from kvstore.store.node.read_queue import Caller, Read, Reading
+from kvstore.store.node.results import (
+    BatchResult,
+    HashResult,
+    LeaseTimes,
+    NodeStatus,
+    ReadResult,
+    decode_batch_result,
+    encode_header,
+)
 from kvstore.store.node.status import KeyCount, status_of
 from kvstore.store.node.transport import PeerNetwork
 from kvstore.store.node.users import Users
+from kvstore.store.statemachine import MEMBER, ApplyResult, Job, Principal, StateMachine, StateView
+from kvstore.store.statemachine.batch import largest, with_final_ttls
+from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
+from kvstore.store.statemachine.leases import with_final_ttl
+from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.quota import batch_cost
 from kvstore.store.watch.hub import WatchHub
 
 __all__ = ("CommandKind", "Node")

@@ -20,8 +20,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
+from kvstore.store.node.data.empty_start import has_run
 from kvstore.store.node.data.first_member import ConflictMarker, fetch_from_peer
-from kvstore.store.node.data.founding import has_run
 from kvstore.store.node.data.interfaces import RaftMember
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.member_checks import cluster_id_of

@@ -17,14 +17,14 @@ from functools import partial
 from typing import Any, Final
 
 from kvstore.errors import EtcdError, detach
-from kvstore.store.machine import Principal
-from kvstore.store.machine.auth.asker import unpack
-from kvstore.store.machine.command import CommandError
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.lease_calls import LeaseCalls
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
-from kvstore.store.node.member_calls import MALFORMED_REQUEST, PeerRpcClient, integers_of
+from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, PeerRpcClient, integers_of
 from kvstore.store.node.users import Users
+from kvstore.store.statemachine import Principal
+from kvstore.store.statemachine.auth.principal import unpack
+from kvstore.store.statemachine.command import CommandError
 
 __all__ = ("PendingRenewals",)
 

@@ -25,7 +25,6 @@ from collections.abc import Container
 from typing import Final, NamedTuple
 
 from kvstore.errors import PROPOSAL_DROPPED
-from kvstore.store.machine import ApplyResult
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.limits import (
     BACKLOG_TIMEOUT_FRACTION,
@@ -35,6 +34,7 @@ from kvstore.store.node.limits import (
     MAX_QUEUED_WRITES,
     PROPOSE_CHUNK_BYTES,
 )
+from kvstore.store.statemachine import ApplyResult
 
 __all__ = ("Pending", "Proposals", "RequestIds")
 

@@ -6,15 +6,15 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import Job, StateView
-from kvstore.store.machine.ranges import RangeResult
-from kvstore.store.machine.wire import varint
 from kvstore.store.node.interfaces import StateReader
 from kvstore.store.node.limits import (
     FIRST_STREAM_CHUNK_KEYS,
     MAX_STREAM_CHUNK_KEYS,
 )
 from kvstore.store.node.read_queue import Caller
+from kvstore.store.statemachine import Job, StateView
+from kvstore.store.statemachine.ranges import RangeResult
+from kvstore.store.statemachine.wire import varint
 
 __all__ = ("range_chunks",)
 

@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from kvstore.errors import TIMEOUT, TOO_MANY_REQUESTS, EtcdError, detach
-from kvstore.store.machine import Job, Principal, StateMachine, StateView
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.limits import (
     MAX_PINNED_VIEWS,
@@ -26,6 +25,7 @@ from kvstore.store.node.limits import (
     READ_PIN_LIMIT_S,
     SLICE_S,
 )
+from kvstore.store.statemachine import Job, Principal, StateMachine, StateView
 
 __all__ = ("Caller", "Read", "ReadJobs", "Reading")
 

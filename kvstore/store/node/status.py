@@ -9,13 +9,13 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.names import alarm_name
-from kvstore.store.machine import StateMachine
-from kvstore.store.machine.quota import DEFAULT_QUOTA_BYTES
-from kvstore.store.node.answers import NodeStatus, ReadResult
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.maintenance import CLUSTER_VERSION
+from kvstore.store.node.results import NodeStatus, ReadResult
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 from raft.types import Role
 
 __all__ = ("KeyCount", "raft_status", "status_of")

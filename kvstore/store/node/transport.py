@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from kvstore.base.metrics import Metrics
-from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.statemachine import Member
 from raft.messages import InstallSnapshot, Message
 from raft.types import SnapshotMeta
 

@@ -7,7 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 
 from kvstore.errors import EtcdError, detach
-from kvstore.store.machine import (
+from kvstore.store.node.interfaces import Proposer, StateReader
+from kvstore.store.node.lifecycle import MemberRuntime
+from kvstore.store.statemachine import (
     MEMBER,
     AuthMethod,
     AuthState,
@@ -17,18 +19,16 @@ from kvstore.store.machine import (
     StateView,
     UserPermissions,
 )
-from kvstore.store.machine.auth.changes import (
+from kvstore.store.statemachine.auth.changes import (
     AuthChange,
     apply_change,
     change_payload,
     normalize_hash,
 )
-from kvstore.store.machine.auth.state import ROOT, Permission, Token, User
-from kvstore.store.machine.command import CommandKind, login_payload
-from kvstore.store.machine.features import AUTH
-from kvstore.store.machine.limits import SLICE_VALUES
-from kvstore.store.node.interfaces import Proposer, StateReader
-from kvstore.store.node.lifecycle import MemberRuntime
+from kvstore.store.statemachine.auth.state import ROOT, Permission, Token, User
+from kvstore.store.statemachine.command import CommandKind, login_payload
+from kvstore.store.statemachine.features import AUTH
+from kvstore.store.statemachine.limits import SLICE_VALUES
 
 __all__ = (
     "MEMBER",

@@ -19,8 +19,8 @@ from kvstore.base.metrics import Metrics
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, PeerRejectedError
-from kvstore.store.peers.dialling import Dialer, OutboundConnection
-from kvstore.store.peers.lane import Channel
+from kvstore.store.peers.channel import Channel
+from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.limits import (
     CALLS_PENDING_MAX,
     FIRST_MEMBER_RECONNECT_S,

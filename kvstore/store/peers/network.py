@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.security.settings import TlsWrapper
-from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.threads import ThreadWorker
 from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember
@@ -35,7 +34,7 @@ from kvstore.store.peers.address import (
     SnapshotRejectedError,
 )
 from kvstore.store.peers.connection import FramedConnection
-from kvstore.store.peers.dialling import Dialer
+from kvstore.store.peers.dialer import Dialer
 from kvstore.store.peers.limits import (
     FRAME_BYTES_MAX,
     QUERY_TIMEOUT_S,
@@ -61,6 +60,7 @@ from kvstore.store.peers.wire import (
     frame,
     read_cluster,
 )
+from kvstore.store.statemachine import Member
 from kvstore.store.storage.disk import OsDisk
 from raft.messages import InstallSnapshot, Message
 

@@ -13,12 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvstore.base import faults
-from kvstore.base.entrances import ConnectionListener
+from kvstore.base.listeners import ConnectionListener
 from kvstore.base.metrics import FastCounter
 from kvstore.base.sockets import bind_name, bind_unix
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import TlsWrapper
-from kvstore.store.machine import Member
 from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, Address
 from kvstore.store.peers.connection import FramedConnection
@@ -47,6 +46,7 @@ from kvstore.store.peers.wire import (
     read_hello,
     read_requester_id,
 )
+from kvstore.store.statemachine import Member
 from raft.messages import Message, from_wire
 
 if TYPE_CHECKING:

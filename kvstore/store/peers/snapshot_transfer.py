@@ -24,7 +24,7 @@ from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import no_preparation
 from kvstore.store.peers.address import SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
-from kvstore.store.peers.dialling import Dialer, OutboundConnection
+from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.limits import (
     CHUNK_BYTES,
     CHUNKS_UNWRITTEN_BYTES_MAX,

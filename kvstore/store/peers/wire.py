@@ -31,9 +31,9 @@ from typing import Any, Final, NamedTuple
 import google_crc32c
 import msgpack
 
-from kvstore.store.machine import Member
 from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.peers.limits import FRAME_BYTES_MAX
+from kvstore.store.statemachine import Member
 from raft.messages import Append, Message, to_wire
 from raft.types import Entry
 

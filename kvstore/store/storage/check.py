@@ -21,6 +21,7 @@ import google_crc32c
 import lmdb
 import msgpack
 
+from kvstore.store.storage.checksummed import CRC_BYTES, RESIDUE, table_seed
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import (
     DiskError,
@@ -41,7 +42,6 @@ from kvstore.store.storage.lmdb_engine import (
 from kvstore.store.storage.lmdb_store import truncation_error
 from kvstore.store.storage.long_keys import ID_BYTES, NODES
 from kvstore.store.storage.page_cache import cache_id
-from kvstore.store.storage.sealed import CRC_BYTES, RESIDUE, table_seed
 from kvstore.store.storage.snapshot import snapshots, verify
 from kvstore.store.storage.wal_scan import scan_log
 

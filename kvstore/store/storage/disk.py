@@ -27,12 +27,12 @@ from threading import Event
 from typing import Final, Protocol
 
 from kvstore.store.storage.errors import CopyCanceledError, DiskError
+from kvstore.store.storage.io_throttle import sleep_after
 from kvstore.store.storage.limits import (
     THROTTLED_FREE_BYTES,
     THROTTLED_READ_BYTES,
     THROTTLED_WRITE_BYTES,
 )
-from kvstore.store.storage.pace import sleep_after
 
 __all__ = ("Disk", "File", "ThrottledDisk", "ThrottledFile", "OsDisk", "OsFile", "make_directory")
 

@@ -18,6 +18,7 @@ from typing import Final, NoReturn, cast
 
 import lmdb
 
+from kvstore.store.storage.checksummed import table_seed
 from kvstore.store.storage.errors import (
     CopyCanceledError,
     StorageError,
@@ -36,8 +37,7 @@ from kvstore.store.storage.lmdb_engine import engine_version, open_file, table_n
 from kvstore.store.storage.lmdb_image import LmdbImage
 from kvstore.store.storage.lmdb_txn import LmdbLongTxn, LmdbReadTxn, LmdbTable, LmdbWriteTxn
 from kvstore.store.storage.page_cache import WriteBack
-from kvstore.store.storage.pages_ahead import Preallocator
-from kvstore.store.storage.sealed import table_seed
+from kvstore.store.storage.preallocation import Preallocator
 from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 
 __all__ = ("LmdbStore", "truncation_error", "tail_name")

@@ -16,11 +16,11 @@ from typing import Any, Final, NoReturn
 import google_crc32c
 import lmdb
 
+from kvstore.store.storage.checksummed import CRC_BYTES, RESIDUE, append_checksum, crc_reset_bytes
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import KEY_BYTES_MAX
 from kvstore.store.storage.long_keys import LongKeys, pointer_of
-from kvstore.store.storage.sealed import CRC_BYTES, RESIDUE, append_checksum, crc_reset_bytes
 
 __all__ = ("LmdbLongTxn", "LmdbReadTxn", "LmdbTable", "LmdbWriteTxn")
 

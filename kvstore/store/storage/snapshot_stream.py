@@ -14,8 +14,8 @@ from typing import Protocol
 
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
+from kvstore.store.storage.io_throttle import ChunkThrottle
 from kvstore.store.storage.limits import THROTTLED_READ_BYTES
-from kvstore.store.storage.pace import ChunkThrottle
 
 __all__ = ("Image", "SnapshotStream")
 

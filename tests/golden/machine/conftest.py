@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.store import Store
-from tests.unit.store.machine.stores import KINDS, open_store
+from tests.unit.store.statemachine.stores import KINDS, open_store
 
 
 @pytest.fixture(params=KINDS)

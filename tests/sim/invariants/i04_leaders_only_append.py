@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raft.types import Entry, Role
 from tests.sim.observer import Invariant
-from tests.sim.tracking.inside import entry_at, log_of, newest_entry
+from tests.sim.tracking.internals import entry_at, log_of, newest_entry
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

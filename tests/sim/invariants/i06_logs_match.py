@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.inside import log_of
+from tests.sim.tracking.internals import log_of
 from tests.sim.tracking.tails import LogTails
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from raft.types import Role
 from tests.sim.observer import Invariant
-from tests.sim.tracking.inside import log_of
-from tests.sim.tracking.witness import committed_log_of
+from tests.sim.tracking.committed_log import committed_log_of
+from tests.sim.tracking.internals import log_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from raft.messages import AppendReply, Message
 from raft.types import ConfState, Role
-from tests.sim.invariants.i10_majorities_meet import majority
+from tests.sim.invariants.i10_quorums_intersect import majority
 from tests.sim.observer import Invariant
-from tests.sim.tracking.inside import progress_of
+from tests.sim.tracking.internals import progress_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.sim.observer import Invariant
 from tests.sim.tracking.durable import durable_logs
-from tests.sim.tracking.inside import log_of, purged_index, snapshot_indexes, state_of
+from tests.sim.tracking.internals import log_of, purged_index, snapshot_indexes, state_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

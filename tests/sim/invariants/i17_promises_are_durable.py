@@ -25,7 +25,7 @@ from tests.sim.observer import Invariant
 from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 

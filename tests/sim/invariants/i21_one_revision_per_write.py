@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.store.machine.command import CommandKind
+from kvstore.store.statemachine.command import CommandKind
 from raft.types import Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import AppliedEntry, canonical_history_of
+from tests.sim.tracking.canonical_history import AppliedEntry, canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 

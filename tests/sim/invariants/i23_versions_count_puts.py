@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.store.machine.results import DELETE, Change
+from kvstore.store.statemachine.results import DELETE, Change
 from raft.types import Entry
 from tests.linear.history import KV
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canonical_history_of, kv_of
+from tests.sim.tracking.canonical_history import canonical_history_of, kv_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 

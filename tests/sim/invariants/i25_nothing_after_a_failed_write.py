@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raft.messages import Message
 from tests.sim.observer import Invariant
 from tests.sim.tracking.durable import durable_logs
-from tests.sim.tracking.inside import loop_is_running
+from tests.sim.tracking.internals import loop_is_running
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.pb.rpc_pb2 import CORRUPT
 from tests.sim.observer import Invariant
-from tests.sim.tracking.reading import kv_hash, running
+from tests.sim.tracking.store_reads import kv_hash, running
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

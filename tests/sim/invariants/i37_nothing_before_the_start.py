@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import Event, WatchRecord, WatchResponse
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canonical_history_of
-from tests.sim.tracking.watching import name_of
+from tests.sim.tracking.canonical_history import canonical_history_of
+from tests.sim.tracking.watch_progress import name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World

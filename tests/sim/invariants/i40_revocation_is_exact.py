@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.store.machine.command import CommandKind
+from kvstore.store.statemachine.command import CommandKind
 from raft.types import Entry
-from tests.sim.invariants.i30_all_or_nothing import difference
+from tests.sim.invariants.i30_atomic_transactions import difference
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.canonical_history import canonical_history_of
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import Compare, Operation, Outcome, Put, Txn
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.canonical_history import canonical_history_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 from raft.messages import AppendReply, Message, VoteReply
 from raft.types import ConfChangeKind, Entry
 from tests.sim.observer import Invariant
-from tests.sim.tracking.inside import is_up
+from tests.sim.tracking.internals import is_up
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 

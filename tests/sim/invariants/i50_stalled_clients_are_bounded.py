@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.store.watch import limits
 from tests.sim.observer import Invariant
-from tests.sim.tracking.inside import streams_of
+from tests.sim.tracking.internals import streams_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

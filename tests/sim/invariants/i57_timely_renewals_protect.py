@@ -10,14 +10,14 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
-from kvstore.store.machine.command import CommandKind
+from kvstore.store.statemachine.command import CommandKind
 from raft.types import Entry, Role
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canonical_history_of
-from tests.sim.tracking.inside import command_in
+from tests.sim.tracking.canonical_history import canonical_history_of
+from tests.sim.tracking.internals import command_in
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
 

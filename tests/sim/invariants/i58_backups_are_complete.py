@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from tests.linear.history import Operation, Outcome
 from tests.linear.revision_check import writes
 from tests.sim.observer import Invariant
-from tests.sim.tracking.canon import canonical_history_of
+from tests.sim.tracking.canonical_history import canonical_history_of
 
 if TYPE_CHECKING:
     from tests.sim.backups import Backup

@@ -24,8 +24,8 @@ from kvstore.store.storage.wal_format import (
     decode_header,
 )
 from raft.types import HardState
-from tests.sim.tracking.inside import durable_log, wal_writer
-from tests.sim.tracking.shelf import shared
+from tests.sim.tracking.internals import durable_log, wal_writer
+from tests.sim.tracking.singletons import shared
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

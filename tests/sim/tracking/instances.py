@@ -11,14 +11,19 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.store.machine.command import BatchItem, CommandKind, read_batch
-from kvstore.store.machine.results import DELETE, Change
-from tests.sim.tracking.canon import CanonicalHistory, EntryOutcome, canonical_history_of, kv_of
-from tests.sim.tracking.inside import command_in
-from tests.sim.tracking.shelf import shared
+from kvstore.store.statemachine.command import BatchItem, CommandKind, read_batch
+from kvstore.store.statemachine.results import DELETE, Change
+from tests.sim.tracking.canonical_history import (
+    CanonicalHistory,
+    EntryOutcome,
+    canonical_history_of,
+    kv_of,
+)
+from tests.sim.tracking.internals import command_in
+from tests.sim.tracking.singletons import shared
 
 if TYPE_CHECKING:
-    from kvstore.store.machine import ApplyResult
+    from kvstore.store.statemachine import ApplyResult
     from raft.types import Entry
     from tests.linear.history import KV
     from tests.sim.process import Process

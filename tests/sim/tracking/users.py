@@ -15,11 +15,11 @@ import msgpack
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import auth_pb2, rpc_pb2
-from kvstore.store.machine.auth.asker import AuthMethod, Principal
-from kvstore.store.machine.auth.changes import AuthChange
-from kvstore.store.machine.command import BatchAction, BatchItem, Command, CommandKind
-from tests.sim.badges import RequiredAccess
-from tests.unit.store.machine.model import Model
+from kvstore.store.statemachine.auth.changes import AuthChange
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
+from kvstore.store.statemachine.command import BatchAction, BatchItem, Command, CommandKind
+from tests.sim.credentials import RequiredAccess
+from tests.unit.store.statemachine.model import Model
 
 __all__ = ("AuthState", "User", "AuthHistory", "authorization_error")
 

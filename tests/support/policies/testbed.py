@@ -14,9 +14,9 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from kvstore.client import Client, mesh
-from kvstore.doors.xds.service import DiscoveryService
+from kvstore.frontends.xds.service import DiscoveryService
+from kvstore.mesh.common_types import APP_PORTS_KEY
 from kvstore.mesh.envoy.inspector import TCP_ALPN
-from kvstore.mesh.shapes import APP_PORTS_KEY
 from kvstore.model.instances import Instance, Status
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, identity
@@ -30,7 +30,7 @@ from tests.support.policies.tokens import on_the_wire
 from tests.support.quiet import until, within_s
 from tests.support.sample_mesh import IN_MESH
 from tests.support.servers import free_ports
-from tests.unit.registry.world import register
+from tests.unit.registry.cluster import register
 
 __all__ = ("CLOSED", "Observation", "RejectedError", "Testbed")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.agent.child_process import exit_code_of
 from kvstore.agent.config import (
     ConfigError,
     check_seconds,
@@ -14,7 +15,6 @@ from kvstore.agent.config import (
     parse_ports,
     parse_probe,
 )
-from kvstore.agent.program import exit_code_of
 from kvstore.model.checks.spec import (
     Check,
     CommandProbe,

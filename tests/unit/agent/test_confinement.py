@@ -11,17 +11,17 @@ import pytest
 
 from kvstore.agent.accounts import find_account
 from kvstore.agent.config import Account, AgentConfig, ConfigError, OpenPort, check_programs
+from kvstore.agent.config_file import parse_config
 from kvstore.agent.confinement import (
     ConfinedProber,
     Confinement,
     credential_variables,
     warn_of_exposure,
 )
-from kvstore.agent.file import parse_config
 from kvstore.cli.options import GLOBAL_OPTIONS
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check, CommandProbe, Probe, TtlProbe
-from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
+from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict
 from tests.support.tools import require
 
 SHOP = Account("shop", 64001, 64002, (64002, 64003), "/srv/shop")

@@ -11,10 +11,10 @@ import pytest
 from kvstore.agent.config import ConfigError, ServiceConfig
 from kvstore.agent.containers.container import Container, read_container, signal_number
 from kvstore.agent.containers.engine import socket_path
-from kvstore.agent.containers.keeper import ContainerReconciler
 from kvstore.agent.containers.labels import Host, services_of
+from kvstore.agent.containers.reconciler import ContainerReconciler
 from kvstore.model.checks.spec import HttpProbe
-from kvstore.model.checks.tally import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 from tests.support.fake_engine import container_info
 from tests.unit.agent.test_registration import Cluster
 from tests.unit.store.node.leaping import LeapingLoop

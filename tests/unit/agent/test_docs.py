@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from kvstore.agent.config_file import parse_config
 from kvstore.agent.containers.labels import SUPPORTED_LABELS
 from kvstore.agent.exits import EXIT_MEANINGS
-from kvstore.agent.file import parse_config
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 PAGE = (DOCS / "how-to/agent.md").read_text()

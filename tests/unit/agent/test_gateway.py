@@ -35,7 +35,7 @@ from kvstore.client.logins import Login
 from kvstore.client.tls import Tls
 from kvstore.mesh.model import Kind
 from kvstore.mesh.reading import decode
-from kvstore.model.fixed_names import fixed_port_key, ports_in
+from kvstore.model.gateway_hostnames import fixed_port_key, ports_in
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from tests.support.certificates import CertificateAuthority
 from tests.support.servers import free_ports
@@ -190,7 +190,9 @@ def build_bootstrap(**edge: Any) -> Any:
 
 def test_node_metadata() -> None:
     """The control plane can parse the node."""
-    node_metadata = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
+    node_metadata = pytest.importorskip(
+        "kvstore.mesh.envoy.node_metadata", reason="xds-protos is missing"
+    )
     settings = {
         "trace_to": "http://127.0.0.1",
         "access_log": "stdout",
@@ -215,7 +217,9 @@ def test_node_metadata() -> None:
 
 
 def test_resource_limits_and_trusted_hops() -> None:
-    node_metadata = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
+    node_metadata = pytest.importorskip(
+        "kvstore.mesh.envoy.node_metadata", reason="xds-protos is missing"
+    )
     share = EnvoyConfig(threads=4, connections=7, memory_bytes=2**28)
     file = build_bootstrap(share=share, trusted_hops=2, takes_proxy_protocol=True, headers_kib=100)
     found = node_metadata.asker_of_node(file["node"]["id"], file["node"]["metadata"]).gateway

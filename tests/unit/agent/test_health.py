@@ -11,7 +11,7 @@ from kvstore.agent.limits import STARTING_REPORT_MAX_S, STARTING_REPORT_S
 from kvstore.client.registry import CheckResult, Status
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.spec import Check, HttpProbe, TcpProbe
-from kvstore.model.checks.tally import CheckStatus, ProbeResult, ProbeVerdict, ThresholdState
+from kvstore.model.checks.thresholds import CheckStatus, ProbeResult, ProbeVerdict, ThresholdState
 
 HTTP, TCP = Check(HttpProbe("/healthz")), Check(TcpProbe())
 WEB = ServiceConfig(service="web", ports={"main": 80}, checks=(HTTP, TCP))

@@ -16,13 +16,14 @@ import pytest
 
 from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import StartError
-from kvstore.agent.on_change import followed, limits, reaction, templates
-from kvstore.agent.on_change.facts import as_json, instance_data, variables
-from kvstore.agent.on_change.reaction import OnChangeRunner
+from kvstore.agent.on_change import limits, service_watch, templates
+from kvstore.agent.on_change import runner as reaction
+from kvstore.agent.on_change.instance_data import as_json, instance_data, variables
+from kvstore.agent.on_change.runner import OnChangeRunner
 from kvstore.agent.on_change.settings import Settings, parse_services
 from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile, replace_file
 from kvstore.client.errors import KvError, UnavailableError
-from kvstore.client.registry.answers import RegistryHeader, Update
+from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import Instance, Status
 from tests.unit.store.node.leaping import LeapingLoop
 
@@ -297,7 +298,7 @@ class Harness:
             self.readers[reader.service] = reader
             return reader
 
-        monkeypatch.setattr(followed, "AsyncReader", read)
+        monkeypatch.setattr(service_watch, "AsyncReader", read)
         monkeypatch.setattr(reaction, "ChildProcess", Command)
 
     @property

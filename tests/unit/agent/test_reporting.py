@@ -14,7 +14,7 @@ from kvstore.agent.envoy.reporting import run_reporter
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.aio import AsyncClient
-from kvstore.mesh.figures import (
+from kvstore.mesh.traffic_stats import (
     REPORTS_PREFIX,
     WATCHERS_PREFIX,
     Callee,

@@ -31,14 +31,14 @@ from kvstore.agent.envoy.process import EnvoyLog, StreamFailure
 from kvstore.agent.exits import StartError
 from kvstore.agent.health import HealthAggregator
 from kvstore.agent.sidecar.bootstrap import Inbound, Outbound, SidecarContext, bootstrap
-from kvstore.agent.sidecar.calls import Upstream, check_mesh, parse_upstreams
 from kvstore.agent.sidecar.check import listening_at
 from kvstore.agent.sidecar.environment import UpstreamAddress, variables
 from kvstore.agent.sidecar.outbound import free_address, offset_port, own_addresses
 from kvstore.agent.sidecar.sidecar import Sidecar
+from kvstore.agent.sidecar.upstreams import Upstream, check_mesh, parse_upstreams
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
-from kvstore.model.checks.tally import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.names import ServiceName
 from tests.support.certificates import CertificateAuthority
 from tests.support.quiet import within_s
@@ -203,7 +203,9 @@ CONTEXT = SidecarContext(
 
 def test_node_metadata() -> None:
     """The control plane can parse the node."""
-    node_metadata = pytest.importorskip("kvstore.mesh.envoy.askers", reason="xds-protos is missing")
+    node_metadata = pytest.importorskip(
+        "kvstore.mesh.envoy.node_metadata", reason="xds-protos is missing"
+    )
     node = bootstrap(ORDER, CONTEXT, {}, "admin.sock")["node"]
     found = node_metadata.asker_of_node(node["id"], node["metadata"], **node["locality"])
     assert (found.name, found.zone) == ("shop/order/order-1", "a")

@@ -10,10 +10,10 @@ from kvstore.agent.envoy.members import Members
 from kvstore.client import users
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
-from kvstore.doors.grpc.services.registration import GrpcApi, build_api
+from kvstore.frontends.grpc.services.wiring import GrpcApi, build_api
 from kvstore.security.settings import LoginConfig
-from tests.unit.doors.grpc.serving import transport
-from tests.unit.registry.world import registry_cluster
+from tests.unit.frontends.grpc.serving import transport
+from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.on_loop import on_loop
 
 

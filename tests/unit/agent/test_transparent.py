@@ -15,7 +15,7 @@ import pytest
 from kvstore.agent.config import AgentConfig, ConfigError, MeshConfig, ServiceConfig, check_programs
 from kvstore.agent.exits import StartError
 from kvstore.agent.sidecar.bootstrap import Outbound
-from kvstore.agent.sidecar.calls import Upstream
+from kvstore.agent.sidecar.upstreams import Upstream
 from kvstore.agent.transparent import shared, tools
 from kvstore.agent.transparent.files import name_servers, resolv_conf, switch_conf
 from kvstore.agent.transparent.hosts import Hosts, UnknownServiceError

@@ -11,9 +11,9 @@ from benchmarks.generator import requests
 from benchmarks.generator.messages import Messages, fields, varint
 from benchmarks.generator.requests import Method, Space, draw, framed, key_of, request
 from benchmarks.generator.watching import event_name
-from kvstore.doors.grpc.http2 import frames
-from kvstore.doors.grpc.http2.frames import FrameSplitter
-from kvstore.doors.grpc.http2.headers import HeaderDecoder
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.grpc.http2.frames import FrameSplitter
+from kvstore.frontends.grpc.http2.headers import HeaderDecoder
 from kvstore.pb import rpc_pb2
 
 

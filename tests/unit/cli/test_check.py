@@ -11,10 +11,10 @@ from click.testing import CliRunner, Result
 from kvstore.base.metrics import Metrics
 from kvstore.cli.main import cli
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.storage.layout import Layout
-from tests.unit.server.lonely import lonely_node
+from tests.unit.server.single_member import lonely_node
 
 
 @pytest.fixture(scope="module")

@@ -134,11 +134,11 @@ def test_help_has_a_purpose_and_examples(command: tuple[str, ...]) -> None:
 
 def test_a_client_command_loads_nothing_of_the_server() -> None:
     code = (
-        "import sys, contextlib\nfrom kvstore.cli.main import cli\n"
-        "with contextlib.suppress(SystemExit):\n"
-        "  cli(['get', 'k', '--endpoints=127.0.0.1:1', '--command-timeout=10ms'])\n"
-        "bad = [m for m in sys.modules if m.startswith(('kvstore.store', 'kvstore.server.daemon', "
-        "'kvstore.doors', 'raft', 'aiohttp', 'lmdb', 'rich'))]\nsys.exit(str(bad) if bad else 0)"
+        "import sys, contextlib\nfrom kvstore.cli.main import cli\nwith "
+        "contextlib.suppress(SystemExit):\n  cli(['get', 'k', '--endpoints=127.0.0.1:1', "
+        "'--command-timeout=10ms'])\nbad = [m for m in sys.modules if "
+        "m.startswith(('kvstore.store', 'kvstore.server.daemon', 'kvstore.frontends', 'raft', "
+        "'aiohttp', 'lmdb', 'rich'))]\nsys.exit(str(bad) if bad else 0)"
     )
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False

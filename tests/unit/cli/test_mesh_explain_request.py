@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.doors.grpc.services import mesh_messages
-from kvstore.mesh.envoy.world import PushContext
+from kvstore.frontends.grpc.services import mesh_messages
+from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.explain import explain
 from kvstore.mesh.explain.request import Request
 from kvstore.mesh.policies import Policies
@@ -18,7 +18,7 @@ from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 from tests.support.member_thread import MemberThread, member_thread
 from tests.support.sample_mesh import services
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 POLICIES = """
 apiVersion: install.istio.io/v1alpha1

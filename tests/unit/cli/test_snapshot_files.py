@@ -25,9 +25,9 @@ from kvstore.cli.main import cli
 from kvstore.store.backup import buckets, pages, unpacking
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.writing import BoltWriter, in_memory
-from kvstore.store.machine import StateMachine
+from kvstore.store.statemachine import StateMachine
 from tests.support.memory_store import MemoryStore
-from tests.unit.store.machine.kit import Bench
+from tests.unit.store.statemachine.kit import Bench
 
 
 def with_hash(content: bytes) -> bytes:

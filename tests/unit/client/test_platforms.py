@@ -17,7 +17,7 @@ from kvstore.client import AsyncClient
 from kvstore.client.aio import platform as tasks
 from kvstore.client.blocking import platform as threads
 from scripts.unasync import converted
-from tests.unit.doors.grpc.conftest import Local
+from tests.unit.frontends.grpc.conftest import Local
 
 BOTH = pytest.mark.parametrize("platform", [tasks, threads], ids=["asyncio", "blocking"])
 

@@ -18,8 +18,8 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, KvError, TlsError
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.handshakes import diagnose
 from kvstore.client.tls import Tls
+from kvstore.client.tls_diagnostics import diagnose
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.builds import environment
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
@@ -224,7 +224,7 @@ import os, sys
 from pathlib import Path
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.tls import Tls
-from kvstore.client.unverified import Tunnels
+from kvstore.client.insecure_tls import Tunnels
 
 socket = Tunnels(Tls(verify=False)).target(Endpoint.parse("https://h")).removeprefix("unix:")
 child = os.fork()

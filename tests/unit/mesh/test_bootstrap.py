@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mesh.grpc.bootstrap import CertificatePaths, XdsServer, bootstrap
+from kvstore.mesh.proxyless.bootstrap import CertificatePaths, XdsServer, bootstrap
 from kvstore.model.names import ValidationError
 
 MEMBERS = [XdsServer("10.0.0.1:2379"), XdsServer("10.0.0.2:2379"), XdsServer("10.0.0.3:2379")]

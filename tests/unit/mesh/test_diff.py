@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.mesh.diff import diff
-from tests.unit.mesh.texts import document, route
+from tests.unit.mesh.builders import document, route
 
 V1 = "- {name: v1, labels: {version: v1}}\n"
 V2 = "- {name: v2, labels: {version: v2}}\n"

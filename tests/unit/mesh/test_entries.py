@@ -12,17 +12,17 @@ from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.extensions.clusters.dynamic_forward_proxy.v3.cluster_pb2 import ClusterConfig
 
-from kvstore.mesh.envoy.askers import XdsClient
+from kvstore.mesh.envoy.node_metadata import XdsClient
+from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.envoy.world import PushContext
-from kvstore.mesh.explain.explaining import explain
+from kvstore.mesh.explain.explanation import explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.workloads import service_view
 from tests.support.sample_mesh import IN_MESH, SHOP, instance, proxyless_client, services, sidecar
-from tests.unit.mesh.texts import document, reading
+from tests.unit.mesh.builders import document, reading
 
 DETAILS = "details.bookinfo.com"
 """The host of the examples on Istio's page about WorkloadEntries."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from kvstore.mesh.envoy.world import PushContext
-from kvstore.mesh.explain.explaining import explain
+from kvstore.mesh.envoy.push_context import PushContext
+from kvstore.mesh.explain.explanation import explain
 from kvstore.mesh.gateway_api.existence import backend_exists
 from kvstore.mesh.lint import check
 from kvstore.mesh.names import Host, host_of_service
@@ -15,7 +15,7 @@ from kvstore.mesh.reading import read
 from kvstore.model.names import ServiceName
 from tests.support.endpoint_slices import service
 from tests.support.gateway_api import route, rule
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 WEB = ServiceName("shop", "web")
 HOST = host_of_service(WEB)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.mesh.access import AuthorizationPolicy
-from kvstore.mesh.envoy.world import PushContext
+from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.explain import Explanation, explain
 from kvstore.mesh.explain.access import admission
 from kvstore.mesh.explain.wording import describe_subject, format_duration_ms
@@ -21,7 +21,7 @@ from kvstore.mesh.reading import read
 from kvstore.model.instances import ISSUERS, Status
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.sample_mesh import instance, services
-from tests.unit.mesh.texts import document, route
+from tests.unit.mesh.builders import document, route
 
 ORDER = ServiceName("shop", "order")
 FROM_ORDER = "from: [{source: {principals: [cluster.local/ns/shop/sa/order]}}]"

@@ -15,8 +15,8 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.mesh.envoy.askers import Dialect, XdsClient, client_of_node
 from kvstore.mesh.envoy.gateway.tls import secret_of
+from kvstore.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
 from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.model import AnyDocument
@@ -26,7 +26,7 @@ from kvstore.mesh.reading import read
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.gateways import gateway_metadata
 from tests.support.sample_mesh import SHOP, instance, services, sidecar
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 PLAIN = "0.0.0.0:8080"
 SECURE = {"at": "0.0.0.0:8443", "certificate": "/own.pem", "key": "/own.key"}

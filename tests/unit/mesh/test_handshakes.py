@@ -9,9 +9,9 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.extensions.string_matcher.lua.v3.lua_pb2 import Lua
 
 from kvstore.mesh.envoy.access import rules_of
-from kvstore.mesh.envoy.askers import Address, Inbound
 from kvstore.mesh.envoy.handshakes import allowed_identities, allows_unauthenticated
-from tests.unit.mesh.texts import document
+from kvstore.mesh.envoy.node_metadata import Address, Inbound
+from tests.unit.mesh.builders import document
 
 PORT = Inbound(3306, Address("10.0.0.1", 13306), Address("127.0.0.1", 3306))
 SOURCE = "rules: [{{from: [{{source: {{{}}}}}]}}]"

@@ -11,9 +11,9 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.rbac.v3.rbac_pb2 import Principal
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy.principals import account_like, request_principal
-from kvstore.mesh.shapes import Match, StringMatch
-from tests.unit.mesh.texts import reading
+from tests.unit.mesh.builders import reading
 
 EXACT, PREFIX, SUFFIX = Match.EXACT, Match.PREFIX, Match.SUFFIX
 ISSUER = "https://ci.example"

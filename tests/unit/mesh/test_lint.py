@@ -11,7 +11,7 @@ from kvstore.mesh.reading import read
 from kvstore.mesh.workloads import ServiceView, Workload, identity_of, labels_of, service_view
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
-from tests.unit.mesh.texts import SHORT, document, route
+from tests.unit.mesh.builders import SHORT, document, route
 
 PAYMENT = ServiceName("shop", "payment")
 

@@ -9,9 +9,9 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy.gateway.order import longest_first
 from kvstore.mesh.routing import HttpMatch, HttpRoute
-from kvstore.mesh.shapes import Match, StringMatch
 
 PATHS = ("/", "/a", "/A", "/a/b", "/a/b/c", "/b", "/b/a")
 

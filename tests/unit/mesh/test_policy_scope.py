@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from kvstore.mesh.access import Action, MutualTls
+from kvstore.mesh.common_types import GATEWAY_LABELS
 from kvstore.mesh.explain.rules import Attributes, evaluate, matches
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of, jwt_rules_of, mutual_tls_of
 from kvstore.mesh.reading import read
-from kvstore.mesh.shapes import GATEWAY_LABELS
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from kvstore.mesh.precedence import (
     virtual_service_of,
 )
 from kvstore.model.names import ServiceName
-from tests.unit.mesh.texts import document, route
+from tests.unit.mesh.builders import document, route
 
 PAYMENT = host_of_service(ServiceName("shop", "payment"))
 ORDER = Caller("shop", {"app": "order"})

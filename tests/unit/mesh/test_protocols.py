@@ -9,9 +9,9 @@ import sys
 import pytest
 from envoy.config.listener.v3.listener_pb2 import Listener
 
+from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain import Explanation, explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
@@ -22,7 +22,7 @@ from kvstore.mesh.workloads import service_view
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName
 from tests.support.sample_mesh import SHOP, instance, services, sidecar
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 HTTP_ROUTE = document("vs", "hosts: [store]\nhttp: [{route: [{destination: {host: store}}]}]")
 TOKENS = document("ra", "jwtRules: [{issuer: a, jwks: '{\"keys\": []}'}]")

@@ -8,14 +8,14 @@ import json
 import pytest
 
 from kvstore.mesh.access import Action, MutualTls
+from kvstore.mesh.common_types import Match, Protocol, StringMatch
 from kvstore.mesh.entries import Resolution, lookup_of
 from kvstore.mesh.names import DocumentName, Scope
 from kvstore.mesh.reading import decode, encode, read
 from kvstore.mesh.routing import Destination, HttpMatch, Mirror, Retries, weighted_targets
-from kvstore.mesh.shapes import Match, Protocol, StringMatch
 from kvstore.mesh.traffic import Balance, ClientTlsMode
 from kvstore.model.names import ServiceName, ValidationError
-from tests.unit.mesh.texts import document, reading, route
+from tests.unit.mesh.builders import document, reading, route
 
 PAYMENT = ServiceName("shop", "payment")
 

@@ -12,21 +12,21 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.config.listener.v3.listener_pb2 import Listener
 
-from kvstore.mesh.envoy.askers import with_announced_upstreams
+from kvstore.mesh.common_types import Labels
+from kvstore.mesh.envoy.node_metadata import with_announced_upstreams
+from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.envoy.resources import ResourceType
 from kvstore.mesh.envoy.translation import Translation
-from kvstore.mesh.envoy.world import PushContext
-from kvstore.mesh.explain.explaining import explain
+from kvstore.mesh.explain.explanation import explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.reading import read
-from kvstore.mesh.shapes import Labels
 from kvstore.model.names import ValidationError
 from tests.support.sample_mesh import SHOP, sidecar
-from tests.unit.doors.xds.client import Client, register, served
+from tests.unit.frontends.xds.client import Client, register, served
+from tests.unit.mesh.builders import document
 from tests.unit.mesh.test_lint import SERVICES
-from tests.unit.mesh.texts import document
 from tests.unit.store.node.on_loop import on_loop
 
 INTERCEPTION = {

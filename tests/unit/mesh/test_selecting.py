@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 
-from kvstore.mesh.lint.advice import describe_label_values
-from kvstore.mesh.lint.selecting import WorkloadIndex
+from kvstore.mesh.common_types import matches_labels
+from kvstore.mesh.lint.warning import describe_label_values
+from kvstore.mesh.lint.workload_index import WorkloadIndex
 from kvstore.mesh.policies import SelectorIndex
-from kvstore.mesh.shapes import matches_labels
 from kvstore.mesh.workloads import Workload
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 VALUES = {
     "app": (None, "", "a", "istio-edge"),

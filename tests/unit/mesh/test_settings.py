@@ -14,8 +14,8 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 
 from kvstore.mesh.call_policy import call_policy
+from kvstore.mesh.envoy.push_context import PushContext
 from kvstore.mesh.envoy.resources import ResourceType
-from kvstore.mesh.envoy.world import PushContext
 from kvstore.mesh.explain import explain
 from kvstore.mesh.lint import check
 from kvstore.mesh.model import AnyDocument
@@ -26,9 +26,9 @@ from kvstore.model.names import ServiceName
 from tests.support import gateway_api
 from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
 from tests.unit.mesh import test_gateways
+from tests.unit.mesh.builders import document, route
 from tests.unit.mesh.test_lint import SERVICES, service
 from tests.unit.mesh.test_translation import built_message
-from tests.unit.mesh.texts import document, route
 
 MAP = """\
 apiVersion: v1

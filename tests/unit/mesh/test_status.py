@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import yaml
 
+from kvstore.mesh.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS
 from kvstore.mesh.gateway_reports import GatewayReport, RunningGateway, running_gateways
 from kvstore.mesh.lint import check
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.proxies import GatewayAck, GatewayAcks
 from kvstore.mesh.reading import read
-from kvstore.mesh.shapes import CREDENTIALS_LABEL, GATEWAY_LABELS
 from kvstore.mesh.status.context import CONTROLLER_NAME, StatusContext
 from kvstore.mesh.status.reporter import StatusReporter
 from kvstore.mesh.status.summary import sections, summarize, unmet

@@ -14,7 +14,7 @@ from kvstore.mesh.reading import SCHEMA
 from kvstore.mesh.schema.fields import ListOf, MapOf, Message
 from kvstore.mesh.traffic import Balance, OutlierDetection
 from kvstore.model.names import ServiceName
-from tests.unit.mesh.texts import document
+from tests.unit.mesh.builders import document
 
 PAYMENT = host_of_service(ServiceName("shop", "payment"))
 ORDER = Caller("shop", {"app": "order"})

@@ -20,17 +20,17 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.mesh.envoy.askers import Address, Inbound, XdsClient, client_of_node
+from kvstore.mesh.common_types import APP_PORTS_KEY, TLS_MODE
+from kvstore.mesh.envoy.node_metadata import Address, Inbound, XdsClient, client_of_node
 from kvstore.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.mesh.envoy.translation import Translation
 from kvstore.mesh.model import AnyDocument
 from kvstore.mesh.names import Scope
 from kvstore.mesh.policies import Policies
-from kvstore.mesh.shapes import APP_PORTS_KEY, TLS_MODE
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.sample_mesh import IN_MESH, SHOP, instance, proxyless_client, services, sidecar
-from tests.unit.mesh.texts import document, route
+from tests.unit.mesh.builders import document, route
 
 PAYMENT = "payment.shop.svc.cluster.local"
 WHOLE = f"outbound|8080||{PAYMENT}"

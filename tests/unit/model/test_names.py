@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.model import names
 from kvstore.model.names import InstanceName, ServiceName, ValidationError
-from kvstore.store.machine import StateMachineConfig
+from kvstore.store.statemachine import StateMachineConfig
 
 
 @pytest.mark.parametrize("name", ["a", "0", "payment", "a-b", "a" * 63, "x--y"])

@@ -23,8 +23,8 @@ from kvstore.pb import rpc_pb2
 from kvstore.registry import limits
 from kvstore.registry.lookups import summarize
 from kvstore.registry.registry import Registry
-from kvstore.store.machine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from kvstore.store.node.member import MemberCore
+from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from tests.unit.store.node.nodes import grant, put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
 
@@ -207,7 +207,7 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
         node, seen = registry.node, Observer(registry)
         await register(node, *(payment(n, ttl_s=60) for n in range(30)))
         with (
-            patch("kvstore.store.machine.draft.CHANGES_MAX", 10),
+            patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 10),
             patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 1),
         ):
             request = rpc_pb2.DeleteRangeRequest(

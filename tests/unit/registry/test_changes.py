@@ -12,10 +12,10 @@ from kvstore.model.instances import decode
 from kvstore.registry.changes import WriteBatcher
 from kvstore.registry.limits import BATCH_WAIT_S
 from kvstore.registry.service import RegistryService
-from kvstore.store.machine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
-from kvstore.store.node.answers import BatchResult
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.node import Node
+from kvstore.store.node.results import BatchResult
+from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 from tests.unit.store.node.nodes import get, put
 from tests.unit.store.node.on_loop import on_leaping_loop
 

@@ -24,7 +24,7 @@ from kvstore.model.names import (
 )
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog
-from kvstore.store.machine import ANY_REVISION, BatchAction, BatchItem
+from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.unit.store.node.leaping import LeapingLoop
 from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
 from tests.unit.store.node.on_loop import on_leaping_loop

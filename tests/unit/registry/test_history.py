@@ -12,8 +12,8 @@ from kvstore.model.instances import Status, encode
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from kvstore.pb import rpc_pb2
 from kvstore.registry.history import PastService
-from kvstore.store.machine import CommandKind
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine import CommandKind
 from tests.unit.store.node.nodes import put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
 

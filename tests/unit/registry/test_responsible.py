@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.names import InstanceName
-from kvstore.registry.checking import responsible
+from kvstore.registry.health_checker import responsible
 
 MEMBERS = st.frozensets(st.integers(1, 2**64 - 1), max_size=7)
 NAMES = [InstanceName("default", "payment", f"payment-{n}") for n in range(300)]

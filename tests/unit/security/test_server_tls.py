@@ -8,11 +8,11 @@ from pathlib import Path
 import grpc
 from prometheus_client import CollectorRegistry
 
-from kvstore.doors.grpc.call import MethodTable
-from kvstore.doors.grpc.http2.transport import Http2Transport
+from kvstore.frontends.grpc.call import MethodTable
+from kvstore.frontends.grpc.http2.transport import Http2Transport
 from kvstore.security.server_tls import Security
 from tests.support.certificates import CertificateAuthority
-from tests.unit.security.doorstep import settings_of
+from tests.unit.security.tls_harness import settings_of
 
 
 def test_calls_see_certificate_user(tmp_path: Path) -> None:

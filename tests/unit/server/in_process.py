@@ -15,7 +15,7 @@ from kvstore.server import daemon
 from kvstore.server.config import build_config
 from kvstore.server.logging import JsonFormatter, LogWriter
 from kvstore.server.settings import read_settings
-from tests.unit.server.lonely import lonely_node
+from tests.unit.server.single_member import lonely_node
 
 
 class Log(logging.Handler):

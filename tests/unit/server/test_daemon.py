@@ -18,16 +18,16 @@ import grpc
 import pytest
 
 from kvstore.base.metrics import Metrics
-from kvstore.doors.grpc.identities import Authenticator
 from kvstore.errors import TIMEOUT, EtcdError
+from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.pb import rpc_pb2
 from kvstore.server import daemon
 from kvstore.server.config import build_config
 from kvstore.server.exits import ExitCode
 from kvstore.server.settings import read_settings
-from kvstore.server.stopping import startup_code
-from kvstore.store.node.comparing import CorruptionChecker
+from kvstore.server.shutdown import startup_code
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
@@ -35,9 +35,9 @@ from kvstore.store.storage.errors import DiskError
 from tests.support.builds import environment, on_path
 from tests.support.quiet import within_s
 from tests.support.servers import free_ports
-from tests.unit.doors.grpc.serving import has_uvloop
+from tests.unit.frontends.grpc.serving import has_uvloop
 from tests.unit.server.in_process import Log, run
-from tests.unit.server.lonely import lonely_node
+from tests.unit.server.single_member import lonely_node
 
 
 @pytest.fixture
@@ -308,7 +308,7 @@ def test_stop_reason_is_logged_and_sets_the_exit_code(
     class ThisEnds(Ends):
         reason = StopReason(kind, "the message for the operator")
 
-    from tests.unit.server.lonely import NoNetwork
+    from tests.unit.server.single_member import NoNetwork
 
     def make(config: NodeConfig, metrics: Metrics) -> Node:
         return ThisEnds(config, metrics, network=NoNetwork())
@@ -412,7 +412,7 @@ def test_learner_is_ready_after_catching_up(log: Log, tmp_path: Path) -> None:
             if len(fetch) < 5:
                 raise EtcdError(TIMEOUT.code, TIMEOUT.message)
 
-    from tests.unit.server.lonely import NoNetwork
+    from tests.unit.server.single_member import NoNetwork
 
     def make(config: NodeConfig, metrics: Metrics) -> Node:
         return Learner(config, metrics, network=NoNetwork())
@@ -435,7 +435,7 @@ def test_unexpected_error_is_logged_with_its_traceback(log: Log, tmp_path: Path)
         async def start(self) -> None:
             raise KeyError("a bug")
 
-    from tests.unit.server.lonely import NoNetwork
+    from tests.unit.server.single_member import NoNetwork
 
     def make(config: NodeConfig, metrics: Metrics) -> Node:
         return Broken(config, metrics, network=NoNetwork())
@@ -452,7 +452,7 @@ def test_disk_failure_during_shutdown_sets_the_disk_exit_code(log: Log, tmp_path
             await super().stop()
             raise DiskError("fdatasync", "x.wal", "Input/output error", errno=errno.EIO)
 
-    from tests.unit.server.lonely import NoNetwork
+    from tests.unit.server.single_member import NoNetwork
 
     def make(config: NodeConfig, metrics: Metrics) -> Node:
         return Unsynced(config, metrics, network=NoNetwork())
@@ -463,7 +463,7 @@ def test_disk_failure_during_shutdown_sets_the_disk_exit_code(log: Log, tmp_path
 
 STUBBORN = """
 import asyncio, logging, sys
-from tests.unit.server.lonely import NoNetwork
+from tests.unit.server.single_member import NoNetwork
 from kvstore import daemon
 from kvstore.store.node.node import Node
 from kvstore.server.config import build_config

@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 from kvstore.cli.local import local
 from kvstore.security.hosts import LOOPBACK
-from kvstore.security.vault import SecretCipher
+from kvstore.security.secret_encryption import SecretCipher
 from kvstore.server.config import build_config
 from kvstore.server.local import (
     LocalCluster,

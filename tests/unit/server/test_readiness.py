@@ -12,11 +12,11 @@ import pytest
 
 from kvstore.base.metrics import Metrics
 from kvstore.server.readiness import has_data
-from kvstore.store.machine import ApplyResult, Member, Principal
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import CommandKind, Node
+from kvstore.store.statemachine import ApplyResult, Member, Principal
 from tests.unit.server.in_process import Log, run
-from tests.unit.server.lonely import NoNetwork
+from tests.unit.server.single_member import NoNetwork
 
 
 @pytest.mark.parametrize(

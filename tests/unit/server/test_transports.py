@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.doors.grpc.call import MethodTable
+from kvstore.frontends.grpc.call import MethodTable
 from kvstore.server.config import build_config
 from kvstore.server.grpc import start_grpc_server
 from kvstore.server.settings import read_settings

@@ -16,11 +16,11 @@ from kvstore.cli.context import Session
 from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
 from kvstore.cli.mesh.arguments import files_option, read_files
 from kvstore.cli.options import ServiceCommand
-from kvstore.cli.services.present import print_notes, print_result
-from kvstore.mesh.plans.records import plan_json
+from kvstore.cli.service_output.present import print_notes, print_result
+from kvstore.mesh.quotas.records import plan_json
 
 if TYPE_CHECKING:
-    from kvstore.mesh.plans.file import KeyReader
+    from kvstore.mesh.quotas.file import KeyReader
 
 __all__ = ("apply",)
 
@@ -40,8 +40,8 @@ def apply(session: Session, /, files: tuple[str, ...], dry_run: bool) -> None:
 
     Plans and clients that the files do not mention are left unchanged.
     """
-    from kvstore.base.documents import DocumentError
-    from kvstore.mesh.plans.file import read_callers
+    from kvstore.base.strict_yaml import DocumentError
+    from kvstore.mesh.quotas.file import read_callers
 
     if not files:
         raise bad_args("no input files; use -f FILE, -f DIR, or -f - for standard input")
@@ -66,7 +66,7 @@ def apply(session: Session, /, files: tuple[str, ...], dry_run: bool) -> None:
 def _reader(folder: Path) -> KeyReader:
     """Returns a reader for keys stored in other files or in environment variables. Relative paths
     are resolved against `folder`."""
-    from kvstore.base.documents import decode_text
+    from kvstore.base.strict_yaml import decode_text
 
     def read(source: str, name: str) -> str:
         if source == "env":

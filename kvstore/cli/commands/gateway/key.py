@@ -15,10 +15,10 @@ from kvstore.cli.context import Session, read_input
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import DURATION, ServiceGroup
 from kvstore.cli.passwords import prompt_password, wipe
-from kvstore.cli.services.present import now_ms, print_notes, print_result
-from kvstore.cli.services.times import age, format_time
-from kvstore.cli.services.views import TableView
-from kvstore.mesh.plans.records import client_json
+from kvstore.cli.service_output.present import now_ms, print_notes, print_result
+from kvstore.cli.service_output.times import age, format_time
+from kvstore.cli.service_output.views import TableView
+from kvstore.mesh.quotas.records import client_json
 
 __all__ = ("key",)
 
@@ -143,7 +143,7 @@ def revoke(session: Session, /, name: str) -> None:
 def _read_key(source: str) -> str:
     """Reads an API key from a file or standard input. If `source` is not a file it may be the key
     itself, so it is kept out of error messages and the process list."""
-    from kvstore.base.documents import DocumentError, decode_text
+    from kvstore.base.strict_yaml import DocumentError, decode_text
 
     if source == "-" and sys.stdin.isatty():
         return prompt_password("API key: ")

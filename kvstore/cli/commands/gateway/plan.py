@@ -13,9 +13,9 @@ from kvstore.cli.commands.gateway.group import call_if_supported, gateway, unack
 from kvstore.cli.context import Session
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ServiceGroup
-from kvstore.cli.services.present import print_notes, print_result
-from kvstore.cli.services.views import TableView
-from kvstore.mesh.plans.records import UNITS, limits_of_message, plan_json
+from kvstore.cli.service_output.present import print_notes, print_result
+from kvstore.cli.service_output.views import TableView
+from kvstore.mesh.quotas.records import UNITS, limits_of_message, plan_json
 
 __all__ = ("describe_plan", "plan")
 

@@ -21,7 +21,7 @@ from kvstore.agent.config import (
     parse_pairs,
 )
 from kvstore.agent.exits import AgentExit
-from kvstore.base.values import BadValueError, parse_size
+from kvstore.base.go_values import BadValueError, parse_size
 from kvstore.cli.agents import (
     LOG_LEVEL,
     config_errors_as_usage,
@@ -36,7 +36,7 @@ from kvstore.cli.context import Session
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import RenamedOption
 from kvstore.cli.printers import emit
-from kvstore.cli.services.arguments import namespace_option
+from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 
 __all__ = ("run",)
@@ -214,7 +214,7 @@ def run(session: Session, /, **options: Any) -> None:
 
 
 def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
-    from kvstore.agent.envoy.spans import parse_collector
+    from kvstore.agent.envoy.tracing import parse_collector
     from kvstore.agent.gateway.addresses import parse_addresses, parse_range, port_names
     from kvstore.agent.gateway.certificate import read_pair
 

@@ -10,10 +10,10 @@ from kvstore import client
 from kvstore.cli.commands.gateway.group import gateway
 from kvstore.cli.context import Session
 from kvstore.cli.options import ServiceCommand
-from kvstore.cli.services.present import print_notes, print_result
-from kvstore.cli.services.times import format_time
-from kvstore.cli.services.views import TableView
-from kvstore.mesh.plans.records import usage_json
+from kvstore.cli.service_output.present import print_notes, print_result
+from kvstore.cli.service_output.times import format_time
+from kvstore.cli.service_output.views import TableView
+from kvstore.mesh.quotas.records import usage_json
 
 __all__ = ("usage",)
 

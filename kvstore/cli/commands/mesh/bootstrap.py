@@ -13,9 +13,9 @@ from kvstore.cli.commands.mesh.group import mesh
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.printers import emit
-from kvstore.cli.services.arguments import namespace_option
-from kvstore.cli.services.parse import pairs
-from kvstore.cli.services.present import print_notes
+from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.cli.service_output.parse import pairs
+from kvstore.cli.service_output.present import print_notes
 from kvstore.client.registry.values import DEFAULT_NAMESPACE
 
 __all__ = ("bootstrap",)
@@ -81,7 +81,7 @@ def bootstrap(
     with it and only queries the others for resources that it has not cached. With --server, it
     fails over immediately.
     """
-    from kvstore.mesh.grpc.bootstrap import CertificatePaths, bootstrap
+    from kvstore.mesh.proxyless.bootstrap import CertificatePaths, bootstrap
 
     if not service and namespace != DEFAULT_NAMESPACE:
         raise bad_args(
@@ -113,7 +113,7 @@ def bootstrap(
 
 def _members(session: Session) -> list[Any]:
     from kvstore.client.endpoints import Endpoint
-    from kvstore.mesh.grpc.bootstrap import XdsServer
+    from kvstore.mesh.proxyless.bootstrap import XdsServer
 
     endpoints = [Endpoint.parse(each) for each in session.member_endpoints()]
     members = [
@@ -135,7 +135,7 @@ def _members(session: Session) -> list[Any]:
 
 
 def _identity(directory: Path) -> Any:
-    from kvstore.mesh.grpc.bootstrap import CertificatePaths
+    from kvstore.mesh.proxyless.bootstrap import CertificatePaths
 
     files = [directory.absolute() / name for name in ("ca.pem", "cert.pem", "key.pem")]
     if not all(each.exists() for each in files):

@@ -14,7 +14,7 @@ from kvstore.cli.agents import LOG_LEVEL, run_agent
 from kvstore.cli.commands.mesh.group import mesh
 from kvstore.cli.context import Session
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.services.arguments import namespace_option
+from kvstore.cli.service_output.arguments import namespace_option
 
 if TYPE_CHECKING:
     from kvstore.client.aio import AsyncClient

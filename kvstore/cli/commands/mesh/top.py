@@ -13,11 +13,11 @@ from kvstore.cli.commands.mesh.group import mesh
 from kvstore.cli.context import Session
 from kvstore.cli.live import LiveCommand, is_live, text_options
 from kvstore.cli.printers import emit
-from kvstore.cli.services.present import now_ms, print_notes, show, show_json
-from kvstore.cli.services.times import format_time
+from kvstore.cli.service_output.present import now_ms, print_notes, show, show_json
+from kvstore.cli.service_output.times import format_time
 
 if TYPE_CHECKING:
-    from kvstore.mesh.figures import TrafficReports
+    from kvstore.mesh.traffic_stats import TrafficReports
 
 __all__ = ("top",)
 
@@ -44,7 +44,7 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
     quit, left or right to choose the sort column, and r to reverse the order. Without a terminal,
     prints a report every --interval.
     """
-    from kvstore.mesh.figures import REPORTS_PREFIX, WATCHERS_PREFIX, TrafficReports
+    from kvstore.mesh.traffic_stats import REPORTS_PREFIX, WATCHERS_PREFIX, TrafficReports
 
     client = session.client
     reports = TrafficReports()
@@ -67,8 +67,8 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
 def _run_interactive(reports: TrafficReports, refresh: Callable[[], None]) -> None:
     from kvstore.agent.envoy.limits import STATS_INTERVAL_S
     from kvstore.cli.mesh.traffic import SortState, handle_key, render_frame
-    from kvstore.cli.services.columns import Style
-    from kvstore.cli.services.terminal import Terminal
+    from kvstore.cli.service_output.columns import Style
+    from kvstore.cli.service_output.terminal import Terminal
 
     order = SortState()
     refreshed_at = 0.0
@@ -96,7 +96,7 @@ def _print_reports(
 ) -> None:
     from kvstore.agent.envoy.limits import STATS_INTERVAL_S
     from kvstore.cli.mesh.traffic import SortState, table
-    from kvstore.mesh.figures import edge_json
+    from kvstore.mesh.traffic_stats import edge_json
 
     printed = 0
     while count is None or printed < count:

@@ -15,11 +15,11 @@ from kvstore.cli.context import Session
 from kvstore.cli.exits import BAD_FEATURE, ERROR, CliError, bad_args
 from kvstore.cli.mesh import views
 from kvstore.cli.mesh.arguments import complete_words, parse_names
-from kvstore.cli.mesh.shapes import resources_json
+from kvstore.cli.mesh.json_output import resources_json
 from kvstore.cli.options import DURATION
-from kvstore.cli.services.arguments import namespace_option
-from kvstore.cli.services.columns import Cell
-from kvstore.cli.services.present import call_registry, check_format, show_json, show_lines
+from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.cli.service_output.columns import Cell
+from kvstore.cli.service_output.present import call_registry, check_format, show_json, show_lines
 from kvstore.client.mesh import Name
 from kvstore.mesh.status.summary import CONDITION_TYPES, summarize, unmet
 

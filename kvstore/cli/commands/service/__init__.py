@@ -1,11 +1,11 @@
 """The `service` commands. Importing a submodule registers its commands."""
 
 from kvstore.cli.commands.service import (
+    admin,
     change,
-    govern,
     importing,
-    look,
-    reacting,
+    on_change,
+    query,
     register,
     top,
     watch,
@@ -14,10 +14,10 @@ from kvstore.cli.commands.service.group import service
 
 __all__ = (
     "change",
-    "govern",
+    "admin",
     "importing",
-    "look",
-    "reacting",
+    "query",
+    "on_change",
     "register",
     "service",
     "top",

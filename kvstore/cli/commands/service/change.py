@@ -9,10 +9,14 @@ from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args, describe_error
 from kvstore.cli.options import DURATION
 from kvstore.cli.printers import emit
-from kvstore.cli.services import hosts, shapes, views
-from kvstore.cli.services.arguments import instance_argument, namespace_option, service_argument
-from kvstore.cli.services.parse import parse_status
-from kvstore.cli.services.present import (
+from kvstore.cli.service_output import hosts, json_output, views
+from kvstore.cli.service_output.arguments import (
+    instance_argument,
+    namespace_option,
+    service_argument,
+)
+from kvstore.cli.service_output.parse import parse_status
+from kvstore.cli.service_output.present import (
     call_registry,
     check_format,
     now_ms,
@@ -21,7 +25,7 @@ from kvstore.cli.services.present import (
     show_json,
 )
 from kvstore.client.registry import operations
-from kvstore.client.registry.answers import DrainResult
+from kvstore.client.registry.results import DrainResult
 from kvstore.client.registry.values import (
     DEFAULT_NAMESPACE,
     Health,
@@ -75,7 +79,7 @@ def deregister(
         wait_s=wait or 0.0,
     )
     if session.output_format == "json":
-        show_json(shapes.deregistered(result))
+        show_json(json_output.deregistered(result))
     if not result.existed:
         raise CliError(
             f"instance {instance} of {service} not found in namespace {namespace}; list instances "
@@ -154,7 +158,9 @@ def _print_drain_result(
     session: Session, result: DrainResult, *, with_service: bool = False
 ) -> None:
     view = views.instances(result.instances, now_ms(), with_service=with_service)
-    print_result(session, shapes.drained(result), view, *views.acknowledged(result.acknowledged))
+    print_result(
+        session, json_output.drained(result), view, *views.acknowledged(result.acknowledged)
+    )
 
 
 def _drain_host(
@@ -180,7 +186,9 @@ def _drain_host(
         raise CliError(f"nothing {state} at {' or '.join(names)}")
     if dry_run:
         view = views.instances(targets, now_ms(), with_service=True)
-        print_result(session, shapes.instances(targets), view, "nothing was changed (--dry-run)")
+        print_result(
+            session, json_output.instances(targets), view, "nothing was changed (--dry-run)"
+        )
         return
     results, failures = hosts.drain_all(
         session.client, targets, reason=reason, wait=wait, undo=undo

@@ -17,13 +17,13 @@ from kvstore.cli.exits import BAD_CONNECTION, CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import ServiceCommand
 from kvstore.cli.passwords import wipe
-from kvstore.cli.services.present import now_ms, print_notes
+from kvstore.cli.service_output.present import now_ms, print_notes
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
     from kvstore.agent.importer.importer import Importer
     from kvstore.agent.importer.source import Source
-    from kvstore.cli.services.imported import ImportReporter
+    from kvstore.cli.service_output.import_report import ImportReporter
 
 __all__ = ("import_",)
 
@@ -141,7 +141,7 @@ async def _run(
     from kvstore.agent.importer.http_client import SourceClient
     from kvstore.agent.importer.importer import Importer
     from kvstore.agent.importer.source import SourceError
-    from kvstore.cli.services.imported import ImportReporter
+    from kvstore.cli.service_output.import_report import ImportReporter
 
     reporter = ImportReporter(session.output_format, dry_run=options["dry_run"])
     async with session.connect_async() as client:

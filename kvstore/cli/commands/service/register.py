@@ -13,10 +13,15 @@ from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session, read_input
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import DURATION, CleanUpCommand
-from kvstore.cli.services import parse
-from kvstore.cli.services.arguments import namespace_option, service_argument
-from kvstore.cli.services.present import call_registry, check_format, print_notes, print_result
-from kvstore.cli.services.times import whole_seconds
+from kvstore.cli.service_output import parse
+from kvstore.cli.service_output.arguments import namespace_option, service_argument
+from kvstore.cli.service_output.present import (
+    call_registry,
+    check_format,
+    print_notes,
+    print_result,
+)
+from kvstore.cli.service_output.times import whole_seconds
 from kvstore.cli.signals import termination_interrupts
 from kvstore.client.registry import operations
 from kvstore.client.registry.values import Check, Instance, to_json
@@ -122,7 +127,7 @@ def register(
 
 def _register_with_heartbeats(session: Session, instance: Instance) -> None:
     """Keeps the instance registered until SIGINT or SIGTERM."""
-    from kvstore.model.checks.places import default_instance_id
+    from kvstore.model.checks.addresses import default_instance_id
 
     # The client's keyword arguments are the field names without the unit suffix.
     fields = {
@@ -156,7 +161,7 @@ def _register_with_heartbeats(session: Session, instance: Instance) -> None:
 
 def _split_address(instance: Instance) -> Instance:
     """Moves the port of a `host:port` address into the instance's ports."""
-    from kvstore.model.checks.places import BadAddressError, split_address
+    from kvstore.model.checks.addresses import BadAddressError, split_address
 
     try:
         address, ports = split_address(instance.address, instance.ports)
@@ -178,7 +183,7 @@ def _detect_local_address(endpoints: tuple[str, ...]) -> str:
 
 
 def _decoded(content: bytes) -> str:
-    from kvstore.base.documents import DocumentError, decode_text
+    from kvstore.base.strict_yaml import DocumentError, decode_text
 
     try:
         return decode_text(content)
@@ -206,7 +211,7 @@ def _with_options(instance: Instance, options: dict[str, Any]) -> Instance:
 def _checks(specs: Sequence[str]) -> tuple[Check, ...]:
     if not specs:
         return ()
-    from kvstore.cli.services.checks import from_options
+    from kvstore.cli.service_output.checks import from_options
 
     return from_options(specs)
 

@@ -13,13 +13,13 @@ from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.live import LiveCommand, is_live, text_options
 from kvstore.cli.printers import emit
-from kvstore.cli.services.arguments import EVERY_NAMESPACE, namespace_option
-from kvstore.cli.services.board import ServiceRow, TopModel
-from kvstore.cli.services.columns import Style
-from kvstore.cli.services.frame import draw, services_table
-from kvstore.cli.services.present import now_ms, show_json
-from kvstore.cli.services.sight import TopState, handle_key, visible
-from kvstore.cli.services.times import format_time
+from kvstore.cli.service_output.arguments import EVERY_NAMESPACE, namespace_option
+from kvstore.cli.service_output.columns import Style
+from kvstore.cli.service_output.frame import draw, services_table
+from kvstore.cli.service_output.present import now_ms, show_json
+from kvstore.cli.service_output.times import format_time
+from kvstore.cli.service_output.top_model import ServiceRow, TopModel
+from kvstore.cli.service_output.top_state import TopState, handle_key, visible
 from kvstore.client.registry.values import Health, Selection
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class _InteractiveView:
 
     def run(self) -> None:
         """Runs until the user quits or the watch is closed."""
-        from kvstore.cli.services.terminal import Terminal
+        from kvstore.cli.service_output.terminal import Terminal
 
         state = TopState()
         colors = not os.environ.get("NO_COLOR")

@@ -10,18 +10,18 @@ import click
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.printers import emit
-from kvstore.cli.services import shapes, views
-from kvstore.cli.services.arguments import (
+from kvstore.cli.service_output import json_output, views
+from kvstore.cli.service_output.arguments import (
     EVERY_NAMESPACE,
     namespace_option,
     selection,
     selection_options,
     service_argument,
 )
-from kvstore.cli.services.columns import Style, sanitize
-from kvstore.cli.services.present import now_ms, print_notes, show_json
-from kvstore.cli.services.times import format_time
-from kvstore.client.registry.answers import Update
+from kvstore.cli.service_output.columns import Style, sanitize
+from kvstore.cli.service_output.present import now_ms, print_notes, show_json
+from kvstore.cli.service_output.times import format_time
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.values import Instance, InstanceEvent, InstanceName, Reason
 
 __all__ = ("Line", "lines", "watch")
@@ -90,7 +90,7 @@ def watch(
     with stream:
         for line in lines(stream):
             if session.output_format == "json":
-                show_json(shapes.event(line.event, snapshot=line.snapshot))
+                show_json(json_output.event(line.event, snapshot=line.snapshot))
             else:
                 emit((_format_line(line, style, single_service=single_service),), colored=True)
         print_notes("watch closed")

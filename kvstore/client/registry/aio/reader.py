@@ -17,8 +17,8 @@ from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
 from kvstore.client.logins import Metadata
 from kvstore.client.registry import operations
-from kvstore.client.registry.answers import Update
 from kvstore.client.registry.limits import ACK_TIMEOUT_S
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Position
 from kvstore.errors import Code
 

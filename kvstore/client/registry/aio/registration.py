@@ -10,11 +10,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import AutoStarted
+from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Lock, Signal, Task, current_task, run_concurrently
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
-from kvstore.client.registry.answers import DeregisterResult, RegisterResult
 from kvstore.client.registry.limits import (
     CONCURRENT_REGISTRATIONS,
     DEREGISTER_TIMEOUT_S,
@@ -27,6 +26,7 @@ from kvstore.client.registry.registration import (
     RegistrationState,
     Schedule,
 )
+from kvstore.client.registry.results import DeregisterResult, RegisterResult
 from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.registry.values import Instance, Status
 from kvstore.errors import Code

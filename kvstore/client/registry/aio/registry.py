@@ -14,13 +14,13 @@ from kvstore.client.registry import convert, operations
 from kvstore.client.registry.aio.registration import AsyncHeartbeater, AsyncRegistration
 from kvstore.client.registry.aio.resolver import AsyncResolver
 from kvstore.client.registry.aio.watch import AsyncRegistryWatch
-from kvstore.client.registry.answers import HeartbeatResult
 from kvstore.client.registry.balancers import Balancer
 from kvstore.client.registry.failures import Failure, judge
 from kvstore.client.registry.limits import DRAIN_S
 from kvstore.client.registry.outliers import Outliers
 from kvstore.client.registry.registration import desired_instance
 from kvstore.client.registry.resolving import ResolverOptions, subscriber_name
+from kvstore.client.registry.results import HeartbeatResult
 from kvstore.client.registry.retries import RetryBudget, RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, HEALTHY, Check, Selection, Status

@@ -10,19 +10,19 @@ from contextlib import AsyncExitStack
 from typing import Any, Self, TypeVar
 
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.entered import AutoStarted
+from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Signal, time_limit
 from kvstore.client.base import check_process
 from kvstore.client.errors import DeadlineError, KvError
 from kvstore.client.registry.aio.reader import AsyncReader
-from kvstore.client.registry.answers import Update
 from kvstore.client.registry.breaker import CircuitBreaker
 from kvstore.client.registry.bulkhead import Bulkhead
 from kvstore.client.registry.deadlines import deadline, timeout_s
 from kvstore.client.registry.limiter import RateLimiter
 from kvstore.client.registry.limits import READY_TIMEOUT_S
-from kvstore.client.registry.manners import PolicyCursor
+from kvstore.client.registry.mesh_policy import PolicyCursor
 from kvstore.client.registry.resolving import CallPlan, ResolverBase, ResolverOptions
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.retries import RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.stubs import AsyncServiceChannel

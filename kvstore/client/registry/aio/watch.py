@@ -6,7 +6,7 @@ from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.updates import AsyncUpdates
 from kvstore.client.errors import KvError
 from kvstore.client.registry.aio.reader import AsyncReader
-from kvstore.client.registry.answers import Update
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Cursor
 
 __all__ = ("AsyncRegistryWatch",)

@@ -9,11 +9,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import AutoStarted
+from kvstore.client.blocking.context_manager import AutoStarted
 from kvstore.client.blocking.platform import Lock, Signal, Thread, current_thread, run_concurrently
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
-from kvstore.client.registry.answers import DeregisterResult, RegisterResult
 from kvstore.client.registry.limits import (
     CONCURRENT_REGISTRATIONS,
     DEREGISTER_TIMEOUT_S,
@@ -26,6 +25,7 @@ from kvstore.client.registry.registration import (
     RegistrationState,
     Schedule,
 )
+from kvstore.client.registry.results import DeregisterResult, RegisterResult
 from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.registry.values import Instance, Status
 from kvstore.errors import Code

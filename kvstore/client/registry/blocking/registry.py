@@ -12,7 +12,6 @@ from kvstore.client.base import ClientBase, connection_of
 from kvstore.client.blocking.connection import Connection, as_method
 from kvstore.client.blocking.platform import auto_start
 from kvstore.client.registry import convert, operations
-from kvstore.client.registry.answers import HeartbeatResult
 from kvstore.client.registry.balancers import Balancer
 from kvstore.client.registry.blocking.registration import Heartbeater, Registration
 from kvstore.client.registry.blocking.resolver import Resolver
@@ -22,6 +21,7 @@ from kvstore.client.registry.limits import DRAIN_S
 from kvstore.client.registry.outliers import Outliers
 from kvstore.client.registry.registration import desired_instance
 from kvstore.client.registry.resolving import ResolverOptions, subscriber_name
+from kvstore.client.registry.results import HeartbeatResult
 from kvstore.client.registry.retries import RetryBudget, RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, HEALTHY, Check, Selection, Status

@@ -10,18 +10,18 @@ from typing import Any, Self, TypeVar
 
 from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.entered import AutoStarted
+from kvstore.client.blocking.context_manager import AutoStarted
 from kvstore.client.blocking.platform import Signal, time_limit
 from kvstore.client.errors import DeadlineError, KvError
-from kvstore.client.registry.answers import Update
 from kvstore.client.registry.blocking.reader import Reader
 from kvstore.client.registry.breaker import CircuitBreaker
 from kvstore.client.registry.bulkhead import Bulkhead
 from kvstore.client.registry.deadlines import deadline, timeout_s
 from kvstore.client.registry.limiter import RateLimiter
 from kvstore.client.registry.limits import READY_TIMEOUT_S
-from kvstore.client.registry.manners import PolicyCursor
+from kvstore.client.registry.mesh_policy import PolicyCursor
 from kvstore.client.registry.resolving import CallPlan, ResolverBase, ResolverOptions
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.retries import RetryPolicy
 from kvstore.client.registry.stream import Cursor
 from kvstore.client.registry.stubs import ServiceChannel

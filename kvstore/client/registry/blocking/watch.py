@@ -6,8 +6,8 @@ from __future__ import annotations
 from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.updates import Updates
 from kvstore.client.errors import KvError
-from kvstore.client.registry.answers import Update
 from kvstore.client.registry.blocking.reader import Reader
+from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Cursor
 
 __all__ = ("RegistryWatch",)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.mesh.envoy.access import InboundPolicies, RbacRules
-from kvstore.mesh.envoy.askers import Inbound
-from kvstore.mesh.envoy.gateway.entrances import GatewayPort
-from kvstore.mesh.envoy.world import TranslationContext
+from kvstore.mesh.envoy.gateway.ports import GatewayPort
+from kvstore.mesh.envoy.node_metadata import Inbound
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.gateway import ServerTlsMode
 from kvstore.mesh.policies import Policies
 

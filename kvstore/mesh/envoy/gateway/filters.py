@@ -44,13 +44,13 @@ from xds.core.v3.extension_pb2 import TypedExtensionConfig as Extension
 from xds.type.matcher.v3 import regex_pb2, string_pb2
 from xds.type.matcher.v3.matcher_pb2 import Matcher
 
-from kvstore.mesh.envoy.askers import XdsClient
 from kvstore.mesh.envoy.authorizers import NOT_CHECKED
+from kvstore.mesh.envoy.connection_reports import request_reports
 from kvstore.mesh.envoy.filters import http_filter, manager
-from kvstore.mesh.envoy.gateway.visitors import RATE_LIMITED_REPLY
-from kvstore.mesh.envoy.lasting import request_reports
+from kvstore.mesh.envoy.gateway.local_rate_limit import RATE_LIMITED_REPLY
 from kvstore.mesh.envoy.limits import GATEWAY_HEADERS_MS, GATEWAY_IDLE_MS, HEADERS_KIB
 from kvstore.mesh.envoy.messages import Message, boolean, duration, number, packed, struct
+from kvstore.mesh.envoy.node_metadata import XdsClient
 
 __all__ = (
     "BODY_FILTER",

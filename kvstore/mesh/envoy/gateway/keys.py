@@ -2,8 +2,8 @@
 
 The check takes longer than proxying the request, so requests with a busy key need not wait for it
 every time. The member's response pre-authorizes a number of further requests
-(`kvstore/doors/quotas/account.py`), which pass immediately. They are reported to the member with
-the next upstream response, or once there are `AHEAD_REPORT_BATCH` of them. Every request is
+(`kvstore/frontends/ext_authz/account.py`), which pass immediately. They are reported to the member
+with the next upstream response, or once there are `AHEAD_REPORT_BATCH` of them. Every request is
 therefore counted, and a revoked key works for at most `AHEAD_MS`.
 
 A Lua script implements this. Each Envoy worker thread has its own copy, which keeps keys only in
@@ -38,7 +38,6 @@ from envoy.type.matcher.v3.value_pb2 import ValueMatcher
 from envoy.type.v3.http_status_pb2 import HttpStatus, StatusCode
 from google.protobuf.any_pb2 import Any
 
-from kvstore.mesh.envoy.askers import GatewaySettings
 from kvstore.mesh.envoy.filters import http_filter
 from kvstore.mesh.envoy.limits import (
     AHEAD_BUSY_CALLS,
@@ -53,6 +52,7 @@ from kvstore.mesh.envoy.limits import (
 )
 from kvstore.mesh.envoy.messages import boolean, duration, number, packed
 from kvstore.mesh.envoy.names import KEY_FILTER
+from kvstore.mesh.envoy.node_metadata import GatewaySettings
 
 __all__ = (
     "AHEAD_FILTER",

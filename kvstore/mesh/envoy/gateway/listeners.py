@@ -24,25 +24,25 @@ from envoy.extensions.filters.listener.proxy_protocol.v3.proxy_protocol_pb2 impo
 from envoy.extensions.filters.listener.tls_inspector.v3.tls_inspector_pb2 import TlsInspector
 
 from kvstore.mesh.envoy.access import NORMALIZE_PATHS, connection_rules
-from kvstore.mesh.envoy.askers import ListenAddress
 from kvstore.mesh.envoy.authorizers import network_authz_filters
 from kvstore.mesh.envoy.filters import outbound_filters
 from kvstore.mesh.envoy.gateway.access import is_split, policies_of, request_rules_of
 from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
-from kvstore.mesh.envoy.gateway.datagrams import datagram_listener
-from kvstore.mesh.envoy.gateway.entrances import BoundServer, GatewayPort
 from kvstore.mesh.envoy.gateway.filters import gateway_manager
 from kvstore.mesh.envoy.gateway.key_in_url import key_from_url
+from kvstore.mesh.envoy.gateway.ports import BoundServer, GatewayPort
 from kvstore.mesh.envoy.gateway.routes import services_of
 from kvstore.mesh.envoy.gateway.security import security_filters
 from kvstore.mesh.envoy.gateway.tls import downstream_tls
+from kvstore.mesh.envoy.gateway.udp import datagram_listener
 from kvstore.mesh.envoy.handshakes import allowed_identities
 from kvstore.mesh.envoy.listeners import TcpChainBuilder, after_providers
 from kvstore.mesh.envoy.messages import packed, socket_address
+from kvstore.mesh.envoy.node_metadata import ListenAddress
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.request_rules import mark
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.tls import downstream_mutual_tls
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.gateway import ServerTls, ServerTlsMode
 from kvstore.mesh.names import covers
 from kvstore.mesh.precedence import hosts_of

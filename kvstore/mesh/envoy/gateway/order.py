@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.routing import HttpMatch, HttpRoute
-from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = ("longest_first", "is_catch_all")
 

@@ -22,26 +22,26 @@ from envoy.config.route.v3.route_components_pb2 import (
 from envoy.extensions.filters.http.buffer.v3.buffer_pb2 import Buffer, BufferPerRoute
 from envoy.extensions.filters.http.lua.v3.lua_pb2 import LuaPerRoute
 
+from kvstore.mesh.common_types import Match, StringMatch
 from kvstore.mesh.envoy.gateway.client_certificates import ClientCertificates
-from kvstore.mesh.envoy.gateway.entrances import BoundServer
 from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, BODY_SIZE_FILTER, NO_ROUTE, RETRY_HEADER
 from kvstore.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
+from kvstore.mesh.envoy.gateway.local_rate_limit import add_rate_limits
 from kvstore.mesh.envoy.gateway.order import is_catch_all, longest_first
-from kvstore.mesh.envoy.gateway.visitors import add_rate_limits
+from kvstore.mesh.envoy.gateway.ports import BoundServer
 from kvstore.mesh.envoy.limits import MAINTENANCE_S
 from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import number, packed, struct
 from kvstore.mesh.envoy.names import KEY_FILTER, by_grpc
 from kvstore.mesh.envoy.principals import claim
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.routes import RouteBuilder
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.gateway import GatewayAnnotations
 from kvstore.mesh.model import Document
 from kvstore.mesh.names import Host
 from kvstore.mesh.precedence import Routes, bound_to, hosts_of, virtual_service_of
 from kvstore.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, VirtualService
-from kvstore.mesh.shapes import Match, StringMatch
 
 __all__ = (
     "GatewayRoutes",

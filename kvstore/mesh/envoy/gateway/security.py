@@ -27,9 +27,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 )
 
 from kvstore.mesh.envoy.access import InboundPolicies
-from kvstore.mesh.envoy.askers import GatewaySettings
 from kvstore.mesh.envoy.gateway.access import policies_of, request_rules_of
-from kvstore.mesh.envoy.gateway.entrances import GatewayPort
 from kvstore.mesh.envoy.gateway.filters import (
     BODY_FILTER,
     BODY_SIZE_FILTER,
@@ -37,10 +35,13 @@ from kvstore.mesh.envoy.gateway.filters import (
     body_size_check,
 )
 from kvstore.mesh.envoy.gateway.keys import NO_KEY, key_check_filters
+from kvstore.mesh.envoy.gateway.local_rate_limit import rate_limit_filter
+from kvstore.mesh.envoy.gateway.ports import GatewayPort
 from kvstore.mesh.envoy.gateway.routes import no_route, no_route_for_head
-from kvstore.mesh.envoy.gateway.visitors import rate_limit_filter
 from kvstore.mesh.envoy.messages import packed
 from kvstore.mesh.envoy.names import KEY_FILTER
+from kvstore.mesh.envoy.node_metadata import GatewaySettings
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.request_rules import (
     add_external_checks,
     add_rules,
@@ -50,7 +51,6 @@ from kvstore.mesh.envoy.request_rules import (
     rule_filters,
     token_filter,
 )
-from kvstore.mesh.envoy.world import TranslationContext
 
 __all__ = ("secure_table", "security_filters")
 

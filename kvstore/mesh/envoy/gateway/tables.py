@@ -22,11 +22,12 @@ from envoy.config.route.v3.route_components_pb2 import (
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
-from kvstore.mesh.envoy.askers import GatewaySettings
+from kvstore.mesh.common_types import Match, Protocol, StringMatch, application_ports, protocol_of
 from kvstore.mesh.envoy.backends import backend_of
-from kvstore.mesh.envoy.gateway.entrances import BoundServer, GatewayPort
 from kvstore.mesh.envoy.gateway.filters import BODY_FILTER, RETRY_HEADER
 from kvstore.mesh.envoy.gateway.keys import KEY_HEADER, require_key
+from kvstore.mesh.envoy.gateway.local_rate_limit import add_token_buckets
+from kvstore.mesh.envoy.gateway.ports import BoundServer, GatewayPort
 from kvstore.mesh.envoy.gateway.routes import (
     GatewayRoutes,
     RouteEntry,
@@ -36,19 +37,18 @@ from kvstore.mesh.envoy.gateway.routes import (
     unknown_host,
 )
 from kvstore.mesh.envoy.gateway.security import secure_table
-from kvstore.mesh.envoy.gateway.visitors import add_token_buckets
 from kvstore.mesh.envoy.limits import GATEWAY_HOST_CACHE_SIZE, SERVICES_IN_A_STEP, SORTED_IN_A_STEP
 from kvstore.mesh.envoy.matching import header_match
 from kvstore.mesh.envoy.messages import duration, embedded
 from kvstore.mesh.envoy.names import DEFAULT_PORT, KEY_FILTER, ClusterName, by_grpc
+from kvstore.mesh.envoy.node_metadata import GatewaySettings
+from kvstore.mesh.envoy.push_context import TranslationContext
 from kvstore.mesh.envoy.resources import Reference, ResourceType
 from kvstore.mesh.envoy.route_options import retry_policy
 from kvstore.mesh.envoy.routes import table, translate_web_calls
-from kvstore.mesh.envoy.world import TranslationContext
 from kvstore.mesh.names import Host, covers, host_of_service
 from kvstore.mesh.precedence import routes_for, virtual_service_of
 from kvstore.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Retries, Target
-from kvstore.mesh.shapes import Match, Protocol, StringMatch, application_ports, protocol_of
 from kvstore.model.names import ServiceName
 
 __all__ = (

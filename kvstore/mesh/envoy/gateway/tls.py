@@ -31,8 +31,8 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 )
 
 from kvstore.mesh.credentials import Credential
-from kvstore.mesh.envoy.askers import ListenAddress
 from kvstore.mesh.envoy.messages import ADS, boolean, packed
+from kvstore.mesh.envoy.node_metadata import ListenAddress
 from kvstore.mesh.envoy.tls import AUTHORITIES, agent_secret, named
 from kvstore.mesh.gateway import ServerTls, ServerTlsMode
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 
-from kvstore.mesh.envoy.askers import XdsClient
-from kvstore.mesh.envoy.gateway.entrances import BoundServer, GatewayPort, gateway_ports_of
+from kvstore.mesh.envoy.gateway.ports import BoundServer, GatewayPort, gateway_ports_of
+from kvstore.mesh.envoy.node_metadata import XdsClient
 from kvstore.mesh.policies import Policies
 from kvstore.mesh.precedence import authorization_policies_of
 

@@ -20,19 +20,17 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from kvstore.store.machine import StateMachine
-from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.data.first_member import ConflictMarker, wait_for_former_peers
-from kvstore.store.node.data.force_new_cluster import forced_start
-from kvstore.store.node.data.founding import (
+from kvstore.store.node.data.empty_start import (
     GENESIS,
     Admission,
     ReportWaiting,
     wait_to_bootstrap,
     wait_to_join,
 )
+from kvstore.store.node.data.first_member import ConflictMarker, wait_for_former_peers
+from kvstore.store.node.data.force_new_cluster import forced_start
 from kvstore.store.node.data.joining import ClusterSearch
 from kvstore.store.node.data.recovery import RaftStartState, recover
 from kvstore.store.node.errors import ConfigurationError, ForeignDataDirError, NotAMemberError
@@ -41,6 +39,8 @@ from kvstore.store.node.limits import JOIN_RETRY_S, JOIN_TIMEOUT_S
 from kvstore.store.node.member_checks import cluster_id_of, member_id_of
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import Cluster, PeerNetwork
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import Wal, WalIdentity
@@ -299,7 +299,7 @@ async def _is_still_listed(
     """Returns whether a peer still lists this removed member.
 
     The member may have crashed before its peers learned of the removal. It must then run until they
-    do (see `member_news`).
+    do (see `membership_propagation`).
     """
     urls = [url for member in members for url in member.peer_urls]
     cluster = await _query_any(network, urls, JOIN_TIMEOUT_S) if urls else None

@@ -15,13 +15,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.store.backup.exported import ExportedStore
-from kvstore.store.machine import StateMachine, StateMachineConfig
-from kvstore.store.machine.membership import conf_state
-from kvstore.store.machine.meta import load_state
+from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.lease_deadlines import minimum_ttl_s
+from kvstore.store.statemachine import StateMachine, StateMachineConfig
+from kvstore.store.statemachine.membership import conf_state
+from kvstore.store.statemachine.meta import load_state
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import StorageError, StoreCorruptError, WalMissingError

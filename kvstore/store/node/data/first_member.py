@@ -17,13 +17,13 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import ConfigurationError, NotAMemberError, how_to_replace
 from kvstore.store.node.host import Host
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus, PeerNetwork
+from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.layout import Layout
 

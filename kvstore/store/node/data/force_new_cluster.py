@@ -11,8 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from kvstore.store.machine import StateMachine
-from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.recovery import RaftStartState, force_single_member
@@ -23,6 +21,8 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.wal import Wal, WalIdentity
 
 __all__ = ("forced_start",)

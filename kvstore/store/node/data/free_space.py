@@ -34,7 +34,7 @@ from kvstore.store.node.limits import (
     ENOUGH_FREE_DISK_BYTES,
     MIN_FREE_DISK_BYTES,
 )
-from kvstore.store.node.member_calls import DISK_HANGS, DISK_SHORT, MALFORMED_REQUEST, PeerRpcClient
+from kvstore.store.node.peer_rpc import DISK_HANGS, DISK_SHORT, MALFORMED_REQUEST, PeerRpcClient
 from kvstore.store.node.threads import Report
 from kvstore.store.node.transport import PeerTransport
 from raft.messages import Append, CommitNotice, Heartbeat, InstallSnapshot, Message, TimeoutNow

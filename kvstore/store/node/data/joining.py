@@ -11,9 +11,8 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
-from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.founding import ReportWaiting, has_run
+from kvstore.store.node.data.empty_start import ReportWaiting, has_run
 from kvstore.store.node.errors import (
     ClusterUnreachableError,
     ConfigurationError,
@@ -22,6 +21,7 @@ from kvstore.store.node.errors import (
 )
 from kvstore.store.node.limits import JOIN_RETRY_S, WAITING_LOG_DELAY_S, WAITING_LOG_INTERVAL_S
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
+from kvstore.store.statemachine.membership import Member
 
 __all__ = ("ClusterSearch",)
 

@@ -17,13 +17,13 @@ import logging
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.store.machine import StateMachine
-from kvstore.store.machine.membership import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
 from kvstore.store.node.errors import DataDirUnusableError
 from kvstore.store.node.limits import APPLY_BATCH_BYTES
 from kvstore.store.node.member_checks import conf_change
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import (
     REPLACE,
     DiskError,

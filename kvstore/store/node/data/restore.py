@@ -28,18 +28,18 @@ from kvstore.store.backup.importing import import_file, last_entry
 from kvstore.store.backup.reading import BoltFile, is_bolt
 from kvstore.store.backup.summary import summary
 from kvstore.store.backup.unpacking import UnpackError, unpack
-from kvstore.store.machine import StateMachine, StateMachineConfig
-from kvstore.store.machine.auth.records import delete_auth
-from kvstore.store.machine.jobs import run
-from kvstore.store.machine.membership import Member
-from kvstore.store.machine.meta import bump_revision, put_member
-from kvstore.store.machine.tables import ALARMS, MEMBERS, REMOVED, REVISIONS
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.bootstrap import initial_members
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.errors import StartupError
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.member_checks import cluster_id_of, member_id_of
+from kvstore.store.statemachine import StateMachine, StateMachineConfig
+from kvstore.store.statemachine.auth.records import delete_auth
+from kvstore.store.statemachine.jobs import run
+from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.meta import bump_revision, put_member
+from kvstore.store.statemachine.tables import ALARMS, MEMBERS, REMOVED, REVISIONS
 from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError

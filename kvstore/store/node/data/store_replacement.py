@@ -14,10 +14,10 @@ from typing import Protocol
 
 from kvstore.base import faults
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
-from kvstore.store.machine import StateMachine
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
+from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store
 from raft.node import Persist

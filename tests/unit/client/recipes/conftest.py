@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.bridge import BridgedClient
-from tests.unit.doors.grpc.conftest import Local
+from tests.unit.frontends.grpc.conftest import Local
 
 MakeClient = Callable[[], Any]
 Spawn = Callable[..., Future[Any]]

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.builds import ROOT
 from tests.support.examples import run_examples
-from tests.unit.doors.grpc.conftest import Local
+from tests.unit.frontends.grpc.conftest import Local
 
 
 def test_examples(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

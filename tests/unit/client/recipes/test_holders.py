@@ -28,7 +28,7 @@ from kvstore.client import (
 )
 from tests.support.quiet import failure, until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
-from tests.unit.doors.grpc.conftest import Local
+from tests.unit.frontends.grpc.conftest import Local
 
 KINDS = ("lock", "read_lock", "write_lock", "semaphore")
 

@@ -19,7 +19,7 @@ from kvstore.client.registry import (
     to_json,
 )
 from kvstore.client.registry.values import rfc3339
-from kvstore.doors.grpc.services.registry_messages import fill_instance, instance_of
+from kvstore.frontends.grpc.services.registry_messages import fill_instance, instance_of
 from kvstore.model import instances as model
 from kvstore.pb import registry_pb2 as pb
 

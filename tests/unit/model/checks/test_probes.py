@@ -14,7 +14,6 @@ import pytest
 from aiohttp import web
 
 from kvstore.model.checks.probes import Prober, Target, one_line, ttl_result
-from kvstore.model.checks.reach import TargetPolicy, network
 from kvstore.model.checks.spec import (
     Check,
     CommandProbe,
@@ -24,7 +23,8 @@ from kvstore.model.checks.spec import (
     TcpProbe,
     TtlProbe,
 )
-from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
+from kvstore.model.checks.target_policy import TargetPolicy, network
+from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict
 from kvstore.pb import health_pb2 as health
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from kvstore.model.checks.grpc_health import GrpcStatusError, NotGrpcError, check_health
 from kvstore.model.checks.spec import GrpcProbe, HttpProbe, TcpProbe
-from kvstore.model.checks.tally import ProbeResult, ProbeVerdict
+from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict
 from kvstore.pb import health_pb2 as health
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.unit.model.checks.test_probes import run_probe

@@ -12,7 +12,7 @@ import pytest
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.spec import Check, TcpProbe
-from kvstore.model.checks.tally import CheckStatus, ProbeResult, ProbeVerdict, ThresholdState
+from kvstore.model.checks.thresholds import CheckStatus, ProbeResult, ProbeVerdict, ThresholdState
 
 TARGET = Target("127.0.0.1", 80)
 PASSING = ProbeResult(ProbeVerdict.PASSING, "fine")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from kvstore.store.machine import StateMachine
+from kvstore.store.statemachine import StateMachine
 
 Tables = dict[str, dict[bytes, bytes]]
 

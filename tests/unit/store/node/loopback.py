@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgpack
 
-from kvstore.store.machine import Member
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
+from kvstore.store.statemachine import Member
 from raft.messages import (
     Append,
     CommitNotice,

@@ -12,10 +12,10 @@ from typing import Any
 
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine import CommandKind
 from tests.support.servers import free_ports
 
 from .leaping import LeapingHost, LeapingLoop

@@ -14,9 +14,9 @@ import pytest
 from kvstore.errors import EtcdError
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.backup.reading import BoltFile
-from kvstore.store.machine import CommandKind
 from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine import CommandKind
 
 from .nodes import Nodes, forget_log, get, put, running, until
 from .on_loop import on_leaping_loop, on_loop

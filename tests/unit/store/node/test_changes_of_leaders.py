@@ -7,9 +7,9 @@ import random
 import pytest
 
 from kvstore import errors
-from kvstore.store.machine import Member
 from kvstore.store.node import proposals
 from kvstore.store.node.member_checks import conf_change
+from kvstore.store.statemachine import Member
 from raft.messages import ForwardProposal
 from raft.types import ConfChangeKind
 

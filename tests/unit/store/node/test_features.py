@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from kvstore.errors import Code, EtcdError
-from kvstore.store.machine.features import KNOWN
 from kvstore.store.node import maintenance
 from kvstore.store.node.errors import StopKind
+from kvstore.store.statemachine.features import KNOWN
 
 from .nodes import running, until
 from .on_loop import on_loop

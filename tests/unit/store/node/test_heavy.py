@@ -10,9 +10,9 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine import CommandKind
 
 from .nodes import get, put, running
 from .on_loop import on_loop
@@ -27,9 +27,9 @@ async def load(node: Node) -> None:
 @on_loop
 async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Path) -> None:
     small = (
-        patch("kvstore.store.machine.draft.SLICE_DELETES", 2),
-        patch("kvstore.store.machine.draft.CHANGES_MAX", 100),
-        patch("kvstore.store.node.applying.LONG_BATCH_SLICES", 4),
+        patch("kvstore.store.statemachine.write_txn.SLICE_DELETES", 2),
+        patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 100),
+        patch("kvstore.store.node.applier.LONG_BATCH_SLICES", 4),
     )
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]

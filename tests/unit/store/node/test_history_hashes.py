@@ -7,8 +7,8 @@ from typing import Any
 
 from kvstore.errors import Code, EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine import CommandKind
 
 from .nodes import Nodes, grant, put, running, until
 from .on_loop import on_loop

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine.command import CommandKind
 from kvstore.store.node.node import Node
 from kvstore.store.node.status import KeyCount
+from kvstore.store.statemachine.command import CommandKind
 from tests.unit.store.node.nodes import get, grant, put, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop
 

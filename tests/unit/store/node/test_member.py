@@ -6,7 +6,6 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import CommandKind, Member, StateMachine
 from kvstore.store.node.limits import (
     HELD_BATCH_BYTES,
     HELD_BATCH_ENTRIES,
@@ -15,6 +14,7 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.member_checks import conf_change
 from kvstore.store.node.timing import timeout_error
+from kvstore.store.statemachine import CommandKind, Member, StateMachine
 from raft.messages import Message, ReadReply
 from raft.types import ConfChangeKind
 

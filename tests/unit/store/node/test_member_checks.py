@@ -6,7 +6,6 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import EtcdError
-from kvstore.store.machine import Member
 from kvstore.store.node.member_checks import (
     MembershipValidator,
     cluster_id_of,
@@ -14,6 +13,7 @@ from kvstore.store.node.member_checks import (
     member_id_of,
     valid_peer_urls,
 )
+from kvstore.store.statemachine import Member
 
 NOW = 100.0
 

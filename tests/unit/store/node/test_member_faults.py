@@ -12,7 +12,7 @@ import random
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import run
+from kvstore.store.statemachine import run
 
 from .cluster import Cluster, Outcome, Peer
 

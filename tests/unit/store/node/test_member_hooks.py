@@ -11,7 +11,10 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.machine import (
+from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
+from kvstore.store.node.node import Node
+from kvstore.store.statemachine import (
     ABSENT,
     ANY_REVISION,
     MEMBER,
@@ -20,9 +23,6 @@ from kvstore.store.machine import (
     BatchItem,
     Change,
 )
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
-from kvstore.store.node.node import Node
 
 from .nodes import get, grant, put, running, until
 from .on_loop import on_loop

@@ -17,10 +17,10 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.backup.reading import BoltFile
-from kvstore.store.machine import CommandKind
 from kvstore.store.node.errors import StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.node.threads import Report, Worker
+from kvstore.store.statemachine import CommandKind
 from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
 from tests.support.quiet import within_s

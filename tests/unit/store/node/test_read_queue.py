@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from kvstore.errors import STOPPED, TIMEOUT, TOO_MANY_REQUESTS, EtcdError
-from kvstore.store.machine import StateMachine, StateView
 from kvstore.store.node import limits
 from kvstore.store.node.read_queue import Read, ReadJobs
+from kvstore.store.statemachine import StateMachine, StateView
 from tests.unit.store.node.dict_store import DictStore
 
 

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from kvstore.registry.registry import Registry
-from kvstore.store.machine.features import HEALTH_RESERVE
+from kvstore.store.statemachine.features import HEALTH_RESERVE
 
 from .nodes import put, running, until
 from .on_loop import on_loop

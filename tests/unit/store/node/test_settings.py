@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.machine import BatchAction, BatchItem
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.statemachine import BatchAction, BatchItem
 
 from .nodes import Nodes, grant, put, running, until
 from .on_loop import on_loop

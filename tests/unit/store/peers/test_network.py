@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.peers import lane, link, outbox, window, wire
+from kvstore.store.peers import channel, link, outbox, window, wire
 from kvstore.store.peers.network import Peers
 from kvstore.store.peers.wire import FrameKind, Purpose
 from raft.messages import Append, to_wire
 from tests.support.quiet import within_s
-from tests.unit.store.peers.stations import (
+from tests.unit.store.peers.harness import (
     PeerGroup,
     PeerHarness,
     add_peers,
@@ -50,7 +50,7 @@ async def test_messages_of_one_iteration_arrive_as_one_batch_in_both_directions(
 async def test_large_batch_is_split_into_frames_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "FRAME_BYTES_TARGET", 10_000)
+    monkeypatch.setattr(channel, "FRAME_BYTES_TARGET", 10_000)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         sent = [append(1, 2, 3000, index) for index in range(1, 40)]
         one.peers.send(2, sent)
@@ -106,7 +106,7 @@ async def test_queue_for_a_stalled_reader_is_limited_by_size(
         await until(lambda: one.unreachable)
         assert dialed.dropped > 0
         assert dialed._bulk is not None
-        assert dialed._bulk.unsent_bytes() <= 2 * lane.FRAME_BYTES_TARGET
+        assert dialed._bulk.unsent_bytes() <= 2 * channel.FRAME_BYTES_TARGET
         inbound.pause_receiving(False)
         await until(lambda: len(two.messages()) == 100 - dialed.dropped)
         one.peers.send(2, [heartbeat(1, 2, 5)])
@@ -174,8 +174,8 @@ def test_round_trips_are_measured_more_precisely_than_the_loop_clock(tmp_path: P
 async def test_peer_that_misses_pings_is_redialed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "PING_S", 0.02)
-    monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(channel, "PING_S", 0.02)
+    monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.1)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await until(
             lambda: one.metric("etcd_network_peer_round_trip_time_seconds_count", To="2") >= 3
@@ -190,9 +190,9 @@ async def test_peer_that_misses_pings_is_redialed(
 async def test_corrupt_frame_length_does_not_swallow_later_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "PING_S", 0.02)
-    monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(lane, "PING_TIMEOUT_MAX_S", 0.4)
+    monkeypatch.setattr(channel, "PING_S", 0.02)
+    monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(channel, "PING_TIMEOUT_MAX_S", 0.4)
     monkeypatch.setattr(window, "ACK_TIMEOUT_S", 0.01)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         bulk = await until(lambda: one.peers._links[2]._bulk)

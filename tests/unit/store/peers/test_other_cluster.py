@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kvstore.store.machine import Member
 from kvstore.store.node.transport import Cluster
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
 from kvstore.store.peers.other_cluster import other_cluster_rejection
 from kvstore.store.peers.wire import VERSION, Hello, Purpose
+from kvstore.store.statemachine import Member
 
 URL = "http://c:2380"
 OLD = Hello(VERSION, Purpose.PEER, 0xBAD, 7, 1, (URL,))

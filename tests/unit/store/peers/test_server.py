@@ -17,17 +17,17 @@ import pytest
 
 from kvstore.errors import LEASE_NOT_FOUND, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.security.server_tls import Security
-from kvstore.store.machine import Member
 from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.peers import link, server, wire
 from kvstore.store.peers.address import Address
 from kvstore.store.peers.network import TLS_REQUIRED_FRAME, Peers, TcpNetwork
 from kvstore.store.peers.wire import FrameKind, Purpose
+from kvstore.store.statemachine import Member
 from raft.messages import to_wire
 from tests.support.certificates import CertificateAuthority
 from tests.support.servers import free_ports
-from tests.unit.security.doorstep import settings_of
-from tests.unit.store.peers.stations import (
+from tests.unit.security.tls_harness import settings_of
+from tests.unit.store.peers.harness import (
     CLUSTER,
     PeerGroup,
     PeerHarness,

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.peers import lane, server, snapshot_transfer
+from kvstore.store.peers import channel, server, snapshot_transfer
 from kvstore.store.peers.wire import Purpose
 from raft.messages import Append, Heartbeat
 from tests.support.proxy import Cut, PeerProxy, Rules
-from tests.unit.store.peers.stations import (
+from tests.unit.store.peers.harness import (
     PeerGroup,
     PeerHarness,
     announcement,
@@ -71,8 +71,8 @@ async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
 async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "PING_S", 0.1)
-    monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.8)
+    monkeypatch.setattr(channel, "PING_S", 0.1)
+    monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.8)
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         one.peers.send(2, [append(1, 2, 3_000_000)])
@@ -85,8 +85,8 @@ async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
 async def test_dead_link_is_detected_while_a_large_entry_is_in_flight(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "PING_S", 0.1)
-    monkeypatch.setattr(lane, "PING_TIMEOUT_S", 0.8)
+    monkeypatch.setattr(channel, "PING_S", 0.1)
+    monkeypatch.setattr(channel, "PING_TIMEOUT_S", 0.8)
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         one.peers.send(2, [append(1, 2, 5_000_000)])

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.machine import Member
 from kvstore.store.peers import snapshot_transfer, wire
 from kvstore.store.peers.wire import FrameKind
+from kvstore.store.statemachine import Member
 from raft.messages import to_wire
-from tests.unit.store.peers.stations import (
+from tests.unit.store.peers.harness import (
     CLUSTER,
     PeerGroup,
     PeerHarness,

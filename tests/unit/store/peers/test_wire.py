@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.store.machine import Member
 from kvstore.store.node.transport import Cluster
 from kvstore.store.peers import wire
 from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, Hello
+from kvstore.store.statemachine import Member
 from raft.messages import Append, to_wire
 from raft.types import Entry
 

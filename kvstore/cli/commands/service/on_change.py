@@ -1,0 +1,152 @@
+"""`service on-change`: runs a command or renders templates when routable instances change."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvstore.agent.config import ConfigError
+from kvstore.agent.on_change import limits
+from kvstore.agent.on_change.settings import Settings, parse_services
+from kvstore.cli.agents import LOG_LEVEL, logging_to_stderr
+from kvstore.cli.commands.service.group import service
+from kvstore.cli.context import Session
+from kvstore.cli.exits import CliError, bad_args
+from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.options import DURATION, RenamedOption, ServiceCommand
+from kvstore.cli.service_output.arguments import caller_options, namespace_option, selection
+from kvstore.client.registry.values import Health
+
+__all__ = ("on_change",)
+
+_COMMAND = "kvstore.cli.on-change"
+
+
+class _TakesCommand(ServiceCommand):
+    """A command that treats all arguments after `--` as the command to run."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        ctx.meta[_COMMAND] = tuple(args[end + 1 :])
+        return super().parse_args(ctx, args[:end])
+
+
+@service.command(
+    "on-change",
+    cls=_TakesCommand,
+    examples=(
+        "kvstore service on-change payment -- ./notify.sh",
+        "kvstore service on-change payment --template p.conf.j2 --out p.conf -- nginx -s reload",
+        "kvstore service on-change payment cart --template hosts.j2 --once   # preview the output",
+    ),
+)
+@namespace_option("default", "Namespace for services that are not written as SERVICE.NAMESPACE.")
+@caller_options
+@click.option(
+    "--template",
+    "templates",
+    multiple=True,
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    help="Jinja2 template to render (repeatable, with one --out each).",
+)
+@click.option(
+    "--out",
+    "outs",
+    multiple=True,
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Output file for the corresponding --template.  [default: standard output]",
+)
+@click.option(
+    "--debounce",
+    type=DURATION,
+    default=f"{limits.DEBOUNCE_S:g}s",
+    show_default=True,
+    cls=RenamedOption,
+    old_name="--quiet",
+    help="Wait until there have been no changes for this long before acting.",
+)
+@click.option(
+    "--max-wait",
+    type=DURATION,
+    default=f"{limits.WAIT_MAX_S:g}s",
+    show_default=True,
+    help="Maximum time that --debounce may delay a change.",
+)
+@click.option("--once", is_flag=True, help="Run once and exit with the command's exit code.")
+@LOG_LEVEL
+@click.argument("services", nargs=-1, metavar="SERVICE... [-- COMMAND...]")
+@click.pass_context
+def on_change(
+    ctx: click.Context,
+    /,
+    services: tuple[str, ...],
+    namespace: str,
+    templates: tuple[Path, ...],
+    outs: tuple[Path, ...],
+    debounce: float,
+    max_wait: float,
+    once: bool,
+    log_level: str,
+    **options: Any,
+) -> None:
+    """Run COMMAND or render templates whenever a service's routable instances change.
+
+    Also runs once at startup. COMMAND receives the instances as JSON on standard input, and their
+    addresses in variables such as PAYMENT_ADDRESSES. With templates, it runs only if an output file
+    changed. A failed command is retried. While the cluster is unreachable, nothing changes.
+    """
+    session: Session = ctx.obj
+    command = ctx.meta[_COMMAND]
+    if not services:
+        raise bad_args("no service specified")
+    if not (command or templates):
+        raise bad_args("nothing to do; pass a command after --, or a --template")
+    if outs and len(outs) != len(templates):
+        raise bad_args(
+            f"each --template needs one --out: got {len(templates)} --template and {len(outs)} "
+            "--out"
+        )
+    if len({each.resolve() for each in outs}) < len(outs):
+        raise bad_args("each --out must be a different file")
+    if len(templates) > limits.TEMPLATES_MAX:
+        raise bad_args(f"too many templates: {len(templates)} (maximum {limits.TEMPLATES_MAX})")
+    if max_wait < debounce:
+        raise bad_args("--max-wait must not be shorter than --debounce")
+    try:
+        service_names = parse_services(services, namespace)
+    except ConfigError as error:
+        raise bad_args(f"{error}; put the command after --") from None
+    settings = Settings(
+        service_names,
+        command,
+        tuple(zip(templates, outs or [None] * len(templates), strict=True)),
+        selection(options, Health.HEALTHY),
+        debounce,
+        max_wait,
+        once,
+    )
+    if code := _run(session, settings, log_level):
+        raise CliError(f"exit status {code}", code)
+
+
+def _run(session: Session, settings: Settings, level: str) -> int:
+    with importing_grpc():
+        from kvstore.agent.exits import StartError
+        from kvstore.agent.on_change.runner import OnChangeRunner
+        from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
+
+    async def connected() -> int:
+        async with session.connect_async() as client:
+            return await OnChangeRunner(settings, files, client).run()
+
+    try:
+        files = [TemplateFile(source, out) for source, out in settings.templates]
+        with logging_to_stderr(session, level):
+            return asyncio.run(connected())
+    except BadTemplateError as error:
+        raise CliError(str(error)) from None
+    except StartError as error:
+        raise CliError(error.message, error.code) from None

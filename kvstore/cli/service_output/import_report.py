@@ -1,0 +1,89 @@
+"""Reports an import's progress: a line per changed instance, and totals."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvstore.agent.importer.keys import KeyCopyResult
+from kvstore.agent.importer.plan import ImportPlan, display_name
+from kvstore.cli.go_format import to_json
+from kvstore.cli.printers import emit
+from kvstore.cli.service_output.columns import sanitize
+from kvstore.cli.service_output.present import print_notes
+
+__all__ = ("ImportReporter",)
+
+
+class _Line(NamedTuple):
+    what: str
+    name: str
+    text: str
+
+
+class ImportReporter:
+    """Prints import results, without repeating lines from the previous round."""
+
+    def __init__(self, output_format: str, *, dry_run: bool) -> None:
+        """`output_format` is the --write-out format."""
+        self._format = output_format
+        self._prefix = "dry run, no changes made: " if dry_run else ""
+        self._reported: set[_Line] = set()
+
+    def report(self, plan: ImportPlan, *, totals: bool) -> None:
+        """Prints changes to stdout and, if `totals` is set, totals to stderr."""
+        recurring = set(_recurring_lines(plan))
+        lines = [*_changes(plan), *sorted(recurring - self._reported)]
+        self._reported = recurring
+        self._show(lines)
+        if totals:
+            counts = Counter(line.what for line in lines)
+            print_notes(self._prefix + _format_totals(counts, plan.unchanged))
+
+    def report_keys(self, keys: KeyCopyResult) -> None:
+        """Prints the result of copying Consul's keys."""
+        reason = "already exists with a different value or flags; not overwritten"
+        self._show([_Line("differs", name, reason) for name in keys.different])
+        counts = Counter({"copied": keys.copied, "different": len(keys.different)})
+        print_notes(f"{self._prefix}keys: {_format_totals(counts, keys.same)}")
+
+    def _show(self, lines: list[_Line]) -> None:
+        if self._format == "json":
+            emit(to_json(line._asdict()) for line in lines)
+        else:
+            emit(
+                f"{each.what:<8}  {sanitize(each.name)}  {sanitize(each.text)}".rstrip()
+                for each in lines
+            )
+
+
+def _format_totals(counts: Counter[str], same: int) -> str:
+    totals = [f"{count} {word}" for word, count in counts.items() if count]
+    if same:
+        totals.append(f"{same} unchanged")
+    return ", ".join(totals) or "nothing"
+
+
+def _changes(plan: ImportPlan) -> Iterator[_Line]:
+    for name, revision, after in plan.changes:
+        if after is None:
+            yield _Line("removed", display_name(name), "")
+        else:
+            host = f"[{after.address}]" if ":" in after.address else after.address
+            text = f"{after.status}  {host}{f':{after.port}' if after.port else ''}"
+            yield _Line("changed" if revision else "copied", display_name(name), text)
+
+
+def _recurring_lines(plan: ImportPlan) -> Iterator[_Line]:
+    """Yields the lines that describe a state rather than a change, and so recur in every round."""
+    for name in plan.moved:
+        yield _Line("moved", display_name(name), "now registered directly")
+    for source_name, reason in plan.skipped.items():
+        yield _Line("left out", source_name, reason)
+    for name in plan.retained:
+        yield _Line(
+            "kept",
+            display_name(name),
+            "no longer visible at the source, possibly for lack of permission",
+        )

@@ -1,0 +1,63 @@
+"""Parses and formats timestamps (RFC 3339, UTC), ages and durations."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from kvstore.base import go_values
+from kvstore.base.go_values import BadValueError
+from kvstore.cli.exits import bad_args
+
+__all__ = ("age", "clock", "format_time", "parse_moment", "whole_seconds")
+
+_MINUTE_S, _HOUR_S, _DAY_S = 60, 3_600, 86_400
+
+
+def age(then_ms: int, now_ms: int) -> str:
+    """Formats an age in at most two units. Clock skew never makes it negative."""
+    if not then_ms:
+        return ""
+    seconds = max(0, (now_ms - then_ms) // 1000)
+    if seconds < _MINUTE_S:
+        return f"{seconds}s"
+    if seconds < _HOUR_S:
+        return _two(seconds, _MINUTE_S, "m", 1, "s")
+    if seconds < _DAY_S:
+        return _two(seconds, _HOUR_S, "h", _MINUTE_S, "m")
+    return _two(seconds, _DAY_S, "d", _HOUR_S, "h")
+
+
+def _two(seconds: int, large_s: int, large: str, small_s: int, small: str) -> str:
+    rest = seconds % large_s // small_s
+    return f"{seconds // large_s}{large}" + (f"{rest}{small}" if rest else "")
+
+
+def format_time(unix_ms: int) -> str:
+    """Formats a timestamp as 2026-03-01T12:00:00.000Z. Returns an empty string for 0 (unknown)."""
+    if not unix_ms:
+        return ""
+    seconds, ms = divmod(unix_ms, 1000)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+
+
+def clock(unix_ms: int) -> str:
+    """Formats the UTC time of day, such as 12:00:00."""
+    return format_time(unix_ms)[11:19]
+
+
+def parse_moment(text: str, now_ms: int) -> int:
+    """Wraps `kvstore.base.go_values.parse_timestamp` to raise CliError."""
+    try:
+        return go_values.parse_timestamp(text, now_ms)
+    except BadValueError as error:
+        raise bad_args(str(error)) from None
+
+
+def whole_seconds(flag: str, seconds: float, *, minimum: int = 0) -> int:
+    """Converts a duration to whole seconds. Raises CliError if it is fractional or below
+    `minimum`."""
+    if seconds != int(seconds):
+        raise bad_args(f"--{flag} must be a whole number of seconds, got {seconds:g}s")
+    if seconds < minimum:
+        raise bad_args(f"--{flag} must be at least {minimum}s, got {seconds:g}s")
+    return int(seconds)

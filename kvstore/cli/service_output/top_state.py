@@ -1,0 +1,158 @@
+"""View state of `service top` (filter, sort order, selection) and its key bindings. Performs no
+I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from types import MappingProxyType
+from typing import Any, Final
+
+from kvstore.cli.service_output.top_model import ServiceRow
+from kvstore.client.registry.values import ServiceName, Status
+
+__all__ = ("ORDERS", "Key", "TopState", "parse_keys", "handle_key", "visible")
+
+
+class Key(StrEnum):
+    """Special keys."""
+
+    UP = "up"
+    DOWN = "down"
+    LEFT = "left"
+    RIGHT = "right"
+    ENTER = "enter"
+    ESCAPE = "escape"
+    BACKSPACE = "backspace"
+
+
+_SEQUENCES: Final[Mapping[str, Key]] = MappingProxyType(
+    {
+        "\x1b[A": Key.UP,
+        "\x1b[B": Key.DOWN,
+        "\x1b[C": Key.RIGHT,
+        "\x1b[D": Key.LEFT,
+        "\x1bOA": Key.UP,
+        "\x1bOB": Key.DOWN,
+        "\x1bOC": Key.RIGHT,
+        "\x1bOD": Key.LEFT,
+        "\x1b": Key.ESCAPE,
+        "\r": Key.ENTER,
+        "\n": Key.ENTER,
+        "\x7f": Key.BACKSPACE,
+        "\b": Key.BACKSPACE,
+    }
+)
+
+
+def parse_keys(text: str) -> Iterator[str]:
+    """Splits terminal input into keys, skipping unknown escape sequences."""
+    while text:
+        for length in (3, 1):
+            key = _SEQUENCES.get(text[:length])
+            if key is not None and not (key is Key.ESCAPE and text[1:2] in ("[", "O")):
+                yield key
+                text = text[length:]
+                break
+        else:
+            if text[0] == "\x1b":  # unknown escape sequence, terminated by a letter or ~
+                end = next(
+                    (at for at, char in enumerate(text[2:], 3) if char.isalpha() or char == "~"),
+                    len(text),
+                )
+                text = text[end:]
+                continue
+            if text[0].isprintable():
+                yield text[0]
+            text = text[1:]
+
+
+ORDERS: Final[Mapping[str, Callable[[ServiceRow], Any]]] = MappingProxyType(
+    {
+        "name": lambda row: row.name,
+        "instances": lambda row: (-row.instances, row.name),
+        "unhealthy": lambda row: (-row.by_status.get(Status.DOWN, 0) - row.stale, row.name),
+        "changed": lambda row: (-row.changed_ms, row.name),
+    }
+)
+"""Sort keys by column name."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopState:
+    """Immutable view state. Each key press produces a new one."""
+
+    order: str = "name"
+    reverse: bool = False
+    name_filter: str = ""
+    """Substring that service names must contain."""
+    typing: bool = False
+    """Whether the filter is being edited."""
+    selected: ServiceName | None = None
+    opened: ServiceName | None = None
+    """The service whose instances are displayed, or None for the service list."""
+    first: int = 0
+    """Scroll offset in the instance list."""
+    ended: bool = False
+
+
+def visible(rows: Sequence[ServiceRow], state: TopState) -> list[ServiceRow]:
+    """Returns the filtered and sorted rows."""
+    matching = [
+        row for row in rows if state.name_filter in f"{row.name.namespace}/{row.name.service}"
+    ]
+    return sorted(matching, key=ORDERS[state.order], reverse=state.reverse)
+
+
+def handle_key(state: TopState, key: str, rows: Sequence[ServiceRow]) -> TopState:
+    """Returns the state after a key press. `rows` are the visible rows."""
+    if state.typing:
+        return _edit_filter(state, key)
+    match key:
+        case "q":
+            return replace(state, ended=True)
+        case "/":
+            return replace(state, typing=True)
+        case "r":
+            return replace(state, reverse=not state.reverse)
+        case Key.LEFT | Key.RIGHT:
+            names = list(ORDERS)
+            step = 1 if key == Key.RIGHT else -1
+            return replace(state, order=names[(names.index(state.order) + step) % len(names)])
+        case Key.UP | Key.DOWN:
+            return _moved(state, -1 if key == Key.UP else 1, rows)
+        case Key.ENTER if state.opened is None and rows:
+            visible_names = [row.name for row in rows]
+            opened = state.selected if state.selected in visible_names else visible_names[0]
+            return replace(state, opened=opened, selected=opened, first=0)
+        case Key.ESCAPE | Key.BACKSPACE if state.opened is not None:
+            return replace(state, opened=None, first=0)
+        case Key.ESCAPE:
+            return replace(state, name_filter="")
+    return state
+
+
+def _edit_filter(state: TopState, key: str) -> TopState:
+    match key:
+        case Key.ENTER:
+            return replace(state, typing=False)
+        case Key.ESCAPE:
+            return replace(state, typing=False, name_filter="")
+        case Key.BACKSPACE:
+            return replace(state, name_filter=state.name_filter[:-1])
+        case _ if len(key) == 1:
+            return replace(state, name_filter=state.name_filter + key)
+    return state
+
+
+def _moved(state: TopState, step: int, rows: Sequence[ServiceRow]) -> TopState:
+    if state.opened is not None:
+        return replace(state, first=max(0, state.first + step))
+    if not rows:
+        return state
+    names = [row.name for row in rows]
+    if state.selected not in names:
+        return replace(state, selected=names[0])
+    position = names.index(state.selected) + step
+    return replace(state, selected=names[max(0, min(position, len(names) - 1))])

@@ -1,0 +1,172 @@
+"""Base classes that expose a recipe's generators as methods of the asyncio client's objects."""
+
+# ruff: noqa: ASYNC109 - both clients take the same timeout arguments
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+
+from kvstore.client.aio.connection import AsyncConnection
+from kvstore.client.aio.context_manager import ContextManagerBase
+from kvstore.client.aio.lease import AsyncLease
+from kvstore.client.aio.platform import Task, current_task
+from kvstore.client.lazy import wraps_lazily
+from kvstore.client.recipes.holder import HolderRecipe
+from kvstore.client.recipes.lock import ExclusiveRecipe
+from kvstore.client.recipes.steps import RecipeGenerator
+from kvstore.client.txn import Compare
+
+__all__ = ("Acquirable", "RecipeBase", "Holder", "awaited")
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _Recipe(Protocol):
+    """The interface common to all recipes."""
+
+    name: bytes
+
+
+R_co = TypeVar("R_co", bound=_Recipe, covariant=True)
+H_co = TypeVar("H_co", bound=HolderRecipe, covariant=True)
+E_co = TypeVar("E_co", bound=ExclusiveRecipe, covariant=True)
+
+
+class RecipeBase(Generic[R_co]):
+    """Binds a recipe to the connection that runs its generators."""
+
+    def __init__(self, connection: AsyncConnection, recipe: R_co) -> None:
+        self._connection = connection
+        self._recipe = recipe
+
+    @property
+    def name(self) -> bytes:
+        return self._recipe.name
+
+
+def awaited(
+    build: Callable[Concatenate[R_co, P], RecipeGenerator[T]],
+) -> Callable[Concatenate[RecipeBase[R_co], P], Coroutine[Any, Any, T]]:
+    """Wraps the recipe method `build` in a method that runs the generator it returns.
+
+    The recipe method is looked up by name, so overrides in subclasses are used.
+    """
+    name = build.__name__
+
+    async def method(self: RecipeBase[R_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        generator: RecipeGenerator[T] = getattr(self._recipe, name)(*args, **kwargs)
+        return await self._connection.run(generator)
+
+    return wraps_lazily(method, build)
+
+
+class Holder(RecipeBase[H_co]):
+    """Base class for objects that hold a key attached to a lease, such as locks."""
+
+    contenders = awaited(HolderRecipe.contenders)
+
+    @property
+    def lease(self) -> AsyncLease:
+        """The lease that `key` is attached to. Raises `KvError` if nothing is held."""
+        return cast("AsyncLease", self._recipe.lease)
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents this holder. Raises `KvError` if nothing is held."""
+        return self._recipe.claim.key
+
+    @property
+    def fencing_token(self) -> int:
+        """The create revision of `key`, which is larger for every later holder."""
+        return self._recipe.claim.token
+
+    @property
+    def token(self) -> int:
+        """An alias of `fencing_token`."""
+        return self._recipe.claim.token
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease has expired or been revoked, so that another client may be the
+        holder."""
+        return self._recipe.lost
+
+    @property
+    def held(self) -> bool:
+        """Whether this object is the holder and its lease has not been lost."""
+        return self._recipe.held
+
+    def guard(self) -> list[Compare]:
+        """Returns conditions for `Txn.when` that are true only while this object is the holder.
+
+        Raises:
+            KvError: Nothing is held.
+        """
+        return self._recipe.guard()
+
+    def check(self) -> None:
+        """Checks locally that this object is still the holder.
+
+        No request is sent. Only a transaction that uses `guard()` gives a guarantee.
+
+        Raises:
+            LeaseLostError: The lease has expired or been revoked.
+            KvError: Nothing is held.
+        """
+        self._recipe.check()
+
+    def cancel(self) -> None:
+        """Interrupts a wait in another task, which then raises `LockCanceledError`."""
+        self._recipe.cancel()
+
+
+class Acquirable(ContextManagerBase, Holder[E_co]):
+    """Base class for locks and semaphores: acquires on entry and releases on exit.
+
+    `async with await lock.acquire(timeout=5)` acquires only once: if the task that has just
+    acquired the lock enters it, the `with` block only releases it.
+    """
+
+    _acquirer: Task | None = None
+
+    release = _on_exit = awaited(ExclusiveRecipe.release)
+
+    async def acquire(self, timeout: float | None = None) -> Self:
+        """Waits until the lock is acquired.
+
+        Args:
+            timeout: Maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            This object, for use in a `with` statement.
+
+        Raises:
+            LockTimeoutError: The timeout expired.
+            LockCanceledError: `cancel` was called.
+            LeaseLostError: The lease was lost while waiting.
+            PreconditionError: This object or its lease already holds or is acquiring the lock.
+        """
+        await self._connection.run(self._recipe.acquire(timeout))
+        self._acquirer = current_task()
+        return self
+
+    async def try_acquire(self) -> bool:
+        """Acquires the lock if that is possible without waiting.
+
+        Returns:
+            Whether the lock was acquired.
+
+        Raises:
+            PreconditionError: This object already holds or is acquiring the lock.
+        """
+        acquired = await self._connection.run(self._recipe.try_acquire())
+        if acquired:
+            self._acquirer = current_task()
+        return acquired
+
+    async def _on_enter(self) -> None:
+        if not self.held or self._acquirer != current_task():
+            await self.acquire()
+        self._acquirer = None

@@ -1,0 +1,355 @@
+"""Schemas and validation for request bodies. Performs no I/O.
+
+Field names are case-insensitive (`ttl`, `TTL`). Check fields and some service fields also accept
+snake_case, because users submit their Consul agent configuration files. Invalid values and unknown
+fields are rejected, so that a misspelled field is not silently dropped. `null` is equivalent to
+omitting the field.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.frontends.http.api_base import ApiError
+
+__all__ = (
+    "AGENT_CHECK",
+    "AGENT_SERVICE",
+    "CATALOG_DEREGISTRATION",
+    "CATALOG_REGISTRATION",
+    "CHECK_UPDATE",
+    "TXN_CHECK",
+    "TXN_NODE",
+    "TXN_SERVICE",
+    "ObjectSchema",
+    "read",
+)
+
+FieldParser = Callable[[Any, str], Any]
+"""Converts a JSON value, given the name of its field. Raises `ApiError`."""
+
+
+def _decode_error(text: str) -> ApiError:
+    return ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {text}")
+
+
+def _json_type(value: Any) -> str:
+    """Returns Consul's name for the type of a JSON value."""
+    if isinstance(value, bool):
+        return "bool"
+    if isinstance(value, str):
+        return "string"
+    return "array" if isinstance(value, list) else "object" if isinstance(value, dict) else "number"
+
+
+def _typed(kind: type, type_name: str) -> FieldParser:
+    def reader(value: Any, field: str) -> Any:
+        if type(value) is not kind:
+            raise _decode_error(
+                f"json: cannot unmarshal {_json_type(value)} into {field} of type {type_name}"
+            )
+        return value
+
+    return reader
+
+
+def _string(value: Any, field: str) -> str:
+    if type(value) is not str:
+        raise _decode_error(
+            f"json: cannot unmarshal {_json_type(value)} into {field} of type string"
+        )
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise _decode_error(f"json: {field} contains an unpaired surrogate") from None
+    return value
+
+
+_number: Final = _typed(int, "int")
+_boolean: Final = _typed(bool, "bool")
+_list: Final = _typed(list, "array")
+_object: Final = _typed(dict, "object")
+
+
+def _strings(value: Any, field: str) -> list[str]:
+    return [_string(each, field) for each in _list(value, field) if each is not None]
+
+
+def _string_map(value: Any, field: str) -> dict[str, str]:
+    raw = _object(value, field).items()
+    return {key: "" if each is None else _string(each, field) for key, each in raw}
+
+
+def _headers(value: Any, field: str) -> dict[str, list[str]]:
+    return {key: _strings(each or [], field) for key, each in _object(value, field).items()}
+
+
+def _seconds(value: Any, field: str) -> float:
+    """Parses a duration given as a string such as `10s` or as a number of nanoseconds."""
+    if type(value) is int:
+        return value / 1e9
+    try:
+        return parse_duration(_string(value, field))
+    except BadValueError:
+        raise _decode_error(f"time: invalid duration {json.dumps(value)}") from None
+
+
+def _must_be_empty(value: Any, field: str) -> None:
+    """Rejects any non-empty value of a field that belongs to an unsupported feature."""
+    if value:
+        raise _decode_error(f'json: unknown field "{field}"')
+
+
+def _ignored(_value: Any, _field: str) -> None:
+    """Ignores a field that clients copy from a response into a request."""
+
+
+_WORDS: Final = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+"""Matches the word boundaries in a CamelCase name."""
+
+
+class ObjectSchema:
+    """Schema of a JSON object."""
+
+    def __init__(self, fields: Mapping[str, FieldParser], snake: Sequence[str] = ()) -> None:
+        """Fields listed in `snake` are also accepted in snake_case."""
+        self._fields = {name.lower(): (name, reader) for name, reader in fields.items()}
+        for name in snake:
+            self._fields[_with_underscores(name)] = self._fields[name.lower()]
+
+    def read(self, raw: Any, field: str = "") -> dict[str, Any]:
+        """Returns the non-null fields under their canonical names. Raises `ApiError`."""
+        found: dict[str, Any] = {}
+        for raw_name, value in _object(raw, field).items():
+            spec = self._fields.get(raw_name.lower())
+            if spec is None:
+                raise _decode_error(
+                    f"json: unknown field {json.dumps(raw_name, ensure_ascii=False)}"
+                )
+            name, reader = spec
+            if value is not None:
+                found[name] = reader(value, name)
+        return found
+
+
+def _with_underscores(name: str) -> str:
+    """Converts TLSSkipVerify to tls_skip_verify and H2PingUseTLS to h2ping_use_tls."""
+    return _WORDS.sub("_", name).lower()
+
+
+def read(schema: ObjectSchema, raw: Any) -> dict[str, Any]:
+    """Parses a request body with the given schema. Raises `ApiError`."""
+    return schema.read(raw, "the body")
+
+
+def _list_of(schema: ObjectSchema) -> FieldParser:
+    def reader(value: Any, field: str) -> list[dict[str, Any]]:
+        return [schema.read(each, field) for each in _list(value, field) if each is not None]
+
+    return reader
+
+
+# ---- schemas -------------------------------------------------------------------------------------
+
+_CHECK: Final[Mapping[str, FieldParser]] = {
+    "Name": _string,
+    "Notes": _string,
+    "Status": _string,
+    "Args": _strings,
+    "ScriptArgs": _strings,
+    "HTTP": _string,
+    "Method": _string,
+    "Header": _headers,
+    "Body": _string,
+    "DisableRedirects": _boolean,
+    "TCP": _string,
+    "TCPUseTLS": _boolean,
+    "UDP": _string,
+    "H2PING": _string,
+    "H2PingUseTLS": _boolean,
+    "GRPC": _string,
+    "GRPCUseTLS": _boolean,
+    "OSService": _string,
+    "DockerContainerID": _string,
+    "Shell": _string,
+    "AliasNode": _string,
+    "AliasService": _string,
+    "TLSServerName": _string,
+    "TLSSkipVerify": _boolean,
+    "Interval": _seconds,
+    "Timeout": _seconds,
+    "TTL": _seconds,
+    "SuccessBeforePassing": _number,
+    "FailuresBeforeWarning": _number,
+    "FailuresBeforeCritical": _number,
+    "DeregisterCriticalServiceAfter": _seconds,
+    "OutputMaxSize": _number,
+}
+_CHECK_SNAKE: Final = (*_CHECK, "ServiceID")
+_SERVICE_CHECK: Final = ObjectSchema(
+    {**_CHECK, "CheckID": _string, "ServiceID": _ignored},  # implied by the enclosing service
+    _CHECK_SNAKE,
+)
+AGENT_CHECK: Final = ObjectSchema(
+    {
+        **_CHECK,
+        "ID": _string,
+        "ServiceID": _string,
+        "Token": _ignored,
+        "Namespace": _must_be_empty,
+        "Partition": _must_be_empty,
+    },
+    _CHECK_SNAKE,
+)
+"""The body of `agent/check/register`."""
+CHECK_UPDATE: Final = ObjectSchema({"Status": _string, "Output": _string})
+
+_WEIGHTS: Final = ObjectSchema({"Passing": _number, "Warning": _number})
+_TAGGED_ADDRESS: Final = ObjectSchema({"Address": _string, "Port": _number})
+_PORT: Final = ObjectSchema({"Name": _string, "Port": _number, "Default": _boolean})
+_LOCALITY: Final = ObjectSchema({"Region": _string, "Zone": _string})
+
+
+def _tagged_addresses(value: Any, field: str) -> dict[str, Any]:
+    """Parses a map of tagged addresses."""
+    return {
+        name: {"Address": "", "Port": 0, **_TAGGED_ADDRESS.read(each, field)}
+        for name, each in _object(value, field).items()
+    }
+
+
+def _ports(value: Any, field: str) -> list[dict[str, Any]]:
+    """Parses the ports of a multi-port service."""
+    raw = _list_of(_PORT)(value, field)
+    return [{"Name": "", "Port": 0, "Default": False, **each} for each in raw]
+
+
+_CONNECT: Final = ObjectSchema({"Native": _boolean, "SidecarService": _object}, ("SidecarService",))
+_SERVICE: Final[Mapping[str, FieldParser]] = {
+    "Kind": _string,
+    "ID": _string,
+    "Tags": _strings,
+    "Address": _string,
+    "TaggedAddresses": _tagged_addresses,
+    "SocketPath": _string,
+    "Meta": _string_map,
+    "Port": _number,
+    "Ports": _ports,
+    "Weights": _WEIGHTS.read,
+    "EnableTagOverride": _boolean,
+    "Proxy": _object,
+    "Connect": _CONNECT.read,
+    "Locality": _LOCALITY.read,
+    "Namespace": _must_be_empty,
+    "Partition": _must_be_empty,
+}
+_SERVICE_SNAKE: Final = ("EnableTagOverride", "TaggedAddresses")
+AGENT_SERVICE: Final = ObjectSchema(
+    {
+        **_SERVICE,
+        "Name": _string,
+        "Token": _ignored,
+        "Check": _SERVICE_CHECK.read,
+        "Checks": _list_of(_SERVICE_CHECK),
+    },
+    _SERVICE_SNAKE,
+)
+"""The body of `agent/service/register`."""
+
+_INDEXES: Final[Mapping[str, FieldParser]] = {
+    "CreateIndex": _ignored,
+    "ModifyIndex": _ignored,
+    "PeerName": _must_be_empty,
+    "Namespace": _must_be_empty,
+    "Partition": _must_be_empty,
+}
+_CATALOG_SERVICE_FIELDS: Final[Mapping[str, FieldParser]] = {
+    **_SERVICE,
+    **_INDEXES,
+    "Service": _string,
+    "ContentHash": _ignored,
+    "Datacenter": _ignored,
+}
+_CATALOG_SERVICE: Final = ObjectSchema(_CATALOG_SERVICE_FIELDS, _SERVICE_SNAKE)
+_CATALOG_CHECK_FIELDS: Final[Mapping[str, FieldParser]] = {
+    **_INDEXES,
+    "Node": _string,
+    "CheckID": _string,
+    "Name": _string,
+    "Status": _string,
+    "Notes": _string,
+    "Output": _string,
+    "ServiceID": _string,
+    "ServiceName": _ignored,
+    "ServiceTags": _ignored,
+    "Type": _string,
+    "Interval": _string,
+    "Timeout": _string,
+    "ExposedPort": _ignored,
+    "Definition": _object,
+}
+_CATALOG_CHECK: Final = ObjectSchema(_CATALOG_CHECK_FIELDS)
+CATALOG_REGISTRATION: Final = ObjectSchema(
+    {
+        "Datacenter": _string,
+        "ID": _string,
+        "Node": _string,
+        "Address": _string,
+        "TaggedAddresses": _string_map,
+        "NodeMeta": _string_map,
+        "Locality": _ignored,
+        "Service": _CATALOG_SERVICE.read,
+        "Check": _CATALOG_CHECK.read,
+        "Checks": _list_of(_CATALOG_CHECK),
+        "SkipNodeUpdate": _boolean,
+        "Token": _ignored,
+        "PeerName": _must_be_empty,
+        "Partition": _must_be_empty,
+    }
+)
+CATALOG_DEREGISTRATION: Final = ObjectSchema(
+    {
+        "Datacenter": _string,
+        "Node": _string,
+        "Address": _ignored,
+        "ServiceID": _string,
+        "CheckID": _string,
+        "Token": _ignored,
+        "PeerName": _must_be_empty,
+        "Namespace": _must_be_empty,
+        "Partition": _must_be_empty,
+    }
+)
+
+_CAS_FIELDS: Final[Mapping[str, FieldParser]] = {"ModifyIndex": _number}
+"""The index that a check-and-set operation expects."""
+_TXN_NODE: Final = ObjectSchema(
+    {
+        **_INDEXES,
+        **_CAS_FIELDS,
+        "ID": _string,
+        "Node": _string,
+        "Address": _string,
+        "Datacenter": _ignored,
+        "TaggedAddresses": _string_map,
+        "Meta": _string_map,
+        "Locality": _ignored,
+    }
+)
+TXN_NODE: Final = ObjectSchema({"Verb": _string, "Node": _TXN_NODE.read})
+TXN_SERVICE: Final = ObjectSchema(
+    {
+        "Verb": _string,
+        "Node": _string,
+        "Service": ObjectSchema({**_CATALOG_SERVICE_FIELDS, **_CAS_FIELDS}, _SERVICE_SNAKE).read,
+    }
+)
+TXN_CHECK: Final = ObjectSchema(
+    {"Verb": _string, "Check": ObjectSchema({**_CATALOG_CHECK_FIELDS, **_CAS_FIELDS}).read}
+)
+"""`TXN_NODE`, `TXN_SERVICE` and `TXN_CHECK` describe transaction operations."""

@@ -1,0 +1,211 @@
+"""Handlers for `/v1/catalog/`: listing services and nodes, and direct catalog registration."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any
+
+from kvstore.frontends.consul.body_fields import CATALOG_DEREGISTRATION, CATALOG_REGISTRATION, read
+from kvstore.frontends.consul.check_definitions import parse_catalog_check
+from kvstore.frontends.consul.filtering import (
+    CATALOG_SERVICE,
+    SERVICE_NAMES,
+    Predicate,
+    read_filter,
+)
+from kvstore.frontends.consul.filtering import (
+    NODES as NODE_FIELDS,
+)
+from kvstore.frontends.consul.filtering import (
+    SERVICES as SERVICE_FIELDS,
+)
+from kvstore.frontends.consul.forwarding import WrongDatacenterError
+from kvstore.frontends.consul.lookups import ServiceReader, requested_service, rows_of
+from kvstore.frontends.consul.nodes import ConsulNode
+from kvstore.frontends.consul.registration import Registrar
+from kvstore.frontends.consul.request import ConsulRequest
+from kvstore.frontends.consul.response import ConsulResult
+from kvstore.frontends.consul.rows import node_row, node_service, service_row
+from kvstore.frontends.consul.view import NODES, SERVICES, topic_of
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
+from kvstore.registry.authorization import may_read
+
+__all__ = ("CatalogEndpoints",)
+
+
+Rows = list[dict[str, Any]]
+
+
+class CatalogEndpoints:
+    """Endpoints under `/v1/catalog/`."""
+
+    def __init__(self, reader: ServiceReader, registrar: Registrar) -> None:
+        self._datacenter = reader.datacenter
+        self._view = reader.view
+        self._reader = reader
+        self._registrar = registrar
+        self.routes = {
+            ("PUT", "catalog/register"): self._register,
+            ("PUT", "catalog/deregister"): self._deregister,
+            ("GET", "catalog/services"): self._services,
+            ("GET", "catalog/service/"): self._service,
+            ("GET", "catalog/nodes"): self._nodes,
+            ("GET", "catalog/node/"): self._node,
+            ("GET", "catalog/node-services/"): self._node_services,
+        }
+
+    # ---- reads ---------------------------------------------------------------------------
+
+    async def _services(self, req: ConsulRequest) -> ConsulResult:
+        """Lists service names with their tags. With `filter` or `node-meta`, only matching
+        instances contribute names and tags."""
+        test = read_filter(req.text("filter"), SERVICE_NAMES)
+
+        async def build() -> dict[str, list[str]]:
+            found = {}
+            filtered = test is not None or req.has("node-meta")
+            async for label, name, tags in time_sliced(self._view.services()):
+                service = ServiceName(DEFAULT_NAMESPACE, label)
+                if not may_read(req.permissions, service):
+                    continue
+                if filtered:
+                    rows = await self._rows_of(req, service, test)
+                    if not rows:
+                        continue
+                    tags = sorted({tag for row in rows for tag in row["ServiceTags"]})
+                found[name] = tags
+            return found
+
+        return await self._reader.blocking_query(req, SERVICES, build)
+
+    async def _service(self, req: ConsulRequest) -> ConsulResult:
+        test = read_filter(req.text("filter"), CATALOG_SERVICE)
+        service = requested_service(req)
+
+        return await self._reader.blocking_query(
+            req, topic_of("catalog", service.service), lambda: self._rows_of(req, service, test)
+        )
+
+    async def _rows_of(
+        self, req: ConsulRequest, service: ServiceName, test: Predicate | None
+    ) -> Rows:
+        """Returns the service's instances that match the request."""
+        found = await self._reader.of_service(req, service)
+        return await rows_of(found, lambda each: service_row(*each, self._datacenter), test)
+
+    async def _nodes(self, req: ConsulRequest) -> ConsulResult:
+        test = read_filter(req.text("filter"), NODE_FIELDS)
+
+        async def build() -> Rows:
+            found = await self._reader.nodes(req)
+            return await rows_of(found, lambda node: node_row(node, self._datacenter), test)
+
+        return await self._reader.blocking_query(req, NODES, build)
+
+    async def _node(self, req: ConsulRequest) -> ConsulResult:
+        async def build() -> dict[str, Any] | None:
+            found = await self._on_node(req)
+            if found is None:
+                return None
+            node, services = found
+            return {"Node": node, "Services": {row["ID"]: row for row in services}}
+
+        return await self._reader.blocking_query(req, topic_of("node", req.name), build)
+
+    async def _node_services(self, req: ConsulRequest) -> ConsulResult:
+        async def build() -> dict[str, Any]:
+            node, services = await self._on_node(req) or (None, None)
+            return {"Node": node, "Services": services}
+
+        return await self._reader.blocking_query(req, topic_of("node", req.name), build)
+
+    async def _on_node(self, req: ConsulRequest) -> tuple[dict[str, Any], Rows] | None:
+        """Returns a node and its services, or None if no such node is visible to the client."""
+        req.require_name("node name")
+        test = read_filter(req.text("filter"), SERVICE_FIELDS)
+        node = self._view.node(req.name)
+        entries = self._reader.on_node(req, req.name)
+        if node is None or (req.permissions is not None and not entries):
+            return None
+        return node_row(node, self._datacenter), await rows_of(entries, node_service, test)
+
+    # ---- writes --------------------------------------------------------------------------
+
+    async def _register(self, req: ConsulRequest) -> ConsulResult:
+        body = read(CATALOG_REGISTRATION, await req.object())
+        name, address = body.get("Node", ""), body.get("Address", "")
+        self._check_datacenter(body)
+        if not name:
+            raise _server_error("Must provide node")
+        # The node is written before the service, so validate both addresses first.
+        for each in (address, (body.get("Service") or {}).get("Address") or ""):
+            if is_wildcard(each):
+                raise ApiError(HTTPStatus.BAD_REQUEST, wildcard_message(each))
+        await self._view.settle()
+        node = self._view.node(name)
+        if not (body.get("SkipNodeUpdate") and node is not None):
+            if not address:
+                raise _server_error("Must provide address if SkipNodeUpdate is not set")
+            node = ConsulNode(
+                name,
+                address,
+                body.get("ID", ""),
+                body.get("NodeMeta"),
+                body.get("TaggedAddresses"),
+                external=True,
+            )
+            await self._registrar.register_node(node)
+        checks = [each for each in (body.get("Check"), *body.get("Checks", ())) if each]
+        service = body.get("Service")
+        if service is not None:
+            if not service.get("Service"):
+                raise _server_error("service name (Service.Service) is required")
+            service_id = service.get("ID") or service["Service"]
+            await self._registrar.register({**service, "ID": service_id}, name, node.address, ())
+        for check in checks:
+            await self._store_check(name, check)
+        return ConsulResult(True)
+
+    def _check_datacenter(self, body: dict[str, Any]) -> None:
+        datacenter = body.get("Datacenter") or self._datacenter
+        if datacenter != self._datacenter:
+            raise WrongDatacenterError(datacenter)
+
+    async def _store_check(self, node: str, check: dict[str, Any]) -> None:
+        """Stores an externally reported check status. The cluster neither runs the check nor
+        expires it."""
+        check_id = check.get("CheckID") or check.get("Name", "")
+        if not check_id:
+            raise _server_error("check requires a CheckID or a Name")
+        try:
+            check_request = parse_catalog_check(check)
+        except ValidationError as error:
+            raise _server_error(str(error)) from None
+        service_id = check.get("ServiceID", "")
+        if not await self._registrar.add_check(node, service_id, check_request):
+            raise _server_error(f"Unknown service ID '{service_id}' for check ID '{check_id}'")
+        await self._registrar.update_check(
+            node, check_id, check_request.status, check_request.output
+        )
+
+    async def _deregister(self, req: ConsulRequest) -> ConsulResult:
+        body = read(CATALOG_DEREGISTRATION, await req.object())
+        self._check_datacenter(body)
+        node = body.get("Node", "")
+        if not node:
+            raise _server_error("Must provide node")
+        if body.get("ServiceID"):
+            await self._registrar.deregister(node, body["ServiceID"])
+        elif body.get("CheckID"):
+            await self._registrar.remove_check(node, body["CheckID"])
+        else:
+            await self._registrar.deregister_node(node)
+        return ConsulResult(True)
+
+
+def _server_error(text: str) -> ApiError:
+    """Returns a 500 error, which is how Consul agents report requests that a server rejected."""
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)

@@ -1,0 +1,173 @@
+"""Handlers for cluster status and membership, and stubs for unsupported Consul features.
+
+Clients detect features from the version, so the API reports the Consul version that it emulates.
+The kvstore version is in a separate field.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from kvstore import __version__
+from kvstore.frontends.consul.nodes import node_id
+from kvstore.frontends.consul.request import ConsulRequest, agent_of
+from kvstore.frontends.consul.response import DENIED, ConsulResult
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.context import ServerContext
+
+__all__ = ("ClusterEndpoints",)
+
+_CONSUL_VERSION: Final = "1.22.0"
+"""The Consul version whose API is emulated."""
+_ALIVE: Final = 1
+_FAILED: Final = 4
+
+
+class ClusterEndpoints:
+    """Status, membership and operator endpoints."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        self._node = context.node
+        self.routes = {
+            ("GET", "agent/self"): self._self,
+            ("GET", "agent/members"): self._members,
+            ("GET", "agent/version"): self._version,
+            ("GET", "status/leader"): self._leader,
+            ("GET", "status/peers"): self._peers,
+            ("GET", "operator/raft/configuration"): self._raft,
+            ("GET", "coordinate/nodes"): self._empty_list,
+            ("GET", "coordinate/datacenters"): self._empty_list,
+            ("GET", "config/"): self._config,
+            ("GET", "acl/"): self._acl,
+            ("PUT", "acl/"): self._acl,
+        }
+
+    async def _servers(self) -> list[dict[str, Any]]:
+        """Returns the cluster members."""
+        alive = {self._node.member_id, *self._node.connected_members}
+        found = []
+        for member in await self._node.members(False):
+            peer_url = urlsplit(member.peer_urls[0] if member.peer_urls else "")
+            host = peer_url.hostname or self._context.host
+            found.append(
+                {
+                    "id": member.id,
+                    "name": member.name or f"{member.id:x}",
+                    "host": host,
+                    "port": peer_url.port or 0,
+                    "alive": member.id in alive,
+                    "voter": not member.is_learner,
+                }
+            )
+        return found
+
+    async def _leader(self, _req: ConsulRequest) -> ConsulResult:
+        leaders = [each for each in await self._servers() if each["id"] == self._node.leader_id]
+        return ConsulResult(_host_port(leaders[0]) if leaders else "")
+
+    async def _peers(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult([_host_port(each) for each in await self._servers()])
+
+    async def _version(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult(
+            {
+                "SHA": "",
+                "HumanVersion": _CONSUL_VERSION,
+                "FIPS": "",
+                "Program": f"kvstore {__version__}",
+            }
+        )
+
+    async def _members(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            return ConsulResult([])
+        return ConsulResult([self._member(each) for each in await self._servers()])
+
+    def _member(self, server: dict[str, Any]) -> dict[str, Any]:
+        return {
+            "Name": server["name"],
+            "Addr": server["host"],
+            "Port": server["port"],
+            "Tags": {
+                "role": "consul",
+                "dc": self._context.datacenter,
+                "id": node_id(server["name"]),
+                "port": str(server["port"]),
+            },
+            "Status": _ALIVE if server["alive"] else _FAILED,
+            "ProtocolMin": 1,
+            "ProtocolMax": 5,
+            "ProtocolCur": 2,
+            "DelegateMin": 2,
+            "DelegateMax": 5,
+            "DelegateCur": 4,
+        }
+
+    async def _self(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+        datacenter = self._context.datacenter
+        agent = agent_of(req, self._context)
+        own = [each for each in await self._servers() if each["id"] == self._node.member_id]
+        return ConsulResult(
+            {
+                "Config": {
+                    "Datacenter": datacenter,
+                    "PrimaryDatacenter": datacenter,
+                    "NodeName": agent,
+                    "NodeID": node_id(agent),
+                    "Revision": f"kvstore {__version__}",
+                    "Server": True,
+                    "Version": _CONSUL_VERSION,
+                },
+                "DebugConfig": {},
+                "Coord": None,
+                "Member": self._member(own[0]) if own else None,
+                "Stats": {
+                    "consul": {"server": "true", "leader": str(self._node.is_leader).lower()}
+                },
+                "Meta": {},
+            }
+        )
+
+    async def _raft(self, req: ConsulRequest) -> ConsulResult:
+        if req.permissions is not None:
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+        servers = [
+            {
+                "ID": node_id(each["name"]),
+                "Node": each["name"],
+                "Address": _host_port(each),
+                "Leader": each["id"] == self._node.leader_id,
+                "ProtocolVersion": "3",
+                "Voter": each["voter"],
+            }
+            for each in await self._servers()
+        ]
+        return ConsulResult({"Servers": servers, "Index": 0})
+
+    # ---- unsupported features ------------------------------------------------------------
+
+    async def _empty_list(self, _req: ConsulRequest) -> ConsulResult:
+        return ConsulResult([], index=1)
+
+    async def _config(self, req: ConsulRequest) -> ConsulResult:
+        """Reports that there are no config entries. They belong to Consul Connect."""
+        kind, slash, name = req.name.partition("/")
+        if slash:
+            raise ApiError(HTTPStatus.NOT_FOUND, f'Config entry not found for "{kind}" / "{name}"')
+        return ConsulResult([], index=1)
+
+    async def _acl(self, _req: ConsulRequest) -> ConsulResult:
+        raise ApiError(
+            HTTPStatus.UNAUTHORIZED,
+            "ACL support disabled: manage users and tokens with `kvstore user` and `auth`",
+        )
+
+
+def _host_port(server: dict[str, Any]) -> str:
+    host = f"[{server['host']}]" if ":" in server["host"] else server["host"]
+    return f"{host}:{server['port']}"

@@ -1,0 +1,462 @@
+"""Compiles `?filter=` expressions into predicates on result rows. Performs no I/O.
+
+    Service.Meta.zone == "a" and (v1 in Service.Tags or not Checks.Status != passing)
+
+A *selector* is a path into a row, validated against a `Fields` schema. A selector that passes
+through a list matches any of its elements. Error messages start with the same text as Consul's.
+
+Regular expressions are untrusted, so matching must take bounded time. The engine is RE2, which has
+the same syntax as Go and therefore Consul. It does not backtrack, so its running time is
+proportional to the input length times the pattern size. That product is limited, because matching
+blocks the event loop.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import re2
+
+from kvstore.frontends.http.api_base import ApiError
+
+__all__ = (
+    "CATALOG_SERVICE",
+    "CHECKS",
+    "HEALTH_SERVICE",
+    "NODES",
+    "SERVICES",
+    "SERVICE_NAMES",
+    "PatternError",
+    "Fields",
+    "Pattern",
+    "Predicate",
+    "read_filter",
+)
+
+Predicate: TypeAlias = Callable[[Any], bool]
+"""Returns whether a row matches."""
+
+TEXT: Final = "text"
+NUMBER: Final = "number"
+BOOLEAN: Final = "truth"
+STRING_LIST: Final = "texts"
+"""A list of strings."""
+TEXT_MAP: Final = "map"
+_ZERO_VALUES: Final[Mapping[str, Any]] = {TEXT: "", NUMBER: 0, BOOLEAN: False}
+"""Zero values, which rows may omit."""
+
+
+class _Rows:
+    """A list of objects."""
+
+    def __init__(self, fields: Fields) -> None:
+        self.fields = fields
+
+
+Fields: TypeAlias = "Mapping[str, str | Fields | _Rows]"
+"""Schema of a row. `{"*": …}` describes an object with arbitrary keys."""
+
+_TAGGED_ADDRESSES: Final[Fields] = {"*": {"Address": TEXT, "Port": NUMBER}}
+_PORTS: Final = _Rows({"Name": TEXT, "Port": NUMBER, "Default": BOOLEAN})
+_CONNECT: Final[Fields] = {"Native": BOOLEAN}
+_PROXY: Final[Fields] = {
+    "DestinationServiceName": TEXT,
+    "DestinationServiceID": TEXT,
+    "LocalServiceAddress": TEXT,
+    "LocalServicePort": NUMBER,
+    "Mode": TEXT,
+    "MeshGateway": {"Mode": TEXT},
+}
+_NODE: Final[Fields] = {
+    "ID": TEXT,
+    "Node": TEXT,
+    "Address": TEXT,
+    "Datacenter": TEXT,
+    "TaggedAddresses": TEXT_MAP,
+    "Meta": TEXT_MAP,
+}
+_SERVICE: Final[Fields] = {
+    "Kind": TEXT,
+    "ID": TEXT,
+    "Service": TEXT,
+    "Tags": STRING_LIST,
+    "Address": TEXT,
+    "TaggedAddresses": _TAGGED_ADDRESSES,
+    "Meta": TEXT_MAP,
+    "Port": NUMBER,
+    "Ports": _PORTS,
+    "SocketPath": TEXT,
+    "Weights": {"Passing": NUMBER, "Warning": NUMBER},
+    "EnableTagOverride": BOOLEAN,
+    "Proxy": _PROXY,
+    "Connect": _CONNECT,
+}
+_CHECK: Final[Fields] = {
+    "Node": TEXT,
+    "CheckID": TEXT,
+    "Name": TEXT,
+    "Status": TEXT,
+    "Notes": TEXT,
+    "Output": TEXT,
+    "ServiceID": TEXT,
+    "ServiceName": TEXT,
+    "ServiceTags": STRING_LIST,
+    "Type": TEXT,
+}
+
+HEALTH_SERVICE: Final[Fields] = {"Node": _NODE, "Service": _SERVICE, "Checks": _Rows(_CHECK)}
+SERVICES: Final[Fields] = _SERVICE
+CHECKS: Final[Fields] = _CHECK
+NODES: Final[Fields] = _NODE
+CATALOG_SERVICE: Final[Fields] = {
+    **{name: kind for name, kind in _NODE.items() if name != "Meta"},
+    "NodeMeta": TEXT_MAP,
+    "ServiceKind": TEXT,
+    "ServiceID": TEXT,
+    "ServiceName": TEXT,
+    "ServiceTags": STRING_LIST,
+    "ServiceAddress": TEXT,
+    "ServiceTaggedAddresses": _TAGGED_ADDRESSES,
+    "ServiceWeights": {"Passing": NUMBER, "Warning": NUMBER},
+    "ServiceMeta": TEXT_MAP,
+    "ServicePort": NUMBER,
+    "ServicePorts": _PORTS,
+    "ServiceSocketPath": TEXT,
+    "ServiceEnableTagOverride": BOOLEAN,
+    "ServiceProxy": _PROXY,
+    "ServiceConnect": _CONNECT,
+}
+SERVICE_NAMES: Final = CATALOG_SERVICE
+"""A service name is listed if any of its instances matches."""
+
+_CHARS_MAX: Final = 4_096
+_DEPTH_MAX: Final = 50
+_PATTERNS_MAX: Final = 8
+"""Maximum number of regular expressions per filter. Each can take a few milliseconds per row."""
+_TOKEN: Final = re.compile(
+    r"""\s*(?:
+        (?P<text>"(?:[^"\\]|\\.)*"|`[^`]*`)
+      | (?P<number>-?[0-9]+(?:\.[0-9]+)?(?![\w.-]))
+      | (?P<word>[A-Za-z][A-Za-z0-9_]*)
+      | (?P<sign>==|!=|[().\[\]])
+      | (?P<end>$)
+    )""",
+    re.VERBOSE | re.DOTALL,
+)
+
+
+class _Token(NamedTuple):
+    kind: str
+    text: str
+    at: int
+
+
+class _FilterError(Exception):
+    """The filter expression is invalid."""
+
+
+def read_filter(text: str, fields: Fields) -> Predicate | None:
+    """Compiles a filter into a predicate, or returns None if it is empty. Raises `ApiError`."""
+    if not text.strip():
+        return None
+    try:
+        if len(text) > _CHARS_MAX:
+            raise _FilterError(f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})")
+        return _Parser(_tokens(text), fields).read()
+    except _FilterError as error:
+        raise _filter_error(str(error)) from None
+
+
+def _filter_error(text: str) -> ApiError:
+    return ApiError(
+        HTTPStatus.INTERNAL_SERVER_ERROR, f"Failed to create boolean expression evaluator: {text}"
+    )
+
+
+def _tokens(text: str) -> list[_Token]:
+    found = []
+    at = 0
+    while True:
+        match = _TOKEN.match(text, at)
+        if match is None:
+            at += len(text[at:]) - len(text[at:].lstrip())
+            raise _FilterError(f"1:{at + 1} ({at}): no match found at {text[at : at + 20]!r}")
+        kind = str(match.lastgroup)
+        found.append(_Token(kind, match[kind], match.start(kind)))
+        if kind == "end":
+            return found
+        at = match.end()
+
+
+class _Parser:
+    """Recursive descent parser for one filter expression."""
+
+    def __init__(self, tokens: list[_Token], fields: Fields) -> None:
+        self._tokens = tokens
+        self._fields = fields
+        self._number = 0
+        self._depth = 0
+        self._patterns = 0
+
+    def read(self) -> Predicate:
+        test = self._disjunction()
+        if self._next.kind != "end":
+            raise self._unexpected("and, or, or end of input")
+        return test
+
+    @property
+    def _next(self) -> _Token:
+        return self._tokens[self._number]
+
+    def _unexpected(self, expected: str) -> _FilterError:
+        token = self._next
+        found = repr(token.text) if token.text else "end of input"
+        return _FilterError(
+            f"1:{token.at + 1} ({token.at}): no match found, expected: {expected}, not {found}"
+        )
+
+    def _accept(self, *expected: str) -> bool:
+        """Consumes the given tokens if they come next, and returns whether they did."""
+        tokens = self._tokens[self._number : self._number + len(expected)]
+        if [token.text for token in tokens] != list(expected) or tokens[0].kind == "text":
+            return False
+        self._number += len(expected)
+        return True
+
+    def _disjunction(self) -> Predicate:
+        tests = [self._conjunction()]
+        while self._accept("or"):
+            tests.append(self._conjunction())
+        return tests[0] if len(tests) == 1 else lambda row: any(test(row) for test in tests)
+
+    def _conjunction(self) -> Predicate:
+        tests = [self._negation()]
+        while self._accept("and"):
+            tests.append(self._negation())
+        return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
+
+    def _negation(self) -> Predicate:
+        self._depth += 1
+        if self._depth > _DEPTH_MAX:
+            raise _FilterError(f"filter is nested more than {_DEPTH_MAX} levels deep")
+        try:
+            if self._accept("not"):
+                test = self._negation()
+                return lambda row: not test(row)
+            if self._accept("("):
+                test = self._disjunction()
+                if not self._accept(")"):
+                    raise self._unexpected('")"')
+                return test
+            return self._comparison()
+        finally:
+            self._depth -= 1
+
+    def _comparison(self) -> Predicate:
+        """Parses a comparison, which starts with either a value or a selector."""
+        start = self._number
+        value = self._value()
+        for words, negated in ((("in",), False), (("not", "in"), True)):
+            if self._accept(*words):
+                return self._selector().contains(value, negated=negated)
+        self._number = start
+        selector = self._selector()
+        if self._accept("is", "empty"):
+            return selector.empty(negated=False)
+        if self._accept("is", "not", "empty"):
+            return selector.empty(negated=True)
+        for words, method, negated in (
+            (("==",), selector.equal, False),
+            (("!=",), selector.equal, True),
+            (("contains",), selector.contains, False),
+            (("not", "contains"), selector.contains, True),
+            (("matches",), selector.matches, False),
+            (("not", "matches"), selector.matches, True),
+        ):
+            if self._accept(*words):
+                self._patterns += "matches" in words
+                if self._patterns > _PATTERNS_MAX:
+                    raise _FilterError(f"filter has more than {_PATTERNS_MAX} regular expressions")
+                return method(self._value(), negated=negated)
+        raise self._unexpected('"==", "!=", "in", "contains", "matches", "is", "not"')
+
+    def _value(self) -> str:
+        """Parses a string, a number or a bare word."""
+        token = self._next
+        if token.kind not in ("text", "number", "word"):
+            raise self._unexpected('"-", "0", "\\"", "`", or a letter')
+        self._number += 1
+        if token.kind != "text":
+            text = token.text
+            while token.kind == "word" and self._accept("."):
+                text += f".{self._next.text}"
+                self._number += 1
+            return text
+        if token.text[0] == "`":
+            return token.text[1:-1]
+        try:
+            return str(json.loads(token.text))
+        except ValueError:
+            raise _FilterError(
+                f"1:{token.at + 1} ({token.at}): invalid string literal {token.text:.40}"
+            ) from None
+
+    def _selector(self) -> _Selector:
+        token = self._next
+        if token.kind != "word":
+            raise self._unexpected("a selector such as Service.Tags")
+        self._number += 1
+        path = [token.text]
+        while self._next.text in (".", "[") and self._next.kind == "sign":
+            bracket = self._next.text == "["
+            self._number += 1
+            token = self._next
+            if token.kind != ("text" if bracket else "word"):
+                raise self._unexpected('"\\""' if bracket else "a letter")
+            path.append(self._value() if bracket else token.text)
+            if not bracket:
+                self._number += 1
+            elif not self._accept("]"):
+                raise self._unexpected('"]"')
+        return _Selector(path, self._fields)
+
+
+class _Selector:
+    """A path into a row, with its comparison operators. A negated comparison must hold for every
+    element of a list."""
+
+    def __init__(self, path: list[str], fields: Fields) -> None:
+        self._path = path
+        self._name = ".".join(path)
+        schema: str | Fields | _Rows | None = fields
+        always = True
+        for name in path:
+            if isinstance(schema, _Rows):
+                schema, always = schema.fields, False
+            if schema == TEXT_MAP:
+                schema, always = TEXT, False
+            elif isinstance(schema, Mapping):
+                always = always and name in schema
+                schema = schema.get(name, schema.get("*"))
+            else:
+                schema = None
+        if schema is None:
+            raise _FilterError(f'Selector "{self._name}" is not valid')
+        self._kind = schema
+        self._defaults: list[Any] = []
+        """The zero value to compare with when a row omits a field that the schema always has."""
+        if always and isinstance(schema, str) and schema in _ZERO_VALUES:
+            self._defaults.append(_ZERO_VALUES[schema])
+
+    def _any(self, test: Predicate, *, negated: bool) -> Predicate:
+        path, defaults = self._path, self._defaults
+        return lambda row: any(map(test, _values_at(row, path, 0) or defaults)) != negated
+
+    def _invalid_operator(self, what: str) -> _FilterError:
+        return _FilterError(f'Invalid match operator "{what}" for selector "{self._name}"')
+
+    def empty(self, *, negated: bool) -> Predicate:
+        """Builds the predicate for `is empty`, which also matches a missing field."""
+        if self._kind in (NUMBER, BOOLEAN):
+            raise self._invalid_operator("Is Empty")
+        path = self._path
+        return lambda row: any(map(bool, _values_at(row, path, 0))) == negated
+
+    def equal(self, value: str, *, negated: bool) -> Predicate:
+        """Builds the predicate for `==` and `!=`."""
+        operand: Any = value
+        if self._kind == NUMBER:
+            try:
+                operand = int(value)
+            except ValueError:
+                raise _FilterError(
+                    f'Failed to coerce value "{value}" for selector "{self._name}": '
+                    f'strconv.ParseInt: parsing "{value}": invalid syntax'
+                ) from None
+        elif self._kind == BOOLEAN:
+            if value.lower() not in ("true", "false"):
+                raise _FilterError(f'Failed to coerce value "{value}" for selector "{self._name}"')
+            operand = value.lower() == "true"
+        elif self._kind != TEXT:
+            raise self._invalid_operator("Equal")
+        return self._any(lambda found: bool(found == operand), negated=negated)
+
+    def contains(self, value: str, *, negated: bool) -> Predicate:
+        """Builds the predicate for `contains` and `in`: a substring, list element or object key."""
+        if self._kind in (NUMBER, BOOLEAN) or isinstance(self._kind, _Rows):
+            raise self._invalid_operator("In")
+        return self._any(lambda found: value in found, negated=negated)
+
+    def matches(self, value: str, *, negated: bool) -> Predicate:
+        """Builds the predicate for `matches`."""
+        if self._kind != TEXT:
+            raise self._invalid_operator("Matches")
+        quoted = json.dumps(value, ensure_ascii=False)
+        try:
+            pattern = Pattern(value)
+        except PatternError as error:
+            raise _FilterError(f"Failed to compile regular expression {quoted}: {error}") from None
+
+        def test(found: Any) -> bool:
+            try:
+                return pattern.search(found)
+            except PatternError as error:
+                raise _filter_error(
+                    f"cannot evaluate regular expression {quoted}: {error}"
+                ) from None
+
+        return self._any(test, negated=negated)
+
+
+def _values_at(value: Any, path: list[str], at: int) -> list[Any]:
+    """Returns the values at a path, or an empty list if the path does not exist."""
+    if at == len(path):
+        return [] if value is None else [value]
+    if isinstance(value, list):
+        return [found for each in value for found in _values_at(each, path, at)]
+    if isinstance(value, dict) and path[at] in value:
+        return _values_at(value[path[at]], path, at + 1)
+    return []
+
+
+# ---- regular expressions -------------------------------------------------------------------------
+
+
+_PATTERN_CHARS_MAX: Final = 256
+"""Maximum length of a regular expression."""
+_WORK_MAX: Final = 2_000_000
+"""Limit on program size times input length. Bounds a search to a few milliseconds."""
+_MEMORY_BYTES: Final = 1024 * 1024
+"""Memory limit per compiled pattern. Expanding repetitions can grow a pattern a thousandfold."""
+
+
+class PatternError(ValueError):
+    """The regular expression is invalid or too expensive to evaluate."""
+
+
+class Pattern:
+    """A regular expression with resource limits. Raises `PatternError` if it is invalid."""
+
+    def __init__(self, text: str) -> None:
+        if len(text) > _PATTERN_CHARS_MAX:
+            raise PatternError(
+                f"pattern is too long: {len(text)} characters (limit {_PATTERN_CHARS_MAX})"
+            )
+        options = re2.Options()
+        options.log_errors = False
+        options.max_mem = _MEMORY_BYTES
+        try:
+            self._compiled = re2.compile(text, options)
+        except re2.error as error:
+            raise PatternError(error.args[0].decode(errors="replace")) from None
+
+    def search(self, text: str) -> bool:
+        """Returns whether the pattern matches anywhere in `text`. Raises `PatternError` if the
+        search could take too long."""
+        if self._compiled.programsize * len(text) > _WORK_MAX:
+            raise PatternError(f"pattern is too large for an input of {len(text)} characters")
+        return self._compiled.search(text) is not None

@@ -1,0 +1,174 @@
+"""Parses the parameters, token and body of a Consul API request."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final
+
+from aiohttp import web
+
+from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.frontends.consul import limits
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.cross_origin import address_of
+from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.store.node.users import UserPermissions
+
+__all__ = ("ConsulRequest", "agent_of", "json_of")
+
+_FALSE: Final = ("false", "0")
+_TRUE: Final = ("", "true", "1")
+
+
+class ConsulRequest:
+    """A Consul API request. Invalid parameters raise `ApiError`."""
+
+    __slots__ = (
+        "_body",
+        "_require_identity",
+        "index",
+        "name",
+        "permissions",
+        "request",
+        "token",
+        "wait_s",
+    )
+
+    def __init__(
+        self,
+        request: web.Request,
+        name: str,
+        require_identity: Callable[[], None] = allow_anonymous,
+    ) -> None:
+        """`require_identity` raises unless this member can identify the caller."""
+        self._require_identity = require_identity
+        self._body: bytes | None = None
+        """The body, cached because the request may later be forwarded to another datacenter."""
+        self.request = request
+        self.name = name
+        """The decoded rest of the path after the route. May contain slashes."""
+        self.token = _token(request)
+        self.permissions: UserPermissions | None = None
+        """The client's permissions; None means unrestricted. Refreshed after blocking."""
+        self.index = self.number("index", "Invalid index")
+        """The client's `?index`; with 0 the request does not block."""
+        self.wait_s = self._wait()
+        """Maximum time that a blocking query waits for a change."""
+
+    @property
+    def client(self) -> str:
+        """The client's IP address, or "" if the client is on this host."""
+        transport = self.request.transport
+        name = transport.get_extra_info("peername") if transport is not None else None
+        address = address_of(str(name[0])) if isinstance(name, tuple) else None
+        return "" if address is None or address.is_loopback else str(address)
+
+    # ---- parameters ------------------------------------------------------------------------
+
+    def require_name(self, what: str) -> str:
+        """Returns the name in the path. If it is empty, raises `ApiError` reporting `what` as
+        missing."""
+        if not self.name:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Missing {what}")
+        return self.name
+
+    def has(self, name: str) -> bool:
+        """Returns whether a parameter is present. Most Consul flags ignore their value."""
+        return name in self.request.query
+
+    def text(self, name: str, default: str = "") -> str:
+        return self.request.query.get(name, default)
+
+    def values(self, name: str) -> Sequence[str]:
+        """Returns all values of a repeatable parameter."""
+        return self.request.query.getall(name, ())
+
+    def number(self, name: str, error_message: str) -> int:
+        """Parses a non-negative integer parameter, which defaults to 0."""
+        number = parse_unsigned(self.text(name) or "0", digits=20)
+        if number is None:
+            raise ApiError(HTTPStatus.BAD_REQUEST, error_message)
+        return number
+
+    def flag(self, name: str) -> bool:
+        """Parses a flag whose value matters, such as `?passing=false`."""
+        if not self.has(name):
+            return False
+        value = self.text(name).lower()
+        if value in _FALSE:
+            return False
+        if value in _TRUE:
+            return True
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
+
+    def _wait(self) -> float:
+        text = self.text("wait")
+        try:
+            seconds = parse_duration(text) if text else 0.0
+        except BadValueError:
+            raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid wait time") from None
+        seconds = min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
+        return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
+
+    # ---- body ----------------------------------------------------------------------------
+
+    async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
+        """Returns the request body. Raises `BodyTooLargeError`."""
+        if self._body is None:
+            self._body = await read_body(self.request, max_bytes, self._require_identity)
+        if len(self._body) > max_bytes:
+            raise BodyTooLargeError(len(self._body), max_bytes)
+        return self._body
+
+    async def json(self, error_prefix: str = "Request decode failed") -> Any:
+        """Parses the body as JSON, regardless of its Content-Type."""
+        return await parse_body(await self.body(), partial(json_of, error_prefix=error_prefix))
+
+    async def object(self, error_prefix: str = "Request decode failed") -> Mapping[str, Any]:
+        """Parses the body, which must be a JSON object."""
+        value = await self.json(error_prefix)
+        if not isinstance(value, dict):
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
+        return value
+
+
+def agent_of(req: ConsulRequest, context: ServerContext) -> str:
+    """Returns the name of the client's implicit agent node, which is the client's address."""
+    return req.client or context.host or "127.0.0.1"
+
+
+def json_of(body: bytes, error_prefix: str = "Request decode failed") -> Any:
+    """Parses a JSON body. Raises `ApiError`."""
+    if not body.strip():
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: EOF")
+    try:
+        return json.loads(body)
+    except (ValueError, RecursionError) as error:
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, f"{error_prefix}: {_describe_json_error(error)}"
+        ) from None
+
+
+def _describe_json_error(error: Exception) -> str:
+    """Describes a JSON parse error."""
+    if not isinstance(error, json.JSONDecodeError):
+        return str(error)
+    rest = error.doc[error.pos :].lstrip()
+    if not rest or error.msg.startswith("Unterminated string"):
+        return "unexpected EOF"
+    return f"invalid character {rest[0]!r} at byte {error.pos}: {error.msg}"
+
+
+def _token(request: web.Request) -> str:
+    """Returns the client's token from a header or the query string."""
+    token = request.headers.get("X-Consul-Token", "")
+    if not token:
+        kind, _, rest = request.headers.get("Authorization", "").partition(" ")
+        token = rest.strip() if kind.lower() == "bearer" else ""
+    return token or request.query.get("token", "")

@@ -1,0 +1,407 @@
+"""Consul-specific indexes over the catalog: nodes, tags by service, and change indexes.
+
+    registry catalog  ─► instances ─┐
+                                    ├─► view ─► change index per topic
+    kvstore/consul/…  ─► nodes ─────┘
+
+Invariants:
+
+1. A changed instance is indexed in the next event loop iteration. `settle` waits for that, so a
+   client sees what it has just registered.
+2. Only data visible to clients is compared. Other changes wake no blocking queries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from kvstore.frontends.consul import limits
+from kvstore.frontends.consul.change_index import ChangeIndex, Topic
+from kvstore.frontends.consul.check_states import CheckState, checks_of, definitions_of
+from kvstore.frontends.consul.node_keys import NodeKeys
+from kvstore.frontends.consul.nodes import ConsulNode
+from kvstore.model.consul import (
+    consul_data,
+    node_address_of,
+    node_of,
+    service_id_of,
+    service_name_of,
+    service_of,
+)
+from kvstore.model.instances import Instance
+from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
+from kvstore.store.node.node import Node as Member
+
+__all__ = ("ANY_STATE", "NODES", "SERVICES", "ConsulView", "topic_of")
+
+SERVICES: Final[Topic] = "services"
+"""The service list's index advances whenever any instance is added, removed or changed, although
+the list has only names and tags. Traefik blocks on it and then reads the instances."""
+NODES: Final[Topic] = "nodes"
+ANY_STATE: Final = "any"
+
+
+def topic_of(what: str, name: str) -> Topic:
+    """Returns a topic: ("catalog", service), ("health", service), ("checks", service), ("node",
+    node) or ("state", status)."""
+    return what, name
+
+
+_NODE_TOPICS: Final = frozenset((NODES, topic_of("state", "passing"), topic_of("state", ANY_STATE)))
+"""Topics that change when a node is added or removed, because each node has a `serfHealth`
+check."""
+
+
+_Checks: TypeAlias = Mapping[str, tuple[Any, ...]]
+"""Each check's status and other client-visible fields, by check ID."""
+
+
+def _visible_checks(states: Iterable[CheckState], *service: Any) -> _Checks:
+    """Returns the client-visible fields of checks, with their service's name and tags. Output is
+    omitted, because a change in output alone must not wake blocking queries."""
+    return {each.definition.id: (each.status, each.definition, *service) for each in states}
+
+
+class _VisibleInstance(NamedTuple):
+    """The client-visible state of an instance."""
+
+    node: str
+    service_id: str
+    name: str
+    tags: Sequence[str]
+    definition: dict[str, Any]
+    address: str
+    checks: _Checks
+    defined: frozenset[str]
+    """IDs of the checks that clients defined and can update."""
+
+
+def _visible_instance(instance: Instance) -> _VisibleInstance:
+    definition = service_of(instance)
+    name = service_name_of(instance)
+    return _VisibleInstance(
+        node_of(instance),
+        service_id_of(instance),
+        name,
+        definition["Tags"],
+        definition,
+        node_address_of(instance),
+        _visible_checks(checks_of(instance), name, definition["Tags"]),
+        frozenset(each.id for each in definitions_of(instance)),
+    )
+
+
+class _ServiceCounts:
+    """Reference counts of the names and tags of a service's instances."""
+
+    __slots__ = ("names", "tags")
+
+    def __init__(self) -> None:
+        self.names: Counter[str] = Counter()
+        self.tags: Counter[str] = Counter()
+
+    def count(self, visible: _VisibleInstance, by: int) -> None:
+        """Adds (1) or removes (-1) an instance."""
+        for counter, keys in ((self.names, (visible.name,)), (self.tags, visible.tags)):
+            for key in keys:
+                counter[key] += by
+                if not counter[key]:
+                    del counter[key]
+
+
+class _NodeIndex:
+    """Index of a node's instances by service ID and check ID."""
+
+    __slots__ = ("checks", "services")
+
+    def __init__(self) -> None:
+        self.services: dict[str, tuple[InstanceName, ...]] = {}
+        """Instances by service ID. Only Consul clients guarantee unique IDs per node; other clients
+        may name the instances of every service after the host."""
+        self.checks: dict[str, InstanceName] = {}
+        """Instances by check ID."""
+
+    def names(self) -> Iterator[InstanceName]:
+        """Yields all instances of the node."""
+        return chain.from_iterable(self.services.values())
+
+    def put(self, service_id: str, name: InstanceName) -> None:
+        self.remove(service_id, name)
+        self.services[service_id] = (*self.services.get(service_id, ()), name)
+
+    def remove(self, service_id: str, name: InstanceName) -> None:
+        left = tuple(each for each in self.services.pop(service_id, ()) if each != name)
+        if left:
+            self.services[service_id] = left
+
+
+_NONE: Final = _NodeIndex()
+
+
+class ConsulView:
+    """One member's Consul view of the registry."""
+
+    def __init__(self, member: Member, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self.change_index = ChangeIndex()
+        self.version = 0
+        """Incremented on every change, whether or not a query is blocked on it."""
+        self.keys = NodeKeys(member, self._node_changed)
+        self._instances: dict[InstanceName, Instance] = {}
+        """Each instance as of the last time it was indexed."""
+        self._services: dict[str, _ServiceCounts] = {}
+        """The services by label."""
+        self._nodes: dict[str, _NodeIndex] = {}
+        """The nodes that have services, by name."""
+        self.timed: dict[InstanceName, None] = {}
+        """Instances with a TTL check or a deregistration timeout, for `check_expiry`."""
+        self._changed: dict[InstanceName, int] = {}
+        """Instances waiting to be indexed, with the revisions of their changes."""
+        self._settled = asyncio.Event()
+        self._scheduled = False
+        self._subscription: Subscription | None = None
+
+    def start(self) -> None:
+        """Subscribes to the catalog. The caller must also run `keys`."""
+        self._subscription = self._catalog.subscribe(self._on_catalog_change)
+        self._on_catalog_change(None)
+
+    def stop(self) -> None:
+        """Unsubscribes from the catalog."""
+        if self._subscription is not None:
+            self._subscription.close()
+
+    async def settle(self) -> None:
+        """Waits until every change applied before this call has been indexed."""
+        await self._catalog.wait_ready()
+        await self.keys.wait_ready()
+        await self._settled.wait()
+
+    # ---- queries -------------------------------------------------------------------------
+
+    def services(self) -> Iterator[tuple[str, str, list[str]]]:
+        """Yields each service's label, its display name and the tags of all its instances."""
+        for label, service in sorted(self._services.items()):
+            name = next(iter(service.names)) if len(service.names) == 1 else label
+            yield label, name, sorted(service.tags)
+
+    def node_names(self) -> list[str]:
+        """Returns the names of all nodes that have a service or a stored record."""
+        return sorted(self._nodes.keys() | self.keys.nodes.keys())
+
+    def node(self, name: str) -> ConsulNode | None:
+        """Returns a node, or None if it is unknown."""
+        stored = self.keys.nodes.get(name)
+        if stored is not None:
+            return stored
+        for instance_name in self._nodes.get(name, _NONE).names():
+            instance = self._instances[instance_name]
+            return ConsulNode(name, node_address_of(instance))
+        return None
+
+    def on_node(self, name: str) -> list[CatalogEntry]:
+        """Returns the services of a node."""
+        entries = map(self._entry, self._nodes.get(name, _NONE).names())
+        return [entry for entry in entries if entry is not None]
+
+    def find(self, node: str, service_id: str) -> CatalogEntry | None:
+        """Returns a service by node and ID. If several match, prefers one registered through the
+        Consul API."""
+        names = self._nodes.get(node, _NONE).services.get(service_id, ())
+        entries = [entry for entry in map(self._entry, names) if entry is not None]
+        entries.reverse()  # after a rename, find the new instance first
+        return max(
+            entries, key=lambda each: "node" in consul_data(each.valid_instance), default=None
+        )
+
+    def find_by_check(self, node: str, check_id: str) -> CatalogEntry | None:
+        """Returns the service on a node that owns a check."""
+        return self._entry(self._nodes.get(node, _NONE).checks.get(check_id))
+
+    def _entry(self, name: InstanceName | None) -> CatalogEntry | None:
+        entry = self._catalog.entry(name) if name is not None else None
+        return entry if entry is not None and entry.instance is not None else None
+
+    # ---- indexing ------------------------------------------------------------------------
+
+    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
+        """Queues catalog changes for indexing. None means that anything may have changed."""
+        if deltas is None:
+            revision = self._catalog.revision
+            for name in self._instances:
+                self._changed[name] = revision
+            for service in self._catalog.services.values():
+                if service.name.namespace == DEFAULT_NAMESPACE:
+                    for entry in service.entries.values():
+                        self._changed[entry.name] = revision
+            self.change_index.advance_all(revision)
+        else:
+            for delta in deltas:
+                if delta.name.namespace == DEFAULT_NAMESPACE:
+                    self._changed[delta.name] = delta.revision
+        if self._changed:
+            self._settled.clear()
+            self._schedule()
+        else:
+            self._settled.set()
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._index_batch)
+
+    def _index_batch(self) -> None:
+        """Indexes one batch of changed instances and schedules the next."""
+        self._scheduled = False
+        try:
+            for _ in range(min(len(self._changed), limits.INDEXED_PER_ITERATION)):
+                name = next(iter(self._changed))
+                self._index(name, self._changed.pop(name))
+        finally:  # all requests wait for this, so continue even if an instance raises
+            if self._changed:
+                self._schedule()
+            else:
+                self._settled.set()
+
+    def _index(self, name: InstanceName, revision: int) -> None:
+        """Updates the indexes for one instance and advances the affected topics."""
+        entry = self._catalog.entry(name)
+        now = entry.instance if entry is not None else None
+        then = self._instances.get(name)
+        if now is then:
+            return
+        self.version += 1
+        if now is None:
+            del self._instances[name]
+        else:
+            self._instances[name] = now
+        before = _visible_instance(then) if then is not None else None
+        after = _visible_instance(now) if now is not None else None
+        topics: set[Topic] = set()
+        if before is None or after is None or before[:6] != after[:6]:
+            topics |= {
+                SERVICES,
+                topic_of("catalog", name.service),
+                topic_of("health", name.service),
+            }
+            self._count(name.service, before, after)
+            topics |= self._update_node_index(name, before, after)
+        if then is not None and now is not None and then.stale != now.stale:
+            topics.add(topic_of("health", name.service))  # `?passing` omits instances on standby
+        topics |= self._update_check_index(name, before, after)
+        topics |= _status_topics(name.service, before, after)
+        self._update_timed(name, now)
+        self.change_index.advance(topics, revision)
+
+    def _count(
+        self, label: str, before: _VisibleInstance | None, after: _VisibleInstance | None
+    ) -> None:
+        """Updates the service's name and tag counts."""
+        service = self._services.get(label)
+        if service is None:
+            service = self._services[label] = _ServiceCounts()
+        if after is not None:
+            service.count(after, 1)
+        if before is not None:
+            service.count(before, -1)
+        if not service.names:
+            del self._services[label]
+
+    def _update_node_index(
+        self, name: InstanceName, before: _VisibleInstance | None, after: _VisibleInstance | None
+    ) -> set[Topic]:
+        """Moves an instance from its old node to its new one. Returns the affected node topics."""
+        topics: set[Topic] = set()
+        if after is not None:
+            on_node = self._nodes.setdefault(after.node, _NodeIndex())
+            if not on_node.services:
+                topics |= _NODE_TOPICS
+            elif before is not None and before.address != after.address:
+                topics.add(NODES)
+            on_node.put(after.service_id, name)
+            topics.add(topic_of("node", after.node))
+        if before is not None:
+            topics.add(topic_of("node", before.node))
+            on_node = self._nodes.get(before.node, _NONE)
+            moved = after is None or before[:2] != after[:2]
+            if moved:
+                on_node.remove(before.service_id, name)
+        return topics
+
+    def _update_check_index(
+        self, name: InstanceName, before: _VisibleInstance | None, after: _VisibleInstance | None
+    ) -> set[Topic]:
+        """Updates the check index and drops a node that has no services left."""
+        if after is not None:
+            self._nodes[after.node].checks.update(dict.fromkeys(after.defined, name))
+        if before is not None and before.node in self._nodes:
+            on_node = self._nodes[before.node]
+            left = after.defined if after is not None and after.node == before.node else ()
+            for check_id in before.defined.difference(left):
+                if on_node.checks.get(check_id) == name:
+                    del on_node.checks[check_id]
+            if not on_node.services:
+                del self._nodes[before.node]
+                return set(_NODE_TOPICS)
+        return set()
+
+    def _update_timed(self, name: InstanceName, instance: Instance | None) -> None:
+        """Updates the instance's membership in `timed`."""
+        definitions = definitions_of(instance) if instance is not None else []
+        if any(each.after_s or each.ttl_s for each in definitions):
+            self.timed[name] = None
+        else:
+            self.timed.pop(name, None)
+
+    def _node_changed(
+        self, before: ConsulNode | None, after: ConsulNode | None, revision: int
+    ) -> None:
+        """Advances the topics affected by a change to a node record."""
+        self.version += 1
+        node = after or before
+        assert node is not None
+        name = node.name
+        services = {each.service for each in self._nodes.get(name, _NONE).names()}
+        derived = ConsulNode(name, name)
+        before, after = before or derived, after or derived
+        topics: set[Topic] = {topic_of("node", name)}
+        if _attributes(before) != _attributes(after):
+            topics |= {NODES, SERVICES}
+            topics |= {topic_of("catalog", service) for service in services}
+            topics |= {topic_of("health", service) for service in services}
+        then, now = _visible_checks(before.check_states()), _visible_checks(after.check_states())
+        if then != now:
+            topics |= {topic_of("health", service) for service in services}
+            topics |= _states(then, now)
+        self.change_index.advance(topics, revision)
+
+
+def _attributes(node: ConsulNode) -> tuple[Any, ...]:
+    """Returns a node's client-visible attributes, excluding its checks."""
+    return node.address, node.id, node.meta, node.tagged, node.external
+
+
+def _states(then: _Checks, now: _Checks) -> set[Topic]:
+    """Returns the state topics affected by added, removed or changed checks."""
+    moved = [id_ for id_ in then.keys() | now.keys() if then.get(id_) != now.get(id_)]
+    statuses = {checks[id_][0] for checks in (then, now) for id_ in moved if id_ in checks}
+    return {topic_of("state", status) for status in (ANY_STATE, *statuses)}
+
+
+def _status_topics(
+    label: str, before: _VisibleInstance | None, after: _VisibleInstance | None
+) -> set[Topic]:
+    """Returns the topics affected by changes to an instance's checks."""
+    then = before.checks if before is not None else {}
+    now = after.checks if after is not None else {}
+    if then == now:
+        return set()
+    visible = after or before
+    assert visible is not None
+    topics = {topic_of("health", label), topic_of("checks", label), topic_of("node", visible.node)}
+    return topics | _states(then, now)

@@ -1,0 +1,580 @@
+"""Builds DNS answers from the catalog. Uses no clock, randomness or network.
+
+1. Answers contain only routable instances: healthy (UP, DEGRADED) and not on standby
+   (`kvstore.model.routability`).
+2. A name without routable instances does not exist (NXDOMAIN). A name that has some, but no record
+   of the requested type, gets NOERROR with no data. So does every ancestor of an existing name (RFC
+   8020). Both responses carry the zone's SOA.
+3. The TTL is the zone's, capped at a third of the shortest TTL among the returned instances. It is
+   0 while any instance of the service is draining, or none is healthy.
+4. Instances in this member's availability zone come first: by priority in SRV, by order in A and
+   AAAA.
+5. A Consul prepared query can override the selection, the order and the TTL.
+6. An instance without a port has no SRV record, except in the Consul domain, where it has one with
+   port 0, as in Consul.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+from dns.rcode import Rcode
+from dns.rdatatype import RdataType
+
+from kvstore.frontends.dns import records
+from kvstore.frontends.dns.limits import (
+    ANSWER_INSTANCES_MAX,
+    NAME_BYTES_MAX,
+    NEGATIVE_TTL_S_MAX,
+)
+from kvstore.frontends.dns.names import (
+    NameKind,
+    ParsedName,
+    ZoneKind,
+    address_label,
+    address_of_label,
+    hex_label,
+    host_wire,
+    instance_label,
+    packed_address,
+    wire_name,
+)
+from kvstore.frontends.dns.records import Record
+from kvstore.frontends.dns.settings import DnsSettings
+from kvstore.model.consul import consul_data, node_address_of, node_of
+from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
+from kvstore.model.instances import Instance, Status
+from kvstore.model.limits import WEIGHT_MAX
+from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.routability import routable
+from kvstore.registry.catalog import CatalogEntry
+
+if TYPE_CHECKING:
+    from kvstore.frontends.dns.query_execution import QueryExecution
+    from kvstore.frontends.dns.remote_cache import RemoteDependency
+
+__all__ = ("DnsAnswer", "AnswerBuilder", "PreparedQueryDependency", "Instances", "Services")
+
+GATEWAY: Final = "gateway"
+"""Name of the service under which gateways register."""
+NEAR: Final = 1
+"""SRV priority of instances in this member's availability zone, or of all if the zone is
+unknown."""
+FAR: Final = 2
+KUBERNETES_DNS_VERSION: Final = "1.1.0"
+
+A, AAAA, CNAME = RdataType.A, RdataType.AAAA, RdataType.CNAME
+SRV, TXT, PTR, NS, SOA, ANY = (
+    RdataType.SRV,
+    RdataType.TXT,
+    RdataType.PTR,
+    RdataType.NS,
+    RdataType.SOA,
+    RdataType.ANY,
+)
+
+
+class Instances(Protocol):
+    """The interface of a service that answers are built from."""
+
+    def instances(self) -> Iterator[Instance]: ...
+
+
+class Services(Protocol):
+    """The subset of `kvstore.registry.catalog.Catalog` that answers are built from, possibly
+    filtered by permissions. The default methods suit a source that has only services."""
+
+    @property
+    def revision(self) -> int: ...
+    def service(self, name: ServiceName) -> Instances | None: ...
+    def knows_namespace(self, namespace: str) -> bool: ...
+
+    def entry(self, name: InstanceName) -> CatalogEntry | None:
+        return None
+
+    def sidecar_address(self, name: ServiceName) -> str:
+        return ""
+
+    def is_defined(self, name: ServiceName) -> bool:
+        return False
+
+    def fixed_port(self, name: ServiceName) -> int:
+        return 0
+
+    def node(self, name: str) -> Mapping[str, Any]:
+        return {}
+
+
+@dataclass(slots=True)
+class DnsAnswer:
+    """The records and response code for one query."""
+
+    rcode: Rcode = Rcode.NOERROR
+    groups: list[list[Record]] = field(default_factory=list)
+    """The answer section. Each group is rotated independently for round-robin."""
+    authority: list[Record] = field(default_factory=list)
+    additional: dict[bytes, list[Record]] = field(default_factory=dict)
+    """Additional records, keyed by the name or record that refers to them."""
+    basis: ServiceName | RemoteDependency | PreparedQueryDependency | None = None
+    """What the answer depends on, for cache invalidation. None means the whole store."""
+    service: ServiceName | None = None
+    """The local service whose instances are in the answer."""
+    uncacheable: bool = False
+    """Whether the answer must not be cached, because the next client should get a different one."""
+
+
+class PreparedQueryDependency:
+    """Marks an answer as depending on the prepared queries, in addition to `rest`."""
+
+    __slots__ = ("rest",)
+
+    def __init__(self, *rest: ServiceName | RemoteDependency | None) -> None:
+        self.rest = rest
+
+
+class _Selection(NamedTuple):
+    """The instances selected for a query."""
+
+    instances: Sequence[Instance]
+    ttl_s: int
+    near: str = ""
+    """Node whose instances come first. If empty, this member's availability zone is preferred."""
+
+
+class AnswerBuilder:
+    """Builds answers from the current catalog."""
+
+    def __init__(
+        self,
+        settings: DnsSettings,
+        services: Services,
+        find: Callable[[bytes | str], Iterable[InstanceName]],
+    ) -> None:
+        self._settings = settings
+        self._services = services
+        self._find_at = find
+        """Returns candidate instances for an address or node, to be verified against the
+        catalog."""
+        main = settings.main.wire
+        self._name_server = b"\x02ns" + main
+        self._hostmaster = b"\x0ahostmaster" + main
+
+    def answer(self, parsed: ParsedName, owner: bytes, kind: int, rotation: int = 0) -> DnsAnswer:
+        """Builds the answer to a query for records of type `kind` at `owner`, whose parsed form is
+        `parsed`.
+
+        `rotation` changes on every call and selects a different subset when there are too many
+        instances.
+        """
+        answer = DnsAnswer(basis=parsed.service)
+        exists = self._fill(answer, parsed, owner, kind, rotation)
+        if not answer.groups:
+            answer.rcode = Rcode.NOERROR if exists else Rcode.NXDOMAIN
+            answer.authority = [self._soa(parsed, self._negative_ttl_s(parsed))]
+        return answer
+
+    def _fill(
+        self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int, rotation: int
+    ) -> bool:
+        """Adds the matching records. Returns False if the name does not exist."""
+        ttl_s = self._settings.ttl_s
+        match parsed.target:
+            case NameKind.SERVICE | NameKind.PORT | NameKind.INSTANCE | NameKind.PROTOCOL:
+                return self._of_service(answer, parsed, owner, kind, rotation)
+            case NameKind.QUERY:
+                return parsed.service is not None and self._of_service(
+                    answer, parsed, owner, kind, rotation
+                )
+            case NameKind.APEX:
+                self._apex(answer, parsed, kind)
+            case NameKind.NAME_SERVER:
+                own = self._settings.own_addresses
+                _add(answer, kind, [records.address(owner, ttl_s, each) for each in own])
+            case NameKind.VERSION:
+                _add(answer, kind, [records.txt(owner, ttl_s, [KUBERNETES_DNS_VERSION])])
+            case NameKind.ADDRESS:
+                _add(answer, kind, [records.address(owner, ttl_s, parsed.address)])
+            case NameKind.SIDECAR:
+                namespace, _, service = parsed.detail.partition("/")
+                found = self._services.sidecar_address(ServiceName(namespace, service))
+                packed = packed_address(found)
+                if packed is None:
+                    return False
+                _add(answer, kind, [records.address(owner, ttl_s, packed)])
+            case NameKind.BALANCED:
+                return self._balanced(answer, parsed, owner, kind, rotation)
+            case NameKind.REVERSE:
+                return self._reverse(answer, parsed, owner, kind)
+            case NameKind.NODE:
+                return self._node(answer, parsed, owner, kind)
+            case NameKind.NAMESPACE:
+                return self._services.knows_namespace(parsed.detail)
+            case NameKind.BRANCH:
+                pass
+            case NameKind.NOTHING:
+                return False
+        return True
+
+    # ---- zone apex -----------------------------------------------------------------------
+
+    def _apex(self, answer: DnsAnswer, parsed: ParsedName, kind: int) -> None:
+        zone, ttl_s = parsed.zone.wire, self._settings.ttl_s
+        _add(answer, kind, [self._soa(parsed, self._negative_ttl_s(parsed))])
+        _add(answer, kind, [records.name_record(zone, NS, ttl_s, self._name_server)])
+        if kind in (NS, ANY):
+            own = self._settings.own_addresses
+            answer.additional[self._name_server] = [
+                records.address(self._name_server, ttl_s, each) for each in own
+            ]
+
+    def _soa(self, parsed: ParsedName, ttl_s: int) -> Record:
+        serial = self._services.revision
+        return records.soa(parsed.zone.wire, self._name_server, self._hostmaster, serial, ttl_s)
+
+    def _negative_ttl_s(self, parsed: ParsedName) -> int:
+        if parsed.target is NameKind.BALANCED:
+            # some applications know only this name and are waiting for a service to restart
+            return 0
+        service = self._services.service(parsed.service) if parsed.service else None
+        if service is not None and (_is_draining(service) or not _has_routable(service)):
+            return 0
+        return min(self._settings.ttl_s, NEGATIVE_TTL_S_MAX)
+
+    # ---- services --------------------------------------------------------------------------
+
+    def _of_service(
+        self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int, rotation: int
+    ) -> bool:
+        found = self._find(parsed, rotation)
+        if not found.instances:
+            return self._is_tag_suffix(parsed)
+        answer.service = parsed.service
+        if parsed.target is NameKind.PROTOCOL:
+            return True
+        if parsed.target is not NameKind.PORT:
+            self._addresses(answer, found, owner, kind, rotation)
+        if kind in (SRV, ANY):
+            self._srv(answer, found, parsed, owner)
+        if kind in (TXT, ANY) and parsed.target is not NameKind.PORT:
+            describe = _full_txt if parsed.target is NameKind.INSTANCE else _summary_txt
+            lines = [records.txt(owner, found.ttl_s, describe(each)) for each in found.instances]
+            answer.groups.append(_distinct(lines))
+        return True
+
+    def _balanced(
+        self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int, rotation: int
+    ) -> bool:
+        """Adds the gateways, which accept requests even for a service without healthy instances.
+        Gateways in the service's namespace take precedence over those in the default namespace."""
+        namespace, _, name = parsed.detail.partition("/")
+        service = ServiceName(namespace, name)
+        if not self._services.is_defined(service):
+            return False
+        port = self._services.fixed_port(service)
+        for gateway_namespace in dict.fromkeys((namespace, DEFAULT_NAMESPACE)):
+            labels = (GATEWAY.encode(), gateway_namespace.encode(), b"svc")
+            domain = wire_name(labels)[:-1] + parsed.zone.wire
+            gateways = parsed._replace(
+                service=ServiceName(gateway_namespace, GATEWAY), domain=domain
+            )
+            found = self._find(gateways, rotation)
+            # Clients that resolve a gateway through this zone are internal and have no API key.
+            instances = [each for each in found.instances if OPEN_LABEL in each.metadata.items()]
+            if port:
+                instances = [each for each in found.instances if TCP_LABEL in each.metadata.items()]
+            if instances or port:
+                found = _Selection(instances, found.ttl_s)
+            if found.instances:
+                answer.service = gateways.service
+                if kind in (SRV, ANY):
+                    self._srv(answer, found, gateways, owner, port)
+                self._addresses(answer, found, owner, kind, rotation)
+                return True
+        return False
+
+    def _is_tag_suffix(self, parsed: ParsedName) -> bool:
+        """Returns whether this name is an empty non-terminal. For example, `2.web` exists if `v1.2`
+        is a tag."""
+        if parsed.target is not NameKind.SERVICE or not parsed.detail or parsed.service is None:
+            return False
+        service = self._services.service(parsed.service)
+        end = f".{parsed.detail}"
+        return service is not None and any(
+            tag.lower().endswith(end)
+            for instance in service.instances()
+            if instance.routable
+            for tag in instance.tags
+        )
+
+    def _find(self, parsed: ParsedName, rotation: int) -> _Selection:
+        assert parsed.service is not None
+        service = self._services.service(parsed.service)
+        if service is None:
+            return _Selection((), 0)
+        if parsed.query is not None:
+            return self._by_query(parsed.query, service, rotation)
+        drains = False
+        instances: list[Instance] = []
+        matches = _predicate(parsed, service)
+        for instance in service.instances():
+            drains = drains or instance.status is Status.DRAINING
+            if instance.routable and matches(instance):
+                instances.append(instance)
+        instances = _subset(list(routable(instances)), rotation)
+        return _Selection(instances, 0 if drains else self._ttl_s(instances))
+
+    def _by_query(self, query: QueryExecution, service: Instances, rotation: int) -> _Selection:
+        """Returns the instances that a prepared query selects, using the query's own health
+        criteria."""
+        found = list(routable([each for each in service.instances() if query.matches(each)]))
+        near = [each for each in found if node_of(each) == query.near] if query.near else []
+        instances = _subset(found, rotation)
+        if near and len(found) > len(instances):
+            instances = list(dict.fromkeys((*near, *instances)))[:ANSWER_INSTANCES_MAX]
+        ttl_s = query.ttl_s
+        if ttl_s is None:
+            ttl_s = 0 if _is_draining(service) else self._ttl_s(instances)
+        return _Selection(instances, ttl_s, query.near if near else "")
+
+    def _ttl_s(self, instances: Iterable[Instance]) -> int:
+        ttl_s = self._settings.ttl_s
+        for instance in instances:
+            if instance.ttl_s and instance.ttl_s // 3 < ttl_s:
+                ttl_s = instance.ttl_s // 3
+        return ttl_s
+
+    def _addresses(
+        self, answer: DnsAnswer, found: _Selection, owner: bytes, kind: int, rotation: int
+    ) -> None:
+        """Adds A and AAAA records, or a CNAME if the instances have only host names."""
+        if kind not in (A, AAAA, CNAME, ANY):
+            return
+        near: list[Record] = []
+        far: list[Record] = []
+        hosts: list[bytes] = []
+        for instance in found.instances:
+            packed = packed_address(instance.address)
+            if packed is not None:
+                group = near if self._priority(instance, found.near) == NEAR else far
+                group.append(records.address(owner, found.ttl_s, packed))
+            elif (host := host_wire(instance.address)) is not None:
+                hosts.append(host)
+        if near or far:
+            close = _distinct(near)
+            _add(answer, kind, close)
+            _add(answer, kind, [each for each in _distinct(far) if each not in set(close)])
+        elif hosts:
+            hosts = list(dict.fromkeys(hosts))
+            alias = records.name_record(owner, CNAME, found.ttl_s, hosts[rotation % len(hosts)])
+            answer.groups.append([alias])
+            answer.uncacheable = len(hosts) > 1
+
+    def _srv(
+        self,
+        answer: DnsAnswer,
+        found: _Selection,
+        parsed: ParsedName,
+        owner: bytes,
+        fixed_port: int = 0,
+    ) -> None:
+        """Adds SRV records. A nonzero `fixed_port` overrides each instance's port."""
+        near: list[Record] = []
+        far: list[Record] = []
+        ttl_s = found.ttl_s
+        for instance in found.instances:
+            own = instance.ports[parsed.detail] if parsed.target is NameKind.PORT else instance.port
+            port = fixed_port or own
+            if not port and parsed.zone.kind is not ZoneKind.CONSUL:
+                continue
+            packed = packed_address(instance.address)
+            if packed is None:
+                target = host_wire(instance.address)
+                if target is None:
+                    continue
+            else:
+                node = _node_name(parsed, instance) if instance.extra else None
+                target = node or _address_name(parsed, packed)
+                if target not in answer.additional:
+                    answer.additional[target] = [records.address(target, ttl_s, packed)]
+            priority = self._priority(instance, found.near)
+            group = near if priority == NEAR else far
+            weight = _weight(instance) if instance.extra else instance.weight
+            group.append(records.srv(owner, ttl_s, priority, weight, port, target))
+        answer.groups += [group for group in (_distinct(near), _distinct(far)) if group]
+
+    def _priority(self, instance: Instance, node: str) -> int:
+        if node:
+            return NEAR if node_of(instance) == node else FAR
+        own = self._settings.own_zone
+        return NEAR if not own or instance.zone == own else FAR
+
+    # ---- addresses -------------------------------------------------------------------------
+
+    def _reverse(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
+        ttl_s = self._settings.ttl_s
+        targets: list[bytes] = []
+        for name in sorted(self._find_at(parsed.address)):
+            entry = self._services.entry(name)
+            instance = entry.instance if entry is not None else None
+            if instance is None or not instance.routable:
+                continue
+            if packed_address(instance.address) == parsed.address:
+                targets.append(self._instance_name(instance, parsed.address))
+                if instance.ttl_s:
+                    ttl_s = min(ttl_s, instance.ttl_s // 3)
+        distinct = dict.fromkeys(targets)
+        _add(answer, kind, [records.name_record(owner, PTR, ttl_s, each) for each in distinct])
+        return bool(targets)
+
+    def _node(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
+        """Adds the addresses of a node, identified by its name or by the address of its
+        instances."""
+        packed = packed_address(parsed.detail)
+        addresses: dict[str, None] = {}
+        for name in sorted(self._find_at(packed or parsed.detail)):
+            entry = self._services.entry(name)
+            instance = entry.instance if entry is not None else None
+            if instance is not None and node_of(instance).lower() == parsed.detail:
+                addresses[node_address_of(instance)] = None
+        fields = self._services.node(parsed.detail)
+        if isinstance(fields.get("address"), str):
+            addresses = {fields["address"]: None}
+        ttl_s = self._settings.ttl_s
+        found = [each for text in addresses if (each := packed_address(text)) is not None]
+        _add(answer, kind, [records.address(owner, ttl_s, each) for each in found])
+        about = [records.txt(owner, ttl_s, [text]) for text in _node_txt(fields)]
+        _add(answer, kind, about)
+        if about and kind != ANY:
+            answer.additional.update(dict.fromkeys(found, about))
+        return bool(addresses)
+
+    def _instance_name(self, instance: Instance, packed: bytes) -> bytes:
+        """Returns an instance's DNS name, based on its ID or, if that is not a valid label, its
+        address.
+
+        A service registered through the Consul API gets a name in the Consul domain.
+        """
+        consul = self._settings.consul
+        if consul is not None and consul_data(instance):
+            labels = (instance.service, "service", consul.datacenter)
+            return wire_name([label.encode() for label in labels])[:-1] + consul.wire
+        parent = [instance.service.encode(), instance.namespace.encode(), b"svc"]
+        own = instance_label(instance.id).encode()
+        for label in (own, address_label(packed)):
+            wire = wire_name([label, *parent])[:-1] + self._settings.main.wire
+            if label and len(wire) <= NAME_BYTES_MAX:
+                break
+        return wire
+
+
+def _add(answer: DnsAnswer, kind: int, group: list[Record]) -> None:
+    """Adds the records in `group` that match the query type."""
+    matching = [each for each in group if kind in (each.type, ANY)]
+    if matching:
+        answer.groups.append(matching)
+
+
+def _subset(found: list[Instance], rotation: int) -> list[Instance]:
+    """Limits the instances to the maximum per answer, choosing a different subset on each call."""
+    if len(found) <= ANSWER_INSTANCES_MAX:
+        return found
+    begin = rotation * ANSWER_INSTANCES_MAX % len(found)
+    return (found[begin:] + found[:begin])[:ANSWER_INSTANCES_MAX]
+
+
+def _distinct(group: Iterable[Record]) -> list[Record]:
+    return list(dict.fromkeys(group))
+
+
+def _is_draining(service: Instances) -> bool:
+    return any(each.status is Status.DRAINING for each in service.instances())
+
+
+def _has_routable(service: Instances) -> bool:
+    return any(each.routable for each in service.instances())
+
+
+def _predicate(parsed: ParsedName, service: Instances) -> Callable[[Instance], bool]:
+    """Returns a predicate for the instances that a name selects."""
+    detail = parsed.detail
+    match parsed.target:
+        case NameKind.PORT:
+            return lambda each: each.ports.get(detail, 0) > 0
+        case NameKind.SERVICE if detail:
+            return lambda each: any(tag.lower() == detail for tag in each.tags)
+        case NameKind.INSTANCE:
+            packed = address_of_label(detail)
+            # An instance's address takes precedence over an ID that looks like an address, because
+            # SRV targets use this form and must resolve unambiguously.
+            if packed is not None and any(
+                packed_address(each.address) == packed for each in service.instances()
+            ):
+                return lambda each: packed_address(each.address) == packed
+            return lambda each: instance_label(each.id) == detail
+    return lambda _: True
+
+
+def _address_name(parsed: ParsedName, packed: bytes) -> bytes:
+    """Returns the name that encodes an address, for use as an SRV target."""
+    consul = parsed.zone.kind is ZoneKind.CONSUL
+    label = hex_label(packed) if consul else address_label(packed)
+    return bytes((len(label),)) + label + parsed.domain
+
+
+def _node_name(parsed: ParsedName, instance: Instance) -> bytes | None:
+    """Returns the node's DNS name for a Consul service that has no address of its own."""
+    if parsed.zone.kind is not ZoneKind.CONSUL or consul_data(instance).get("own") is not False:
+        return None
+    node = node_of(instance)
+    name = host_wire(f"{node}.node.{parsed.zone.datacenter}")
+    if name is None or packed_address(node) is not None:
+        return None
+    full_name = name[:-1] + parsed.zone.wire
+    return full_name.lower() if len(full_name) <= NAME_BYTES_MAX else None
+
+
+def _weight(instance: Instance) -> int:
+    """Returns an instance's weight. Consul services have a separate weight in the warning state."""
+    if instance.status is Status.DEGRADED and (fields := consul_data(instance)):
+        warning = fields.get("warning", 1)
+        if type(warning) is int:
+            return min(max(warning, 0), WEIGHT_MAX)
+    return instance.weight
+
+
+def _node_txt(fields: Mapping[str, Any]) -> list[str]:
+    """Formats node metadata as TXT strings. As in Consul, keys starting with `rfc1035-` yield only
+    the value."""
+    meta = fields.get("meta")
+    return [
+        str(text) if name.lower().startswith("rfc1035-") else f"{name}={text}"
+        for name, text in (meta.items() if isinstance(meta, dict) else ())
+    ]
+
+
+def _summary_txt(instance: Instance) -> list[str]:
+    """Returns an instance's attributes for its service's TXT record (RFC 1464)."""
+    fields = [f"id={instance.id}", f"address={instance.address}"]
+    if instance.port:
+        fields.append(f"port={instance.port}")
+    fields.append(f"status={instance.status}")
+    for name in ("version", "zone", "region"):
+        value = getattr(instance, name)
+        if value:
+            fields.append(f"{name}={value}")
+    if instance.stale:
+        fields.append("stale=true")
+    return fields
+
+
+def _full_txt(instance: Instance) -> list[str]:
+    """Returns the attributes for an instance's own TXT record, including tags and metadata."""
+    return [
+        *_summary_txt(instance),
+        *(f"port.{name}={port}" for name, port in instance.ports.items()),
+        f"weight={instance.weight}",
+        *(f"tag={tag}" for tag in instance.tags),
+        *(f"meta.{name}={value}" for name, value in instance.metadata.items()),
+    ]

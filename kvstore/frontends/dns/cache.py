@@ -1,0 +1,73 @@
+"""FIFO cache of encoded DNS responses, limited by entry count and by size."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from kvstore.frontends.dns.limits import CACHE_BYTES_MAX, CACHE_NAMES_MAX
+from kvstore.frontends.dns.wire import EncodedAnswer
+from kvstore.model.names import ServiceName
+
+if TYPE_CHECKING:
+    from kvstore.frontends.dns.answers import PreparedQueryDependency
+    from kvstore.frontends.dns.remote_cache import RemoteDependency
+
+__all__ = ("ResponseCache", "CacheEntry", "Revision")
+
+OVERHEAD_BYTES = 1_000
+"""Approximate memory overhead of a cache entry."""
+
+Revision = int | tuple[int, ...]
+"""The revisions of everything that a response depends on."""
+
+
+@dataclass(slots=True)
+class CacheEntry:
+    """A cached response and the revision at which it is valid."""
+
+    encoded: EncodedAnswer
+    basis: ServiceName | RemoteDependency | PreparedQueryDependency | None
+    """The local or remote services that the response depends on. None means the store's
+    revision."""
+    revision: Revision
+
+
+class ResponseCache:
+    """Responses keyed by question section. The caller checks whether an entry is still valid."""
+
+    def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
+        self._names_max = names_max
+        self._bytes_max = bytes_max
+        self._entries: dict[bytes, CacheEntry] = {}
+        self.bytes = 0
+        self.get = self._entries.get
+        """Returns the entry for a key, or None."""
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def put(self, key: bytes, entry: CacheEntry) -> None:
+        """Adds or replaces an entry, and evicts the oldest entries beyond the limits."""
+        self.drop(key)
+        self._entries[key] = entry
+        self.bytes += _size(entry)
+        while len(self._entries) > self._names_max or self.bytes > self._bytes_max:
+            self.drop(next(iter(self._entries)))
+
+    def drop(self, key: bytes) -> None:
+        """Removes an entry if it exists."""
+        entry = self._entries.pop(key, None)
+        if entry is not None:
+            self.bytes -= _size(entry)
+
+    def drain(self) -> Iterator[None]:
+        """Frees the entries incrementally. Use only on a cache that is no longer read."""
+        while self._entries:
+            self._entries.popitem()
+            yield
+
+
+def _size(entry: CacheEntry) -> int:
+    return OVERHEAD_BYTES + 2 * entry.encoded.bytes

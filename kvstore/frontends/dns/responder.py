@@ -1,0 +1,325 @@
+"""Turns a DNS query into a response: parsing, cache lookup and answer construction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from dns.rcode import Rcode
+from dns.rdataclass import RdataClass
+from dns.rdatatype import RdataType
+
+from kvstore.frontends.dns.answers import AnswerBuilder, DnsAnswer, PreparedQueryDependency
+from kvstore.frontends.dns.authorization import AuthorizedCatalog
+from kvstore.frontends.dns.cache import CacheEntry, ResponseCache, Revision
+from kvstore.frontends.dns.limits import (
+    TCP_BYTES_MAX,
+    UDP_BYTES_MAX,
+    UDP_BYTES_PLAIN,
+    UNPARSED_MAX,
+    WAITING_MAX,
+)
+from kvstore.frontends.dns.metrics import DnsCounters
+from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
+from kvstore.frontends.dns.other_datacenters import RemoteAnswerBuilder
+from kvstore.frontends.dns.prepared_queries import PreparedQueries
+from kvstore.frontends.dns.remote_cache import RemoteCache, RemoteDependency, RemoteService
+from kvstore.frontends.dns.reverse import ReverseIndex, Run
+from kvstore.frontends.dns.settings import DnsSettings
+from kvstore.frontends.dns.ttl_tracker import TtlTracker
+from kvstore.frontends.dns.wire import (
+    EncodedAnswer,
+    MalformedQuery,
+    Query,
+    error_response,
+    malformed_response,
+    read_query,
+    read_simple,
+)
+from kvstore.frontends.federation.datacenters import Datacenters
+from kvstore.model.names import ServiceName
+from kvstore.registry.catalog import Catalog
+from kvstore.store.node.users import AuthState
+
+__all__ = ("Deferred", "Responder")
+
+_UNSUPPORTED_TYPES = frozenset((RdataType.AXFR, RdataType.IXFR, RdataType.MAILA, RdataType.MAILB))
+_FIXED = frozenset(
+    (NameKind.NOTHING, NameKind.BRANCH, NameKind.VERSION, NameKind.ADDRESS, NameKind.NAME_SERVER)
+)
+"""Name kinds whose answers never change. Resolvers that append search domains query them
+constantly."""
+_REVERSE_KINDS = (NameKind.REVERSE, NameKind.NODE)
+_ALWAYS = -1
+"""Revision of a cache entry that is always valid."""
+
+
+class Deferred(NamedTuple):
+    """Indicates that the query must be retried once the service has been loaded."""
+
+    service: ServiceName
+    mirror: RemoteService | None = None
+    """The remote service to wait for, if any."""
+
+
+class Responder:
+    """Responds to queries, independently of the transport."""
+
+    def __init__(
+        self,
+        settings: DnsSettings,
+        catalog: Catalog,
+        run: Run,
+        counts: DnsCounters,
+        queries: PreparedQueries | None = None,
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._run = run
+        self._counts = counts
+        self._reverse = ReverseIndex(catalog, run)
+        self._permitted = AuthorizedCatalog(catalog, settings.user)
+        self._answers = AnswerBuilder(settings, self._permitted, self._reverse.find)
+        self._cache = ResponseCache()
+        self._negative_cache = ResponseCache()
+        """Separate cache for negative responses, so that a flood of nonexistent names cannot evict
+        positive ones."""
+        self._rotation = 0
+        self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
+        self._waiters = 0
+        self._mirrors: RemoteCache | None = None
+        self._remote: RemoteAnswerBuilder | None = None
+        self._queries = queries
+        self.ttl_tracker = TtlTracker()
+
+    def enable_remote(self, datacenters: Datacenters, mirrors: RemoteCache) -> None:
+        """Enables lookups in other datacenters."""
+        self._mirrors = mirrors
+        may_read = self._permitted.may_read
+        self._remote = RemoteAnswerBuilder(self._settings, datacenters, mirrors, may_read)
+
+    def start(self) -> None:
+        """Subscribes to the catalog."""
+        self._reverse.start()
+
+    def stop(self) -> None:
+        """Unsubscribes from the catalog."""
+        self._reverse.stop()
+        self._waiting.clear()
+
+    def update_permissions(self, auth: AuthState) -> None:
+        """Recomputes the DNS user's permissions, and clears the caches if they changed."""
+        if self._permitted.update_permissions(auth):
+            for cache in (self._cache, self._negative_cache):
+                self._run(cache.drain())
+            self._cache, self._negative_cache = ResponseCache(), ResponseCache()
+
+    @property
+    def cached(self) -> int:
+        """The number of cached responses."""
+        return len(self._cache) + len(self._negative_cache)
+
+    def respond(
+        self, message: bytes, *, udp: bool, may_wait: bool = True, client: str = ""
+    ) -> bytes | Deferred | None:
+        """Returns the response to a message from the address `client`, or None to drop the message.
+
+        Returns `Deferred` if a local service must be parsed first or, with `may_wait`, if a remote
+        datacenter has not responded yet.
+        """
+        query = read_simple(message)
+        if query is None:
+            read = read_query(message)
+            if read is None:
+                self._counts.drops["no question"] += 1
+                return None
+            if isinstance(read, MalformedQuery):
+                self._counts.rcodes[read.rcode] += 1
+                return malformed_response(read)
+            if read.bad_version:
+                return self._error_response(read, Rcode.BADVERS)
+            query = read
+        question = query.question.lower()
+        entry = self._cache.get(question) or self._negative_cache.get(question)
+        if entry is not None and entry.revision in (_ALWAYS, self._revision(entry.basis)):
+            self._counts.hits += 1
+            encoded = entry.encoded
+        else:
+            built = self._make(query, question, client, may_wait=may_wait)
+            if not isinstance(built, EncodedAnswer):
+                return built
+            encoded = built
+        if encoded.service is not None:
+            self.ttl_tracker.record(encoded)
+        return self._send(query, encoded, udp=udp)
+
+    def _send(self, query: Query, encoded: EncodedAnswer, *, udp: bool) -> bytes:
+        question = query.question
+        counts = self._counts
+        counts.types[question[-4] << 8 | question[-3]] += 1
+        counts.rcodes[encoded.rcode] += 1
+        if not udp:
+            limit = TCP_BYTES_MAX
+        elif query.edns:
+            limit = min(query.edns, UDP_BYTES_MAX)
+        else:
+            limit = UDP_BYTES_PLAIN
+        marked = not udp or self._settings.sets_tc
+        response = encoded.message(query, limit, set_tc=marked)
+        if response[6] << 8 | response[7] < encoded.count:
+            counts.truncated += 1
+        return response
+
+    def _revision(
+        self, basis: ServiceName | RemoteDependency | PreparedQueryDependency | None
+    ) -> Revision:
+        if basis is None:
+            return self._catalog.revision
+        if isinstance(basis, PreparedQueryDependency):
+            revisions = [self._queries.version if self._queries is not None else 0]
+            for each in basis.rest:
+                revision = self._revision(each)
+                revisions += revision if isinstance(revision, tuple) else (revision,)
+            return tuple(revisions)
+        if isinstance(basis, RemoteDependency):
+            assert self._mirrors is not None
+            local = self._catalog.service_revision(basis.service) if basis.service else 0
+            return local, *(self._mirrors.touch(each).version for each in basis.mirrors)
+        return self._catalog.service_revision(basis)
+
+    # ---- cache misses --------------------------------------------------------------------
+
+    def _make(
+        self, query: Query, question: bytes, client: str, *, may_wait: bool
+    ) -> EncodedAnswer | Deferred | bytes:
+        """Builds and caches a response. A bytes result is an error response, which is not
+        cached."""
+        name = question[: query.name_bytes]
+        kind, of_class = question[-4] << 8 | question[-3], question[-2] << 8 | question[-1]
+        if kind in _UNSUPPORTED_TYPES:
+            return self._error_response(query, Rcode.NOTIMP)
+        if kind == RdataType.OPT:
+            return self._error_response(query, Rcode.FORMERR)
+        parsed = None if self._permitted.closed else self._read(name)
+        if parsed is None or of_class not in (RdataClass.IN, RdataClass.ANY):
+            return self._error_response(query, Rcode.REFUSED)
+        if not self._catalog.ready or (
+            parsed.target in _REVERSE_KINDS and not self._reverse.complete
+        ):
+            return self._error_response(query, Rcode.SERVFAIL)
+        our_query = parsed.target is NameKind.QUERY and not parsed.datacenter
+        if our_query and self._queries is not None:
+            if not self._queries.version:
+                return self._error_response(query, Rcode.SERVFAIL)
+            parsed = self._queries.resolve(parsed, client)
+        service = None if parsed.datacenter else parsed.service
+        if service is not None and self._unparsed_count(service) > UNPARSED_MAX:
+            return Deferred(service)
+        self._rotation += 1
+        answer = self._answer(parsed, name, kind)
+        if isinstance(answer, RemoteService):
+            if may_wait and self._mirrors is not None and not self._mirrors.is_full:
+                return Deferred(answer.name, answer)
+            answer = None
+        if answer is None:
+            return self._error_response(query, Rcode.SERVFAIL)
+        if our_query:
+            _depend_on_query(answer, parsed)
+        encoded = EncodedAnswer(answer, name)
+        if not answer.uncacheable:
+            revision = _ALWAYS if parsed.target in _FIXED else self._revision(answer.basis)
+            cache, other = self._cache, self._negative_cache
+            if not answer.groups:
+                cache, other = other, cache
+            other.drop(question)
+            cache.put(question, CacheEntry(encoded, answer.basis, revision))
+        return encoded
+
+    def _answer(
+        self, parsed: ParsedName, name: bytes, kind: int
+    ) -> DnsAnswer | RemoteService | None:
+        """Returns a local or remote answer, the remote cache entry to wait for, or None if no data
+        is available."""
+        remote, rotation = self._remote, self._rotation
+        service = parsed.service
+        if remote is not None and parsed.datacenter and parsed.target is NameKind.QUERY:
+            return remote.answer(parsed, name, kind, rotation)
+        if remote is None or service is None or not self._permitted.may_read(service):
+            return self._answers.answer(parsed, name, kind, rotation)
+        if parsed.datacenter:
+            return remote.answer(parsed, name, kind, rotation)
+        local = self._answers.answer(parsed, name, kind, rotation)
+        if local.rcode is not Rcode.NXDOMAIN:
+            return local
+        remotes = remote.failover_targets(parsed, self._catalog.service(service))
+        return remote.fail_over(local, remotes, parsed, name, kind, rotation) if remotes else local
+
+    def _error_response(self, query: Query, rcode: Rcode) -> bytes:
+        self._counts.types[query.question[-4] << 8 | query.question[-3]] += 1
+        self._counts.rcodes[rcode] += 1
+        return error_response(query, rcode)
+
+    def _read(self, name: bytes) -> ParsedName | None:
+        """Parses a name. Returns None if it is outside this server's zones."""
+        labels: list[bytes] = []
+        at = 0
+        zones = self._settings.zones
+        while True:
+            zone = zones.get(name[at:])
+            if zone is not None:
+                return read_name(zone, labels, name)
+            length = name[at]
+            if not length:
+                return None
+            labels.append(name[at + 1 : at + 1 + length])
+            at += 1 + length
+
+    # ---- parsing large services in the background ----------------------------------------
+
+    def _unparsed_count(self, name: ServiceName) -> int:
+        service = self._permitted.service(name)
+        if service is None or len(service.entries) <= UNPARSED_MAX:
+            return 0
+        return sum(not entry.is_parsed for entry in service.entries.values())
+
+    def when_loaded(self, deferred: Deferred, callback: Callable[[], None]) -> bool:
+        """Calls `callback` once the service is loaded. Returns False if too many queries are
+        waiting."""
+        if deferred.mirror is not None and self._mirrors is not None:
+            self._mirrors.wait(deferred.mirror, callback)
+            return True
+        if self._waiters >= WAITING_MAX:
+            self._counts.drops["waiting"] += 1
+            return False
+        self._waiters += 1
+        waiting = self._waiting.get(deferred.service)
+        if waiting is not None:
+            waiting.append(callback)
+            return True
+        self._waiting[deferred.service] = [callback]
+        self._run(self._read_service(deferred.service))
+        return True
+
+    def _read_service(self, name: ServiceName) -> Iterator[None]:
+        for entry in self._catalog.entries(name):
+            if not entry.is_parsed:
+                _ = entry.instance
+                yield
+        for callback in self._waiting.pop(name, ()):
+            self._waiters -= 1
+            callback()
+            yield
+
+
+def _depend_on_query(answer: DnsAnswer, parsed: ParsedName) -> None:
+    """Sets the cache dependencies of an answer to a prepared query."""
+    assert not isinstance(answer.basis, PreparedQueryDependency)
+    if parsed.query is None:
+        answer.basis = PreparedQueryDependency()
+        return
+    answer.basis = (
+        PreparedQueryDependency(answer.basis, None)
+        if parsed.query.depends_on_nodes
+        else PreparedQueryDependency(answer.basis)
+    )
+    answer.uncacheable = answer.uncacheable or parsed.query.is_for_client

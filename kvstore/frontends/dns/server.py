@@ -1,0 +1,94 @@
+"""Assembles a member's DNS server."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Sequence
+
+from prometheus_client.registry import Collector
+
+from kvstore.frontends.dns.authorization import UserSource
+from kvstore.frontends.dns.budget import BackgroundWorker, TimeBudget
+from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters
+from kvstore.frontends.dns.prepared_queries import PreparedQueries
+from kvstore.frontends.dns.remote_cache import RemoteCache
+from kvstore.frontends.dns.responder import Responder
+from kvstore.frontends.dns.settings import DnsSettings
+from kvstore.frontends.dns.tcp import TcpEndpoint
+from kvstore.frontends.dns.udp import UdpEndpoint
+from kvstore.frontends.federation.datacenters import Datacenters
+from kvstore.registry.catalog import Catalog
+
+__all__ = ("DnsServer",)
+
+
+class DnsServer:
+    """Serves DNS from a catalog, with or without a leader. Must be created on a running event
+    loop."""
+
+    def __init__(
+        self,
+        settings: DnsSettings,
+        catalog: Catalog,
+        datacenters: Datacenters | None = None,
+        queries: PreparedQueries | None = None,
+    ) -> None:
+        self.counts = DnsCounters()
+        self.budget = TimeBudget()
+        self._worker = BackgroundWorker(self.budget)
+        self.responder = Responder(settings, catalog, self._worker.run, self.counts, queries)
+        self._tcp = TcpEndpoint(self.responder, self.budget, self.counts)
+        self._udp: list[UdpEndpoint] = []
+        self._mirrors: RemoteCache | None = None
+        if datacenters is not None:
+            self._mirrors = RemoteCache(datacenters.remotes, self._worker.run, self.budget.spend)
+            self.responder.enable_remote(datacenters, self._mirrors)
+        self._queries = queries
+        self._queries_task: asyncio.Task[None] | None = None
+
+    def watch_users(self, users: UserSource) -> None:
+        """Applies the DNS user's permissions now and whenever the users change."""
+
+        def changed() -> None:
+            self.responder.update_permissions(users.auth)
+
+        changed()
+        users.subscribers.append(changed)
+
+    async def start(self, udp: Sequence[socket.socket], tcp: Sequence[socket.socket]) -> None:
+        """Starts serving on the given bound sockets and takes ownership of them."""
+        self.responder.start()
+        if self._queries is not None:
+            loop = asyncio.get_running_loop()
+            self._queries_task = loop.create_task(self._queries.run(), name="prepared queries")
+        for each in udp:
+            endpoint = UdpEndpoint(each, self.responder, self.budget, self.counts)
+            self._udp.append(endpoint)
+            endpoint.start()
+        await self._tcp.start(tcp)
+
+    async def stop(self) -> None:
+        """Stops immediately and drops pending queries."""
+        for endpoint in self._udp:
+            endpoint.stop()
+        self._udp.clear()
+        await self._tcp.stop()
+        if self._queries_task is not None:
+            self._queries_task.cancel()
+            await asyncio.wait((self._queries_task,))
+        if self._mirrors is not None:
+            self._mirrors.stop()
+        self._worker.stop()
+        self.responder.stop()
+
+    def collector(self) -> Collector:
+        """Returns the server's Prometheus collector."""
+        return DnsCollector(
+            self.counts,
+            lambda: self.responder.cached,
+            lambda: self.budget.spent_s,
+            lambda: len(self._tcp.connections),
+            lambda: [each.socket.fileno() for each in self._udp],
+            lambda: self._mirrors.watched if self._mirrors is not None else {},
+        )

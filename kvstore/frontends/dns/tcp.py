@@ -1,0 +1,255 @@
+"""DNS over TCP. Each message has a length prefix, and clients may pipeline queries."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from time import perf_counter
+from typing import cast
+
+from kvstore.base.listeners import ConnectionListener
+from kvstore.base.request_budget import BufferReservation
+from kvstore.errors import EtcdError
+from kvstore.frontends.dns.budget import TimeBudget
+from kvstore.frontends.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S, TIME_SLICE_S
+from kvstore.frontends.dns.metrics import DnsCounters
+from kvstore.frontends.dns.responder import Responder
+
+__all__ = ("TcpConnection", "TcpEndpoint")
+
+_LOG = logging.getLogger(__name__)
+QUERY_BYTES_MIN = 12
+"""Size of the DNS header. A shorter message is invalid, and the rest of the stream cannot be
+trusted."""
+SWEEP_S = 1.0
+DEFERRED_MAX = 16
+"""Maximum number of queries per connection waiting for a service to load. At the limit, reading
+pauses."""
+
+
+class TcpEndpoint:
+    """Owns the listening sockets and their connections."""
+
+    def __init__(
+        self,
+        responder: Responder,
+        budget: TimeBudget,
+        counts: DnsCounters,
+        *,
+        idle_s: float = TCP_IDLE_S,
+        connections_max: int = TCP_CONNECTIONS_MAX,
+    ) -> None:
+        self.responder = responder
+        self.budget = budget
+        self.counts = counts
+        self.connections: dict[TcpConnection, None] = {}
+        """Open connections, ordered from least to most recently active."""
+        self._idle_s = idle_s
+        self._connections_max = connections_max
+        self._listener: ConnectionListener | None = None
+        self._sweep: asyncio.TimerHandle | None = None
+
+    async def start(self, sockets: Sequence[socket.socket]) -> None:
+        """Starts accepting connections."""
+        loop = asyncio.get_running_loop()
+        self._listener = ConnectionListener("dns", self.connect, sockets)
+        self._sweep = loop.call_later(min(SWEEP_S, self._idle_s), self._close_idle)
+
+    def connect(self) -> TcpConnection:
+        """Creates the protocol for a new connection."""
+        return TcpConnection(self)
+
+    async def stop(self) -> None:
+        """Closes all sockets immediately. Clients with pending queries fail over to another
+        member."""
+        if self._sweep is not None:
+            self._sweep.cancel()
+        if self._listener is not None:
+            self._listener.close()
+        for connection in list(self.connections):
+            connection.abort()
+        # The transports need one event loop iteration to finish closing.
+        await asyncio.sleep(0)
+
+    def has_capacity(self) -> bool:
+        """Returns whether another connection can be accepted."""
+        return len(self.connections) < self._connections_max
+
+    def _close_idle(self) -> None:
+        loop = asyncio.get_running_loop()
+        before = loop.time() - self._idle_s
+        for connection in list(self.connections):
+            if connection.active_at > before:
+                break
+            connection.abort()
+        self._sweep = loop.call_later(min(SWEEP_S, self._idle_s), self._close_idle)
+
+
+class TcpConnection(asyncio.Protocol):
+    """A client connection. Reading pauses while the client is not consuming responses or the budget
+    is exhausted."""
+
+    def __init__(self, endpoint: TcpEndpoint) -> None:
+        self._endpoint = endpoint
+        self._buffer = bytearray()
+        self._part = BufferReservation()
+        self._transport: asyncio.Transport | None = None
+        self._full = False
+        self._reading = True
+        self._scheduled: asyncio.Handle | None = None
+        self._deferred = 0
+        self._client = ""
+        self._eof = False
+        self.active_at = 0.0
+        """Event loop time of the last complete query."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports do not subclass it
+        self._transport = cast("asyncio.Transport", transport)
+        name = transport.get_extra_info("peername")
+        self._client = str(name[0]) if name else ""
+        if not self._endpoint.has_capacity():
+            self._endpoint.counts.drops["connections"] += 1
+            self._transport.abort()
+            return
+        self._touch()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._endpoint.connections.pop(self, None)
+        self._transport = None
+        self._buffer.clear()
+        self._part.release()
+        if self._scheduled is not None:
+            self._scheduled.cancel()
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _touch(self) -> None:
+        self.active_at = asyncio.get_running_loop().time()
+        self._endpoint.connections.pop(self, None)
+        self._endpoint.connections[self] = None
+
+    # ---- receiving -----------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        if self._scheduled is None:
+            self._work()
+        if self._transport is not None and (self._buffer or self._part.bytes):
+            try:
+                self._part.resize(len(self._buffer))
+            except EtcdError:
+                self._endpoint.counts.drops["connections"] += 1
+                self.abort()
+
+    def eof_received(self) -> bool:
+        # A client that half-closes still gets its responses.
+        self._eof = True
+        if self._scheduled is None:
+            self._work()
+        return True
+
+    def pause_writing(self) -> None:
+        self._full = True
+
+    def resume_writing(self) -> None:
+        self._full = False
+        self._schedule(0.0)
+
+    def _work(self) -> None:
+        """Processes buffered queries for one time slice."""
+        self._scheduled = None
+        transport = self._transport
+        if transport is None:
+            return
+        endpoint = self._endpoint
+        started = now = perf_counter()
+        wait_s = endpoint.budget.wait_s()
+        processed = 0
+        while not wait_s and not self._full and now - started < TIME_SLICE_S:
+            if transport.is_closing() or self._deferred >= DEFERRED_MAX or not self._process_one():
+                break
+            processed += 1
+            previous, now = now, perf_counter()
+            endpoint.counts.observe_latency(now - previous)
+        if processed:
+            endpoint.budget.spend(now - started)
+            self._touch()
+        self._continue(wait_s)
+
+    def _continue(self, wait_s: float) -> None:
+        """Resumes reading if no complete query is buffered, and otherwise schedules another time
+        slice."""
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        rest = self._has_query()
+        if rest == self._reading and not self._eof:
+            self._reading = not rest
+            (transport.pause_reading if rest else transport.resume_reading)()
+        if rest and not self._full and self._deferred < DEFERRED_MAX:
+            self._schedule(wait_s)
+        elif self._eof and not rest and not self._deferred:
+            transport.close()
+
+    def _has_query(self) -> bool:
+        """Returns whether a complete query is buffered."""
+        buffer = self._buffer
+        return len(buffer) >= 2 and len(buffer) >= 2 + (buffer[0] << 8 | buffer[1])
+
+    def _schedule(self, wait_s: float) -> None:
+        if self._scheduled is None and self._transport is not None:
+            loop = asyncio.get_running_loop()
+            self._scheduled = (
+                loop.call_later(wait_s, self._work) if wait_s else loop.call_soon(self._work)
+            )
+
+    def _process_one(self) -> bool:
+        """Processes one query. Returns False if none is complete."""
+        if not self._has_query():
+            return False
+        buffer = self._buffer
+        end = 2 + (buffer[0] << 8 | buffer[1])
+        message = bytes(buffer[2:end])
+        del buffer[:end]
+        if len(message) < QUERY_BYTES_MIN:
+            self._endpoint.counts.drops["no question"] += 1
+            self.abort()
+            return False
+        try:
+            self._respond(message)
+        except Exception:
+            self._endpoint.counts.drops["error"] += 1
+            _LOG.exception("cannot process DNS query; please report this bug")
+            self.abort()
+        return True
+
+    def _respond(self, message: bytes) -> None:
+        # Reserve half of the waiting slots for local services.
+        may_wait = self._deferred < DEFERRED_MAX // 2
+        response = self._endpoint.responder.respond(
+            message, udp=False, may_wait=may_wait, client=self._client
+        )
+        if isinstance(response, bytes):
+            self._write(response)
+        elif response is not None and self._endpoint.responder.when_loaded(
+            response, self._retry_callback(message)
+        ):
+            self._deferred += 1
+
+    def _retry_callback(self, message: bytes) -> Callable[[], None]:
+        def retry() -> None:
+            self._deferred -= 1
+            if self._transport is not None:
+                self._respond(message)
+                self._schedule(0.0)
+
+        return retry
+
+    def _write(self, response: bytes) -> None:
+        if self._transport is not None:
+            self._transport.write(len(response).to_bytes(2, "big") + response)

@@ -1,0 +1,171 @@
+"""Extracts a call's metadata, timeout and body from an HTTP request."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from functools import partial
+from types import MappingProxyType
+
+from aiohttp import web
+
+from kvstore.base.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.errors import Code, EtcdError, detach
+from kvstore.frontends.etcd_json import limits
+from kvstore.frontends.grpc.http2.client_socket import peer_name
+from kvstore.frontends.grpc.http2.requests import parse_timeout
+from kvstore.frontends.grpc.in_process import CallerInfo
+from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, read_body
+from kvstore.frontends.http.time_slicing import TimeSlice
+
+__all__ = ("BodyReader", "ObjectSplitter", "caller_of")
+
+_METADATA_PREFIX = "grpc-metadata-"
+_NO_METADATA: Mapping[str, str | bytes] = MappingProxyType({})
+
+
+def caller_of(request: web.Request) -> CallerInfo:
+    """Returns the caller info, including metadata and timeout. Raises EtcdError."""
+    metadata: dict[str, str | bytes] = {}
+    timeout_s = None
+    for name, value in request.headers.items():
+        name = name.lower()
+        if name == "authorization":
+            metadata[name] = value
+        elif name.startswith(_METADATA_PREFIX):
+            metadata[name.removeprefix(_METADATA_PREFIX)] = value
+        elif name == "grpc-timeout":
+            timeout_s = parse_timeout(value.encode(errors="replace"))
+            if timeout_s is None:
+                text = f"invalid grpc-timeout: {value[:20]}"
+                raise EtcdError(Code.INVALID_ARGUMENT, text)
+    peer = "" if request.transport is None else peer_name(request.transport)
+    return CallerInfo(metadata or _NO_METADATA, peer, timeout_s)
+
+
+class BodyReader:
+    """Reads request bodies. `know` raises if the caller is not authenticated."""
+
+    def __init__(self, max_message_bytes: int, authenticate: Callable[[CallerInfo], None]) -> None:
+        self._max_bytes = limits.TEXT_FACTOR * max_message_bytes
+        self._authenticate = authenticate
+
+    def max_bytes_for(self, caller: CallerInfo) -> int:
+        """Returns the maximum body size for a caller. Unauthenticated callers get a small limit."""
+        try:
+            self._authenticate(caller)
+        except EtcdError as error:
+            detach(error)
+            return min(SMALL_BYTES, self._max_bytes)
+        return self._max_bytes
+
+    async def read(self, request: web.Request, caller: CallerInfo) -> bytes:
+        """Returns the body of a single-request call. Raises EtcdError or BodyTooLargeError."""
+        return await read_body(request, self._max_bytes, partial(self._authenticate, caller))
+
+    async def objects(self, request: web.Request, caller: CallerInfo) -> AsyncIterator[bytes]:
+        """Yields the JSON objects of a streamed body as they are received. Raises EtcdError."""
+        splitter = ObjectSplitter(self._max_bytes)
+        reservation = BufferReservation()
+        time_slice = TimeSlice()
+        chunks = body_chunks(request)
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        try:
+            while True:
+                buffered = splitter.buffered_bytes
+                deadline = started_at + read_timeout_s(buffered) if buffered else None
+                async with asyncio.timeout_at(deadline):
+                    data = await anext(chunks, None)
+                if data is None:
+                    break
+                time_slice.restart()
+                for start in range(0, len(data), limits.SPLIT_BYTES):
+                    for text in splitter.feed(data[start : start + limits.SPLIT_BYTES]):
+                        yield text
+                        buffered = 0
+                    if time_slice.expired:
+                        await time_slice.yield_to_loop()
+                if not buffered:
+                    started_at = loop.time()
+                if splitter.buffered_bytes > SMALL_BYTES:
+                    self._authenticate(caller)
+                reservation.resize(splitter.buffered_bytes)
+            splitter.end()
+        except TimeoutError:
+            raise BODY_TIMEOUT from None
+        finally:
+            reservation.release()
+
+
+# ---- streams of JSON objects ---------------------------------------------------------------------
+
+
+_WHITESPACE = b" \t\r\n"
+_OUTSIDE = re.compile(rb'["{}\[\]]')
+"""Characters that are significant outside strings."""
+_INSIDE = re.compile(rb'["\\]')
+"""Characters that are significant inside strings."""
+
+
+class ObjectSplitter:
+    """Splits a byte stream into JSON objects without validating them."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._buffer = bytearray()
+        self._offset = 0
+        """Offset up to which the buffer has been scanned."""
+        self._depth = 0
+        self._quoted = False
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Buffered bytes of an incomplete object."""
+        return len(self._buffer)
+
+    def feed(self, data: bytes) -> Iterator[bytes]:
+        """Yields the objects that are now complete, then raises EtcdError if the remainder is not
+        an object or is too large."""
+        self._buffer += data
+        while (text := self._next()) is not None:
+            yield text
+        if len(self._buffer) > self._max_bytes:
+            raise EtcdError(
+                Code.RESOURCE_EXHAUSTED, f"json: an object is larger than {self._max_bytes} bytes"
+            )
+
+    def end(self) -> None:
+        """Signals the end of the stream. Raises EtcdError if an object is incomplete."""
+        if self._buffer:
+            raise EtcdError(Code.INVALID_ARGUMENT, "json: unexpected end of input")
+
+    def _next(self) -> bytes | None:
+        buffer = self._buffer
+        if not self._depth:
+            del buffer[: len(buffer) - len(buffer.lstrip(_WHITESPACE))]
+            if buffer and buffer[0] != ord("{"):
+                raise EtcdError(Code.INVALID_ARGUMENT, "json: an object must begin with {")
+        while match := (_INSIDE if self._quoted else _OUTSIDE).search(buffer, self._offset):
+            mark = match[0]
+            if mark == b"\\":
+                if match.end() == len(buffer):
+                    self._offset = match.start()
+                    return None
+                self._offset = match.end() + 1
+                continue
+            self._offset = match.end()
+            if mark == b'"':
+                self._quoted = not self._quoted
+            elif mark in b"{[":
+                self._depth += 1
+            else:
+                self._depth -= 1
+                if not self._depth:
+                    text = bytes(buffer[: self._offset])
+                    del buffer[: self._offset]
+                    self._offset = 0
+                    return text
+        self._offset = len(buffer)
+        return None

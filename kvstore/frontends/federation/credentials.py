@@ -1,0 +1,81 @@
+"""Loads the CA bundle and tokens used for remote datacenters.
+
+Without a CA file, the host's CAs are used. The certificate library is large, so it is imported on
+first use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from pathlib import Path
+from typing import Final
+
+from kvstore.security.settings import TlsSettings
+
+__all__ = ("TlsContextLoader", "UnusableFileError", "read_token")
+
+_CA_FLAG: Final = "remote-datacenter-ca-file"
+_TOKEN_FLAG: Final = "remote-datacenter-token-file"
+_TOKEN_BYTES_MAX: Final = 16 * 1024
+
+
+class UnusableFileError(OSError):
+    """A file named by a flag is unreadable or invalid."""
+
+
+class TlsContextLoader:
+    """Provides the TLS context for new connections, and reloads the CA file when it changes."""
+
+    def __init__(self, ca_file: str) -> None:
+        self._file = ca_file
+        self._file_signature: tuple[int, ...] = ()
+        self._context: ssl.SSLContext | None = None
+
+    async def context(self) -> ssl.SSLContext:
+        """Returns the current context. Raises `UnusableFileError`."""
+        signature = self._stat()
+        if self._context is None or signature != self._file_signature:
+            self._context = await asyncio.to_thread(self._read)
+            self._file_signature = signature
+        return self._context
+
+    def _stat(self) -> tuple[int, ...]:
+        if not self._file:
+            return ()
+        try:
+            found = os.stat(self._file)
+        except OSError:
+            return (0,)
+        return found.st_ino, found.st_size, found.st_mtime_ns
+
+    def _read(self) -> ssl.SSLContext:
+        from kvstore.security.contexts import client_context
+        from kvstore.security.pem_files import BadFileError, read_authorities
+
+        try:
+            ca_bundle = read_authorities(self._file, _CA_FLAG)[0] if self._file else ""
+        except BadFileError as error:
+            raise UnusableFileError(str(error)) from None
+        return client_context(TlsSettings("remote-datacenter-"), None, ca_bundle)
+
+
+async def read_token(path: str) -> str:
+    """Reads a token file, or returns "" if `path` is empty. Raises `UnusableFileError`."""
+    return await asyncio.to_thread(_read_token, path) if path else ""
+
+
+def _read_token(path: str) -> str:
+    try:
+        with Path(path).open("rb") as file:
+            token = file.read(_TOKEN_BYTES_MAX).decode("ascii").strip()
+    except OSError as error:
+        raise UnusableFileError(f"--{_TOKEN_FLAG}: cannot read {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        token = ""
+    if not token or not token.isprintable():
+        raise UnusableFileError(
+            f"--{_TOKEN_FLAG}: no valid token in {path}; expected one line of text"
+        )
+    return token

@@ -1,0 +1,350 @@
+"""The `Call` abstraction and the method table that decouples services from transports.
+
+Methods take and return encoded bytes. Services register them in a `MethodTable`, and transports
+serve the table: the HTTP/2 server directly, other front ends through `in_process`. There are
+three kinds of method:
+
+*Unary*: `handler(call)` returns the response bytes; or a coroutine, which runs as a task and is
+canceled if the client disconnects; or None, in which case it later calls `call.reply(bytes)` or
+`call.fail(error)`. Hot paths use the last form because it allocates neither a task nor a future.
+
+*Server streaming*: `handler(call)` returns an asynchronous iterator of encoded messages, which the
+transport consumes as fast as the client reads.
+
+*Bidirectional streaming*: `handler(writer)` returns a `Session`. The transport pushes requests into
+the session and, after `writer.wake()`, pulls as many encoded messages as the client's flow control
+window allows. This batches writes and keeps a slow client from delaying others.
+
+Everything here runs on the event loop. A method fails by raising an `EtcdError` or passing one to
+`call.fail`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Container, Coroutine, Iterator, Mapping
+from typing import Any, ClassVar, Final, Protocol
+
+from mypy_extensions import mypyc_attr
+
+from kvstore.base.metrics import FastHistogram
+from kvstore.errors import Code, EtcdError, detach
+from kvstore.store.node.callbacks import Done
+from kvstore.store.node.results import Response
+from kvstore.store.node.users import Principal
+
+__all__ = (
+    "BidiMethod",
+    "Call",
+    "Method",
+    "MethodTable",
+    "StreamWriter",
+    "Session",
+    "SessionHandler",
+    "StreamHandler",
+    "StreamMethod",
+    "UnaryResult",
+    "UnaryHandler",
+    "UnaryMethod",
+    "internal_error",
+    "detach",
+    "reply_callback",
+)
+
+UnaryResult = bytes | Coroutine[Any, Any, bytes] | None
+UnaryHandler = Callable[["Call"], UnaryResult]
+StreamHandler = Callable[["Call"], AsyncIterator[bytes]]
+SessionHandler = Callable[["StreamWriter"], "Session"]
+
+_CODES: Final = len(Code)
+_DURATION_BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+"""The default histogram buckets of the Go Prometheus client."""
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)  # tests define their own subclasses
+class Call(ABC):
+    """A unary or server-streaming call. Each transport subclasses it and implements `_send`."""
+
+    __slots__ = (
+        "_metadata",
+        "cancelled",
+        "deadline",
+        "finished",
+        "payload",
+        "peer",
+        "principal",
+    )
+    via_gateway: ClassVar[bool] = False
+    """Whether the call was translated from another protocol. If so, the client certificate does not
+    identify a user."""
+
+    def __init__(
+        self,
+        payload: bytes,
+        metadata: Mapping[str, str | bytes] | tuple[tuple[str, str | bytes], ...],
+        peer: str,
+        deadline: float | None,
+    ) -> None:
+        self.payload = payload
+        self._metadata = metadata
+        self.principal: Principal | None = None
+        """The authenticated principal, set by the interceptor. None if the caller is anonymous."""
+        self.peer = peer
+        self.deadline = deadline
+        """The client's timeout in seconds, measured from when the call was received, or None for no
+        timeout."""
+        self.cancelled = False
+        """Whether the client disconnected or the deadline passed, so that no response can be
+        delivered."""
+        self.finished = False
+        """Whether the call was completed or canceled. Later responses are ignored."""
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        """The request metadata. For a repeated key, the last value wins."""
+        metadata = self._metadata
+        if type(metadata) is tuple:
+            metadata = self._metadata = dict(metadata)
+        return metadata  # type: ignore[return-value]
+
+    @property
+    def certificate_user(self) -> str | None:
+        """The user name in the client certificate (possibly empty), or None if certificate
+        authentication is not in use."""
+        return None
+
+    @property
+    def congested(self) -> bool:
+        """Whether the client reads so slowly that requests with large responses must be
+        rejected."""
+        return False
+
+    @property
+    def deliverable(self) -> bool:
+        """Whether a response could still be delivered to the client."""
+        return not (self.finished or self.congested)
+
+    def reply(self, body: bytes) -> None:
+        """Completes a unary call with a response."""
+        if not self.finished:
+            self.finished = True
+            self._send(body, None)
+
+    def fail(self, error: EtcdError) -> None:
+        """Completes a unary call with an error status."""
+        detach(error)
+        if not self.finished:
+            self.finished = True
+            self._send(b"", error)
+
+    def cancel(self) -> None:
+        """Marks the call as canceled. Called by the transport when the client disconnects."""
+        if not self.finished:
+            self.cancelled = self.finished = True
+
+    @abstractmethod
+    def _send(self, body: bytes, error: EtcdError | None) -> None:
+        """Passes the call's only result, a body or an error, to the transport."""
+
+
+class StreamWriter(Protocol):
+    """The transport's interface to a session on a bidirectional stream."""
+
+    @property
+    def via_gateway(self) -> bool:
+        """See `Call.via_gateway`."""
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        """The request metadata. For a repeated key, the last value wins."""
+
+    @property
+    def peer(self) -> str:
+        """The address of the client, or of an intermediate proxy, in gRPC's format."""
+
+    @property
+    def certificate_user(self) -> str | None:
+        """See `Call.certificate_user`."""
+
+    def wake(self) -> None:
+        """Signals that `Session.take` has output or that `Session.accepting` changed. Repeated
+        calls are cheap."""
+
+    def offer(self, message: bytes) -> bool:
+        """Sends a message immediately if flow control allows, bypassing `wake` and `take`.
+
+        Returns whether the message was sent. The session must have no earlier message queued.
+        """
+
+    def finish(self, error: EtcdError | None) -> None:
+        """Closes the stream after all output from `take` has been sent. None means status OK."""
+
+
+class Session(Protocol):
+    """The service side of a bidirectional stream. The transport calls it only on the event loop."""
+
+    @property
+    def accepting(self) -> bool:
+        """Whether the session accepts requests. While False, the transport stops reading until it
+        has taken more output."""
+
+    def received(self, payload: bytes) -> None:
+        """Handles one request message. Raising EtcdError closes the stream with that status."""
+
+    def half_closed(self) -> None:
+        """Signals that the client has finished sending but is still reading."""
+
+    def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
+        """Returns the next encoded messages to send, in order, or an empty list if there are none.
+
+        If any message is queued, at least one is returned regardless of its size.
+        """
+
+    def closed(self) -> None:
+        """Releases all resources. Called exactly once, whichever side closed the stream."""
+
+
+class Method:
+    """A method table entry and its counters, which are bare integers because every call updates
+    them."""
+
+    __slots__ = (
+        "durations",
+        "handled",
+        "name",
+        "path",
+        "received",
+        "sent",
+        "service",
+        "started",
+    )
+    kind = ""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.service, self.name = path[1:].split("/")
+        self.started = 0
+        self.received = 0
+        self.sent = 0
+        self.handled = [0] * _CODES
+        """Number of completed calls, indexed by status code."""
+        self.durations: FastHistogram | None = None
+        """Latency histogram, if enabled."""
+
+
+class UnaryMethod(Method):
+    """A method with one request and one response."""
+
+    __slots__ = ("handler",)
+    kind = "unary"
+
+    def __init__(self, path: str, handler: UnaryHandler) -> None:
+        super().__init__(path)
+        self.handler = handler
+
+
+class StreamMethod(Method):
+    """A method with one request and a stream of responses."""
+
+    __slots__ = ("handler",)
+    kind = "server_stream"
+
+    def __init__(self, path: str, handler: StreamHandler) -> None:
+        super().__init__(path)
+        self.handler = handler
+
+
+class BidiMethod(Method):
+    """A method with independent request and response streams."""
+
+    __slots__ = ("handler",)
+    kind = "bidi_stream"
+
+    def __init__(self, path: str, handler: SessionHandler) -> None:
+        super().__init__(path)
+        self.handler = handler
+
+
+def _allow_all(_source: object) -> None:
+    """Accepts every caller."""
+
+
+class MethodTable:
+    """The methods that a server exposes, indexed by path."""
+
+    def __init__(self, allowed: Container[str] | None = None) -> None:
+        """`allowed` holds the paths that have an authorization rule. None disables that check."""
+        self._allowed = allowed
+        self._methods: dict[str, Method] = {}
+        self.received_bytes = 0
+        """Total size of the request messages of all methods."""
+        self.sent_bytes = 0
+        """Total size of the response messages of all methods."""
+        self.writers: list[Callable[[], None]] = []
+        """Flush callbacks of transports that batch responses until the end of the event loop
+        iteration."""
+        self.authenticate: Callable[[Any], None] = _allow_all
+        """Raises if the caller must be authenticated and is not. Called before a large request is
+        read."""
+
+    def enable_histograms(self) -> None:
+        """Enables latency histograms for all methods."""
+        for method in self:
+            method.durations = FastHistogram(_DURATION_BOUNDS_S)
+
+    def flush_responses(self) -> None:
+        """Flushes the responses batched so far, for use during a long event loop iteration."""
+        for write in self.writers:
+            write()
+
+    def unary(self, path: str, handler: UnaryHandler) -> None:
+        """Adds a unary method; `path` is the literal HTTP/2 `:path`."""
+        self._add(UnaryMethod(path, handler))
+
+    def stream(self, path: str, handler: StreamHandler) -> None:
+        """Adds a server-streaming method."""
+        self._add(StreamMethod(path, handler))
+
+    def session(self, path: str, handler: SessionHandler) -> None:
+        """Adds a bidirectional method."""
+        self._add(BidiMethod(path, handler))
+
+    def _add(self, method: Method) -> None:
+        if method.path in self._methods:
+            raise ValueError(f"method {method.path} is already registered")
+        if self._allowed is not None and method.path not in self._allowed:
+            raise ValueError(f"no authorization rule for {method.path}: add one to RULES")
+        self._methods[method.path] = method
+
+    def get(self, path: str) -> Method | None:
+        """Returns the method registered at `path`, or None."""
+        return self._methods.get(path)
+
+    def __iter__(self) -> Iterator[Method]:
+        return iter(self._methods.values())
+
+    def __len__(self) -> int:
+        return len(self._methods)
+
+
+def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
+    """Returns a callback that completes `call` with the node's result. `header` encodes the
+    response header for a revision."""
+
+    def done(result: Response | None, error: EtcdError | None) -> None:
+        if result is not None:
+            call.reply(header(result.revision) + result.body)
+        elif error is not None:
+            call.fail(error)
+
+    return done
+
+
+def internal_error(method: Method, error: BaseException) -> EtcdError:
+    """Returns the error to send to the client when a handler raises anything other than an
+    EtcdError."""
+    return EtcdError(
+        Code.INTERNAL,
+        f"internal error in {method.path}: {type(error).__name__}",
+        outcome_known=False,
+    )

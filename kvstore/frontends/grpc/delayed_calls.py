@@ -1,0 +1,144 @@
+"""Helpers for calls that must wait: for authentication before the handler runs, or for an alarm
+before they fail."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from typing import Final
+
+from kvstore.errors import (
+    AUTH_OLD_REVISION,
+    INVALID_AUTH_TOKEN,
+    NO_SPACE,
+    PERMISSION_DENIED,
+    USER_EMPTY,
+    Code,
+    EtcdError,
+)
+from kvstore.frontends.grpc.authorization import AccessRule
+from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
+from kvstore.store.node.node import Node
+
+__all__ = (
+    "AwaitableCall",
+    "after_alarm",
+    "authorized_stream",
+    "await_handler",
+    "raise_no_space",
+    "client_error",
+)
+
+
+class AwaitableCall(Call):
+    """A call whose result can be awaited."""
+
+    def __init__(
+        self,
+        payload: bytes,
+        metadata: Mapping[str, str | bytes],
+        peer: str,
+        deadline: float | None,
+    ) -> None:
+        super().__init__(payload, metadata, peer, deadline)
+        self.future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    async def result(self, handler: UnaryHandler) -> bytes:
+        """Runs `handler` and returns its response, whether it responds directly, by coroutine or by
+        callback."""
+        try:
+            response = handler(self)
+            if isinstance(response, bytes):
+                return response
+            return await (self.future if response is None else response)
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+
+    def _send(self, body: bytes, error: EtcdError | None) -> None:
+        if self.future.done():
+            return
+        if error is None:
+            self.future.set_result(body)
+        else:
+            # Copy the error, because raising it attaches a traceback.
+            outcome_known = error.outcome_known
+            self.future.set_exception(
+                EtcdError(error.code, error.message, outcome_known=outcome_known)
+            )
+
+
+class _ProxyCall(AwaitableCall):
+    """An awaitable proxy for another call."""
+
+    def __init__(self, call: Call) -> None:
+        super().__init__(call.payload, call.metadata, call.peer, call.deadline)
+        self._call = call
+        self.principal = call.principal
+
+    @property
+    def congested(self) -> bool:
+        return self._call.congested
+
+
+async def await_handler(handler: UnaryHandler, call: Call) -> bytes:
+    """Runs `handler` for `call` and returns the response, however the handler delivers it."""
+    return await _ProxyCall(call).result(handler)
+
+
+def after_alarm(node: Node, handler: UnaryHandler) -> UnaryHandler:
+    """Wraps `handler` so that the NOSPACE alarm is active before a client receives a NO_SPACE
+    error."""
+
+    def handle(call: Call) -> UnaryResult:
+        try:
+            return handler(call)
+        except EtcdError as error:
+            if error != NO_SPACE:
+                raise
+        return raise_no_space(node)
+
+    return handle
+
+
+async def raise_no_space(node: Node) -> bytes:
+    """Waits until the alarm is active, then raises NO_SPACE."""
+    await node.background_tasks.wait_for_alarm()
+    raise NO_SPACE
+
+
+async def authorized_stream(
+    authorize: Callable[[AccessRule, Call], Awaitable[None]],
+    rule: AccessRule,
+    handler: StreamHandler,
+    call: Call,
+) -> AsyncIterator[bytes]:
+    """Authorizes the caller, then yields the messages of the stream."""
+    try:
+        await authorize(rule, call)
+        messages = handler(call)
+        try:
+            async for message in messages:
+                yield message
+        finally:
+            if isinstance(messages, AsyncGenerator):
+                await messages.aclose()
+    except EtcdError as error:
+        raise client_error(rule, error) from None
+
+
+_AUTH_ERRORS: Final = (INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, AUTH_OLD_REVISION)
+
+
+def client_error(rule: AccessRule, error: EtcdError) -> EtcdError:
+    """Converts an error to the form that clients of this kind of method expect.
+
+    etcd implements its lock and election services as clients of itself, so they lose the status
+    code of authentication errors. API gateways use one token for all members, and a member that has
+    just started may not recognize it yet.
+    """
+    if rule is AccessRule.FAILOVER and error == INVALID_AUTH_TOKEN:
+        return EtcdError(Code.UNAVAILABLE, error.message)
+    if rule is not AccessRule.RECIPE or error not in _AUTH_ERRORS:
+        return error
+    return EtcdError(Code.UNKNOWN, error.message, outcome_known=error.outcome_known)

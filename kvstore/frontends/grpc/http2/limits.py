@@ -1,0 +1,166 @@
+"""Limits and timeouts of the HTTP/2 server."""
+
+from __future__ import annotations
+
+__all__ = (
+    "BLOCK_CACHE_ENTRIES",
+    "BLOCK_CACHE_ENTRY_BYTES",
+    "CLOSE_LINGER_S",
+    "CONNECTION_WINDOW_BYTES",
+    "CONTINUATION_FRAMES",
+    "DEADLINE_STEP_S",
+    "DRAIN_BYTES",
+    "DROPPED_STREAMS",
+    "DECOMPRESSED_BYTES",
+    "HEADER_BLOCK_BYTES",
+    "HEADER_LIST_BYTES",
+    "HEADER_TABLE_BYTES",
+    "BUFFERED_REQUEST_BYTES",
+    "IDLE_PING_S",
+    "SMALL_RESPONSE_BYTES",
+    "MESSAGE_TEXT_BYTES",
+    "OVERHEAD_FRAMES",
+    "FLOOD_PERIOD_S",
+    "PING_STRIKES",
+    "PREFACE_S",
+    "QUEUED_BYTES",
+    "READ_SLICE_BYTES",
+    "REQUEST_CACHE_BYTES",
+    "REQUEST_CACHE_ENTRIES",
+    "RESETS",
+    "SERVER_QUEUED_BYTES",
+    "SHARE_BYTES",
+    "SLOW_SWEEP_S",
+    "SOCKET_BUFFER_BYTES",
+    "STREAMS_PER_CONNECTION",
+    "STREAM_WINDOW_BYTES",
+    "STREAMS_PER_OVERHEAD_FRAME",
+    "ITERATION_BYTES",
+    "FLUSH_SLICE_S",
+    "ITERATION_STREAMS",
+)
+
+STREAM_WINDOW_BYTES = 1024 * 1024
+"""Initial receive window of each stream."""
+
+CONNECTION_WINDOW_BYTES = 8 * 1024 * 1024
+"""Receive window of a connection. It is replenished as bytes arrive, because
+`BUFFERED_REQUEST_BYTES` limits memory use."""
+
+BUFFERED_REQUEST_BYTES = 64 * 1024 * 1024
+"""Maximum bytes of incomplete or unread requests per connection. The call that exceeds it fails."""
+
+QUEUED_BYTES = 128 * 1024 * 1024
+"""Maximum response bytes per connection blocked by flow control or the socket. Further calls are
+rejected, but the response that crosses the limit is still sent."""
+
+SMALL_RESPONSE_BYTES = 4096
+"""Responses up to this size are queued even on a congested connection, because they may confirm a
+write. Larger ones are replaced with an error."""
+
+SERVER_QUEUED_BYTES = 512 * 1024 * 1024
+"""Maximum queued response bytes across all connections. `kvstore.base.request_budget` limits
+buffered requests."""
+
+SHARE_BYTES = 1024 * 1024
+"""Bytes that a connection may queue even when the server-wide limit is reached."""
+
+SLOW_SWEEP_S = 5.0
+"""Interval between checks for requests that have exceeded the read timeout."""
+
+STREAMS_PER_CONNECTION = 65_536
+"""Maximum concurrent streams per connection. It is advertised, so clients wait instead of failing.
+
+etcd advertises no limit. A much lower value would slow clients down, because gRPC libraries
+silently queue calls, and a much higher one could exhaust memory.
+"""
+
+HEADER_TABLE_BYTES = 4096
+"""Size of the HPACK dynamic table for requests. This is the protocol default, which the server
+never changes."""
+
+HEADER_LIST_BYTES = 16 * 1024
+"""Maximum decoded header list size, as HTTP/2 defines it. Larger requests are rejected."""
+
+HEADER_BLOCK_BYTES = 32 * 1024
+"""Maximum encoded header block size. A larger block closes the connection."""
+
+CONTINUATION_FRAMES = 16
+"""Maximum CONTINUATION frames per header block. Exceeding it closes the connection."""
+
+BLOCK_CACHE_ENTRIES = 64
+BLOCK_CACHE_ENTRY_BYTES = 512
+"""Capacity and maximum entry size of each connection's header block cache."""
+
+REQUEST_CACHE_ENTRIES = 1024
+REQUEST_CACHE_BYTES = 1024
+"""Capacity and maximum entry size of the server's cache of parsed request headers."""
+
+DROPPED_STREAMS = 1024
+"""Number of reset streams that a connection remembers, because the client may still be sending on
+them."""
+
+OVERHEAD_FRAMES = 1000
+"""Maximum overhead frames (pings, settings, empty frames) per period before the connection is
+closed.
+
+Each new stream and each DATA frame sent allows one more, because Go clients ping after responses to
+estimate bandwidth.
+"""
+
+STREAMS_PER_OVERHEAD_FRAME = 100
+"""A change of the initial window size costs one overhead frame per this many open streams."""
+
+RESETS = 10_000
+"""Maximum client resets per period, plus one for each stream that was not reset.
+
+This is high enough for a busy client whose deadlines all expire together, and low enough to stop a
+rapid reset attack.
+"""
+
+FLOOD_PERIOD_S = 10.0
+"""Period after which the overhead frame and reset counters restart."""
+
+PING_STRIKES = 2
+"""Number of premature pings tolerated between two transmissions to the client."""
+
+IDLE_PING_S = 7200.0
+"""Minimum ping interval for a connection without calls in flight."""
+
+PREFACE_S = 10.0
+"""Timeout for receiving the connection preface and the first frame."""
+
+CLOSE_LINGER_S = 1.0
+"""Time that a connection stays open after GOAWAY, so that the client can read the reason."""
+
+READ_SLICE_BYTES = 32 * 1024
+"""Input bytes processed per connection and event loop iteration: about 500 small calls."""
+
+DECOMPRESSED_BYTES = 128 * 1024
+"""Decompressed bytes per connection and event loop iteration. The request that crosses the limit is
+still processed.
+
+One input slice can hold many small requests that each decompress to megabytes and take
+milliseconds.
+"""
+
+SOCKET_BUFFER_BYTES = 256 * 1024
+"""Write buffer high-water mark. Above it, the connection is neither read nor given more output."""
+
+ITERATION_BYTES = 1024 * 1024
+"""Output bytes per connection and event loop iteration."""
+
+ITERATION_STREAMS = 1024
+"""Streams served per connection and event loop iteration: about 5 ms of work."""
+
+FLUSH_SLICE_S = 0.005
+"""Time slice for flushing. The remaining connections wait for the next event loop iteration."""
+
+DRAIN_BYTES = 64 * 1024
+"""Bytes that a stream may send before the next stream is served."""
+
+MESSAGE_TEXT_BYTES = 4096
+"""Maximum length of the encoded `grpc-message`. Longer messages are truncated."""
+
+DEADLINE_STEP_S = 0.1
+"""Granularity of server-side deadlines. Clients enforce the exact deadline themselves."""

@@ -1,0 +1,250 @@
+"""Interceptors that run before every method, in the same order as in etcd.
+
+1. A learner serves only reads, unless it is configured to serve everything.
+2. The `client-api-version` metadata must be ASCII. It is recorded in a metric.
+3. A call with `hasleader: true` is rejected while there is no known leader. A stream opened with it
+   is closed after three consecutive checks find no leader.
+4. A member that is unavailable because its disk is full rejects bidirectional streams, because they
+   would never receive anything. The same applies to a learner whose authentication data is stale.
+5. When authentication is enabled, the caller is identified (`authenticator`) and must satisfy the
+   method's rule (`rules`). Key-level permissions are checked by the operation itself, against the
+   state in which it executes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Final
+
+from kvstore.errors import (
+    INVALID_CLIENT_API_VERSION,
+    NO_LEADER,
+    NOT_SUPPORTED_FOR_LEARNER,
+    EtcdError,
+)
+from kvstore.frontends.grpc import limits
+from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError, carries_token
+from kvstore.frontends.grpc.authorization import RULES, AccessRule
+from kvstore.frontends.grpc.call import (
+    Call,
+    MethodTable,
+    Session,
+    SessionHandler,
+    StreamHandler,
+    StreamWriter,
+    UnaryHandler,
+    UnaryResult,
+)
+from kvstore.frontends.grpc.delayed_calls import authorized_stream, await_handler, client_error
+from kvstore.frontends.grpc.leadership import LeaderMonitor, until_lost
+from kvstore.security.settings import LoginConfig
+from kvstore.store.node.node import Node
+from kvstore.store.node.users import Principal
+
+__all__ = ("Interceptors", "is_restricted_learner")
+
+_NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {}, ("", ""))
+
+
+def is_restricted_learner(node: Node) -> bool:
+    """Returns whether the member is a learner restricted to the requests that etcd's learners
+    serve."""
+    return node.is_learner and not node.config.learner_serves
+
+
+class Interceptors:
+    """Wraps handlers with the interceptors and counts calls by client version."""
+
+    def __init__(self, node: Node, config: LoginConfig | None = None) -> None:
+        """`config` configures authentication. Raises BadKeyError if the token signing key is
+        unusable."""
+        self._node = node
+        self._monitor = LeaderMonitor(node)
+        self.authenticator = Authenticator(node, config or LoginConfig())
+        self.clients: dict[tuple[str, str], int] = {}
+        """Call counts, keyed by (unary or stream, client-api-version)."""
+        self._last: tuple[str, Mapping[str, str | bytes], tuple[str, str]] = _NO_CALL
+        """The kind, metadata and label of the previous call, unless it required a leader.
+
+        The server shares one metadata mapping among calls with identical headers, and most calls
+        resemble the previous one.
+        """
+        self._has_token = False
+        """Whether the previous call carried a token. `_last` describes either that call or none."""
+
+    def admit(self, kind: str, metadata: Mapping[str, str | bytes]) -> bool:
+        """Performs checks 2 and 3. Returns whether the call requires a leader."""
+        last_kind, last_metadata, label = self._last
+        if metadata is last_metadata and kind is last_kind:
+            self.clients[label] += 1
+            return False
+        version = metadata.get("client-api-version", "unknown")
+        # gRPC requires ASCII header values. Anything else has been decoded incorrectly.
+        if not isinstance(version, str) or not version.isascii():
+            raise INVALID_CLIENT_API_VERSION
+        label = (kind, version)
+        clients = self.clients
+        if label not in clients and len(clients) >= limits.MAX_CLIENT_VERSIONS:
+            label = (kind, "other")
+        clients[label] = clients.get(label, 0) + 1
+        self._has_token = carries_token(metadata)
+        if metadata.get("hasleader") != "true":
+            self._last = (kind, metadata, label)
+            return False
+        self._last = _NO_CALL
+        if not self._node.leader_id:
+            raise NO_LEADER
+        return True
+
+    def reject_if_learner(self) -> None:
+        """Performs check 1."""
+        if is_restricted_learner(self._node):
+            raise NOT_SUPPORTED_FOR_LEARNER
+
+    def unary(
+        self, table: MethodTable, path: str, handler: UnaryHandler, *, learner: bool = False
+    ) -> None:
+        """Registers a unary method with the interceptors. If `learner` is true, learners also serve
+        it."""
+        node, authenticator = self._node, self.authenticator
+        rule = RULES[path]
+        admin_only = (
+            rule is AccessRule.ADMIN
+        )  # this member may not know yet that authentication is enabled
+
+        def intercepted(call: Call) -> UnaryResult:
+            if not learner and is_restricted_learner(node):
+                raise NOT_SUPPORTED_FOR_LEARNER
+            self.admit("unary", call.metadata)
+            if (
+                self._has_token
+                or authenticator.auth.enabled
+                or (admin_only and authenticator.auth.revision > 1)
+            ):
+                return self._authenticated(rule, handler, call)
+            return handler(call)
+
+        table.unary(path, intercepted)
+
+    def _authenticated(self, rule: AccessRule, handler: UnaryHandler, call: Call) -> UnaryResult:
+        """Authenticates the call, then runs the handler if `rule` allows the caller."""
+        if rule is AccessRule.OPEN:
+            return handler(call)
+        if rule is AccessRule.CHECKED or rule is AccessRule.FAILOVER:
+            try:
+                call.principal = self.authenticator.find(call)
+            except LoginNotAppliedError:
+                return self._authorize_and_run(rule, handler, call)
+            except EtcdError as error:
+                raise client_error(rule, error) from None
+            return handler(call)
+        return self._authorize_and_run(rule, handler, call)
+
+    async def _authorize_and_run(
+        self, rule: AccessRule, handler: UnaryHandler, call: Call
+    ) -> bytes:
+        try:
+            await self.authorize(rule, call)
+            return await await_handler(handler, call)
+        except EtcdError as error:
+            raise client_error(rule, error) from None
+
+    async def authorize(self, rule: AccessRule, call: Call) -> None:
+        """Identifies the caller and raises if `rule` denies access."""
+        if rule is AccessRule.OPEN:
+            return
+        call.principal = await self.authenticator.wait(call)
+        if rule is AccessRule.ADMIN:
+            await self.require_admin(call.principal)
+        elif rule is AccessRule.AUTHENTICATED or (
+            rule is AccessRule.OPTIONAL_AUTH and call.principal is not None
+        ):
+            self.require_user(call.principal)
+
+    def require_user(self, principal: Principal | None) -> None:
+        """Raises if the caller is unauthenticated or its credentials are no longer valid."""
+        auth = self.authenticator.auth
+        if auth.enabled:
+            permissions = auth.permissions(principal)
+            if permissions is not None:
+                permissions.require_authenticated()
+
+    async def require_admin(self, principal: Principal | None) -> None:
+        """Raises unless the caller is an administrator according to the cluster's current
+        authentication state.
+
+        A partitioned member that has not learned that authentication is enabled allows all callers.
+        """
+        auth = self.authenticator.auth
+        if auth.enabled or (auth.revision > 1 and self._node.leader_id):
+            try:
+                await self._node.linearize()
+            except EtcdError:
+                if self.authenticator.auth.enabled:
+                    raise
+        auth = self.authenticator.auth
+        if auth.enabled:
+            permissions = auth.permissions(principal)
+            if permissions is not None:
+                permissions.require_admin()
+
+    def stream(
+        self, table: MethodTable, path: str, handler: StreamHandler, *, learner: bool = False
+    ) -> None:
+        """Registers a server-streaming method with the interceptors."""
+        rule = RULES[path]
+
+        def intercepted(call: Call) -> AsyncIterator[bytes]:
+            if not learner:
+                self.reject_if_learner()
+            requires_leader = self.admit("stream", call.metadata)
+            auth = self.authenticator.auth
+            needs_auth = (
+                self._has_token or auth.enabled or (rule is AccessRule.ADMIN and auth.revision > 1)
+            )
+            messages = (
+                authorized_stream(self.authorize, rule, handler, call)
+                if needs_auth
+                else handler(call)
+            )
+            if requires_leader or (auth.enabled and self._node.is_learner):
+                return until_lost(messages, self._monitor, requires_leader=requires_leader)
+            return messages
+
+        table.stream(path, intercepted)
+
+    def session(self, table: MethodTable, path: str, handler: SessionHandler) -> None:
+        """Registers a bidirectional method with the interceptors. The handler must authenticate the
+        caller itself."""
+
+        def intercepted(writer: StreamWriter) -> Session:
+            self.reject_if_learner()
+            requires_leader = self.admit("stream", writer.metadata)
+            if (
+                error := self._node.fenced_error or self._node.background_tasks.staleness.error
+            ) is not None:
+                raise error
+            session = handler(writer)
+            ticket = self._monitor.add(writer.finish, requires_leader=requires_leader)
+            return _MonitoredSession(session, lambda: self._monitor.remove(ticket))
+
+        table.session(path, intercepted)
+
+
+class _MonitoredSession:
+    """A session that unregisters from the leader monitor when it closes."""
+
+    def __init__(self, session: Session, unregister: Callable[[], None]) -> None:
+        self._session = session
+        self._unregister = unregister
+        self.received = session.received
+        self.half_closed = session.half_closed
+        self.take = session.take
+
+    @property
+    def accepting(self) -> bool:
+        return self._session.accepting
+
+    def closed(self) -> None:
+        self._unregister()
+        self._session.closed()

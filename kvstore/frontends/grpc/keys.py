@@ -1,0 +1,213 @@
+"""An awaitable key-value API for services that are built on top of the store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from typing import TypeVar
+
+from google.protobuf.message import Message
+
+from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError
+from kvstore.frontends.grpc import limits
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.validation import check_quota, put_cost
+from kvstore.pb import kv_pb2, rpc_pb2
+from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.node import CommandKind, Node
+from kvstore.store.node.read_queue import Caller
+from kvstore.store.node.results import Response
+from kvstore.store.node.users import MEMBER
+
+__all__ = (
+    "SESSION_TTL_S",
+    "AsyncKV",
+    "delete_op",
+    "exists",
+    "prefix_end",
+    "put_op",
+    "unchanged",
+)
+
+SESSION_TTL_S = 60
+"""TTL of the lease created for a lock or campaign that specifies none. That lease is never
+renewed."""
+
+M = TypeVar("M", bound=Message)
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """Returns the range end that covers every key under `prefix`, which must end in "/"."""
+    return prefix[:-1] + bytes((prefix[-1] + 1,))
+
+
+def put_op(
+    key: bytes, value: bytes, lease: int = 0, *, ignore_lease: bool = False
+) -> rpc_pb2.RequestOp:
+    """Returns a transaction operation that puts a key. With `ignore_lease`, the key keeps its
+    current lease."""
+    put = rpc_pb2.PutRequest(key=key, value=value, lease=lease, ignore_lease=ignore_lease)
+    return rpc_pb2.RequestOp(request_put=put)
+
+
+def delete_op(key: bytes) -> rpc_pb2.RequestOp:
+    """Returns a transaction operation that deletes a key if it exists."""
+    return rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key))
+
+
+def unchanged(key: bytes, revision: int) -> rpc_pb2.Compare:
+    """Returns a comparison that holds if the key was last modified at `revision`. 0 means that it
+    does not exist."""
+    return rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.MOD, mod_revision=revision)
+
+
+def exists(key: bytes) -> rpc_pb2.Compare:
+    """Returns a comparison that holds if the key exists."""
+    result, target = rpc_pb2.Compare.GREATER, rpc_pb2.Compare.CREATE
+    return rpc_pb2.Compare(key=key, target=target, result=result, create_revision=0)
+
+
+class AsyncKV:
+    """Awaitable transactions, ranges, deletes and watches that return parsed responses, including
+    headers.
+
+    Every operation runs with the permissions of the calling client.
+    """
+
+    def __init__(self, node: Node, call: Caller) -> None:
+        self._node = node
+        self._call = call
+
+    async def _request(
+        self,
+        begin: Callable[[Done[Response]], None],
+        response: M,
+        abandoned: Callable[[M], None] | None = None,
+    ) -> M:
+        def parse(result: Response) -> M:
+            response.ParseFromString(self._node.header(result.revision) + result.body)
+            return response
+
+        late = None if abandoned is None else lambda result: abandoned(parse(result))
+        return parse(await awaited(begin, late))
+
+    async def txn(
+        self,
+        request: rpc_pb2.TxnRequest,
+        abandoned: Callable[[rpc_pb2.TxnResponse], None] | None = None,
+    ) -> rpc_pb2.TxnResponse:
+        """Runs a write transaction.
+
+        A caller that is canceled while waiting cannot know whether the transaction will be applied.
+        If it is, `abandoned` is called with the response.
+        """
+        try:
+            return await self._write(CommandKind.TXN, request, rpc_pb2.TxnResponse(), abandoned)
+        except EtcdError as error:
+            if error == LEASE_NOT_FOUND:
+                # etcd's recipes receive this error through an internal client, which drops the
+                # code.
+                raise EtcdError(Code.UNKNOWN, error.message) from None
+            raise
+
+    async def store(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
+        """Runs a transaction after checking its puts against the storage quota. It must not contain
+        nested transactions."""
+        puts = (each.request_put for each in request.success if each.HasField("request_put"))
+        check_quota(self._node, sum(map(put_cost, puts)))
+        return await self.txn(request)
+
+    async def _write(
+        self,
+        kind: CommandKind,
+        request: Message,
+        response: M,
+        abandoned: Callable[[M], None] | None = None,
+    ) -> M:
+        payload = serialize(request)
+        return await self._request(
+            lambda done: self._node.write(kind, payload, done, self._call.principal),
+            response,
+            abandoned,
+        )
+
+    async def range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
+        """Performs a linearizable range read."""
+        return await self._request(
+            lambda done: self._node.range(request, done, self._call), rpc_pb2.RangeResponse()
+        )
+
+    async def get(self, key: bytes) -> kv_pb2.KeyValue | None:
+        """Returns one key, read linearizably, or None if it does not exist."""
+        kvs = (await self.range(rpc_pb2.RangeRequest(key=key))).kvs
+        return kvs[0] if kvs else None
+
+    async def scan_prefix(self, prefix: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
+        """Yields all keys under a prefix, reading `page` keys at a time. Each page is read at its
+        own revision."""
+        request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=page)
+        while True:
+            response = await self.range(request)
+            for each in response.kvs:
+                yield each
+            if not response.more:
+                return
+            request.key = response.kvs[-1].key + b"\0"
+
+    async def delete(self, key: bytes) -> rpc_pb2.DeleteRangeResponse:
+        """Deletes a key if it exists."""
+        request, response = rpc_pb2.DeleteRangeRequest(key=key), rpc_pb2.DeleteRangeResponse()
+        return await self._write(CommandKind.DELETE_RANGE, request, response)
+
+    def submit_undo(self, request: rpc_pb2.TxnRequest) -> None:
+        """Submits a transaction without waiting for the result, so it also works in a canceled
+        task.
+
+        Used to undo the call's effects. It runs as the member, because the calling user may no
+        longer exist.
+        """
+        self._node.write(CommandKind.TXN, serialize(request), lambda _result, _error: None, MEMBER)
+
+    async def session(self, lease_id: int) -> int:
+        """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
+        if lease_id:
+            return lease_id
+        request = rpc_pb2.LeaseGrantRequest(ID=self._node.new_lease_id(), TTL=SESSION_TTL_S)
+        response = rpc_pb2.LeaseGrantResponse()
+        await self._write(CommandKind.LEASE_GRANT, request, response)
+        return int(response.ID)
+
+    async def watch(
+        self, key: bytes, range_end: bytes, start_revision: int
+    ) -> AsyncGenerator[tuple[rpc_pb2.ResponseHeader, kv_pb2.Event], None]:
+        """Yields the events of a key range from `start_revision`, each with its response header.
+
+        Raises COMPACTED if the watch's revision has been compacted. No events are delivered unless
+        the client currently has read permission.
+        """
+        users = self._node.users
+        checked_state = None
+        woken = asyncio.Event()
+        stream = self._node.watches.open(woken.set)
+        try:
+            request = rpc_pb2.WatchRequest()
+            request.create_request.key = key
+            request.create_request.range_end = range_end
+            request.create_request.start_revision = start_revision
+            stream.request(request)
+            while True:
+                woken.clear()
+                messages = stream.take(limits.TAKE_MESSAGES, limits.TAKE_BYTES)
+                if checked_state is not users.state:
+                    checked_state = users.state
+                    users.permit_watch(self._call.principal, key, range_end)
+                for message in messages:
+                    response = rpc_pb2.WatchResponse.FromString(message)
+                    if response.canceled:
+                        raise COMPACTED if response.compact_revision else CANCELED
+                    for event in response.events:
+                        yield response.header, event
+                if not messages:
+                    await woken.wait()
+        finally:
+            stream.close()

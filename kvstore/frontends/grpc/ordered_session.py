@@ -1,0 +1,109 @@
+"""Streams that process requests concurrently but respond in request order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from kvstore.errors import EtcdError
+from kvstore.frontends.grpc import limits
+from kvstore.frontends.grpc.authentication import Authenticator, carries_token
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.store.node.users import Principal
+
+__all__ = ("ResponseSlot", "OrderedSession")
+
+
+class ResponseSlot:
+    """A slot in the response queue. `response` is None until the request completes."""
+
+    __slots__ = ("response",)
+
+    def __init__(self, response: bytes | None = None) -> None:
+        self.response = response
+
+
+class OrderedSession:
+    """Base class of ordered streams. Subclasses implement `received`, which queues one slot per
+    request."""
+
+    def __init__(self, authenticator: Authenticator, writer: StreamWriter) -> None:
+        self._authenticator = authenticator
+        self._writer = writer
+        self._has_token = carries_token(writer.metadata)
+        """Whether the client sent a token. If so, or if authentication is enabled, each request
+        goes through `authorize`."""
+        self._auth_tasks: dict[asyncio.Task[None], None] = {}
+        """Tasks that are authenticating and authorizing requests."""
+        self._queue: deque[ResponseSlot] = deque()
+        self._half_closed = False
+        self._failed = False
+
+    @property
+    def accepting(self) -> bool:
+        return len(self._queue) < limits.KEEP_ALIVES_IN_FLIGHT
+
+    def authorize(
+        self,
+        permit: Callable[[Principal | None], Coroutine[Any, Any, None]],
+        start: Callable[[bool], None],
+    ) -> None:
+        """Authorizes a request in the background and then starts it.
+
+        `permit` raises if the user lacks permission. `start` receives whether `permit` was called.
+        """
+        task = asyncio.get_running_loop().create_task(self._admit_caller(permit, start))
+        self._auth_tasks[task] = None
+        task.add_done_callback(lambda done: self._auth_tasks.pop(done, None))
+
+    async def _admit_caller(
+        self,
+        permit: Callable[[Principal | None], Coroutine[Any, Any, None]],
+        start: Callable[[bool], None],
+    ) -> None:
+        try:
+            principal = await self._authenticator.wait(self._writer)
+            permitted = self._authenticator.auth.enabled
+            if permitted:
+                await permit(principal)
+        except EtcdError as error:
+            self.fail(error)
+        else:
+            start(permitted)
+
+    def complete(self, slot: ResponseSlot) -> None:
+        """Schedules a completed response for sending once all earlier ones have been sent."""
+        if self._queue and self._queue[0] is slot:
+            self._writer.wake()
+
+    def fail(self, error: EtcdError) -> None:
+        """Closes the stream with an error."""
+        self._failed = True
+        self._writer.finish(error)
+
+    def half_closed(self) -> None:
+        self._half_closed = True
+        if not self._queue:
+            self._writer.finish(None)
+
+    def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
+        responses: list[bytes] = []
+        size = 0
+        queue = self._queue
+        while queue and len(responses) < max_messages and size < max_bytes:
+            response = queue[0].response
+            if response is None:
+                break
+            queue.popleft()
+            responses.append(response)
+            size += len(response)
+        if self._half_closed and not queue and not self._failed:
+            self._writer.finish(None)
+        return responses
+
+    def closed(self) -> None:
+        self._queue.clear()
+        for task in list(self._auth_tasks):
+            task.cancel()

@@ -1,0 +1,101 @@
+"""Base class of gRPC services whose methods work with decoded messages.
+
+Each method is decorated with the name of its RPC. It receives the request message and returns a
+response message or encoded bytes. The KV and Lease services bypass this layer and work with bytes,
+for speed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import cache, partial
+from inspect import isasyncgenfunction
+from typing import Any, ClassVar, TypeVar
+
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from kvstore.errors import Code, EtcdError
+from kvstore.frontends.grpc.call import Call, MethodTable
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.validation import parse, parse_streamed
+from kvstore.model.names import ValidationError
+from kvstore.pb import pool
+from kvstore.store.node.node import Node
+
+__all__ = ("RpcHandler", "GrpcService", "rpc", "message_types")
+
+RpcHandler = Callable[[Any, Call], Coroutine[Any, Any, Message | bytes]]
+"""Takes the request and the call, and returns the response."""
+H = TypeVar("H", bound=Callable[..., Any])
+
+
+def rpc(name: str, *, learner: bool = False) -> Callable[[H], H]:
+    """Marks a method as the handler of the RPC `name`. If `learner` is true, learners also serve
+    it.
+
+    An asynchronous generator handles a server-streaming RPC and yields encoded messages.
+    """
+
+    def mark(method: H) -> H:
+        vars(method)["rpc"] = name, learner
+        return method
+
+    return mark
+
+
+@cache
+def message_types(path: str) -> tuple[type[Message], type[Message]]:
+    """Returns the request and response types of an RPC. Their module must already be imported."""
+    descriptor = pool.Default().FindMethodByName(path.strip("/").replace("/", "."))
+    return GetMessageClass(descriptor.input_type), GetMessageClass(descriptor.output_type)
+
+
+class GrpcService:
+    """A gRPC service of one member."""
+
+    path: ClassVar[str]
+    """The path prefix of the service's RPCs."""
+    error_prefix: ClassVar[str] = "kvstore"
+    """The prefix of validation error messages."""
+
+    def __init__(self, node: Node, interceptors: Interceptors) -> None:
+        self._node = node
+        self._interceptors = interceptors
+
+    def register(self, table: MethodTable) -> None:
+        """Registers the service's methods in `table`."""
+        for method in vars(type(self)).values():
+            name, learner = getattr(method, "rpc", ("", False))
+            if name and isasyncgenfunction(method):
+                start = partial(self._start_stream, message_types(self.path + name)[0], method)
+                self._interceptors.stream(table, self.path + name, start, learner=learner)
+            elif name:
+                self._add(table, name, method.__get__(self), learner=learner)
+
+    def _add(
+        self, table: MethodTable, name: str, handler: RpcHandler, *, learner: bool = False
+    ) -> None:
+        """Registers a unary method."""
+        unary = partial(self._run_unary, message_types(self.path + name)[0], handler)
+        self._interceptors.unary(table, self.path + name, unary, learner=learner)
+
+    def _start_stream(
+        self, kind: type[Message], method: Callable[..., AsyncIterator[bytes]], call: Call
+    ) -> AsyncIterator[bytes]:
+        return method(self, parse_streamed(kind, call.payload), call)
+
+    async def _run_unary(self, kind: type[Message], handler: RpcHandler, call: Call) -> bytes:
+        request = parse(kind, call.payload)
+        call.payload = b""  # it may be large or contain a password
+        try:
+            response = await handler(request, call)
+        except ValidationError as error:
+            raise EtcdError(Code.INVALID_ARGUMENT, f"{self.error_prefix}: {error}") from None
+        return response if isinstance(response, bytes) else serialize(response, self._header())
+
+    def _header(self) -> bytes:
+        """Returns the encoded header to prepend to responses. Most services have none or set the
+        field themselves."""
+        return b""

@@ -1,0 +1,146 @@
+"""The Auth service: etcd-compatible login and management of users and roles."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from google.protobuf.message import Message
+
+from kvstore.errors import ROLE_NOT_FOUND, USER_NOT_FOUND
+from kvstore.frontends.grpc.call import Call, MethodTable
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.logins import PasswordLogin
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.pb import auth_pb2
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.node.node import Node
+from kvstore.store.node.users import ROOT, AuthChange, Permission, normalize_hash
+
+__all__ = ("AuthService",)
+
+_CHANGES: Final = {
+    "AuthEnable": AuthChange.ENABLE,
+    "AuthDisable": AuthChange.DISABLE,
+    "UserDelete": AuthChange.USER_DELETE,
+    "UserGrantRole": AuthChange.USER_GRANT_ROLE,
+    "UserRevokeRole": AuthChange.USER_REVOKE_ROLE,
+    "RoleAdd": AuthChange.ROLE_ADD,
+    "RoleDelete": AuthChange.ROLE_DELETE,
+    "RoleGrantPermission": AuthChange.ROLE_GRANT_PERMISSION,
+    "RoleRevokePermission": AuthChange.ROLE_REVOKE_PERMISSION,
+}
+"""RPCs whose requests are proposed to the Raft log unchanged."""
+_ALL_KEYS: Final = Permission(b"", b"\x00", auth_pb2.Permission.READWRITE)
+"""The permissions that etcd reports for the root role."""
+
+
+class AuthService(GrpcService):
+    """Proposes changes to the Raft log, hashing passwords first, and serves reads from the
+    authentication state."""
+
+    path = "/etcdserverpb.Auth/"
+
+    def __init__(self, node: Node, interceptors: Interceptors, logins: PasswordLogin) -> None:
+        super().__init__(node, interceptors)
+        self._logins = logins
+
+    def register(self, table: MethodTable) -> None:
+        super().register(table)
+        for name, change in _CHANGES.items():
+            self._add(table, name, partial(self._write, change))
+
+    def _header(self) -> bytes:
+        return self._node.header(self._node.revision)
+
+    async def _write(self, change: AuthChange, request: Message, call: Call) -> bytes:
+        """Proposes a change and returns the response header."""
+        return self._node.header(
+            await self._node.users.change(change, serialize(request), call.principal)
+        )
+
+    @rpc("AuthStatus")
+    async def status(self, _request: pb.AuthStatusRequest, _call: Call) -> pb.AuthStatusResponse:
+        """Returns whether authentication is enabled. Requires no permissions."""
+        await self._node.linearize()
+        auth = self._node.users.state
+        return pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
+
+    @rpc("Authenticate")
+    async def authenticate(
+        self, request: pb.AuthenticateRequest, call: Call
+    ) -> pb.AuthenticateResponse:
+        """Verifies a password and returns a token."""
+        token = await self._logins.log_in(request.name, request.password, call.peer)
+        return pb.AuthenticateResponse(token=token)
+
+    @rpc("UserAdd")
+    async def user_add(self, request: pb.AuthUserAddRequest, call: Call) -> bytes:
+        """Adds a user. The password is hashed here, and only the hash is replicated."""
+        hashed = ""
+        if not request.options.no_password:
+            hashed = await self._hash_password(call, request.password)
+        change = pb.AuthUserAddRequest(
+            name=request.name, options=request.options, hashedPassword=hashed
+        )
+        return await self._write(AuthChange.USER_ADD, change, call)
+
+    @rpc("UserChangePassword")
+    async def user_change_password(
+        self, request: pb.AuthUserChangePasswordRequest, call: Call
+    ) -> bytes:
+        """Sets a user's password, given either in plaintext or as a hash."""
+        hashed = normalize_hash(request.hashedPassword)
+        if request.password:
+            hashed = await self._hash_password(call, request.password)
+        change = pb.AuthUserChangePasswordRequest(name=request.name, hashedPassword=hashed)
+        return await self._write(AuthChange.USER_CHANGE_PASSWORD, change, call)
+
+    async def _hash_password(self, call: Call, password: str) -> str:
+        """Hashes a password. Restricted to administrators because it is expensive."""
+        await self._interceptors.require_admin(call.principal)
+        return await self._logins.passwords.hash(password, call.peer)
+
+    @rpc("UserGet")
+    async def user_get(self, request: pb.AuthUserGetRequest, call: Call) -> pb.AuthUserGetResponse:
+        """Returns a user's roles. Any user may query their own."""
+        await self._node.linearize()
+        if call.principal is None or call.principal.user != request.name:
+            await self._interceptors.require_admin(call.principal)
+        self._interceptors.require_user(call.principal)
+        user = self._node.users.state.users.get(request.name)
+        if user is None:
+            raise USER_NOT_FOUND
+        return pb.AuthUserGetResponse(roles=user.roles)
+
+    @rpc("RoleGet")
+    async def role_get(self, request: pb.AuthRoleGetRequest, call: Call) -> pb.AuthRoleGetResponse:
+        """Returns a role's permissions. Any user may query the roles that they hold."""
+        await self._node.linearize()
+        auth = self._node.users.state
+        user = None if call.principal is None else auth.users.get(call.principal.user)
+        if user is None or request.role not in user.roles:
+            await self._interceptors.require_admin(call.principal)
+        self._interceptors.require_user(call.principal)
+        role = auth.roles.get(request.role)
+        if role is None:
+            raise ROLE_NOT_FOUND
+        response = pb.AuthRoleGetResponse()
+        for key, range_end, kind in (_ALL_KEYS,) if role.name == ROOT else role.permissions:
+            response.perm.add(permType=kind, key=key, range_end=range_end)
+        return response
+
+    @rpc("UserList")
+    async def user_list(self, _: pb.AuthUserListRequest, call: Call) -> pb.AuthUserListResponse:
+        """Returns the names of all users."""
+        await self._node.linearize()
+        await self._interceptors.require_admin(call.principal)
+        return pb.AuthUserListResponse(users=sorted(self._node.users.state.users))
+
+    @rpc("RoleList")
+    async def role_list(self, _: pb.AuthRoleListRequest, call: Call) -> pb.AuthRoleListResponse:
+        """Returns the names of all roles."""
+        await self._node.linearize()
+        await self._interceptors.require_admin(call.principal)
+        return pb.AuthRoleListResponse(roles=sorted(self._node.users.state.roles))

@@ -1,0 +1,123 @@
+"""The Election service. The candidate with the oldest key under the election's name is the
+leader."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+
+from kvstore.errors import (
+    COMPACTED,
+    ELECTION_LEADER_FIELD,
+    ELECTION_NO_LEADER,
+    ELECTION_NOT_LEADER,
+    EtcdError,
+)
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.keys import AsyncKV, put_op
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.services import queue
+from kvstore.pb import kv_pb2, rpc_pb2
+from kvstore.pb import v3election_pb2 as pb
+
+__all__ = ("ElectionService",)
+
+
+class ElectionService(GrpcService):
+    """Implements v3electionpb.Election."""
+
+    path = "/v3electionpb.Election/"
+
+    @rpc("Campaign")
+    async def campaign(self, request: pb.CampaignRequest, call: Call) -> pb.CampaignResponse:
+        """Waits until the candidate is elected."""
+        keys = AsyncKV(self._node, call)
+        lease = await keys.session(request.lease)
+        key = queue.participant(request.name, lease)
+        put = rpc_pb2.PutRequest(key=key, value=request.value, lease=lease)
+        position = await queue.enqueue(keys, put)
+        header = position.response.header
+        leader = pb.LeaderKey(name=request.name, key=key, rev=position.revision, lease=lease)
+        with position.dequeue_on_error():
+            if position.before is not None and position.before.value != request.value:
+                header = await _proclaim(keys, leader, request.value)
+            await queue.wait_until_first(keys, request.name + b"/", position.revision)
+        return pb.CampaignResponse(header=header, leader=leader)
+
+    @rpc("Proclaim")
+    async def proclaim(self, request: pb.ProclaimRequest, call: Call) -> pb.ProclaimResponse:
+        """Updates the leader's value. Fails if the caller is no longer the leader."""
+        if not request.HasField("leader"):
+            raise ELECTION_LEADER_FIELD
+        header = await _proclaim(AsyncKV(self._node, call), request.leader, request.value)
+        return pb.ProclaimResponse(header=header)
+
+    @rpc("Leader")
+    async def leader(self, request: pb.LeaderRequest, call: Call) -> pb.LeaderResponse:
+        """Returns the current leader's key and value."""
+        response = await AsyncKV(self._node, call).range(queue.oldest(request.name + b"/"))
+        if not response.kvs:
+            raise ELECTION_NO_LEADER
+        return pb.LeaderResponse(header=response.header, kv=response.kvs[0])
+
+    @rpc("Observe")
+    async def observe(self, request: pb.LeaderRequest, call: Call) -> AsyncIterator[bytes]:
+        """Streams the current leader, then each new value and each new leader. Sends nothing while
+        there is no leader."""
+        keys = AsyncKV(self._node, call)
+        while True:
+            try:
+                async with aclosing(_leader_values(keys, request.name + b"/")) as values:
+                    async for response in values:
+                        yield serialize(response)
+            except EtcdError as error:
+                if error != COMPACTED:
+                    raise
+                # The watch's revision was compacted. Restart from the current leader.
+
+    @rpc("Resign")
+    async def resign(self, request: pb.ResignRequest, call: Call) -> pb.ResignResponse:
+        """Gives up leadership. Does nothing if the caller is no longer the leader."""
+        if not request.HasField("leader"):
+            raise ELECTION_LEADER_FIELD
+        resign_txn = queue.dequeue_txn(request.leader.key, request.leader.rev)
+        response = await AsyncKV(self._node, call).txn(resign_txn)
+        return pb.ResignResponse(header=response.header)
+
+
+async def _proclaim(keys: AsyncKV, leader: pb.LeaderKey, value: bytes) -> rpc_pb2.ResponseHeader:
+    is_leader = queue.created_at(leader.key, leader.rev)
+    put = put_op(leader.key, value, lease=leader.lease)
+    response = await keys.txn(rpc_pb2.TxnRequest(compare=[is_leader], success=[put]))
+    if not response.succeeded:
+        raise ELECTION_NOT_LEADER
+    return response.header
+
+
+async def _leader_values(keys: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
+    """Yields one leader's values until its key is deleted. Waits for a leader if there is none."""
+    response = await keys.range(queue.oldest(prefix))
+    if response.kvs:
+        header, leader = response.header, response.kvs[0]
+        last_revision = header.revision
+    else:
+        header, leader = await _first_put(keys, prefix, response.header.revision + 1)
+        last_revision = leader.mod_revision
+    yield pb.LeaderResponse(header=header, kv=leader)
+    async with aclosing(keys.watch(leader.key, b"", last_revision + 1)) as events:
+        async for header, event in events:
+            if event.type == kv_pb2.Event.DELETE:
+                return
+            yield pb.LeaderResponse(header=header, kv=event.kv)
+
+
+async def _first_put(
+    keys: AsyncKV, prefix: bytes, revision: int
+) -> tuple[rpc_pb2.ResponseHeader, kv_pb2.KeyValue]:
+    watch = keys.watch(prefix, queue.prefix_end(prefix), revision)
+    async with aclosing(watch) as events:
+        async for header, event in events:
+            if event.type == kv_pb2.Event.PUT:
+                return header, event.kv
+    raise ELECTION_NO_LEADER

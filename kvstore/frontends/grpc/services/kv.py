@@ -1,0 +1,140 @@
+"""The KV service. It passes encoded requests and responses to and from the node, without a task or
+response object per call."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine
+from typing import Any
+
+from kvstore.errors import NO_SPACE, NOT_SUPPORTED_FOR_LEARNER, TOO_MANY_REQUESTS, EtcdError
+from kvstore.frontends.grpc import limits, validation
+from kvstore.frontends.grpc.call import Call, MethodTable, reply_callback
+from kvstore.frontends.grpc.delayed_calls import after_alarm, raise_no_space
+from kvstore.frontends.grpc.interceptors import Interceptors, is_restricted_learner
+from kvstore.frontends.grpc.services.range_stream import range_stream
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.node import CommandKind, Node
+from kvstore.store.node.results import Response
+
+__all__ = ("KVService",)
+
+_SERVICE = "/etcdserverpb.KV/"
+
+
+class KVService:
+    """Implements etcdserverpb.KV."""
+
+    def __init__(self, node: Node, interceptors: Interceptors) -> None:
+        self._node = node
+        self._interceptors = interceptors
+        self._max_request_bytes = node.config.max_request_bytes
+        self._max_txn_ops = node.config.max_txn_ops
+
+    def register(self, table: MethodTable) -> None:
+        """Registers the service's methods in `table`."""
+        interceptors = self._interceptors
+        interceptors.unary(table, _SERVICE + "Range", self.range, learner=True)
+        interceptors.unary(table, _SERVICE + "Put", after_alarm(self._node, self.put))
+        interceptors.unary(table, _SERVICE + "DeleteRange", self.delete_range)
+        interceptors.unary(table, _SERVICE + "Txn", after_alarm(self._node, self.txn))
+        interceptors.unary(table, _SERVICE + "Compact", self.compact)
+        interceptors.stream(table, _SERVICE + "RangeStream", self.range_stream)
+
+    def range(self, call: Call) -> None:
+        """Reads keys. A learner serves only serializable reads."""
+        request = validation.parse(rpc_pb2.RangeRequest, call.payload)
+        if not request.serializable and is_restricted_learner(self._node):
+            raise NOT_SUPPORTED_FOR_LEARNER
+        validation.check_range(request)
+
+        def done(response: bytes | None, error: EtcdError | None) -> None:
+            if response is not None and not call.congested:
+                call.reply(response)
+            else:
+                call.fail(error or TOO_MANY_REQUESTS)
+
+        self._node.range_response(request, done, call)
+
+    def put(self, call: Call) -> None:
+        """Writes a key. The encoded request becomes the log entry unchanged."""
+        payload = call.payload
+        request = validation.parse(rpc_pb2.PutRequest, payload)
+        validation.check_quota(self._node, validation.put_cost(request))
+        validation.check_put(request)
+        self._write(CommandKind.PUT, call)
+
+    def delete_range(self, call: Call) -> None:
+        """Deletes keys. Allowed even when the quota is exceeded, because it frees space."""
+        validation.check_delete(validation.parse(rpc_pb2.DeleteRangeRequest, call.payload))
+        self._write(CommandKind.DELETE_RANGE, call)
+
+    def txn(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
+        """Runs a transaction. Read-only transactions bypass the log."""
+        request = validation.parse_txn(call.payload)
+        if len(call.payload) > limits.TXN_INLINE_BYTES:
+            return self._large_txn(call, request)
+        if not validation.check_simple_txn(self._node, request, self._max_txn_ops):
+            for _ in self._check_txn(request):
+                pass
+        self._run_txn(call, request, reply_callback(call, self._node.header))
+        return None
+
+    async def _large_txn(self, call: Call, request: rpc_pb2.TxnRequest) -> bytes:
+        """Runs a large transaction, yielding to the event loop during validation."""
+        full = False
+        try:
+            for _ in self._check_txn(request):
+                await asyncio.sleep(0)
+        except EtcdError as error:
+            full = error == NO_SPACE
+            if not full:
+                raise
+        if full:
+            return await raise_no_space(self._node)
+        result: Response = await awaited(lambda done: self._run_txn(call, request, done))
+        return self._node.header(result.revision) + result.body
+
+    def _check_txn(self, request: rpc_pb2.TxnRequest) -> validation.Steps[None]:
+        cost_bytes = yield from validation.txn_cost(request)
+        validation.check_quota(self._node, cost_bytes)
+        yield from validation.check_txn(request, self._max_txn_ops)
+
+    def _run_txn(self, call: Call, request: rpc_pb2.TxnRequest, done: Done[Response]) -> None:
+        if validation.is_read_only(request):
+            self._node.read_txn(request, validation.is_serializable(request), done, call)
+        else:
+            validation.check_size(call.payload, self._max_request_bytes)
+            self._node.write(CommandKind.TXN, call.payload, done, call.principal)
+
+    def compact(self, call: Call) -> None:
+        """Compacts the history. The revision is validated at apply time.
+
+        If `physical` is set, the response is sent after the old revisions have been deleted.
+        """
+        request = validation.parse(rpc_pb2.CompactionRequest, call.payload)
+        reply = reply_callback(call, self._node.header)
+        if not request.physical:
+            self._write(CommandKind.COMPACT, call)
+            return
+
+        def done(result: Response | None, error: EtcdError | None) -> None:
+            if result is not None:
+                self._node.when_swept(lambda: reply(result, None))
+            else:
+                reply(result, error)
+
+        self._node.write(CommandKind.COMPACT, call.payload, done, call.principal)
+
+    def _write(self, kind: CommandKind, call: Call) -> None:
+        validation.check_size(call.payload, self._max_request_bytes)
+        self._node.write(
+            kind, call.payload, reply_callback(call, self._node.header), call.principal
+        )
+        call.payload = b""  # the log entry now owns the bytes
+
+    def range_stream(self, call: Call) -> AsyncIterator[bytes]:
+        """Streams a range in chunks, of which only the last has a header. Merged, they equal the
+        response of Range."""
+        return range_stream(self._node, call, self._max_request_bytes)

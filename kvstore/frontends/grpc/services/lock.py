@@ -1,0 +1,47 @@
+"""The Lock service: a fair lock, held by the owner of the oldest key under the lock's name."""
+
+from __future__ import annotations
+
+from kvstore.errors import MUTEX_SESSION_EXPIRED
+from kvstore.frontends.grpc import validation
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.keys import AsyncKV
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.services import queue
+from kvstore.pb import rpc_pb2
+from kvstore.pb import v3lock_pb2 as pb
+
+__all__ = ("LockService",)
+
+
+class LockService(GrpcService):
+    """Implements v3lockpb.Lock."""
+
+    path = "/v3lockpb.Lock/"
+
+    @rpc("Lock")
+    async def lock(self, request: pb.LockRequest, call: Call) -> pb.LockResponse:
+        """Waits until the caller holds the lock. Returns immediately if its lease already holds
+        it."""
+        keys = AsyncKV(self._node, call)
+        lease_id = await keys.session(request.lease)
+        prefix = request.name + b"/"
+        key = queue.participant(request.name, lease_id)
+        oldest = rpc_pb2.RequestOp(request_range=queue.oldest(prefix))
+        position = await queue.enqueue(keys, rpc_pb2.PutRequest(key=key, lease=lease_id), oldest)
+        owner = position.response.responses[1].response_range.kvs
+        if not owner or owner[0].create_revision == position.revision:
+            return pb.LockResponse(header=position.response.header, key=key)
+        with position.dequeue_on_error():
+            await queue.wait_until_first(keys, prefix, position.revision)
+            held = await keys.range(rpc_pb2.RangeRequest(key=key))
+        if not held.kvs:
+            raise MUTEX_SESSION_EXPIRED
+        return pb.LockResponse(header=held.header, key=key)
+
+    @rpc("Unlock")
+    async def unlock(self, request: pb.UnlockRequest, call: Call) -> pb.UnlockResponse:
+        """Deletes the lock key without checking ownership. A missing key is not an error."""
+        validation.check_delete(rpc_pb2.DeleteRangeRequest(key=request.key))
+        response = await AsyncKV(self._node, call).delete(request.key)
+        return pb.UnlockResponse(header=response.header)

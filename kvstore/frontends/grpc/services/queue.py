@@ -1,0 +1,137 @@
+"""The wait queue shared by locks and elections: keys under a prefix, ordered by create revision.
+
+A participant's key is `<name>/` followed by its lease ID in hexadecimal. etcd clients also join the
+queue by writing such keys directly, so the key format and ordering must not change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager
+
+from kvstore.errors import COMPACTED, EtcdError
+from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end
+from kvstore.pb import kv_pb2, rpc_pb2
+
+__all__ = (
+    "QueuePosition",
+    "created_at",
+    "enqueue",
+    "dequeue_txn",
+    "oldest",
+    "participant",
+    "prefix_end",
+    "wait_until_first",
+)
+
+
+def participant(name: bytes, lease_id: int) -> bytes:
+    """Returns a participant's key. The lease ID is unpadded, as Go formats it."""
+    return b"%s/%x" % (name, lease_id)
+
+
+def oldest(prefix: bytes) -> rpc_pb2.RangeRequest:
+    """Returns a request for the key at the front of the queue."""
+    return rpc_pb2.RangeRequest(
+        key=prefix,
+        range_end=prefix_end(prefix),
+        limit=1,
+        sort_order=rpc_pb2.RangeRequest.ASCEND,
+        sort_target=rpc_pb2.RangeRequest.CREATE,
+    )
+
+
+def created_at(key: bytes, revision: int) -> rpc_pb2.Compare:
+    """Returns a comparison that holds if the key was created at `revision`. 0 means that it does
+    not exist."""
+    return rpc_pb2.Compare(
+        key=key,
+        target=rpc_pb2.Compare.CREATE,
+        result=rpc_pb2.Compare.EQUAL,
+        create_revision=revision,
+    )
+
+
+def dequeue_txn(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
+    """Returns a transaction that deletes a participant's key if it was created at `revision`."""
+    return rpc_pb2.TxnRequest(compare=[created_at(key, revision)], success=[delete_op(key)])
+
+
+class QueuePosition:
+    """A participant's position in the queue."""
+
+    def __init__(self, keys: AsyncKV, key: bytes, response: rpc_pb2.TxnResponse) -> None:
+        self._keys = keys
+        self._key = key
+        self.response = response
+        """The response of the transaction that enqueued the key."""
+        kvs = () if response.succeeded else response.responses[0].response_range.kvs
+        self.before: kv_pb2.KeyValue | None = kvs[0] if kvs else None
+        """The participant's existing key, or None if it was just created."""
+        self.revision = self.before.create_revision if self.before else response.header.revision
+        """The revision at which the key was created."""
+
+    @contextmanager
+    def dequeue_on_error(self) -> Iterator[None]:
+        """Deletes the key if the wait is canceled or fails. Otherwise it would later reach the
+        front and block the queue."""
+        try:
+            yield
+        except BaseException:
+            self._keys.submit_undo(dequeue_txn(self._key, self.revision))
+            raise
+
+
+async def enqueue(
+    keys: AsyncKV, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp
+) -> QueuePosition:
+    """Writes a participant's key unless it is already queued. The `also` operations run in the same
+    transaction."""
+
+    def abandoned(late: rpc_pb2.TxnResponse) -> None:
+        if late.succeeded:
+            keys.submit_undo(dequeue_txn(put.key, late.header.revision))
+
+    read_existing = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=put.key))
+    request = rpc_pb2.TxnRequest(
+        compare=[created_at(put.key, 0)],
+        success=[rpc_pb2.RequestOp(request_put=put), *also],
+        failure=[read_existing, *also],
+    )
+    return QueuePosition(keys, put.key, await keys.txn(request, abandoned))
+
+
+async def wait_until_first(
+    keys: AsyncKV, prefix: bytes, my_revision: int
+) -> rpc_pb2.ResponseHeader:
+    """Waits until no key under the prefix is older than the caller's, and returns the header of the
+    confirming read.
+
+    Each participant watches only its predecessor, so a release wakes a single waiter.
+    """
+    while True:
+        response = await keys.range(
+            rpc_pb2.RangeRequest(
+                key=prefix,
+                range_end=prefix_end(prefix),
+                limit=1,
+                sort_order=rpc_pb2.RangeRequest.DESCEND,
+                sort_target=rpc_pb2.RangeRequest.CREATE,
+                max_create_revision=my_revision - 1,
+            )
+        )
+        if not response.kvs:
+            return response.header
+        await _wait_deleted(keys, response.kvs[0].key, response.header.revision)
+
+
+async def _wait_deleted(keys: AsyncKV, key: bytes, revision: int) -> None:
+    try:
+        async with aclosing(keys.watch(key, b"", revision)) as events:
+            async for _, event in events:
+                if event.type == kv_pb2.Event.DELETE:
+                    return
+    except EtcdError as error:
+        if error != COMPACTED:
+            raise
+        # The watch's revision was compacted. The caller reads the queue again.

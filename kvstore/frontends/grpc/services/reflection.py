@@ -1,0 +1,116 @@
+"""gRPC server reflection, which lets tools such as grpcurl discover services and message types.
+
+etcd does not offer it. Descriptors come from the project's private descriptor pool.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from kvstore.errors import Code
+from kvstore.frontends.grpc import limits, validation
+from kvstore.frontends.grpc.call import MethodTable, StreamWriter
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.pb import pool, reflection_pb2
+
+__all__ = ("ReflectionService",)
+
+_Response = reflection_pb2.ServerReflectionResponse
+
+
+class ReflectionService:
+    """Serves both v1 and v1alpha, which have identical messages."""
+
+    def __init__(self) -> None:
+        self._services: list[str] = []
+
+    def register(self, table: MethodTable) -> None:
+        """Registers the service's methods. Call it last, because it lists the services registered
+        so far."""
+        names = {method.service for method in table}
+        for version in ("v1", "v1alpha"):
+            service = f"grpc.reflection.{version}.ServerReflection"
+            table.session(f"/{service}/ServerReflectionInfo", self.info)
+        self._services = sorted({*names, "grpc.reflection.v1.ServerReflection"})
+
+    def info(self, writer: StreamWriter) -> _ReflectionSession:
+        """Opens a reflection stream."""
+        return _ReflectionSession(self._services, writer)
+
+
+class _ReflectionSession:
+    def __init__(self, services: list[str], writer: StreamWriter) -> None:
+        self._services = services
+        self._writer = writer
+        self._responses: deque[bytes] = deque()
+        self._half_closed = False
+
+    @property
+    def accepting(self) -> bool:
+        return len(self._responses) < limits.TAKE_MESSAGES
+
+    def received(self, payload: bytes) -> None:
+        request = validation.parse_streamed(reflection_pb2.ServerReflectionRequest, payload)
+        response = _Response(valid_host=request.host, original_request=request)
+        self._respond(request, response)
+        self._responses.append(serialize(response))
+        self._writer.wake()
+
+    def half_closed(self) -> None:
+        self._half_closed = True
+        if not self._responses:
+            self._writer.finish(None)
+
+    def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
+        responses = [
+            self._responses.popleft() for _ in range(min(max_messages, len(self._responses)))
+        ]
+        if self._half_closed and not self._responses:
+            self._writer.finish(None)
+        return responses
+
+    def closed(self) -> None:
+        self._responses.clear()
+
+    def _respond(self, request: Any, response: Any) -> None:
+        which = request.WhichOneof("message_request")
+        descriptors = pool.Default()
+        try:
+            if which == "list_services":
+                for name in self._services:
+                    response.list_services_response.service.add(name=name)
+            elif which == "file_by_filename":
+                _add_file(response, descriptors.FindFileByName(request.file_by_filename))
+            elif which == "file_containing_symbol":
+                symbol = request.file_containing_symbol
+                _add_file(response, descriptors.FindFileContainingSymbol(symbol))
+            elif which == "all_extension_numbers_of_type":
+                name = request.all_extension_numbers_of_type
+                descriptors.FindMessageTypeByName(name)  # raises KeyError for an unknown type
+                response.all_extension_numbers_response.base_type_name = name
+            elif which == "file_containing_extension":
+                # no extensions are defined
+                raise KeyError(request.file_containing_extension.containing_type)
+            else:
+                response.error_response.error_code = Code.INVALID_ARGUMENT
+                response.error_response.error_message = "message_request is not set"
+        except KeyError as error:
+            response.error_response.error_code = Code.NOT_FOUND
+            response.error_response.error_message = f"not found: {error}"
+
+
+def _add_file(response: Any, file: Any) -> None:
+    """Adds a file descriptor, preceded by its transitive imports, to save the client further
+    requests."""
+    done: set[str] = set()
+
+    def add(one: Any) -> None:
+        if one.name in done:
+            return
+        done.add(one.name)
+        for imported in one.dependencies:
+            add(imported)
+        response.file_descriptor_response.file_descriptor_proto.append(one.serialized_pb)
+
+    add(file)

@@ -1,0 +1,500 @@
+"""The Registry service, kvstore.registry.v1."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Coroutine
+from typing import Any
+
+from kvstore.errors import EtcdError
+from kvstore.frontends.grpc import validation
+from kvstore.frontends.grpc.call import Call, MethodTable
+from kvstore.frontends.grpc.delayed_calls import await_handler
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.service import GrpcService, RpcHandler, rpc
+from kvstore.frontends.grpc.services import registry_messages as messages
+from kvstore.frontends.grpc.services.registry_heartbeats import HeartbeatSession, handle_heartbeat
+from kvstore.frontends.grpc.services.registry_permissions import (
+    REQUIRED_PERMISSIONS,
+    RequiredPermission,
+    watch_range,
+)
+from kvstore.model.checks.addresses import BadAddressError, split_address
+from kvstore.model.instances import ValidationError
+from kvstore.model.names import (
+    DEFAULT_NAMESPACE,
+    InstanceName,
+    ServiceName,
+    check_instance_id,
+    check_label,
+    instance_key,
+)
+from kvstore.pb import registry_pb2 as pb
+from kvstore.registry import limits
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.errors import invalid
+from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress
+from kvstore.registry.history import History
+from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
+from kvstore.registry.service import RegistryService
+from kvstore.store.node.users import Principal
+
+__all__ = ("RegistryApi",)
+
+_HISTORY_LIMIT = 100
+_HISTORY_LIMIT_MAX = 10_000
+
+
+class RegistryApi(GrpcService):
+    """Implements kvstore.registry.v1.Registry."""
+
+    path = "/kvstore.registry.v1.Registry/"
+    error_prefix = "registry"
+
+    def __init__(self, registry: RegistryService, interceptors: Interceptors) -> None:
+        super().__init__(registry.node, interceptors)
+        self._registry = registry
+
+    def register(self, table: MethodTable) -> None:
+        """Registers the service's methods. Learners serve only the read-only ones."""
+        super().register(table)
+        self._interceptors.unary(table, self.path + "Heartbeat", self.heartbeat)
+        self._interceptors.session(
+            table,
+            self.path + "HeartbeatStream",
+            lambda outlet: HeartbeatSession(
+                self._registry, self.header, outlet, self._interceptors, self._authorize_heartbeat
+            ),
+        )
+
+    def _add(
+        self, table: MethodTable, name: str, handler: RpcHandler, *, learner: bool = False
+    ) -> None:
+        super()._add(
+            table, name, self._permitted(REQUIRED_PERMISSIONS.get(name), handler), learner=learner
+        )
+
+    def _permitted(self, required: RequiredPermission | None, handler: RpcHandler) -> RpcHandler:
+        """Wraps a handler so that it records the principal and checks permissions on the keys
+        involved.
+
+        Read permission is checked again after the handler returns, because the result may be newer
+        than the call and this member may only just have learned that authentication is enabled.
+        Writes are checked again at apply time.
+        """
+        users = self._node.users
+        permit = users.permit_writing if required and required.writes else users.permit_range
+
+        async def authorized(request: Any, call: Call) -> Any:
+            if users.state.enabled:
+                PRINCIPAL.set(call.principal)
+                if required:
+                    permit(call.principal, *required.key_range(request))
+            result = await handler(request, call)
+            if required and not required.writes and users.state.enabled:
+                permit(call.principal, *required.key_range(request))
+            return result
+
+        return authorized
+
+    def header(self, revision: int = 0) -> Any:
+        """Returns a response header. Revision 0 means the current revision."""
+        registry = self._registry
+        return pb.Header(
+            cluster_id=registry.node.cluster_id,
+            member_id=registry.node.member_id,
+            revision=revision or registry.catalog.revision,
+            no_leader=not registry.has_leader,
+        )
+
+    # ---- instances -------------------------------------------------------------------------
+
+    @rpc("Register")
+    async def register_instance(self, request: pb.RegisterRequest, _call: Call) -> bytes:
+        """Registers an instance."""
+        if not request.HasField("instance"):
+            raise ValidationError("the request has no instance")
+        instance = messages.instance_of(request.instance)
+        done = await self._registry.register(
+            instance, persistent=request.instance.lasting, owner=_owner(request)
+        )
+        # The encoded instance is cached and reused for watchers and later responses.
+        body = pb.RegisterResponse(header=self.header(), created=done.created)
+        return serialize(body) + messages.encoded_instances(2, (done.entry,))
+
+    async def _authorize_heartbeat(self, request: Any, principal: Principal | None) -> None:
+        """Raises unless the user currently has write permission on every instance in a
+        heartbeat."""
+        registry = self._registry
+        named = [messages.instance_name(each) for each in request.instances]
+        with registry.keeping_alive(request.leases, named, principal):
+            await registry.node.linearize()
+        entries = [registry.catalog.on_lease(lease) for lease in request.leases]
+        names = [entry.name for entry in entries if entry is not None]
+        for name in (*names, *named):
+            registry.node.users.permit_writing(principal, instance_key(name))
+        self._interceptors.require_user(principal)
+
+    def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
+        """Renews instances. Responds by callback, because there can be thousands of heartbeats per
+        second."""
+        request = validation.parse(pb.HeartbeatRequest, call.payload)
+        if self._interceptors.authenticator.auth.enabled:
+            return self._checked_heartbeat(call, request)
+        self._beat(call, request, permitted=False)
+        return None
+
+    async def _checked_heartbeat(self, call: Call, request: Any) -> bytes:
+        await self._authorize_heartbeat(request, call.principal)
+        return await await_handler(lambda inner: self._beat(inner, request, permitted=True), call)
+
+    def _beat(self, call: Call, request: Any, *, permitted: bool) -> None:
+
+        def done(result: bytes, error: EtcdError | None) -> None:
+            if error is None:
+                call.reply(result)
+            else:
+                call.fail(error)
+
+        handle_heartbeat(self._registry, request, self.header, done, permitted)
+
+    @rpc("Deregister")
+    async def deregister(self, request: pb.DeregisterRequest, _call: Call) -> pb.DeregisterResponse:
+        """Deregisters an instance."""
+        name = _instance(request.name)
+        done = await self._registry.deregister(
+            name, request.reason, wait_s=request.wait.timeout_ms / 1000, owner=_owner(request)
+        )
+        return pb.DeregisterResponse(
+            header=self.header(),
+            existed=done.last is not None,
+            superseded=done.superseded,
+            last=None if done.last is None else messages.instance_message(done.last),
+            acknowledged=messages.acknowledged_message(done.acknowledged),
+        )
+
+    @rpc("SetStatus")
+    async def set_status(self, request: pb.SetStatusRequest, _call: Call) -> pb.SetStatusResponse:
+        """Sets an instance's reported status, override or check result."""
+        name = _instance(request.name)
+        registry = self._registry
+        owner = _owner(request)
+        match request.WhichOneof("what"):
+            case "override" | "release" if owner is not None:
+                raise ValidationError("owner cannot be combined with override or release; omit it")
+            case "reported":
+                status = messages.status_of(request.reported, "reported")
+                entry = await registry.report(name, status, request.reason, owner=owner)
+            case "override":
+                status = messages.status_of(request.override, "override")
+                entry = await registry.override(name, status, request.reason)
+            case "release" if request.release:
+                entry = await registry.override(name, None, request.reason)
+            case "check":
+                status = messages.status_of(request.check.status, "check")
+                result = messages.result_of(request.check)
+                entry = await registry.check_result(
+                    name, status, result, request.reason, owner=owner
+                )
+            case _:
+                raise ValidationError(
+                    "one of reported, override, release (true) or check is required"
+                )
+        return pb.SetStatusResponse(header=self.header(), instance=messages.instance_message(entry))
+
+    @rpc("Drain")
+    async def drain(self, request: pb.DrainRequest, _call: Call) -> bytes:
+        """Drains an instance or a whole service, or undoes a drain."""
+        name = messages.instance_name(request.name)
+        if name.id:
+            _instance(request.name)
+        done = await self._registry.drain(
+            _service(request.name),
+            name.id,
+            request.reason,
+            undo=request.undo,
+            wait_s=request.wait.timeout_ms / 1000,
+        )
+        await messages.encode_entries(done.entries)
+        body = pb.DrainResponse(
+            header=self.header(), acknowledged=messages.acknowledged_message(done.acknowledged)
+        )
+        return serialize(body) + messages.encoded_instances(2, done.entries)
+
+    # ---- queries ---------------------------------------------------------------------------
+
+    @rpc("GetInstances", learner=True)
+    async def get_instances(self, request: pb.GetInstancesRequest, _call: Call) -> bytes:
+        """Returns the selected instances of a service."""
+        result = await self._registry.instances(
+            messages.service_name(request.service),
+            messages.selection_of(request.selection),
+            linearizable=request.linearizable,
+        )
+        await messages.encode_entries(result.entries)
+        body = pb.GetInstancesResponse(
+            header=self.header(result.revision),
+            service_revision=result.service_revision,
+            guard=messages.self_preservation_message(result.guard),
+            strays=messages.invalid_entry_messages(result.strays),
+            fell_back=result.fell_back,
+        )
+        return serialize(body) + messages.encoded_instances(2, result.entries, result.standby)
+
+    @rpc("ListServices", learner=True)
+    async def list_services(
+        self, request: pb.ListServicesRequest, call: Call
+    ) -> pb.ListServicesResponse:
+        """Returns a summary of each service."""
+        summaries = await self._registry.services(request.namespace, request.prefix)
+        strays = self._registry.strays(request.namespace)
+        readable_keys = self._registry.node.users.readable(call.principal, strays)
+        return pb.ListServicesResponse(
+            header=self.header(),
+            services=[messages.summary_message(each) for each in summaries],
+            strays=messages.invalid_entry_messages({key: strays[key] for key in readable_keys}),
+        )
+
+    @rpc("Explain", learner=True)
+    async def explain(self, request: pb.ExplainRequest, _call: Call) -> pb.ExplainResponse:
+        """Explains why an instance is or is not routable."""
+        explanation = await self._registry.explain(
+            _instance(request.name), messages.selection_of(request.selection)
+        )
+        entry = explanation.entry
+        return pb.ExplainResponse(
+            header=self.header(),
+            instance=None if entry is None else messages.instance_message(entry),
+            routable=explanation.routable,
+            findings=[
+                pb.Finding(rule=each.rule, passes=each.passes, text=each.text)
+                for each in explanation.findings
+            ],
+            recent=[messages.past_event(event) for event in explanation.recent],
+            verdict=explanation.verdict,
+        )
+
+    @rpc("History", learner=True)
+    async def history(self, request: pb.HistoryRequest, _call: Call) -> pb.HistoryResponse:
+        """Returns past events, or the instances at a past time or revision."""
+        history = self._registry.history
+        response = pb.HistoryResponse(header=self.header())
+        oldest = await history.oldest()
+        if oldest is not None:
+            response.oldest_revision, response.oldest_ms = oldest
+        if request.WhichOneof("at") is None:
+            await _add_events(history, request, response)
+        else:
+            await _add_state(history, request, response)
+        return response
+
+    # ---- watching --------------------------------------------------------------------------
+
+    @rpc("Watch", learner=True)
+    async def watch(self, request: pb.WatchRequest, call: Call) -> AsyncIterator[bytes]:
+        """Streams the current state and then every change, until the client disconnects."""
+        registry = self._registry
+        users = registry.node.users
+        permitted = None
+        try:
+            key_range = watch_range(request.service)
+            users.permit_range(call.principal, *key_range)
+            scope = messages.scope_of(request.service)
+            if isinstance(scope, ServiceName):
+                check_label(scope.service, "service")
+            if len(request.subscriber_id) > limits.SUBSCRIBER_ID_CHARS_MAX:
+                raise ValidationError(
+                    f"the subscriber ID has {len(request.subscriber_id)} characters; the maximum "
+                    f"is {limits.SUBSCRIBER_ID_CHARS_MAX}"
+                )
+            if request.after_revision < 0:
+                raise ValidationError("after_revision must not be negative")
+            selection = messages.selection_of(request.selection)
+            namespace = scope.namespace if isinstance(scope, ServiceName) else scope
+            if namespace != ALL_NAMESPACES:
+                await registry.require_known_namespace(namespace)
+        except ValidationError as error:
+            raise invalid(str(error)) from None
+        subscriber = await registry.watching.subscribe(
+            scope,
+            selection,
+            id_=request.subscriber_id,
+            after_revision=request.after_revision,
+        )
+        try:
+            while True:
+                update = await subscriber.next()
+                if permitted is not users.state:
+                    permitted = users.state
+                    users.permit_watch(call.principal, *key_range)
+                if isinstance(update, Progress):
+                    yield self._progress(update)
+                    continue
+                if update.encoded is None:
+                    await messages.encode_entries(update.entries)
+                    update.encoded = self._batch(update)
+                yield update.encoded
+        finally:
+            subscriber.close()
+
+    def _batch(self, batch: Batch) -> bytes:
+        response = pb.WatchResponse(
+            header=self.header(batch.revision),
+            is_snapshot=batch.is_snapshot,
+            revision=batch.revision,
+            guard=messages.self_preservation_message(batch.guard),
+        )
+        events = b"".join(messages.event_field(4, event) for event in batch.events)
+        return serialize(response) + messages.encoded_instances(3, batch.entries) + events
+
+    def _progress(self, progress: Progress) -> bytes:
+        return serialize(
+            pb.WatchResponse(
+                header=self.header(progress.revision),
+                is_progress=True,
+                revision=progress.revision,
+                guard=messages.self_preservation_message(progress.guard),
+            )
+        )
+
+    @rpc("Ack", learner=True)
+    async def ack(self, request: pb.AckRequest, _call: Call) -> pb.AckResponse:
+        """Records that a subscriber has processed a revision."""
+        if not request.subscriber_id:
+            raise ValidationError("subscriber_id is required")
+        scope = messages.scope_of(request.service)
+        known = self._registry.subscribers.ack(request.subscriber_id, scope, request.revision)
+        return pb.AckResponse(header=self.header(), known=known)
+
+    # ---- self-preservation, settings, namespaces -------------------------------------------
+
+    @rpc("EndGuard")
+    async def end_self_preservation(
+        self, request: pb.EndGuardRequest, _call: Call
+    ) -> pb.EndGuardResponse:
+        """Ends self-preservation for a service."""
+        service = messages.service_name(request.service)
+        held = await self._registry.end_guard(service, confirm=request.confirm)
+        return pb.EndGuardResponse(header=self.header(), held=held)
+
+    @rpc("SetSettings")
+    async def set_settings(
+        self, request: pb.SetSettingsRequest, _call: Call
+    ) -> pb.SetSettingsResponse:
+        await self._registry.set_settings(
+            messages.service_name(request.service),
+            messages.self_preservation_settings(request.settings),
+        )
+        return pb.SetSettingsResponse(header=self.header())
+
+    @rpc("GetSettings", learner=True)
+    async def get_settings(
+        self, request: pb.GetSettingsRequest, _call: Call
+    ) -> pb.GetSettingsResponse:
+        service = _service(request.service)
+        catalog = self._registry.catalog
+        await self._registry.require_known_namespace(service.namespace)
+        return pb.GetSettingsResponse(
+            header=self.header(),
+            settings=messages.settings_message(catalog.settings(service)),
+            stored=catalog.has_settings(service),
+        )
+
+    @rpc("CreateNamespace")
+    async def create_namespace(
+        self, request: pb.CreateNamespaceRequest, _call: Call
+    ) -> pb.CreateNamespaceResponse:
+        created = await self._registry.create_namespace(request.namespace)
+        return pb.CreateNamespaceResponse(header=self.header(), created=created)
+
+    @rpc("DeleteNamespace")
+    async def delete_namespace(
+        self, request: pb.DeleteNamespaceRequest, _call: Call
+    ) -> pb.DeleteNamespaceResponse:
+        existed = await self._registry.delete_namespace(request.namespace)
+        return pb.DeleteNamespaceResponse(header=self.header(), existed=existed)
+
+    @rpc("ListNamespaces", learner=True)
+    async def list_namespaces(
+        self, _request: pb.ListNamespacesRequest, _call: Call
+    ) -> pb.ListNamespacesResponse:
+        await self._registry.catalog.wait_ready()
+        namespaces = self._registry.catalog.namespaces
+        return pb.ListNamespacesResponse(header=self.header(), namespaces=namespaces)
+
+
+def _service(message: Any) -> ServiceName:
+    """Returns the validated service name in a request. Raises ValidationError."""
+    name = messages.service_name(message)
+    check_label(name.namespace, "namespace")
+    check_label(name.service, "service")
+    return name
+
+
+def _instance(message: Any) -> InstanceName:
+    """Returns the validated instance name in a request. Raises ValidationError."""
+    service = _service(message)
+    return InstanceName(*service, check_instance_id(message.id))
+
+
+def _owner(request: Any) -> Owner | None:
+    """Returns the request's owner, or None if the request names only an ID. Raises
+    ValidationError."""
+    if not request.HasField("owner"):
+        return None
+    owner = request.owner
+    if not 0 < len(owner.token) <= TOKEN_CHARS_MAX:
+        raise ValidationError(
+            f"the owner token has {len(owner.token)} characters; 1 to {TOKEN_CHARS_MAX} are allowed"
+        )
+    try:
+        address, _ = split_address(owner.address, {})
+    except BadAddressError as error:
+        raise ValidationError(str(error)) from None
+    return Owner(owner.token, address, owner.port, owner.lease)
+
+
+def _history_scope(message: Any) -> InstanceName | ServiceName | str | None:
+    """Returns the scope of a history query: an instance, a service, a namespace, or None for
+    everything."""
+    if message.id:
+        return _instance(message)
+    if message.service:
+        return _service(message)
+    if message.namespace in ("", ALL_NAMESPACES):
+        return None
+    return check_label(message.namespace or DEFAULT_NAMESPACE, "namespace")
+
+
+async def _add_events(history: History, request: Any, response: Any) -> None:
+    if request.limit > _HISTORY_LIMIT_MAX:
+        raise ValidationError(f"limit {request.limit} exceeds the maximum of {_HISTORY_LIMIT_MAX}")
+    events = await history.since(
+        _history_scope(request.name),
+        revision=max(request.from_revision, 0),
+        until=request.until_revision or None,
+        limit=request.limit or _HISTORY_LIMIT,
+        newest_first=request.newest_first,
+    )
+    for event in events:
+        response.events.add(time_ms=event.time_ms, event=messages.past_event(event))
+
+
+async def _add_state(history: History, request: Any, response: Any) -> None:
+    service = _service(request.name)
+    if request.WhichOneof("at") == "time_ms":
+        past = await history.at(service, time_ms=request.time_ms)
+    else:
+        past = await history.at(service, revision=request.revision)
+    response.as_of_revision, response.as_of_ms = past.revision, past.time_ms
+    for past_instance in past.instances:
+        if request.name.id not in ("", past_instance.name.id):
+            continue
+        if past_instance.instance is None:
+            response.unknown.add(
+                namespace=past_instance.name.namespace,
+                service=past_instance.name.service,
+                id=past_instance.name.id,
+            )
+        else:
+            messages.fill_instance(response.instances.add(), past_instance.instance)

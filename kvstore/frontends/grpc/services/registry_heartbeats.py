@@ -1,0 +1,82 @@
+"""Registry heartbeats over gRPC, as a unary call or as an ordered stream."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from kvstore.errors import EtcdError
+from kvstore.frontends.grpc import validation
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.ordered_session import OrderedSession, ResponseSlot
+from kvstore.frontends.grpc.services.registry_messages import instance_name
+from kvstore.pb import registry_pb2 as pb
+from kvstore.registry.service import RegistryService
+from kvstore.store.node.users import Principal
+
+__all__ = ("HeartbeatSession", "handle_heartbeat")
+
+HeartbeatCallback = Callable[[bytes, EtcdError | None], None]
+"""Receives the encoded response or an error."""
+
+
+def handle_heartbeat(
+    registry: RegistryService,
+    request: Any,
+    header: Callable[[], Any],
+    callback: HeartbeatCallback,
+    permitted: bool = False,
+) -> None:
+    """Renews the leases in a request and calls `callback` once.
+
+    `permitted` indicates that the caller has already been authorized.
+    """
+
+    def done(ttls: list[int] | None, error: EtcdError | None) -> None:
+        if ttls is None:
+            callback(b"", error)
+        else:
+            callback(serialize(pb.HeartbeatResponse(header=header(), ttl_s=ttls)), None)
+
+    names = [instance_name(each) for each in request.instances]
+    registry.beat(request.leases, names, done, permitted)
+
+
+class HeartbeatSession(OrderedSession):
+    """A HeartbeatStream stream."""
+
+    def __init__(
+        self,
+        registry: RegistryService,
+        header: Callable[[], Any],
+        writer: StreamWriter,
+        interceptors: Interceptors,
+        permit: Callable[[Any, Principal | None], Coroutine[Any, Any, None]],
+    ) -> None:
+        """`permit` raises unless the caller is authorized for a request."""
+        super().__init__(interceptors.authenticator, writer)
+        self._permit = permit
+        self._registry = registry
+        self._header = header
+
+    def received(self, payload: bytes) -> None:
+        request = validation.parse_streamed(pb.HeartbeatRequest, payload)
+        slot = ResponseSlot()
+        self._queue.append(slot)
+
+        def callback(response: bytes, error: EtcdError | None) -> None:
+            if error is not None:
+                self.fail(error)
+                return
+            slot.response = response
+            self.complete(slot)
+
+        def start(permitted: bool) -> None:
+            handle_heartbeat(self._registry, request, self._header, callback, permitted)
+
+        if self._has_token or self._authenticator.auth.enabled:
+            self.authorize(lambda principal: self._permit(request, principal), start)
+        else:
+            start(False)

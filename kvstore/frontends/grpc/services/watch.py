@@ -1,0 +1,157 @@
+"""The Watch service: passes requests to the watch hub and its encoded responses to the client.
+
+With authentication enabled, a watch is authorized when it is created and again whenever users or
+roles change, and is canceled if it loses permission. Expiry of the client's token alone does not
+cancel it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, EtcdError, detach
+from kvstore.frontends.grpc import validation
+from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError, carries_token
+from kvstore.frontends.grpc.call import MethodTable, StreamWriter
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.node import Node
+from kvstore.store.node.users import Principal, UserPermissions
+
+__all__ = ("WatchService",)
+
+_FIRST_KEY: Final = b"\x00"
+"""The key that an empty key is treated as."""
+
+
+def _go_error_text(error: EtcdError) -> str:
+    """Formats an error as grpc-go does, because clients match on that text."""
+    code = error.code.name.title().replace("_", "")
+    return f"rpc error: code = {code} desc = {error.message}"
+
+
+class WatchService:
+    """Implements etcdserverpb.Watch."""
+
+    def __init__(self, node: Node, interceptors: Interceptors) -> None:
+        self._node = node
+        self._interceptors = interceptors
+        self._sessions: dict[_WatchSession, None] = {}
+        interceptors.authenticator.subscribers.append(self._reauthorize_all)
+
+    def register(self, table: MethodTable) -> None:
+        """Registers the service's method in `table`."""
+        self._interceptors.session(table, "/etcdserverpb.Watch/Watch", self.watch)
+
+    def watch(self, writer: StreamWriter) -> _WatchSession:
+        """Opens a watch stream, which can carry any number of watchers."""
+        session = _WatchSession(
+            self._node, self._interceptors.authenticator, writer, self._sessions
+        )
+        self._sessions[session] = None
+        return session
+
+    def _reauthorize_all(self) -> None:
+        if self._interceptors.authenticator.auth.enabled:
+            for session in list(self._sessions):
+                session.reauthorize()
+
+
+class _WatchSession:
+    """A Watch stream. It keeps sending after a half-close, until the client disconnects."""
+
+    def __init__(
+        self,
+        node: Node,
+        authenticator: Authenticator,
+        writer: StreamWriter,
+        sessions: dict[_WatchSession, None],
+    ) -> None:
+        self._users = node.users
+        self._authenticator = authenticator
+        self._writer = writer
+        self._sessions = sessions
+        self._has_token = carries_token(writer.metadata)
+        self._principal: Principal | None = None
+        self._permissions: UserPermissions | None = None
+        """The permissions that all watches were last checked against, or None if some may be
+        unchecked."""
+        self._auth_task: asyncio.Task[None] | None = None
+        """The task that waits for the client's login to be applied on this member."""
+        self._stream = node.watches.open(writer.wake)
+        self.take = self._stream.take
+
+    @property
+    def accepting(self) -> bool:
+        return self._auth_task is None and self._stream.accepts_requests
+
+    def received(self, payload: bytes) -> None:
+        request = validation.parse_streamed(rpc_pb2.WatchRequest, payload)
+        self._permissions = None
+        if (self._has_token or self._authenticator.auth.enabled) and request.HasField(
+            "create_request"
+        ):
+            self._authenticate(request)
+        else:
+            self._stream.request(request)
+
+    def _authenticate(self, request: rpc_pb2.WatchRequest) -> None:
+        """Authenticates the caller and creates the watch if it is permitted."""
+        try:
+            self._principal = self._authenticator.find(self._writer)
+        except LoginNotAppliedError:
+            self._auth_task = asyncio.get_running_loop().create_task(self._wait(request))
+        except EtcdError as error:
+            self._reject(error)
+        else:
+            self._create(request)
+
+    async def _wait(self, request: rpc_pb2.WatchRequest) -> None:
+        try:
+            self._principal = await self._authenticator.wait(self._writer)
+            self._create(request)
+        except EtcdError as error:
+            self._reject(error)
+        self._auth_task = None
+        self._writer.wake()
+
+    def _create(self, request: rpc_pb2.WatchRequest) -> None:
+        create = request.create_request
+        try:
+            if create.start_revision >= 0:  # a negative revision is rejected with its own error
+                key = create.key or _FIRST_KEY
+                self._users.permit_range(self._principal, key, create.range_end)
+        except EtcdError as error:
+            self._reject(error)
+        else:
+            self._stream.request(request)
+
+    def _reject(self, error: EtcdError) -> None:
+        detach(error)
+        self._stream.reject_create(_go_error_text(error))
+
+    def reauthorize(self) -> None:
+        """Re-authorizes all watches after a change to users or roles."""
+        if not self._stream.watchers:
+            return
+        if self._principal is None:
+            # The stream was opened while authentication was disabled.
+            try:
+                self._principal = self._authenticator.find(self._writer)
+            except (LoginNotAppliedError, EtcdError):
+                self._principal = None
+        permissions = self._authenticator.auth.watch_permissions(self._principal)
+        if permissions is not None and permissions is not self._permissions:
+            self._permissions = permissions
+            error = USER_EMPTY if self._principal is None else PERMISSION_DENIED
+            self._stream.cancel_unless(permissions.readable.covers, _go_error_text(error))
+
+    def half_closed(self) -> None:
+        pass
+
+    def closed(self) -> None:
+        self._sessions.pop(self, None)
+        if self._auth_task is not None:
+            self._auth_task.cancel()
+        self._stream.close()

@@ -1,0 +1,190 @@
+"""Authenticates HTTP requests by token, password or client certificate.
+
+Clients send their password with every heartbeat, and verifying it takes a thousand times as long as
+the heartbeat itself, so the resulting token is cached. The cache stores only a hash of the
+password, keyed with a per-process secret. Changing a password invalidates its tokens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import binascii
+import secrets
+from collections import OrderedDict
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Final
+
+from aiohttp import web
+
+from kvstore.errors import AUTH_FAILED, INVALID_AUTH_TOKEN, EtcdError, detach
+from kvstore.frontends.grpc.authentication import Authenticator
+from kvstore.frontends.grpc.http2.client_socket import peer_name
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.pb import rpc_pb2
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.security.settings import certificate_user
+from kvstore.store.node.users import UserPermissions
+
+__all__ = (
+    "HttpAuthenticator",
+    "LoginCache",
+)
+
+
+class HttpAuthenticator:
+    """Identifies the HTTP clients of one member."""
+
+    def __init__(self, authenticator: Authenticator) -> None:
+        self._authenticator = authenticator
+
+    @property
+    def enabled(self) -> bool:
+        """Whether authentication is enabled."""
+        return self._authenticator.auth.enabled
+
+    def caller(self, request: web.Request, token: str = "") -> CallerInfo:
+        """Returns the caller info for making in-process gRPC calls on the client's behalf, with an
+        optional login `token`."""
+        metadata: Mapping[str, str | bytes] = {"authorization": token} if token else {}
+        transport = request.transport
+        if transport is None:
+            return CallerInfo(metadata, "", None)
+        return CallerInfo(metadata, peer_name(transport), None, certificate_user(transport))
+
+    async def authenticate(self, request: web.Request, token: str = "") -> UserPermissions | None:
+        """Authenticates the client and sets it as the principal of the current task.
+
+        Returns its permissions, like `permissions`. Raises INVALID_AUTH_TOKEN for an invalid token,
+        or UNAVAILABLE if this member cannot verify it.
+        """
+        principal = await self._authenticator.wait(self.caller(request, token))
+        if (
+            principal is not PRINCIPAL.get()
+        ):  # a modified context costs about 500 bytes per waiting request
+            PRINCIPAL.set(principal)
+        return self.permissions()
+
+    def require_user(self) -> None:
+        """Raises if authentication is enabled and the client is not authenticated."""
+        permissions = self.permissions()
+        if permissions is not None:
+            permissions.require_authenticated()
+
+    def permissions(self) -> UserPermissions | None:
+        """Returns the client's current permissions, or None if it is unrestricted.
+
+        Permissions can change while a request waits, so call this just before building the
+        response.
+        """
+        auth = self._authenticator.auth
+        return auth.permissions(PRINCIPAL.get()) if auth.enabled else None
+
+
+_AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
+_CACHE_SIZE: Final = 10_000
+"""Capacity of the login cache."""
+
+
+class _CachedLogin:
+    """The cached token for one user name and password."""
+
+    __slots__ = ("lock", "token")
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.token = ""
+
+
+class LoginCache:
+    """Handles the Authorization header and caches password logins."""
+
+    def __init__(self, authenticator: HttpAuthenticator, calls: InProcessCalls) -> None:
+        """`calls` is used to invoke etcd's Authenticate RPC."""
+        self._authenticator = authenticator
+        self._calls = calls
+        self._secret = secrets.token_bytes(32)
+        self._cache: OrderedDict[bytes, _CachedLogin] = OrderedDict()
+
+    async def authenticate(self, request: web.Request) -> UserPermissions | None:
+        """Authenticates the request, sets the current task's principal and returns its permissions.
+
+        Raises INVALID_AUTH_TOKEN or AUTH_FAILED if valid credentials are required and missing.
+        """
+        await self.token(request)
+        return self._authenticator.permissions()
+
+    async def token(self, request: web.Request, fallback_token: str = "") -> str:
+        """Authenticates like `authenticate` and returns the token used, or "" if none was needed.
+
+        `fallback_token` is a token from another source, used if the Authorization header has none.
+        """
+        kind, _, credentials = request.headers.get("Authorization", "").partition(" ")
+        if kind.lower() == "basic" and self._authenticator.enabled:
+            return await self._authenticate_basic(request, credentials)
+        # Clients of etcd's JSON API send the token without a scheme.
+        token = (
+            credentials.strip()
+            if kind.lower() == "bearer"
+            else ""
+            if credentials
+            else kind or fallback_token
+        )
+        permissions = await self._authenticator.authenticate(request, token)
+        if permissions is not None and not permissions.authenticated:
+            raise INVALID_AUTH_TOKEN
+        return token
+
+    async def _authenticate_basic(self, request: web.Request, credentials: str) -> str:
+        name, password = _name_and_password(credentials)
+        key = blake2b(f"{name}\0{password}".encode(), key=self._secret).digest()
+        login = self._cache.setdefault(key, _CachedLogin())
+        self._cache.move_to_end(key)
+        if len(self._cache) > _CACHE_SIZE:
+            self._cache.popitem(last=False)
+        try:
+            if not await self._try_token(request, login.token):
+                # Concurrent requests with the same credentials share one login.
+                async with login.lock:
+                    if not await self._try_token(request, login.token):
+                        login.token = await self._new_token(request, name, password)
+        finally:
+            if not login.token:
+                self._cache.pop(key, None)
+        return login.token
+
+    async def _new_token(self, request: web.Request, name: str, password: str) -> str:
+        if await self._try_token(request, password):
+            return password  # the password is a long-lived token
+        token = await self.log_in(name, password, self._authenticator.caller(request))
+        await self._authenticator.authenticate(request, token)
+        return token
+
+    async def log_in(self, name: str, password: str, caller: CallerInfo) -> str:
+        """Returns a new token for a user. Raises AUTH_FAILED for a wrong password."""
+        request = rpc_pb2.AuthenticateRequest(name=name, password=password)
+        return str((await self._calls.call(_AUTHENTICATE, request, caller)).token)
+
+    async def _try_token(self, request: web.Request, token: str) -> bool:
+        """Authenticates with `token` and returns whether it is valid."""
+        if not token:
+            return False
+        try:
+            await self._authenticator.authenticate(request, token)
+        except EtcdError as error:
+            if error != INVALID_AUTH_TOKEN:
+                raise
+            detach(error)
+            return False
+        return True
+
+
+def _name_and_password(credentials: str) -> tuple[str, str]:
+    """Decodes the user name and password of `Authorization: Basic`."""
+    try:
+        text = base64.b64decode(credentials.strip(), validate=True).decode()
+    except (binascii.Error, UnicodeDecodeError):
+        raise AUTH_FAILED from None
+    name, _, password = text.partition(":")
+    return name, password

@@ -1,0 +1,185 @@
+"""Reads request bodies within the limits shared by all front ends.
+
+A body is decompressed only on demand, and a large one is read only from an authenticated client. It
+is charged to the budget in `kvstore.base.request_budget` while it is being received, and again
+while a large body is parsed. Errors are raised as EtcdError, which each front end converts to its
+own format.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import AsyncIterator, Callable
+from typing import Final, TypeVar
+
+from aiohttp import ClientPayloadError, web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from kvstore.base.request_budget import (
+    READ_TIMEOUT_S,
+    SMALL_BYTES,
+    BufferReservation,
+    read_timeout_s,
+)
+from kvstore.errors import Code, EtcdError
+
+__all__ = (
+    "BODY_TIMEOUT",
+    "BodyTooLargeError",
+    "allow_anonymous",
+    "parse_body",
+    "body_chunks",
+    "read_body",
+)
+
+T = TypeVar("T")
+
+PARSE_INLINE_BYTES: Final = 32 * 1024
+"""Larger bodies are parsed in a thread, because they may contain very many small values."""
+VALUES_MAX: Final = 100_000
+"""Maximum values per body. More would hold the GIL for too long, even in a thread."""
+VALUES_PER_OBJECT: Final = 32
+"""Additional values allowed per object if the parser lets other threads run after each object."""
+VALUE_BYTES: Final = 64
+"""Approximate memory use of a parsed value, which can take as few as two bytes of text."""
+_SLICE_BYTES: Final = 256 * 1024
+"""Bytes decompressed or scanned per event loop iteration."""
+_VALUE_DELIMITERS: Final = (b",", b":", b"[", b"{")
+"""Every JSON value is preceded by one of these characters."""
+_ENCODINGS: Final = ("gzip", "x-gzip", "deflate")
+
+_READ_ERRORS: Final = (
+    ClientPayloadError,
+    ConnectionError,
+    HttpProcessingError,
+    web.RequestPayloadError,
+    zlib.error,
+)
+
+BODY_TIMEOUT: Final = EtcdError(
+    Code.DEADLINE_EXCEEDED,
+    f"http: request body not received within {READ_TIMEOUT_S:g} s",
+)
+_TRUNCATED: Final = EtcdError(Code.INVALID_ARGUMENT, "http: request body is truncated or corrupt")
+_TOO_MANY_VALUES: Final = EtcdError(
+    Code.RESOURCE_EXHAUSTED,
+    f"http: request body has more than {VALUES_MAX} values; split it into smaller requests",
+)
+
+
+class BodyTooLargeError(Exception):
+    """The body exceeds the front end's size limit."""
+
+    def __init__(self, size: int, max_bytes: int) -> None:
+        super().__init__(f"{size} bytes exceeds the limit of {max_bytes}")
+        self.size = size
+        self.max_bytes = max_bytes
+
+
+def allow_anonymous() -> None:
+    """A no-op authentication check, for endpoints that accept anonymous bodies."""
+
+
+async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
+    """Yields the body in chunks as it is received, decompressing it if necessary."""
+    content = request.content
+    encoding = request.headers.get("Content-Encoding", "").strip().lower()
+    decompressor = None
+    if encoding and encoding != "identity":
+        if encoding not in _ENCODINGS:
+            raise EtcdError(
+                Code.INVALID_ARGUMENT,
+                f"http: unsupported Content-Encoding {encoding:.20}; use gzip or no compression",
+            )
+        decompressor = zlib.decompressobj(
+            wbits=zlib.MAX_WBITS | 32
+        )  # accepts a gzip or zlib header
+    try:
+        while data := await content.readany():
+            if decompressor is None:
+                yield data
+                continue
+            while data and not decompressor.eof:
+                yield decompressor.decompress(data, _SLICE_BYTES)
+                data = decompressor.unconsumed_tail
+                await asyncio.sleep(0)
+        if decompressor is not None:
+            yield decompressor.flush()
+            if not decompressor.eof:
+                raise _TRUNCATED
+    except _READ_ERRORS:
+        raise _TRUNCATED from None
+
+
+async def read_body(
+    request: web.Request, max_bytes: int, authenticate: Callable[[], None]
+) -> bytes:
+    """Returns the complete body. Raises EtcdError, or BodyTooLargeError if it exceeds `max_bytes`
+    bytes.
+
+    `authenticate` must raise if the client is not authenticated. It is called before a large body
+    is read.
+    """
+    length = request.content_length or 0
+    if length > SMALL_BYTES:
+        authenticate()
+    if length > max_bytes:
+        raise BodyTooLargeError(length, max_bytes)
+    if length <= SMALL_BYTES and request.content.is_eof() and not _is_compressed(request):
+        body = request.content.read_nowait()
+        if len(body) > SMALL_BYTES:
+            authenticate()
+        if len(body) <= max_bytes:
+            return body
+        raise BodyTooLargeError(len(body), max_bytes)
+    reservation = BufferReservation()
+    parts: list[bytes] = []
+    size = 0
+    loop = asyncio.get_running_loop()
+    started_at = loop.time()
+    try:
+        async with asyncio.timeout(read_timeout_s(0)) as limit:
+            async for data in body_chunks(request):
+                if size <= SMALL_BYTES < size + len(data):
+                    authenticate()
+                size += len(data)
+                if size > max_bytes:
+                    raise BodyTooLargeError(size, max_bytes)
+                reservation.resize(size)
+                parts.append(data)
+                limit.reschedule(started_at + read_timeout_s(size))
+    except TimeoutError:
+        raise BODY_TIMEOUT from None
+    finally:
+        reservation.release()
+    return parts[0] if len(parts) == 1 else b"".join(parts)
+
+
+def _is_compressed(request: web.Request) -> bool:
+    return "Content-Encoding" in request.headers
+
+
+async def parse_body(text: bytes, read: Callable[[bytes], T], *, releases_gil: bool = False) -> T:
+    """Parses `text` with `read`, in a thread if it is large.
+
+    `releases_gil` indicates that `read` calls Python code for each object, which lets other
+    threads take the GIL.
+    """
+    if len(text) <= PARSE_INLINE_BYTES:
+        return read(text)
+    values = allowed = 0
+    for start in range(0, len(text), _SLICE_BYTES):
+        chunk = text[start : start + _SLICE_BYTES]
+        values += sum(map(chunk.count, _VALUE_DELIMITERS))
+        allowed += VALUES_PER_OBJECT * chunk.count(b"{") if releases_gil else 0
+        if start + _SLICE_BYTES < len(text):
+            await asyncio.sleep(0)
+    if values > VALUES_MAX + allowed:
+        raise _TOO_MANY_VALUES
+    reservation = BufferReservation()
+    try:
+        reservation.resize(len(text) + values * VALUE_BYTES)
+        return await asyncio.to_thread(read, text)
+    finally:
+        reservation.release()

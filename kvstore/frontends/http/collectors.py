@@ -1,0 +1,272 @@
+"""Prometheus collectors that read the member's state at scrape time."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Callable, Iterator
+
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+
+from kvstore.base.listeners import connection_counts
+from kvstore.base.metrics import Metrics
+from kvstore.errors import DISK_HANGS
+from kvstore.pb.names import alarm_name
+from kvstore.store.node.node import Node
+from kvstore.store.node.results import NodeStatus
+
+__all__ = ("HealthCollector", "NodeCollector", "OsCollector", "PortsCollector")
+
+
+GaugeReader = Callable[[Node, NodeStatus], float]
+
+_GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
+    (
+        "etcd_server_has_leader",
+        "Whether or not a leader exists. 1 is existence, 0 is not.",
+        lambda node, _: bool(node.leader_id),
+    ),
+    (
+        "etcd_server_is_leader",
+        "Whether or not this member is a leader. 1 if is, 0 otherwise.",
+        lambda node, _: node.is_leader,
+    ),
+    (
+        "etcd_server_is_learner",
+        "Whether or not this member is a learner. 1 if is, 0 otherwise.",
+        lambda node, _: node.is_learner,
+    ),
+    (
+        "etcd_debugging_auth_revision",
+        "The current revision of auth store.",
+        lambda node, _: node.machine.auth.revision,
+    ),
+    (
+        "etcd_server_proposals_committed_total",
+        "The total number of consensus proposals committed.",
+        lambda _, status: status.raft_index,
+    ),
+    (
+        "etcd_server_proposals_applied_total",
+        "The total number of consensus proposals applied.",
+        lambda _, status: status.applied_index,
+    ),
+    (
+        "etcd_server_proposals_pending",
+        "The current number of pending proposals to commit.",
+        lambda node, _: node.pending_proposals,
+    ),
+    (
+        "etcd_server_quota_backend_bytes",
+        "Current backend storage quota size in bytes.",
+        lambda _, status: max(status.quota, 0),
+    ),
+    (
+        "etcd_mvcc_db_total_size_in_bytes",
+        "Total size of the underlying database physically allocated in bytes.",
+        lambda _, status: status.db_size,
+    ),
+    (
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+        "Total size of the underlying database logically in use in bytes.",
+        lambda _, status: status.db_in_use,
+    ),
+    (
+        "etcd_debugging_mvcc_current_revision",
+        "The current revision of store.",
+        lambda node, _: node.revision,
+    ),
+    (
+        "etcd_debugging_mvcc_compact_revision",
+        "The revision of the last compaction in store.",
+        lambda node, _: max(node.compact_revision, 0),
+    ),
+    (
+        "etcd_debugging_mvcc_watch_stream_total",
+        "Total number of watch streams.",
+        lambda node, _: node.watches.streams,
+    ),
+    (
+        "etcd_debugging_mvcc_watcher_total",
+        "Total number of watchers.",
+        lambda node, _: node.watches.watchers,
+    ),
+    (
+        "etcd_debugging_mvcc_slow_watcher_total",
+        "Total number of unsynced slow watchers.",
+        lambda node, _: node.watches.slow_watchers,
+    ),
+    (
+        "kvstore_watch_responses_pending",
+        "Number of watch responses waiting to be read by clients.",
+        lambda node, _: node.watches.pending,
+    ),
+    ("kvstore_raft_term", "The current Raft term.", lambda _, status: status.raft_term),
+    (
+        "kvstore_disk_free_bytes",
+        "Free disk space in bytes on the data or WAL volume, whichever has less.",
+        lambda node, _: node.free_disk_bytes(),
+    ),
+    (
+        "kvstore_stands_aside",
+        (
+            "1 if this member has stopped participating in the cluster because its disk is full "
+            "or stalled."
+        ),
+        lambda node, _: node.fenced,
+    ),
+    (
+        "kvstore_disk_hangs",
+        "1 if disk operations on this member are stalled.",
+        lambda node, _: node.disk_problem == DISK_HANGS.message,
+    ),
+    ("kvstore_leases", "Current number of leases.", lambda node, _: node.lease_count),
+)
+
+
+class _LazyCollector(Collector):
+    """A collector that is not scraped when it is registered."""
+
+    def describe(self) -> list[Metric]:
+        return []
+
+
+class NodeCollector(_LazyCollector):
+    """Exports the member's state, using etcd's metric names where they exist."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    def collect(self) -> Iterator[Metric]:
+        node = self._node
+        status, machine = node.status(), node.machine
+        for name, text, read in _GAUGES:
+            yield GaugeMetricFamily(name, text, value=read(node, status))
+        for name, text, count in (
+            ("etcd_mvcc_put", "Total number of puts seen by this member.", machine.puts),
+            ("etcd_mvcc_delete", "Total number of deletes seen by this member.", machine.deletes),
+        ):
+            yield CounterMetricFamily(name, text, value=count)
+        if (keys := node.key_count) is not None:
+            yield GaugeMetricFamily(
+                "etcd_debugging_mvcc_keys_total", "Total number of keys.", value=keys
+            )
+        applied = HistogramMetricFamily(
+            "etcd_server_apply_duration_seconds",
+            "Latency distribution of applying committed entries, measured per batch.",
+            labels=["version", "op", "success"],
+        )
+        durations = node.apply_durations
+        applied.add_metric(["v3", "Batch", "true"], durations.buckets(), durations.sum_s)
+        yield applied
+        version = node.cluster_version
+        member = f"{node.member_id:x}"
+        for name, text, labels, rows in (
+            ("etcd_server_id", "Server or member ID in hexadecimal.", ["server_id"], [[member]]),
+            (
+                "etcd_server_version",
+                "The etcd API version that this member implements. 1 for the version in the label.",
+                ["server_version"],
+                [[status.version]],
+            ),
+            (
+                "etcd_cluster_version",
+                "The cluster version. 1 for the version in the label.",
+                ["cluster_version"],
+                [[version.rpartition(".")[0]]] if version else [],
+            ),
+            (
+                "etcd_network_known_peers",
+                "The current number of known peers.",
+                ["Local", "Remote"],
+                [[member, f"{remote:x}"] for remote in node.remote_members],
+            ),
+            (
+                "etcd_network_active_peers",
+                "The current number of active peer connections.",
+                ["Local", "Remote"],
+                [[member, f"{remote:x}"] for remote in node.connected_members],
+            ),
+            (
+                "etcd_debugging_server_alarms",
+                "Alarms for every member in cluster. 1 for the active ones.",
+                ["server_id", "alarm_type"],
+                [[f"{owner:x}", alarm_name(alarm)] for owner, alarm in node.alarms()],
+            ),
+        ):
+            family = GaugeMetricFamily(name, text, labels=labels)
+            for row in rows:
+                family.add_metric(row, 1)
+            yield family
+
+
+class HealthCollector(_LazyCollector):
+    """Exports /health results. etcd's names lack the `_total` suffix that the library adds to
+    counters."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> Iterator[Metric]:
+        for name, text, value in (
+            (
+                "etcd_server_health_success",
+                "The total number of successful health checks.",
+                self._metrics.health_successes,
+            ),
+            (
+                "etcd_server_health_failures",
+                "The total number of failed health checks.",
+                self._metrics.health_failures,
+            ),
+        ):
+            family = Metric(name, text, "unknown")
+            family.add_sample(name, {}, value)
+            yield family
+
+
+class OsCollector(_LazyCollector):
+    """Exports file descriptor usage and its limit."""
+
+    def __init__(self, count_open: Callable[[], int] | None = None) -> None:
+        self._count_open = count_open or _open_files
+
+    def collect(self) -> Iterator[Metric]:
+        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        yield GaugeMetricFamily("os_fd_limit", "The file descriptor limit.", value=soft)
+        yield GaugeMetricFamily(
+            "os_fd_used", "The number of used file descriptors.", value=self._count_open()
+        )
+
+
+class PortsCollector(_LazyCollector):
+    """Exports open and rejected client connections by listener type."""
+
+    def collect(self) -> Iterator[Metric]:
+        connected = GaugeMetricFamily(
+            "kvstore_port_connections",
+            "Open client connections, by listener type.",
+            labels=["port"],
+        )
+        rejected = CounterMetricFamily(
+            "kvstore_port_refused_connections",
+            "Connections rejected because too many files were open, by listener type.",
+            labels=["port"],
+        )
+        for each in connection_counts():
+            connected.add_metric([each.port], each.connected)
+            rejected.add_metric([each.port], each.refused)
+        yield from (connected, rejected)
+
+
+def _open_files() -> int:
+    try:
+        return len(os.listdir("/proc/self/fd"))
+    except FileNotFoundError:
+        return len(os.listdir("/dev/fd"))

@@ -1,0 +1,42 @@
+"""The dependencies and settings of the HTTP front ends."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from kvstore.frontends.federation.datacenters import Datacenters
+from kvstore.frontends.grpc.in_process import InProcessCalls
+from kvstore.frontends.grpc.services.wiring import MeshComponents
+from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.registry.service import RegistryService
+from kvstore.store.node.node import Node
+
+__all__ = ("ServerContext",)
+
+
+@dataclass(frozen=True, slots=True)
+class ServerContext:
+    """Everything that an HTTP front end needs from its member."""
+
+    node: Node
+    registry: RegistryService
+    calls: InProcessCalls
+    """In-process access to the gRPC methods."""
+    authenticator: HttpAuthenticator
+    datacenter: str
+    host: str
+    """The host name, without a port, by which clients reach this member."""
+    hosts: Sequence[str] = ("*",)
+    """Allowed Host names, for `kvstore.frontends.http.cross_origin.host_check`."""
+    max_request_bytes: int = 1_572_864
+    consul_kv_prefix: str = "/consul/kv/"
+    """The store prefix under which Consul's keys are stored."""
+    datacenters: Datacenters | None = None
+    """The federated datacenters, or None if there are none."""
+    mesh: MeshComponents | None = None
+    """The mesh configuration and proxies, or None if unavailable."""
+    writing_origins: Collection[str] = ()
+    """Origins that may send cross-origin writes. `*` allows all."""
+    http_writes: bool = False
+    """Whether the web UI's API accepts writes from any client while authentication is disabled."""

@@ -1,0 +1,88 @@
+"""Serves an aiohttp application on bound sockets and on connections handed over by the gRPC
+listener."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Sequence
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from kvstore.base.listeners import ConnectionListener
+from kvstore.frontends.http.websocket_limits import limited_protocol_factory
+
+__all__ = ("HttpServer",)
+
+ProtocolFactory = Callable[[], asyncio.Protocol]
+
+STOP_GRACE_S = 1.0
+"""Time that in-flight requests get to finish during shutdown."""
+IDLE_S = 75.0
+"""Idle timeout of keep-alive connections."""
+LINGER_S = 2.0
+"""Time for which a request body is still drained after an early response, so that the client can
+read it."""
+
+
+def _is_server_error(record: logging.LogRecord) -> bool:
+    """Filters out log records about malformed HTTP. Such requests get a 400, and logging them would
+    let any client flood the log."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+
+
+_LOG = logging.getLogger(__name__)
+_LOG.addFilter(_is_server_error)
+
+
+class HttpServer:
+    """Serves one application, and owns the sockets passed to `start`.
+
+    Call `prepare`, then `start`, and finally `stop`.
+    """
+
+    def __init__(self, app: web.Application, port: str = "http") -> None:
+        """`port` is the listener type used in logs and metrics."""
+        self._port = port
+        self._runner = web.AppRunner(
+            app,
+            shutdown_timeout=STOP_GRACE_S,
+            handler_cancellation=True,  # cancel the handler when the client disconnects
+        )
+        self._factory: ProtocolFactory | None = None
+        self._listeners: list[ConnectionListener] = []
+
+    async def prepare(self) -> Callable[[], asyncio.Protocol]:
+        """Sets up the application and returns the protocol factory for its connections."""
+        await self._runner.setup()
+        server = self._runner.server
+        assert server is not None  # set between the runner's setup and cleanup
+        self._factory = limited_protocol_factory(
+            server,
+            access_log=None,
+            logger=_LOG,
+            keepalive_timeout=IDLE_S,
+            lingering_time=LINGER_S,
+            # aiohttp would decompress every body on the event loop, even one that is never read.
+            # Handlers decompress on demand with `kvstore.frontends.http.bodies`.
+            auto_decompress=False,
+        )
+        return self._factory
+
+    async def start(
+        self,
+        sockets: Sequence[socket.socket],
+        wrap: Callable[[ProtocolFactory], ProtocolFactory] | None = None,
+    ) -> None:
+        """Starts serving on additional sockets. `wrap` wraps the protocol factory, to add TLS."""
+        assert self._factory is not None  # see `prepare`
+        factory = self._factory if wrap is None else wrap(self._factory)
+        self._listeners.append(ConnectionListener(self._port, factory, sockets))
+
+    async def stop(self) -> None:
+        """Closes the listeners and waits up to one second for in-flight requests."""
+        for listener in self._listeners:
+            listener.close()
+        await self._runner.cleanup()

@@ -1,0 +1,173 @@
+"""Restricts the targets and HTTP methods of untrusted health checks.
+
+Any client that may register an instance can define a check, but the cluster runs it from inside the
+servers' network. Therefore:
+
+1. A host name is rejected if *any* of its addresses is outside the allowed networks.
+2. A name is resolved once, and the probe connects to the validated address. Resolving it again
+   could give a different result.
+3. An IPv4-mapped address (::ffff:10.0.0.1) is validated as the IPv4 address. For translated or
+   tunneled addresses, both the IPv6 and the embedded IPv4 address must be allowed.
+4. Checks must be read-only: methods other than GET and HEAD must be enabled by an operator.
+5. A check may not connect to a port of its own process, where local clients can have more
+   privileges.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Collection, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import (
+    IPv4Address,
+    IPv4Network,
+    IPv6Address,
+    IPv6Network,
+    ip_address,
+    ip_network,
+)
+from typing import Any, Final, TypeAlias
+
+from kvstore.base.listeners import is_own_listener
+from kvstore.model.checks import limits
+from kvstore.model.checks.spec import BadCheckError, HttpProbe
+
+__all__ = (
+    "ANYWHERE",
+    "Network",
+    "TargetPolicy",
+    "TargetError",
+    "allowed",
+    "destinations",
+    "network",
+)
+
+Network: TypeAlias = IPv4Network | IPv6Network
+Address: TypeAlias = IPv4Address | IPv6Address
+
+ANYWHERE: Final[tuple[Network, ...]] = (ip_network("0.0.0.0/0"), ip_network("::/0"))
+"""For agents, whose checks come from their own command line."""
+_METHOD_OVERRIDE_HEADERS: Final = frozenset(
+    ("x-http-method-override", "x-http-method", "x-method-override")
+)
+"""Headers with which some servers treat a GET as another method."""
+_NAT64: Final = IPv6Network("64:ff9b::/96")
+
+
+class TargetError(Exception):
+    """A target cannot be resolved or is not allowed. The message is shown to users."""
+
+
+def network(text: str) -> Network:
+    """Parses a network such as 10.0.0.0/8, or a single address. Raises `BadCheckError`."""
+    try:
+        return ip_network(text)
+    except ValueError as error:
+        raise BadCheckError(
+            f"invalid network {text!r:.80} (expected a CIDR such as 10.0.0.0/8): {error}"
+        ) from None
+
+
+def allowed(text: str, networks: Iterable[Network]) -> bool:
+    """Returns whether an address, and every address embedded in it, is in one of the networks."""
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return False
+    if isinstance(address, IPv6Address) and address.scope_id is not None:
+        address = IPv6Address(int(address))
+    inside = tuple(networks)
+    return all(any(each in net for net in inside) for each in destinations(address))
+
+
+def destinations(address: Address) -> tuple[Address, ...]:
+    """Returns every address that packets sent to `address` may reach."""
+    if isinstance(address, IPv4Address):
+        return (address,)
+    if address.ipv4_mapped is not None:
+        return (address.ipv4_mapped,)
+    if address.sixtofour is not None:
+        return (address, address.sixtofour)
+    if address.teredo is not None:
+        return (address, *address.teredo)
+    if address in _NAT64:
+        return (address, IPv4Address(int(address) & 0xFFFF_FFFF))
+    return (address,)
+
+
+class TargetPolicy:
+    """Resolves host names and enforces the target policy."""
+
+    def __init__(
+        self, networks: Sequence[Network] = ANYWHERE, methods: Collection[str] | None = None
+    ) -> None:
+        """`methods` lists the allowed HTTP methods in uppercase. None marks the checks as
+        trusted."""
+        self._networks = tuple(networks)
+        self._methods = methods
+        self._threads: ThreadPoolExecutor | None = None
+
+    def close(self) -> None:
+        """Shuts down the resolver thread pool without waiting for running lookups."""
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
+            self._threads = None
+
+    def check_request(self, probe: HttpProbe) -> None:
+        """Raises `TargetError` for a request that could have side effects."""
+        if self._methods is None:
+            return
+        if probe.method.upper() not in self._methods:
+            raise TargetError(
+                f"method {probe.method} is not allowed: cluster-run checks may use "
+                f"{' and '.join(self._methods)} (--check-allow-methods)"
+            )
+        for name in probe.headers:
+            if name.lower() in _METHOD_OVERRIDE_HEADERS:
+                raise TargetError(
+                    f"header {name} is not allowed: it can override the method {probe.method}"
+                )
+
+    async def addresses(self, host: str, port: int) -> list[str]:
+        """Resolves a host and returns its addresses. Raises `TargetError` unless all are
+        allowed."""
+        found = await self._look_up(host, port)
+        for address in found:
+            if not allowed(address, self._networks):
+                resolution = "" if address == host else f", which resolves to {address},"
+                raise TargetError(
+                    f"{host}{resolution} is outside the networks that checks may reach "
+                    "(--check-allow-cidr)"
+                )
+            if self._methods is not None and is_own_listener(address, port):
+                raise TargetError(
+                    f"{host}:{port} is this member itself, which checks may not reach"
+                )
+        return found
+
+    async def _look_up(self, host: str, port: int) -> list[str]:
+        try:
+            # Parse numeric addresses without blocking, in any form that the system accepts, such as
+            # 127.1.
+            rows: list[Any] = socket.getaddrinfo(
+                host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+            )
+        except (OSError, UnicodeError):
+            rows = await self._resolve_in_thread(host, port)
+        return list(dict.fromkeys(str(row[4][0]) for row in rows))
+
+    async def _resolve_in_thread(self, host: str, port: int) -> list[Any]:
+        if self._threads is None:
+            self._threads = ThreadPoolExecutor(
+                limits.RESOLVER_THREADS, thread_name_prefix="check-names"
+            )
+
+        def resolve() -> list[Any]:
+            return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._threads, resolve)
+        except (OSError, UnicodeError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "not a host name"
+            raise TargetError(f"cannot resolve {host}: {reason}") from None

@@ -1,0 +1,204 @@
+"""The corruption check: the leader compares hashes of its history with those of the other members.
+
+Hashing a gigabyte in one pass would delay writes on every member for seconds, and pinning a view
+for that long grows the store file. The check therefore hashes the history in chunks of less than a
+millisecond, with delays in between. A million keys take at least seven minutes. Each chunk is
+compared independently, regardless of concurrent writes, compactions and sweeps.
+
+A majority of all members determines which member is corrupt, and the leader's hash counts like any
+other. If there is no majority, because members are down or there are only two, the alarm names no
+member, because operators would discard the data of a member that it names.
+
+A member cannot be compared if it does not respond or another compaction intervenes. This is counted
+and logged, and never treated as a match.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+from kvstore.errors import COMPACTED, FUTURE_REVISION, EtcdError, detach
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.interfaces import ClusterMember, StateReader
+from kvstore.store.node.limits import CORRUPTION_CHECK_DELAY_S
+from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST, MALFORMED_RESPONSE
+from kvstore.store.statemachine import StateView
+from kvstore.store.statemachine.hashing import ChunkHash
+from kvstore.store.statemachine.jobs import Job
+
+__all__ = ("UNKNOWN_MEMBER", "CorruptionChecker", "outvoted")
+
+_LOG = logging.getLogger(__name__)
+
+UNKNOWN_MEMBER: Final = 0
+"""The member ID in the alarm if hashes differ and there is no majority, as in etcd."""
+
+
+def outvoted(hashes: Mapping[int, int], members: int) -> set[int] | None:
+    """Returns the members whose hash differs from the majority's, or None without a majority."""
+    (majority_hash, votes), *_ = Counter(hashes.values()).most_common(1)
+    if 2 * votes <= members:
+        return None
+    return {member_id for member_id, digest in hashes.items() if digest != majority_hash}
+
+
+class _Member(ClusterMember, StateReader, Protocol):
+    """The part of `Node` that the corruption check uses."""
+
+
+class CorruptionChecker:
+    """Compares history hashes with other members, and serves their hash requests."""
+
+    def __init__(
+        self, node: _Member, raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]]
+    ) -> None:
+        self._node = node
+        self._raise_alarm = raise_alarm
+        self.equal = 0
+        """The number of successful comparisons with a member."""
+        self.not_compared = 0
+        """The number of times that a member could not be compared."""
+        self.healthy_members: frozenset[int] = frozenset()
+        """If this member was found to be corrupt, the members that should take over leadership."""
+
+    async def run(self) -> None:
+        """Checks the history up to the current revision, and raises CORRUPT alarms on
+        mismatches."""
+        node = self._node
+        until = node.revision
+        others: Sequence[int] = node.remote_members
+        differing: set[int] = set()
+        reported: set[int] = set()
+        start: bytes | None = b""
+        while others and start is not None:
+            chunk = await self._hash_chunk(start, until)
+            theirs = await self._hashes(others, chunk, until)
+            others = list(theirs)
+            contradicting = {each for each in theirs if theirs[each] != chunk.hash}
+            if contradicting:
+                differing |= contradicting
+                await self._raise_alarms(chunk, {node.member_id: chunk.hash, **theirs}, reported)
+            start = chunk.next
+            if start is not None:
+                await asyncio.sleep(CORRUPTION_CHECK_DELAY_S)
+                if not node.is_leader:
+                    return
+        self.equal += len(set(others) - differing)
+
+    async def _raise_alarms(
+        self, chunk: ChunkHash, hashes: Mapping[int, int], reported: set[int]
+    ) -> None:
+        """Raises an alarm for each member that is outvoted on a chunk and not yet in `reported`."""
+        node = self._node
+        corrupt = outvoted(hashes, len(node.machine.members))
+        if corrupt is not None and node.member_id in corrupt:
+            self.healthy_members = frozenset(hashes.keys() - corrupt)
+        first, last = int.from_bytes(chunk.start[:8]), int.from_bytes(chunk.stop[:8])
+        where = f"between revisions {first} and {last}"
+        for member_id in sorted({UNKNOWN_MEMBER} if corrupt is None else corrupt):
+            if member_id in reported:
+                continue
+            reported.add(member_id)
+            if member_id == UNKNOWN_MEMBER:
+                summary = ", ".join(f"{each:x}: {digest:08x}" for each, digest in hashes.items())
+                _LOG.critical(
+                    "member hashes differ %s, and no majority identifies the corrupt one: %s",
+                    where,
+                    summary,
+                )
+            else:
+                _LOG.critical(
+                    "the data of member %x differs from the majority's %s", member_id, where
+                )
+            await self._raise_alarm(rpc_pb2.CORRUPT, member_id)
+
+    async def _hash_chunk(self, start: bytes, until: int) -> ChunkHash:
+        def reading(view: StateView) -> Job[ChunkHash]:
+            return view.hash_chunk(start, until)
+            yield
+
+        return await self._node.reading(reading, linearizable=False)
+
+    async def differing(self) -> list[int]:
+        """Runs the check at startup, and returns the members whose history differs from ours.
+
+        The result is empty if a majority agrees with this member. This check runs without delays,
+        on any member, and leaves alarms to the leader.
+        """
+        node = self._node
+        until = node.revision
+        others: Sequence[int] = node.remote_members
+        mismatched: dict[int, None] = {}
+        suspect = False
+        start: bytes | None = b""
+        while others and start is not None:
+            chunk = await self._hash_chunk(start, until)
+            theirs = await self._hashes(others, chunk, until)
+            others = list(theirs)
+            contradicting = [each for each in theirs if theirs[each] != chunk.hash]
+            if contradicting:
+                mismatched |= dict.fromkeys(contradicting)
+                hashes = {node.member_id: chunk.hash, **theirs}
+                corrupt = outvoted(hashes, len(node.machine.members))
+                suspect = suspect or corrupt is None or node.member_id in corrupt
+            start = chunk.next
+        self.equal += len(set(others) - mismatched.keys())
+        if mismatched and not suspect:
+            summary = ", ".join(f"{each:x}" for each in mismatched)
+            _LOG.critical(
+                "the data of %s differs from that of this member and the majority", summary
+            )
+        return list(mismatched) if suspect else []
+
+    async def _hashes(self, others: Sequence[int], chunk: ChunkHash, until: int) -> dict[int, int]:
+        """Returns each member's hash of a chunk, omitting members that cannot be compared."""
+        hashes = {}
+        for member_id in others:
+            theirs = await self._fetch_hash(member_id, chunk, until)
+            if theirs is not None:
+                hashes[member_id] = theirs
+        return hashes
+
+    async def _fetch_hash(self, member_id: int, chunk: ChunkHash, until: int) -> int | None:
+        """Returns a member's hash of a chunk, or None if it cannot be compared."""
+        needed = max(until, chunk.compact_revision)
+        request = [needed, chunk.compact_revision, chunk.start, chunk.stop]
+        try:
+            theirs = await self._node.calls.call(member_id, HASH_SPAN, request)
+            if type(theirs) is not int:
+                raise MALFORMED_RESPONSE
+        except EtcdError as error:
+            detach(error)
+            self.not_compared += 1
+            _LOG.warning("could not compare this member's data with %x: %s", member_id, error)
+            return None
+        return theirs
+
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+        """Returns the peer RPC handlers."""
+        return {HASH_SPAN: self._hash_span}
+
+    async def _hash_span(self, request: Any) -> int:
+        match request:
+            case [int(revision), int(compact), bytes(start), bytes(stop)] if (
+                -1 <= compact <= revision
+            ):
+                pass
+            case _:
+                raise MALFORMED_REQUEST
+        if revision > self._node.revision:
+            # This member is merely lagging, so wait for the missing entries.
+            await self._node.linearize()
+
+        def reading(view: StateView) -> Job[int]:
+            if view.compact_revision > compact:
+                raise COMPACTED
+            if view.revision < revision:
+                raise FUTURE_REVISION
+            return (yield from view.hash_span(start, stop, compact))
+
+        return await self._node.reading(reading, linearizable=False)

@@ -1,0 +1,118 @@
+"""Relays the log between learners, so that a hundred cost the leader little more than ten.
+
+The leader replicates to the first learners (`raft.learners`), and each learner relays to several
+others, forming a tree. Each learner derives its source from the member list, so the tree needs no
+coordination. If its source is unresponsive or falls behind, a learner reports no progress, and the
+leader replicates to it directly again.
+
+A learner long-polls its source for the committed entries after its own commit index.
+`raft.learners` explains why accepting them is safe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.errors import EtcdError, detach
+from kvstore.store.node.interfaces import ClusterMember
+from kvstore.store.node.limits import LEARNER_FAN_OUT, RELAY_POLL_INTERVAL_S
+from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, MALFORMED_RESPONSE, integers_of
+from raft.errors import InvariantBroken, WireError
+from raft.messages import Append, from_wire, to_wire
+
+if TYPE_CHECKING:
+    from kvstore.store.node.lifecycle import MemberRuntime
+
+__all__ = ("LearnerRelay", "source_of")
+
+_ENTRIES: Final = "entries"
+"""The peer RPC that takes [member, index, term] and returns the committed entries after the index
+as a wire-format `Append`, or None. Earlier versions do not support it."""
+
+
+def source_of(learner: int, learners: Sequence[int]) -> int:
+    """Returns the learner that relays to `learner`, or 0 if the leader replicates to it."""
+    position = learners.index(learner) if learner in learners else 0
+    return 0 if position < LEARNER_FAN_OUT else learners[position // LEARNER_FAN_OUT - 1]
+
+
+class LearnerRelay:
+    """Fetches entries from an upstream learner and serves them to downstream learners."""
+
+    def __init__(self, node: ClusterMember, running: MemberRuntime) -> None:
+        self._node = node
+        self._running = running
+        self._committed = asyncio.Event()
+        """Set and replaced whenever the commit index advances."""
+        self._notified_index = 0
+
+    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+        """Returns the peer RPC handlers."""
+        return {_ENTRIES: self._serve_entries}
+
+    # ---- serving ---------------------------------------------------------------------------
+
+    async def _serve_entries(self, request: Any) -> Any:
+        arguments = integers_of(request)
+        if len(arguments) != 3:
+            raise MALFORMED_REQUEST
+        learner, index, term = arguments
+        running = self._running
+        raft = running.core.raft
+        running.loop.on_turn = self._wake_waiters
+        try:
+            async with asyncio.timeout(running.timing.election_s):
+                while raft.commit_index <= index:
+                    await self._committed.wait()
+        except TimeoutError:
+            pass  # An empty response shows that this member is alive.
+        append = raft.committed_behind(learner, index, term)
+        return None if append is None else to_wire(append)
+
+    def _wake_waiters(self) -> None:
+        """Wakes the pending requests if the commit index has advanced."""
+        commit = self._running.core.raft.commit_index
+        if commit > self._notified_index:
+            self._notified_index = commit
+            self._committed.set()
+            self._committed = asyncio.Event()
+
+    # ---- fetching --------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Polls the upstream learner for entries whenever this member has one."""
+        running = self._running
+        raft = running.core.raft
+        while True:
+            source = source_of(self._node.member_id, raft.conf.learners)
+            if not source or running.space.fenced:
+                await asyncio.sleep(running.timing.election_s)
+                continue
+            request = [self._node.member_id, raft.commit_index, raft.term]
+            try:
+                response = await self._node.calls.call(
+                    source, _ENTRIES, request, 2 * running.timing.election_s
+                )
+                if response is not None and not running.space.fenced:
+                    self._accept(response)
+            except EtcdError as error:
+                detach(error)
+                await asyncio.sleep(running.timing.election_s)
+            # Entries committed during this delay are batched into the next response.
+            await asyncio.sleep(RELAY_POLL_INTERVAL_S)
+
+    def _accept(self, response: Any) -> None:
+        running = self._running
+        try:
+            message = from_wire(response)
+        except WireError as error:
+            raise MALFORMED_RESPONSE from error
+        if not isinstance(message, Append):
+            raise MALFORMED_RESPONSE
+        try:
+            running.core.raft.take_committed(message)
+        except InvariantBroken as error:
+            running.loop.fail(error)
+        running.loop.wake()

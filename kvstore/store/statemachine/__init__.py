@@ -1,0 +1,83 @@
+"""The replicated state machine: MVCC keys, transactions, leases, members and alarms."""
+
+from kvstore.store.statemachine.apply import ApplyBatch
+from kvstore.store.statemachine.auth.permissions import ANONYMOUS, UserPermissions
+from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
+from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.command import (
+    ABSENT,
+    ANY_REVISION,
+    BatchAction,
+    BatchFailure,
+    BatchItem,
+    BatchOutcome,
+    Command,
+    CommandError,
+    CommandKind,
+    batch_payload,
+    decode,
+    encode,
+    expiry_payload,
+    member_attributes_payload,
+    read_outcomes,
+)
+from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.hashing import HashResult
+from kvstore.store.statemachine.jobs import Job, run
+from kvstore.store.statemachine.journal import ChangeCause, JournalRecord
+from kvstore.store.statemachine.machine import StateMachine
+from kvstore.store.statemachine.membership import ConfContext, Member
+from kvstore.store.statemachine.meta import FormatError
+from kvstore.store.statemachine.prediction import Prediction, keys_named, predict
+from kvstore.store.statemachine.quota import cost_bytes
+from kvstore.store.statemachine.ranges import RangeResult
+from kvstore.store.statemachine.results import DELETE, PUT, ApplyResult, Change, Login
+from kvstore.store.statemachine.view import StateView
+from kvstore.store.statemachine.write_txn import Lease
+
+__all__ = (
+    "ABSENT",
+    "ANONYMOUS",
+    "ANY_REVISION",
+    "DELETE",
+    "MEMBER",
+    "PUT",
+    "ApplyBatch",
+    "Principal",
+    "AuthState",
+    "BatchAction",
+    "BatchFailure",
+    "BatchItem",
+    "BatchOutcome",
+    "ChangeCause",
+    "Change",
+    "Command",
+    "CommandError",
+    "CommandKind",
+    "ConfContext",
+    "Prediction",
+    "FormatError",
+    "HashResult",
+    "Job",
+    "JournalRecord",
+    "Lease",
+    "Login",
+    "StateMachine",
+    "StateMachineConfig",
+    "Member",
+    "AuthMethod",
+    "RangeResult",
+    "ApplyResult",
+    "UserPermissions",
+    "StateView",
+    "batch_payload",
+    "cost_bytes",
+    "decode",
+    "encode",
+    "expiry_payload",
+    "predict",
+    "keys_named",
+    "member_attributes_payload",
+    "read_outcomes",
+    "run",
+)

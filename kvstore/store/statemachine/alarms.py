@@ -1,0 +1,83 @@
+"""Alarms, which are activated and cleared through the log and restrict later entries.
+
+NOSPACE rejects everything that may add data: puts, transactions that can put, lease grants, and the
+puts in a batch. CORRUPT rejects compactions and all changes to keys and leases. An alarm can always
+be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.reserve`).
+"""
+
+from __future__ import annotations
+
+from kvstore import errors
+from kvstore.errors import EtcdError
+from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
+from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.tables import ALARMS, member_id
+from kvstore.store.statemachine.wire import bytes_field, int_field
+from kvstore.store.statemachine.write_txn import PendingState
+from kvstore.store.storage.store import ReadTxn
+
+__all__ = ("change", "load_alarms", "alarm_error")
+
+_ALARMS_FIELD = 2
+_MEMBER_FIELD = 1
+_TYPE_FIELD = 2
+_ID_BYTES = 8
+
+_REJECTED_BY_CORRUPT = frozenset(
+    (
+        CommandKind.PUT,
+        CommandKind.DELETE_RANGE,
+        CommandKind.TXN,
+        CommandKind.COMPACT,
+        CommandKind.LEASE_GRANT,
+        CommandKind.LEASE_REVOKE,
+        CommandKind.LEASE_EXPIRE,
+        CommandKind.BATCH,
+        CommandKind.RESERVE_BATCH,
+    )
+)
+_REJECTED_BY_NOSPACE = frozenset((CommandKind.PUT, CommandKind.LEASE_GRANT))
+
+
+def load_alarms(txn: ReadTxn) -> frozenset[tuple[int, int]]:
+    """Returns the stored alarms as (member ID, type)."""
+    return frozenset(
+        (int.from_bytes(key[:_ID_BYTES]), int.from_bytes(key[_ID_BYTES:], signed=True))
+        for key, _ in txn.scan(ALARMS)
+    )
+
+
+def alarm_error(alarms: frozenset[tuple[int, int]], kind: int) -> EtcdError | None:
+    """Returns the error with which `alarms` reject a whole command, or None."""
+    types = {alarm for _, alarm in alarms}
+    if AlarmType.CORRUPT in types and kind in _REJECTED_BY_CORRUPT:
+        return errors.CORRUPT
+    if AlarmType.NOSPACE in types and kind in _REJECTED_BY_NOSPACE:
+        return errors.NO_SPACE
+    return None
+
+
+def change(pending: PendingState, request: AlarmRequest) -> bytes:
+    """Activates, clears or lists alarms. Returns an AlarmResponse without its header."""
+    alarms = pending.state.alarms
+    alarm = (request.memberID, int(request.alarm))
+    key = member_id(alarm[0]) + (alarm[1] & 0xFFFFFFFF).to_bytes(4)
+    match request.action:
+        case AlarmRequest.GET:
+            reported = sorted(item for item in alarms if request.alarm in (AlarmType.NONE, item[1]))
+        case AlarmRequest.ACTIVATE:
+            reported = [alarm] if request.alarm != AlarmType.NONE else []
+            if reported and alarm not in alarms:
+                pending.txn.put(ALARMS, key, b"")
+                pending.state = pending.state._replace(alarms=alarms | {alarm})
+        case AlarmRequest.DEACTIVATE:
+            reported = [alarm] if alarm in alarms else []
+            if reported:
+                pending.txn.delete(ALARMS, key)
+                pending.state = pending.state._replace(alarms=alarms - {alarm})
+        case _:
+            reported = []
+    return b"".join(
+        bytes_field(_ALARMS_FIELD, int_field(_MEMBER_FIELD, number) + int_field(_TYPE_FIELD, kind))
+        for number, kind in reported
+    )

@@ -1,0 +1,76 @@
+"""The authenticated principal of an operation, as recorded in a log entry.
+
+A principal is a user name and an authentication method. The credential is validated again when the
+entry is applied, against the users that exist then. A lagging member may accept a token that is no
+longer valid, but the entry that it proposes is then rejected.
+"""
+
+from __future__ import annotations
+
+import struct
+from enum import IntEnum
+from typing import Final
+
+from kvstore.store.statemachine.command import CommandError
+
+__all__ = ("MEMBER", "Principal", "AuthMethod", "split", "unpack")
+
+
+class AuthMethod(IntEnum):
+    """The authentication method. The values are persisted."""
+
+    MEMBER = 0
+    """An internal operation of a member, with full access. Never assigned to a client."""
+    CERTIFICATE = 1
+    """A client certificate with the user's name. Valid while the user exists."""
+    LOGIN = 2
+    """A password login at auth revision `at`. Valid until the password changes."""
+    SIGNED = 3
+    """A JWT issued at auth revision `at`. Grants key access until any user or role changes."""
+    TOKEN = 4
+    """The long-lived token whose `mark` is `at`. Valid until it is revoked."""
+
+
+_HEAD: Final = struct.Struct(">BBQI")
+"""The command kind, the authentication method, `at` and the length of the name."""
+_HEAD_BYTES: Final = _HEAD.size
+
+
+class Principal:
+    """An authenticated identity."""
+
+    __slots__ = ("at", "method", "packed", "user")
+
+    def __init__(self, method: AuthMethod, user: str = "", at: int = 0) -> None:
+        self.method = method
+        self.user = user
+        self.at = at
+        name = user.encode()
+        self.packed = _HEAD.pack(0, method, at, len(name))[1:] + name
+        """The serialized principal, which follows the command kind in a log entry."""
+
+    def __repr__(self) -> str:
+        return f"Principal({self.method.name}, {self.user!r}, {self.at})"
+
+
+MEMBER: Final = Principal(AuthMethod.MEMBER)
+
+
+def split(payload: bytes) -> tuple[int, bytes, bytes]:
+    """Splits an AS_USER payload into the command kind, `Principal.packed` and the inner payload."""
+    if len(payload) < _HEAD_BYTES:
+        raise CommandError(f"command has no principal: {payload[:100]!r}")
+    payload_start = _HEAD_BYTES + int.from_bytes(payload[_HEAD_BYTES - 4 : _HEAD_BYTES])
+    return payload[0], payload[1:payload_start], payload[payload_start:]
+
+
+def unpack(packed: bytes) -> Principal:
+    """Parses `Principal.packed`. Raises CommandError if it is invalid."""
+    try:
+        _, method, at, length = _HEAD.unpack_from(b"\x00" + packed)
+        name = packed[_HEAD_BYTES - 1 :]
+        if len(name) != length:
+            raise ValueError(f"name has {len(name)} bytes, expected {length}")
+        return Principal(AuthMethod(method), name.decode(), at)
+    except (ValueError, struct.error) as error:
+        raise CommandError(f"cannot decode the principal of a command: {error}") from error

@@ -1,0 +1,108 @@
+"""Stores users, roles and tokens, one record each, in the `meta` table.
+
+Names may exceed the store's key length limit, so record keys contain a hash of the name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any, Final
+
+import msgpack
+
+from kvstore.store.statemachine.auth.state import EMPTY, AuthState, Permission, Role, Token, User
+from kvstore.store.statemachine.tables import META
+from kvstore.store.storage.store import ReadTxn, WriteTxn
+
+__all__ = (
+    "auth_records",
+    "delete_auth",
+    "hashed_auth",
+    "load_auth",
+    "put_auth_records",
+    "save_auth",
+)
+
+_FIRST: Final = b"auth"
+_END: Final = b"auti"
+_USER: Final = b"auth/user/"
+_ROLE: Final = b"auth/role/"
+_TOKEN: Final = b"auth/token/"
+
+
+def load_auth(txn: ReadTxn) -> AuthState:
+    """Loads the users, roles and tokens from the store."""
+    record = txn.get(META, _FIRST)
+    if record is None:
+        return EMPTY
+    enabled, revision, since = msgpack.unpackb(record)
+    users: dict[str, User] = {}
+    roles: dict[str, Role] = {}
+    tokens: dict[str, Token] = {}
+    for key, stored in txn.scan(META, _FIRST + b"/", _END):
+        name, *fields = msgpack.unpackb(stored)
+        if key.startswith(_USER):
+            password, user_roles, *rest = fields
+            users[name] = User(name, password, tuple(user_roles), *rest)
+        elif key.startswith(_ROLE):
+            roles[name] = Role(name, tuple(Permission(*each) for each in fields[0]))
+        elif key.startswith(_TOKEN):
+            tokens[name] = Token(name, *fields)
+    return AuthState(
+        enabled=enabled, revision=revision, since=since, users=users, roles=roles, tokens=tokens
+    )
+
+
+def save_auth(txn: WriteTxn, before: AuthState, after: AuthState) -> None:
+    """Writes the difference between two states."""
+    txn.put(META, _FIRST, msgpack.packb([after.enabled, after.revision, after.since]))
+    _save(txn, _USER, before.users, after.users)
+    _save(txn, _ROLE, before.roles, after.roles)
+    _save(txn, _TOKEN, before.tokens, after.tokens)
+
+
+def _save(txn: WriteTxn, kind: bytes, before: Mapping[str, Any], after: Mapping[str, Any]) -> None:
+    if before is after:
+        return
+    for name in before.keys() - after.keys():
+        txn.delete(META, _key(kind, name))
+    for name, value in after.items():
+        if before.get(name) != value:
+            txn.put(META, _key(kind, name), msgpack.packb(value))
+
+
+def _key(kind: bytes, name: str) -> bytes:
+    return kind + sha256(name.encode()).digest()
+
+
+def hashed_auth(txn: ReadTxn) -> bytes:
+    """Returns all auth records concatenated, for the state hash."""
+    return b"".join(record for _, record in txn.scan(META, _FIRST, _END))
+
+
+def auth_records(txn: ReadTxn) -> list[tuple[bytes, bytes]]:
+    """Returns all auth records with their keys."""
+    return list(txn.scan(META, _FIRST, _END))
+
+
+def put_auth_records(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
+    """Restores records from `auth_records`, unless the auth revision has changed since.
+
+    Enabling authentication does not change the revision, so the current enabled flag is preserved.
+    """
+    current = load_auth(txn)
+    if _FIRST not in records or msgpack.unpackb(records[_FIRST])[1] != current.revision:
+        return
+    since = msgpack.unpackb(records[_FIRST])[2]
+    delete_auth(txn)
+    for key, record in records.items():
+        if key.startswith(_FIRST):
+            txn.put(META, key, record)
+    txn.put(META, _FIRST, msgpack.packb([current.enabled, current.revision, since]))
+
+
+def delete_auth(txn: WriteTxn) -> None:
+    """Deletes all auth records, as if the cluster had never had users."""
+    for key in [key for key, _ in txn.scan(META, _FIRST, _END)]:
+        txn.delete(META, key)

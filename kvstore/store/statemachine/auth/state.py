@@ -1,0 +1,223 @@
+"""An immutable snapshot of the users, roles and tokens at one auth revision."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError
+from kvstore.store.statemachine.auth.permissions import (
+    ANONYMOUS,
+    NAMELESS,
+    UNKNOWN,
+    UNSIGNED,
+    KeyRanges,
+    UserPermissions,
+)
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, unpack
+
+__all__ = ("EMPTY", "ROOT", "AuthState", "Permission", "Role", "Token", "User")
+
+ROOT: Final = "root"
+"""The name of the required administrator user, and of the role with full access."""
+
+READ: Final = 0
+WRITE: Final = 1
+READ_WRITE: Final = 2
+"""The permission types. Other values are stored but grant nothing."""
+
+_CACHE_MAX: Final = 10_000
+"""The maximum number of principals whose permissions are cached."""
+
+
+class Permission(NamedTuple):
+    """A role's access to a key range."""
+
+    key: bytes
+    range_end: bytes
+    kind: int
+
+
+class Role(NamedTuple):
+    """A named set of permissions, sorted by key."""
+
+    name: str
+    permissions: tuple[Permission, ...] = ()
+
+
+class User(NamedTuple):
+    """A user account."""
+
+    name: str
+    password: bytes
+    """The bcrypt hash; empty if password login is impossible."""
+    roles: tuple[str, ...]
+    """The sorted role names."""
+    no_password: bool
+    """Whether the user authenticates only with certificates."""
+    created: int
+    """The auth revision that created the user. Distinguishes it from a later user of the same
+    name."""
+    since: int
+    """The auth revision that set the password. Earlier logins are invalid."""
+
+
+class Token(NamedTuple):
+    """A long-lived secret that authenticates a user until it is revoked."""
+
+    name: str
+    user: str
+    digest: bytes
+    """The SHA-256 of the secret."""
+
+    @property
+    def fingerprint(self) -> int:
+        """A fingerprint that distinguishes tokens of the same name without revealing the secret."""
+        return int.from_bytes(self.digest[:8])
+
+
+_FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens")
+
+
+class AuthState:
+    """All users, roles and tokens. The mappings are never modified in place."""
+
+    __slots__ = (*_FIELDS, "_by_principal", "_by_user", "_tokens_by_digest")
+
+    def __init__(
+        self,
+        *,
+        enabled: bool = False,
+        revision: int = 1,
+        since: int = 0,
+        users: Mapping[str, User] = MappingProxyType({}),
+        roles: Mapping[str, Role] = MappingProxyType({}),
+        tokens: Mapping[str, Token] = MappingProxyType({}),
+    ) -> None:
+        self.enabled = enabled
+        self.revision = revision
+        """Incremented by every change to users or roles."""
+        self.since = since
+        """The auth revision at which authentication was last disabled, which invalidated all
+        logins."""
+        self.users = users
+        self.roles = roles
+        self.tokens = tokens
+        self._by_user: dict[str, UserPermissions | None] = {}
+        self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
+        self._tokens_by_digest: dict[bytes, Token] | None = None
+
+    def changed(self, **fields: Any) -> AuthState:
+        """Returns a copy with some fields replaced."""
+        current = {name: getattr(self, name) for name in _FIELDS}
+        after = AuthState(**{**current, **fields})
+        if after.roles is self.roles:
+            # Reuse the object for users whose roles are unchanged, so that callers can detect
+            # changes by identity.
+            for name, permissions in self._by_user.items():
+                user = after.users.get(name)
+                if user is not None and user.roles == self.users[name].roles:
+                    after._by_user[name] = permissions
+        return after
+
+    # Principals and their permissions
+
+    def token_of(self, digest: bytes) -> Token | None:
+        """Returns the token whose secret has this SHA-256, or None."""
+        if self._tokens_by_digest is None:
+            self._tokens_by_digest = {token.digest: token for token in self.tokens.values()}
+        return self._tokens_by_digest.get(digest)
+
+    def is_admin(self, name: str) -> bool:
+        """Returns whether a user has the root role."""
+        user = self.users.get(name)
+        return user is not None and ROOT in user.roles
+
+    def permissions(self, principal: Principal | None) -> UserPermissions | None:
+        """Returns a principal's permissions, or None for full access.
+
+        If `principal` is None, the request is anonymous. Raises INVALID_AUTH_TOKEN if the login is
+        no longer valid.
+        """
+        return ANONYMOUS if principal is None else self.permissions_of(principal.packed)
+
+    def watch_permissions(self, principal: Principal | None) -> UserPermissions | None:
+        """Returns the permissions for an established watch, whose credential was already verified.
+
+        Only the user's current permissions apply. A later user with the same name grants none.
+        """
+        if principal is None or principal.method is AuthMethod.MEMBER:
+            return self.permissions(principal)
+        user = self.users.get(principal.user)
+        if user is None:
+            return UNKNOWN
+        by_revision = principal.method in (AuthMethod.LOGIN, AuthMethod.SIGNED)
+        return (
+            UNKNOWN
+            if by_revision and principal.at < user.created
+            else self._user_permissions(principal.user)
+        )
+
+    def permissions_of(self, packed: bytes) -> UserPermissions | None:
+        """Like `permissions`, for a principal serialized as in a log entry."""
+        if packed in self._by_principal:
+            found = self._by_principal[packed]
+        else:
+            found = self._resolve(unpack(packed))
+            if len(self._by_principal) >= _CACHE_MAX:
+                self._by_principal.clear()
+            self._by_principal[packed] = found
+        if isinstance(found, EtcdError):
+            raise found
+        return found
+
+    def _resolve(self, principal: Principal) -> UserPermissions | EtcdError | None:
+        user = self.users.get(principal.user)
+        match principal.method:
+            case AuthMethod.MEMBER:
+                return None
+            case AuthMethod.LOGIN:
+                if user is None or principal.at < max(user.since, self.since):
+                    return INVALID_AUTH_TOKEN
+            case AuthMethod.TOKEN:
+                tokens = self.tokens.values()
+                if all(
+                    (each.user, each.fingerprint) != (principal.user, principal.at)
+                    for each in tokens
+                ):
+                    return INVALID_AUTH_TOKEN
+            case AuthMethod.SIGNED if not principal.at:
+                return UNSIGNED
+        if not principal.user:
+            return NAMELESS
+        permissions = self._user_permissions(principal.user)
+        if principal.method is AuthMethod.SIGNED and principal.at < self.revision:
+            return (permissions or UNKNOWN).outdated(admin=permissions is None)
+        return permissions
+
+    def _user_permissions(self, name: str) -> UserPermissions | None:
+        """Returns a user's permissions."""
+        user = self.users.get(name)
+        if user is None:
+            return UNKNOWN
+        if name not in self._by_user:
+            self._by_user[name] = None if ROOT in user.roles else self._merged(user.roles)
+        return self._by_user[name]
+
+    def _merged(self, roles: Iterable[str]) -> UserPermissions:
+        permissions = [
+            permission
+            for name in roles
+            if name in self.roles
+            for permission in self.roles[name].permissions
+        ]
+        readable, writable = (
+            KeyRanges((each.key, each.range_end) for each in permissions if each.kind in kinds)
+            for kinds in ((READ, READ_WRITE), (WRITE, READ_WRITE))
+        )
+        return UserPermissions(readable, writable)
+
+
+EMPTY: Final = AuthState()
+"""The state of a cluster that never had users."""

@@ -1,0 +1,341 @@
+"""The encoding of log entries: a one-byte kind, an eight-byte request ID and the payload.
+
+The payload is the client's protobuf request as received, so it is not re-encoded before `apply`.
+Nondeterministic values, such as lease IDs and timestamps, are chosen by the proposer and included
+in the payload.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from enum import IntEnum
+from functools import partial
+from typing import Final, NamedTuple, cast
+
+import msgpack
+
+__all__ = (
+    "ABSENT",
+    "ANY_REVISION",
+    "BatchAction",
+    "BatchFailure",
+    "BatchItem",
+    "BatchOutcome",
+    "Command",
+    "CommandError",
+    "CommandKind",
+    "UnknownCommandError",
+    "batch_length",
+    "batch_payload",
+    "decode",
+    "encode",
+    "encode_as",
+    "expiry_payload",
+    "has_final_ttls",
+    "login_payload",
+    "member_attributes_payload",
+    "outcomes_body",
+    "read_batch",
+    "read_expiry",
+    "read_login",
+    "read_member_attributes",
+    "read_outcomes",
+)
+
+
+class CommandKind(IntEnum):
+    """The kinds of commands. The values are persisted and never reused.
+
+    20 to 39 are reserved for authentication, and 40 to 59 for the registry.
+    """
+
+    PUT = 1
+    DELETE_RANGE = 2
+    TXN = 3
+    COMPACT = 4
+    LEASE_GRANT = 5
+    """A LeaseGrantRequest whose ID is already set."""
+    LEASE_REVOKE = 6
+    LEASE_EXPIRE = 7
+    """See `expiry_payload`."""
+    ALARM = 8
+    MEMBER_ATTRIBUTES = 9
+    """See `member_attributes_payload`."""
+    CLUSTER_VERSION = 10
+    """The version as a string, such as "3.6.0"."""
+    LEASE_CHECKPOINT = 11
+    """A LeaseCheckpointRequest."""
+    FEATURES = 12
+    """See `kvstore.store.statemachine.features`. Later kinds are used only after a feature confirms
+    that all members support them."""
+    AS_USER = 20
+    """Another command together with its principal (see `encode_as`)."""
+    AUTH_CHANGE = 21
+    """A change to users, roles or tokens (see `kvstore.store.statemachine.auth.changes`)."""
+    LOGIN = 22
+    """See `login_payload`."""
+    BATCH = 40
+    """See `batch_payload`."""
+    RESERVE_BATCH = 41
+    """A BATCH that the NOSPACE alarm does not reject. Requires the feature `HEALTH_RESERVE`."""
+
+
+class BatchAction(IntEnum):
+    """The action of a BATCH item. The values are persisted."""
+
+    PUT_KEEP = 0
+    """Puts the value and keeps the key's current lease, if any."""
+    PUT_NEW_LEASE = 1
+    """Grants a lease and attaches the key to it. The key's previous lease is revoked if it has no
+    other keys."""
+    PUT_LEASE = 2
+    """Puts the value and attaches the key to an existing lease."""
+    DELETE = 3
+    """Deletes the key. Its lease is revoked if it has no other keys."""
+
+
+class BatchFailure(IntEnum):
+    """The reason why a BATCH item was not applied."""
+
+    NONE = 0
+    CONFLICT = 1
+    """The key's revision is not the expected one. The outcome has the actual one, or 0 if it is
+    absent."""
+    LEASE_NOT_FOUND = 2
+    LEASE_EXISTS = 3
+    BAD_LEASE = 4
+    """The lease ID is 0 or the TTL is invalid."""
+    NO_SPACE = 5
+    """The database is full. Deletions are still allowed."""
+    VOID = 6
+    """The whole batch was prepared in another term."""
+    DENIED = 7
+    """The caller has no write permission for the key."""
+
+
+ANY_REVISION: Final = -1
+"""An `expected_mod` that always matches, whether or not the key exists."""
+ABSENT: Final = 0
+"""An `expected_mod` that matches only if the key does not exist."""
+
+
+class BatchItem(NamedTuple):
+    """One independently evaluated change in a BATCH."""
+
+    key: bytes
+    expected_mod: int
+    """The required mod revision of the key, ABSENT or ANY_REVISION."""
+    action: int
+    """A BatchAction. It is a plain integer when read from the log and in the compiled build."""
+    value: bytes = b""
+    lease: int = 0
+    """The lease ID, for PUT_NEW_LEASE and PUT_LEASE."""
+    ttl_s: int = 0
+    """The TTL, for PUT_NEW_LEASE."""
+    reason: str = ""
+    """A reason that is recorded verbatim in the journal."""
+
+
+class BatchOutcome(NamedTuple):
+    """The outcome of a BATCH item."""
+
+    failure: BatchFailure
+    revision: int
+    """The batch's revision if the item was applied. Otherwise the key's mod revision, or 0 if it is
+    absent."""
+
+
+class CommandError(Exception):
+    """A committed entry cannot be decoded, because it is corrupt or from a newer version.
+
+    This is never returned to a client. A member that cannot apply what the others apply must stop.
+    """
+
+
+class UnknownCommandError(CommandError):
+    """An entry was written by a newer version, which the message names if it is known."""
+
+
+class Command(NamedTuple):
+    """A decoded entry. `kind` stays an integer, because `apply` must handle unknown kinds."""
+
+    kind: int
+    request_id: int
+    payload: bytes
+
+
+_new_command: Final = cast("Callable[[Iterable[object]], Command]", partial(tuple.__new__, Command))
+"""Creates a Command from a sequence of fields, bypassing the constructor like
+`raft.types.new_entry`."""
+
+_HEAD: Final = struct.Struct(">BQ")
+_HEAD_BYTES: Final = 9
+
+
+def encode(kind: int, request_id: int, payload: bytes) -> bytes:
+    """Encodes the data of a NORMAL entry. The proposer chooses `request_id` in [0, 2**64)."""
+    return _HEAD.pack(kind, request_id) + payload
+
+
+def encode_as(principal: bytes, kind: int, request_id: int, payload: bytes) -> bytes:
+    """Like `encode`, but wraps the command in AS_USER with the serialized principal `principal`."""
+    return b"".join((_HEAD.pack(CommandKind.AS_USER, request_id), _BYTE[kind], principal, payload))
+
+
+_BYTE: Final = [bytes((kind,)) for kind in range(256)]
+
+
+def decode(data: bytes) -> Command | None:
+    """Decodes an entry's data. Returns None for the empty entry that starts a leader's term."""
+    if not data:
+        return None
+    if len(data) < _HEAD_BYTES:
+        raise CommandError(f"log entry of {len(data)} bytes is shorter than a command header")
+    kind, request_id = _HEAD.unpack_from(data)
+    return _new_command((kind, request_id, data[_HEAD_BYTES:]))
+
+
+def expiry_payload(term: int, lease_ids: list[int], time_ms: int) -> bytes:
+    """Encodes a LEASE_EXPIRE payload: the leases that the leader of `term` found expired.
+
+    `time_ms` is the leader's wall clock in Unix time, for the journal.
+    """
+    packed: bytes = msgpack.packb([term, lease_ids, time_ms])
+    return packed
+
+
+def read_expiry(payload: bytes) -> tuple[int, list[int], int]:
+    """Decodes an `expiry_payload` into (term, lease IDs, time).
+
+    The time is 0 for entries from early versions, which did not include it.
+    """
+    term, lease_ids, *rest = _unpack(payload, 2, 3)
+    time_ms = rest[0] if rest else 0
+    if type(term) is not int or type(time_ms) is not int or not _is_list_of(lease_ids, int):
+        raise CommandError(
+            f"invalid lease expiry, expected a term and lease IDs: {payload[:100]!r}"
+        )
+    return term, lease_ids, time_ms
+
+
+def login_payload(user: str, digest: bytes, at: int) -> bytes:
+    """Encodes a LOGIN payload: the password was verified at auth revision `at`.
+
+    `digest` is the SHA-256 of the random prefix of the client's token.
+    """
+    packed: bytes = msgpack.packb([user, digest, at])
+    return packed
+
+
+def read_login(payload: bytes) -> tuple[str, bytes, int]:
+    """Decodes a `login_payload` into (user, digest, auth revision)."""
+    user, digest, at = _unpack(payload, 3)
+    if type(user) is not str or type(digest) is not bytes or type(at) is not int:
+        raise CommandError("invalid login, expected a name, a hash and a revision")
+    return user, digest, at
+
+
+def batch_payload(
+    time_ms: int, if_term: int, items: Sequence[BatchItem], *, final_ttls: bool = False
+) -> bytes:
+    """Encodes a BATCH payload: independent changes that share one revision.
+
+    `time_ms` is the proposer's wall clock in Unix time. If `if_term` is nonzero, the batch takes
+    effect only if its entry has that term. With `final_ttls`, the TTLs are final. Without it, as in
+    logs from early versions, each member applies its own minimum TTL.
+    """
+    packed: bytes = msgpack.packb([time_ms, if_term, items])
+    return _FINAL_TTLS + packed[1:] if final_ttls else packed
+
+
+def has_final_ttls(payload: bytes) -> bool:
+    """Returns whether a BATCH payload has final TTLs."""
+    return payload.startswith(_FINAL_TTLS)
+
+
+_FINAL_TTLS: Final = b"\xdc\x00\x03"
+"""A non-minimal msgpack header for a three-element array. It decodes like the one-byte form, so
+older versions ignore the flag."""
+
+
+def read_batch(payload: bytes) -> tuple[int, int, list[BatchItem]]:
+    """Decodes a `batch_payload` into (time, term, items)."""
+    time_ms, if_term, fields = _unpack(payload, 3)
+    if type(time_ms) is not int or type(if_term) is not int or not isinstance(fields, list):
+        raise CommandError(f"invalid batch, expected a time, a term and items: {payload[:100]!r}")
+    return time_ms, if_term, [_batch_item(item) for item in fields]
+
+
+def batch_length(payload: bytes) -> int:
+    """Returns the number of items in a BATCH payload without decoding them; 0 if it is invalid."""
+    unpacker = msgpack.Unpacker(read_size=_BATCH_HEAD_BYTES)
+    unpacker.feed(payload[:_BATCH_HEAD_BYTES])
+    try:
+        if unpacker.read_array_header() != 3:
+            return 0
+        unpacker.skip()
+        unpacker.skip()
+        length: int = unpacker.read_array_header()
+    except (msgpack.OutOfData, ValueError):
+        return 0
+    return length
+
+
+_BATCH_HEAD_BYTES: Final = 32
+"""Enough bytes to cover the time, the term and the item count."""
+_ITEM_TYPES: Final = [bytes, int, int, bytes, int, int, str]
+
+
+def _batch_item(fields: object) -> BatchItem:
+    if not isinstance(fields, list) or list(map(type, fields)) != _ITEM_TYPES:
+        raise CommandError(f"invalid batch item: {fields!r:.100}")
+    return BatchItem._make(fields)
+
+
+def outcomes_body(outcomes: Sequence[tuple[int, int]]) -> bytes:
+    """Encodes the result of a BATCH: (failure, revision) for each item, in order."""
+    packed: bytes = msgpack.packb(outcomes)
+    return packed
+
+
+def read_outcomes(body: bytes) -> list[BatchOutcome]:
+    """Decodes an `outcomes_body`."""
+    fields = msgpack.unpackb(body)
+    return [BatchOutcome(_FAILURES[failure], revision) for failure, revision in fields]
+
+
+_FAILURES: Final = {int(failure): failure for failure in BatchFailure}
+
+
+def member_attributes_payload(member_id: int, name: str, client_urls: tuple[str, ...]) -> bytes:
+    """Encodes a MEMBER_ATTRIBUTES payload, which a member publishes after it starts."""
+    packed: bytes = msgpack.packb([member_id, name, client_urls])
+    return packed
+
+
+def read_member_attributes(payload: bytes) -> tuple[int, str, tuple[str, ...]]:
+    """Decodes a `member_attributes_payload` into (member ID, name, client URLs)."""
+    member_id, name, client_urls = _unpack(payload, 3)
+    if type(member_id) is not int or type(name) is not str or not _is_list_of(client_urls, str):
+        raise CommandError(
+            f"invalid member attributes, expected an ID, a name and URLs: {payload[:100]!r}"
+        )
+    return member_id, name, tuple(client_urls)
+
+
+def _unpack(payload: bytes, *lengths: int) -> list:  # type: ignore[type-arg]
+    try:
+        fields = msgpack.unpackb(payload)
+    except (ValueError, TypeError) as error:
+        raise CommandError(f"command payload is not msgpack: {error}") from error
+    if not isinstance(fields, list) or len(fields) not in lengths:
+        expected = " or ".join(map(str, lengths))
+        raise CommandError(
+            f"command payload is not a list of {expected} elements: {payload[:100]!r}"
+        )
+    return fields
+
+
+def _is_list_of(value: object, kind: type) -> bool:
+    return isinstance(value, list) and all(type(each) is kind for each in value)

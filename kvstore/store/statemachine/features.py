@@ -1,0 +1,105 @@
+"""Feature gates for log changes that all members must support before any member uses them.
+
+A member stops at the first entry that it does not understand, and diverges if it applies an entry
+differently. Every addition to the log, whether a new kind of command or a new effect of an existing
+one, therefore has a name in `KNOWN`. The leader queries each member for the names that it supports
+(`kvstore.store.node.features`) and proposes an entry that enables those supported by all. From that
+entry on, they are permanently in `StateMachine.features` on every member. Features in `ON_DEMAND`
+are enabled only when first needed, so the cluster can be downgraded until then.
+
+Once a feature is enabled, a version that does not support it rejects the data and reports the
+required version. While no feature is enabled, the data has the original format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgpack
+
+from kvstore import __version__
+from kvstore.store.statemachine.command import CommandError, UnknownCommandError
+
+if TYPE_CHECKING:
+    from kvstore.store.statemachine.write_txn import PendingState
+
+__all__ = (
+    "AUTH",
+    "HEALTH_RESERVE",
+    "KNOWN",
+    "ON_DEMAND",
+    "enable",
+    "features_payload",
+    "pack_features",
+    "unsupported_error",
+    "unpack_features",
+)
+
+AUTH: Final = "auth"
+"""Users, roles and permissions: commands 20 to 39."""
+
+HEALTH_RESERVE: Final = "health-reserve"
+"""Health updates while the store is full: the RESERVE_BATCH command."""
+
+KNOWN: Final[dict[str, str]] = {
+    AUTH: "0.2.0",
+    # Older builds also report 0.2.0, and they print this text when they reject the data.
+    HEALTH_RESERVE: "0.2.0 (a build newer than commit 96ce8cac)",
+}
+"""Each feature and the first version that supports it. Features are never removed."""
+
+ON_DEMAND: Final = frozenset((AUTH, HEALTH_RESERVE))
+"""The features that the leader does not enable automatically."""
+
+
+def features_payload(features: Mapping[str, str], members: Sequence[int]) -> bytes:
+    """Encodes a FEATURES payload: the features, as in `KNOWN`, and the members that support
+    them."""
+    packed: bytes = msgpack.packb([dict(features), list(members)])
+    return packed
+
+
+def enable(pending: PendingState, payload: bytes) -> bytes:
+    """Enables features, unless a member has joined since support was queried."""
+    try:
+        features, members = msgpack.unpackb(payload)
+        queried = frozenset(members)
+        features = _checked(features)
+    except (ValueError, TypeError) as error:
+        raise CommandError(f"cannot decode features: {error}") from error
+    if pending.state.members.keys() <= queried:
+        if reason := unsupported_error(features):
+            raise UnknownCommandError(reason)
+        pending.state = pending.state._replace(features={**pending.state.features, **features})
+    return b""
+
+
+def unsupported_error(features: Mapping[str, str]) -> str:
+    """Returns an error message if this version does not support one of the features, or ""."""
+    for name, version in sorted(features.items()):
+        if name not in KNOWN:
+            return (
+                f"the cluster uses feature {name!r}, which requires kvstore {version} or later, "
+                f"but this is kvstore {__version__}; upgrade and restart"
+            )
+    return ""
+
+
+def pack_features(features: Mapping[str, str]) -> bytes:
+    """Encodes the enabled features for the store, identically on every member."""
+    packed: bytes = msgpack.packb(dict(sorted(features.items())))
+    return packed
+
+
+def unpack_features(record: bytes | None) -> dict[str, str]:
+    """Decodes the output of `pack_features`."""
+    return _checked(msgpack.unpackb(record)) if record else {}
+
+
+def _checked(features: Any) -> dict[str, str]:
+    if type(features) is not dict or not all(
+        type(text) is str for pair in features.items() for text in pair
+    ):
+        raise ValueError(f"expected a map of feature names to versions: {features!r:.100}")
+    return features

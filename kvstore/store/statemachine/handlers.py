@@ -1,0 +1,230 @@
+"""One handler per kind of command, from the encoded request to the response body.
+
+A handler may raise EtcdError only before its first write. A short handler returns the body, and a
+long one returns a job that produces it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from kvstore import errors
+from kvstore.pb.rpc_pb2 import (
+    AlarmRequest,
+    AlarmType,
+    CompactionRequest,
+    DeleteRangeRequest,
+    LeaseCheckpointRequest,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    PutRequest,
+    TxnRequest,
+)
+from kvstore.store.statemachine import alarms, batch, features, leases, membership, txn
+from kvstore.store.statemachine.auth import apply_check, checks
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.command import (
+    CommandError,
+    CommandKind,
+    has_final_ttls,
+    read_batch,
+    read_expiry,
+    read_member_attributes,
+)
+from kvstore.store.statemachine.compaction import keeps_hash
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.journal import ChangeCause
+from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction
+from kvstore.store.statemachine.quota import txn_cost
+from kvstore.store.statemachine.results import ApplyResult
+from kvstore.store.statemachine.write_txn import PendingState
+from raft.types import ConfChange
+
+__all__ = ("HANDLERS", "apply_conf_change")
+
+Handler: TypeAlias = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
+
+
+def _put(pending: PendingState, payload: bytes) -> bytes:
+    request = PutRequest.FromString(payload)
+    if pending.permissions is not None:
+        checks.check_put(pending.permissions, pending.txn, request)
+    if request.lease and pending.lease(request.lease) is None:
+        raise errors.LEASE_NOT_FOUND
+    before = pending.newest(request.key)
+    if before is None and (request.ignore_value or request.ignore_lease):
+        raise errors.KEY_NOT_FOUND
+    return txn.put(pending, request, before)
+
+
+def _delete_range(pending: PendingState, payload: bytes) -> Job[bytes]:
+    request = DeleteRangeRequest.FromString(payload)
+    if pending.permissions is not None:
+        checks.check_delete(pending.permissions, request)
+    return txn.delete_range(pending, request)
+
+
+def _txn(pending: PendingState, payload: bytes) -> bytes | Job[bytes]:
+    request = TxnRequest.FromString(payload)
+    if pending.state.alarms and txn_cost(request):
+        types = {alarm for _, alarm in pending.state.alarms}
+        if AlarmType.NOSPACE in types:
+            raise errors.NO_SPACE
+    if pending.permissions is not None:
+        return _checked_txn(pending, request, pending.permissions)
+    return txn.write_txn(pending, request)
+
+
+def _checked_txn(
+    pending: PendingState, request: TxnRequest, permissions: UserPermissions
+) -> Job[bytes]:
+    yield from checks.check_txn(permissions, pending.txn, request)
+    outcome = txn.write_txn(pending, request)
+    if isinstance(outcome, bytes):
+        return outcome
+    return (yield from outcome)
+
+
+def _compact(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_admin()
+    revision = CompactionRequest.FromString(payload).revision
+    if revision <= pending.compact_revision:
+        raise errors.COMPACTED
+    if revision > pending.revision:
+        raise errors.FUTURE_REVISION
+    if keeps_hash(payload):
+        save_compaction(pending.txn, Compaction(revision, pending.compact_revision))
+    pending.compact_revision = revision
+    return b""
+
+
+def _lease_grant(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_authenticated()
+    request = LeaseGrantRequest.FromString(payload)
+    return leases.grant(pending, request, leases.min_grant_ttl(pending, payload))
+
+
+def _lease_revoke(pending: PendingState, payload: bytes) -> Job[bytes]:
+    number = LeaseRevokeRequest.FromString(payload).ID
+    if pending.permissions is not None:
+        pending.permissions.require_authenticated()
+        checks.check_lease_writing(pending.permissions, pending.txn, number)
+    pending.journal.cause = ChangeCause.LEASE_REVOKED
+    yield from leases.revoke(pending, number)
+    return b""
+
+
+def _lease_expire(pending: PendingState, payload: bytes) -> Job[bytes]:
+    term, numbers, time_ms = read_expiry(payload)
+    # Deadlines are tracked by one term's leader and are meaningless in another term.
+    if term == pending.term:
+        pending.journal.cause = ChangeCause.LEASE_EXPIRED
+        pending.journal.advance(time_ms)
+        yield from leases.expire(pending, numbers)
+    return b""
+
+
+def _lease_checkpoint(pending: PendingState, payload: bytes) -> bytes:
+    leases.checkpoint(pending, LeaseCheckpointRequest.FromString(payload))
+    return b""
+
+
+def _batch(pending: PendingState, payload: bytes, reserve: bool = False) -> Job[bytes]:
+    time_ms, if_term, items = read_batch(payload)
+    if if_term not in (0, pending.term):
+        return batch.void(pending, items)
+    pending.journal.cause = ChangeCause.REGISTRY
+    pending.journal.advance(time_ms)
+    min_ttl_s = 0 if has_final_ttls(payload) else pending.config.min_lease_ttl_s
+    return batch.apply(pending, items, min_ttl_s, reserve)
+
+
+def _reserve_batch(pending: PendingState, payload: bytes) -> Job[bytes]:
+    return _batch(pending, payload, features.HEALTH_RESERVE in pending.state.features)
+
+
+def _alarm(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_admin()
+    return alarms.change(pending, AlarmRequest.FromString(payload))
+
+
+def _member_attributes(pending: PendingState, payload: bytes) -> bytes:
+    number, name, client_urls = read_member_attributes(payload)
+    member = pending.state.members.get(number)
+    # The member may have been removed while it was publishing its attributes.
+    if member is not None:
+        _set_member(pending, member._replace(name=name, client_urls=client_urls))
+    return b""
+
+
+def _cluster_version(pending: PendingState, payload: bytes) -> bytes:
+    pending.state = pending.state._replace(cluster_version=payload.decode())
+    return b""
+
+
+def _set_member(pending: PendingState, member: membership.Member) -> None:
+    put_member(pending.txn, member.id, member)
+    members = {**pending.state.members, member.id: member}
+    pending.state = pending.state._replace(members=members)
+
+
+def _remove_member(pending: PendingState, number: int) -> None:
+    put_member(pending.txn, number, None)
+    members = {key: member for key, member in pending.state.members.items() if key != number}
+    pending.state = pending.state._replace(
+        members=members, removed=pending.state.removed | {number}
+    )
+
+
+def apply_conf_change(pending: PendingState, data: bytes) -> ApplyResult:
+    """Applies a CONF_CHANGE entry. An invalid change has no effect."""
+    try:
+        change = ConfChange.decode(data)
+    except ValueError as error:
+        raise CommandError(f"cannot decode a membership change: {error}") from error
+    context = membership.ConfContext.decode(change.context)
+    state = pending.state
+    rejection = membership.change_error(
+        change,
+        context,
+        state.members,
+        state.removed,
+        max_learners=pending.config.max_learners,
+    )
+    if rejection is None:
+        member = membership.apply_change(change, context, state.members)
+        if member is None:
+            _remove_member(pending, change.node_id)
+        else:
+            _set_member(pending, member)
+    return ApplyResult(
+        context.request_id,
+        pending.revision,
+        error=rejection,
+        conf_change=change,
+        conf_valid=rejection is None,
+    )
+
+
+HANDLERS: Final[dict[int, Handler]] = {
+    CommandKind.PUT: _put,
+    CommandKind.DELETE_RANGE: _delete_range,
+    CommandKind.TXN: _txn,
+    CommandKind.COMPACT: _compact,
+    CommandKind.LEASE_GRANT: _lease_grant,
+    CommandKind.LEASE_REVOKE: _lease_revoke,
+    CommandKind.LEASE_EXPIRE: _lease_expire,
+    CommandKind.LEASE_CHECKPOINT: _lease_checkpoint,
+    CommandKind.ALARM: _alarm,
+    CommandKind.MEMBER_ATTRIBUTES: _member_attributes,
+    CommandKind.CLUSTER_VERSION: _cluster_version,
+    CommandKind.FEATURES: features.enable,
+    CommandKind.AUTH_CHANGE: apply_check.change,
+    CommandKind.LOGIN: apply_check.login,
+    CommandKind.BATCH: _batch,
+    CommandKind.RESERVE_BATCH: _reserve_batch,
+}

@@ -1,0 +1,179 @@
+"""Grants, revokes, expires and checkpoints leases. Their attached keys are in the store.
+
+Leases have no deadlines here, because replicated state must not depend on a clock. The leader
+tracks deadlines and proposes an entry when one passes.
+
+The state must not depend on local settings either, and the minimum TTL can differ between members.
+The member that receives the request therefore applies the minimum and flags the entry as final
+(`with_final_ttl`). Entries from early versions have no flag, so each member applies its own minimum
+to them, as those versions did. Early versions also do that for flagged entries, which makes no
+difference if all members have the same settings.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from kvstore import errors
+from kvstore.pb.rpc_pb2 import LeaseCheckpointRequest, LeaseGrantRequest
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_DELETES, SLICE_RECORDS
+from kvstore.store.statemachine.tables import LEASE_KEYS, LEASES, lease_id, ordered_key, prefix_end
+from kvstore.store.statemachine.wire import int_field
+from kvstore.store.statemachine.write_txn import Lease, PendingState
+from kvstore.store.storage.errors import StoreCorruptError
+from kvstore.store.storage.store import ReadTxn, WriteTxn
+
+__all__ = (
+    "attached_keys",
+    "create_lease",
+    "checkpoint",
+    "delete_lease",
+    "expire",
+    "grant",
+    "has_keys",
+    "load_leases",
+    "put_lease",
+    "revoke",
+    "with_final_ttl",
+    "min_grant_ttl",
+)
+
+_RECORD = struct.Struct(">qq")
+_ID = struct.Struct(">q")
+_GRANT_ID_FIELD = 2
+_GRANT_TTL_FIELD = 3
+
+_FINAL_TTL: Final = int_field(1000, 1)
+"""A flag in a field number that LeaseGrantRequest does not define."""
+
+
+def with_final_ttl(request: bytes, min_ttl_s: int) -> bytes:
+    """Returns the encoded LeaseGrantRequest to propose, with a final TTL of at least the
+    minimum."""
+    requested = LeaseGrantRequest.FromString(request)
+    granted = LeaseGrantRequest(ID=requested.ID, TTL=max(requested.TTL, min_ttl_s))
+    return bytes(granted.SerializeToString()) + _FINAL_TTL
+
+
+def min_grant_ttl(pending: PendingState, request: bytes) -> int:
+    """Returns the minimum TTL for applying a LeaseGrantRequest; 0 if its TTL is final."""
+    return 0 if request.endswith(_FINAL_TTL) else pending.config.min_lease_ttl_s
+
+
+def load_leases(txn: ReadTxn) -> list[Lease]:
+    """Loads all leases. Raises StoreCorruptError if any are missing.
+
+    Leases are read only once, so a missing one would not be detected later. Checksums cannot reveal
+    a record that a corrupt page hides.
+    """
+    found = [Lease(_ID.unpack(key)[0], *_RECORD.unpack(record)) for key, record in txn.scan(LEASES)]
+    counted = txn.count(LEASES)
+    if len(found) != counted:
+        reason = f"expected {counted} records, found {len(found)}"
+        raise StoreCorruptError("of this member", f"table {LEASES}", reason)
+    return found
+
+
+def put_lease(txn: WriteTxn, lease: Lease) -> None:
+    """Writes only the lease's own record."""
+    txn.put(LEASES, lease_id(lease.id), _RECORD.pack(lease.ttl_s, lease.remaining_s))
+
+
+def _store(pending: PendingState, lease: Lease) -> None:
+    put_lease(pending.txn, lease)
+    pending.lease_overlay[lease.id] = lease
+
+
+def grant(pending: PendingState, request: LeaseGrantRequest, min_ttl_s: int) -> bytes:
+    """Grants a lease and returns the LeaseGrantResponse without its header."""
+    if request.ID == 0:
+        raise errors.LEASE_NOT_FOUND
+    if request.TTL > LEASE_TTL_MAX_S:
+        raise errors.LEASE_TTL_TOO_LARGE
+    if pending.lease(request.ID) is not None:
+        raise errors.LEASE_EXISTS
+    lease = create_lease(pending, request.ID, max(request.TTL, min_ttl_s))
+    return int_field(_GRANT_ID_FIELD, lease.id) + int_field(_GRANT_TTL_FIELD, lease.ttl_s)
+
+
+def create_lease(pending: PendingState, number: int, ttl_s: int) -> Lease:
+    """Creates a lease. The ID must be unused."""
+    lease = Lease(number, ttl_s)
+    _store(pending, lease)
+    pending.granted[number] = lease
+    return lease
+
+
+def delete_lease(pending: PendingState, number: int) -> None:
+    """Deletes a lease that has no attached keys."""
+    pending.txn.delete(LEASES, lease_id(number))
+    pending.lease_overlay[number] = None
+    pending.granted.pop(number, None)
+    pending.revoked.append(number)
+
+
+def revoke(pending: PendingState, number: int) -> Job[None]:
+    """Revokes a lease and deletes its keys, in key order and in one revision."""
+    if pending.lease(number) is None:
+        raise errors.LEASE_NOT_FOUND
+    prefix = lease_id(number)
+    stop = prefix_end(prefix)
+    while True:
+        # Deleting a key detaches it from the lease, so each pass starts from the beginning.
+        keys = []
+        for attached, _ in pending.txn.scan(LEASE_KEYS, prefix, stop):
+            keys.append(attached[len(prefix) :])
+            if len(keys) == SLICE_DELETES:
+                break
+        pending.deletes += len(keys)
+        pending.delete_many(
+            [(key, ordered_key(key)) for key in keys], [prefix + key for key in keys]
+        )
+        if len(keys) < SLICE_DELETES:
+            break
+        yield
+    delete_lease(pending, number)
+
+
+def expire(pending: PendingState, numbers: list[int]) -> Job[None]:
+    """Revokes expired leases, each in its own revision. Skips leases that no longer exist."""
+    # A key has at most one lease, so the number of revisions is known in advance.
+    to_come = 0
+    for number in dict.fromkeys(numbers):
+        to_come += pending.lease(number) is not None and has_keys(pending.txn, number)
+    for at, number in enumerate(numbers, 1):
+        if pending.lease(number) is not None:
+            to_come -= has_keys(pending.txn, number)
+            pending.revisions_to_come = to_come
+            yield from revoke(pending, number)
+            pending.finish_request()
+        if at % SLICE_DELETES == 0:
+            yield
+
+
+def has_keys(txn: ReadTxn, number: int) -> bool:
+    """Returns whether any key is attached to a lease."""
+    prefix = lease_id(number)
+    found = txn.seek(LEASE_KEYS, prefix)
+    return found is not None and found[0].startswith(prefix)
+
+
+def checkpoint(pending: PendingState, request: LeaseCheckpointRequest) -> None:
+    """Records the remaining TTL of long leases for the next leader. Skips unknown leases."""
+    for item in request.checkpoints:
+        lease = pending.lease(item.ID)
+        if lease is not None:
+            _store(pending, lease._replace(remaining_s=item.remaining_TTL))
+
+
+def attached_keys(txn: ReadTxn, number: int) -> Job[list[bytes]]:
+    """Returns the keys attached to a lease, in key order."""
+    prefix = lease_id(number)
+    keys: list[bytes] = []
+    for attached, _ in txn.scan(LEASE_KEYS, prefix, prefix_end(prefix)):
+        keys.append(attached[len(prefix) :])
+        if len(keys) % SLICE_RECORDS == 0:
+            yield
+    return keys

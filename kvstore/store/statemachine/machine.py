@@ -1,0 +1,402 @@
+"""The replicated state machine, which applies committed entries to an ordered store.
+
+- The state after entry n is a function of entries 1 to n.
+- Data, revision and applied index are committed in one transaction.
+- This code reads no clock, randomness or files.
+
+Small batches may be *held*: they are applied to a transaction that stays open and take effect
+immediately, but many are committed to the store together later (`settle`). The store is brought up
+to date before it is read. After a crash, held batches are replayed from the log.
+
+Raft, pending client requests, lease deadlines and watchers are handled elsewhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Mapping
+from types import MappingProxyType
+from typing import ClassVar
+
+from kvstore.base import faults
+from kvstore.store.statemachine import membership
+from kvstore.store.statemachine.apply import ApplyBatch
+from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.compaction import Superseding, look_ahead, remove, retarget
+from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.hashing import HistoryHash, next_hash
+from kvstore.store.statemachine.key_sweep import KeySweep, is_key_sweep_cheaper, was_interrupted
+from kvstore.store.statemachine.leases import load_leases
+from kvstore.store.statemachine.limits import SWEEP_HASHED_BYTES, SWEEP_HASHED_RECORDS
+from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.meta import (
+    NEVER_COMPACTED,
+    SweepState,
+    load_state,
+    load_sweep,
+    put_member,
+    save_compaction,
+    save_state,
+    save_sweep,
+)
+from kvstore.store.statemachine.overwritten import Overwritten
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, EMPTY_STORE_BYTES
+from kvstore.store.statemachine.range_cache import RangeCache
+from kvstore.store.statemachine.ranges import CountCache
+from kvstore.store.statemachine.tables import TABLES, Version
+from kvstore.store.statemachine.view import StateView
+from kvstore.store.statemachine.write_txn import Lease, PendingState
+from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.store import Store, TableSpec, WriteTxn
+from raft.types import ConfState, Entry
+
+__all__ = ("StateMachine",)
+
+
+class StateMachine:
+    """A member's state machine, as of the last committed or held batch."""
+
+    TABLES: ClassVar[tuple[TableSpec, ...]] = TABLES
+    """The tables that the store must be opened with."""
+
+    def __init__(self, store: Store, config: StateMachineConfig | None = None) -> None:
+        """Loads the state from the store. Raises FormatError for an unknown layout."""
+        self.config = config or StateMachineConfig()
+        self._store = store
+
+        # Uncommitted batches.
+        self._open_batch: PendingState | None = None
+        self._held: WriteTxn | None = None
+        """The open transaction with the held batches."""
+        self._failure: StorageError | None = None
+        """The error that lost held batches, after which the state machine is unusable."""
+        self._versions: dict[bytes, Version] = {}
+        """A cache of the latest versions of recently written keys."""
+
+        # Counters for metrics.
+        self.puts = 0
+        self.deletes = 0
+        """The number of operations applied since startup."""
+        self.keys_change = 0
+        """The number of keys created minus the number deleted since startup."""
+        self.marks: list[tuple[int, int]] | None = None
+        """While keys are being counted, a list of (revision, `keys_change` at that revision)."""
+
+        # The state and the progress of the sweep.
+        txn = store.read()
+        try:
+            self._state = self._stored = load_state(txn)
+            self._leases = {lease.id: lease for lease in load_leases(txn)}
+            self._sweep = load_sweep(txn)
+            self._key_sweep = KeySweep(txn, self._sweep.target) if was_interrupted(txn) else None
+            """The key-order sweep in progress, if it is used instead of the one in `compaction`."""
+            self._strategy_chosen_for = NEVER_COMPACTED
+            """The last compaction for which a sweep strategy was chosen."""
+        finally:
+            txn.close()
+        self._overwritten = Overwritten(self._state.revision)
+        self._hashing: HistoryHash | None = None
+        """The hash being computed before the next sweep (see `hashing`)."""
+        self._counts = CountCache(self._state.revision)
+        self._cache = RangeCache(self._state.revision)
+        self.leases: Mapping[int, Lease] = MappingProxyType(self._leases)
+        """A live, read-only view of all leases by ID."""
+
+    # Accessors
+
+    @property
+    def revision(self) -> int:
+        """The store's revision, which starts at 1."""
+        return self._state.revision
+
+    @property
+    def compact_revision(self) -> int:
+        """The revision below which reads are rejected; -1 if there was no compaction."""
+        return self._state.compact_revision
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the last applied entry."""
+        return self._state.applied_index
+
+    @property
+    def applied_term(self) -> int:
+        """The term of the last applied entry."""
+        return self._state.applied_term
+
+    @property
+    def members(self) -> Mapping[int, Member]:
+        """The members by ID."""
+        return self._state.members
+
+    @property
+    def removed_members(self) -> frozenset[int]:
+        """The IDs of removed members, which can never be reused."""
+        return self._state.removed
+
+    @property
+    def alarms(self) -> frozenset[tuple[int, int]]:
+        """The active alarms as (member ID, AlarmType)."""
+        return self._state.alarms
+
+    @property
+    def cluster_version(self) -> str:
+        """The cluster version, such as "3.6.0"; empty until it is decided."""
+        return self._state.cluster_version
+
+    @property
+    def features(self) -> Mapping[str, str]:
+        """The enabled features. Test for one with `"name" in features`."""
+        return self._state.features
+
+    @property
+    def auth(self) -> AuthState:
+        """The users, roles and tokens. Every change produces a new object."""
+        return self._state.auth
+
+    @property
+    def clock_ms(self) -> int:
+        """The latest timestamp carried by a command, in Unix milliseconds; 0 if there was none."""
+        return self._state.journal.clock_ms
+
+    def conf_state(self) -> ConfState:
+        """Returns the membership as a Raft configuration."""
+        return membership.conf_state(self._state.members.values())
+
+    def over_quota(self, cost_bytes: int) -> bool:
+        """Returns whether a write with this estimated cost would exceed the quota (see `quota`)."""
+        quota = self.config.quota_bytes or DEFAULT_QUOTA_BYTES
+        data_bytes = max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0)
+        return quota > 0 and data_bytes + cost_bytes >= quota
+
+    def view(self) -> StateView:
+        """Pins the current state for reading. Close the view promptly."""
+        self.settle()
+        state = self._state
+        txn = self._store.read()
+        return StateView(
+            txn, state.revision, state.compact_revision, self._counts, self._cache, state.auth
+        )
+
+    # Mutations
+
+    def bootstrap(self, members: Iterable[Member], *, index: int, term: int) -> None:
+        """Initializes an empty store with the initial members, as the state after entry `index`.
+
+        All members of a new cluster do this identically, and their logs start after `index`.
+        """
+        assert self._state.applied_index == 0, "cannot bootstrap a store that is in use"
+        assert self._open_batch is None, "cannot bootstrap while a batch is open"
+        by_id = {member.id: member for member in members}
+        after = self._state._replace(members=by_id, applied_index=index, applied_term=term)
+        txn = self._store.write()
+        try:
+            for member in by_id.values():
+                put_member(txn, member.id, member)
+            save_state(txn, self._state, after)
+            txn.commit()
+        finally:
+            txn.close()
+        self._state = self._stored = after
+
+    def begin(
+        self,
+        entries: list[Entry],
+        waiting: Container[int] | None = None,
+        *,
+        long: bool = False,
+        hold: bool = False,
+    ) -> ApplyBatch:
+        """Opens a batch of the entries after the last applied one. Only one may be open at a time.
+
+        `waiting` contains the IDs of the requests whose responses are needed; None means all. A
+        `long` batch can be committed in the background.
+
+        With `hold`, committing only updates the in-memory state, and `settle` commits it to the
+        store later. The store must not be read until then. Abandoning a held batch makes the state
+        machine unusable.
+        """
+        assert self._open_batch is None, "the previous batch is still open"
+        for index, entry in enumerate(entries, self._state.applied_index + 1):
+            assert entry.index == index, f"expected entry {index}, got entry {entry.index}"
+        txn = self._held if hold else None
+        if txn is None:
+            self.settle()
+            txn = self._store.write(long=long)
+            if hold:
+                self._held = txn
+        pending = PendingState(txn, self._state, self._leases, self.config, self._versions)
+        self._open_batch = pending
+        return ApplyBatch(pending, entries, waiting, self)
+
+    @property
+    def holds(self) -> bool:
+        """Whether there are held batches for `settle` to commit."""
+        return self._held is not None
+
+    def settle(self) -> None:
+        """Commits the held batches. After raising StoreFullError or StoreFailedError once, it
+        always raises."""
+        if self._failure is not None:
+            raise self._failure
+        txn = self._held
+        if txn is None:
+            return
+        assert self._open_batch is None, "a batch is only partly applied"
+        self._held = None
+        try:
+            save_state(txn, self._stored, self._state)
+            txn.commit()
+        except StorageError as error:
+            self._failure = error
+            raise
+        finally:
+            txn.close()
+        self._stored = self._state
+
+    def prepare_commit(self, pending: PendingState) -> bool:
+        """Writes the new state for a batch. Returns False if there is nothing to commit now."""
+        if pending.applied[0] == self._state.applied_index or pending.txn is self._held:
+            return False
+        save_state(pending.txn, self._state, pending.final_state())
+        return True
+
+    def drop(self, pending: PendingState) -> None:
+        """Discards an abandoned batch."""
+        if self._open_batch is pending:
+            self._open_batch = None
+            self._versions.clear()
+            pending.txn.close()
+            if pending.txn is self._held:
+                self._held = None
+                self._failure = StorageError(
+                    "a batch failed, and earlier uncommitted batches were lost with it"
+                )
+
+    def adopt(self, pending: PendingState) -> None:
+        """Makes a committed or held batch the current state."""
+        assert self._open_batch is pending, "committed a batch that is not open"
+        self._open_batch = None
+        after = pending.final_state()
+        if pending.keys_change != pending.puts:
+            # Some puts superseded an earlier version, or keys were deleted.
+            self._overwritten.add(self._state.revision + 1, after.revision)
+        self._state = after
+        if pending.txn is not self._held:
+            pending.txn.close()
+            self._stored = after
+        self.puts += pending.puts
+        self.deletes += pending.deletes
+        self.keys_change += pending.keys_change
+        if self.marks is not None:
+            self.marks.append((after.revision, self.keys_change))
+        changes = None if pending.overflowed else pending.changes
+        self._cache.committed(changes, after.revision)
+        self._counts.live.committed(changes, after.revision)
+        for number, lease in pending.lease_overlay.items():
+            if lease is None:
+                self._leases.pop(number, None)
+            else:
+                self._leases[number] = lease
+
+    @property
+    def swept(self) -> bool:
+        """Whether all versions made unreadable by the last compaction have been deleted."""
+        return not self._sweeping and self._sweep.target == self._state.compact_revision
+
+    @property
+    def _sweeping(self) -> bool:
+        return not self._sweep.done or self._key_sweep is not None
+
+    def sweep(self, max_revisions: int = 500) -> bool:
+        """Deletes some compacted versions in a separate transaction. Returns True when done.
+
+        Does nothing while a batch is open. Progress is persisted only along with deletions, because
+        rescanning is harmless.
+        """
+        if self.swept:
+            return True
+        if self._open_batch is not None:
+            return False
+        if self._sweep.target != self._state.compact_revision and not self._retarget_sweep():
+            return False
+
+        # Find versions to delete, using the cheaper strategy for this compaction.
+        view = self._store.read()
+        try:
+            if self._key_sweep is None and self._strategy_chosen_for != self._sweep.target:
+                self._strategy_chosen_for = self._sweep.target
+                if is_key_sweep_cheaper(view, self._sweep, self._overwritten):
+                    self._key_sweep = KeySweep(view, self._sweep.target)
+            key_sweep = self._key_sweep
+            if key_sweep is None:
+                work, progress = look_ahead(view, self._sweep, self._overwritten, max_revisions)
+            else:
+                work, progress = [], self._sweep
+                if not key_sweep.scan(view, max_revisions):
+                    return False
+        finally:
+            view.close()
+
+        # Progress alone does not justify a transaction.
+        if work or progress.done or key_sweep is not None:
+            progress = self._remove(work, progress, key_sweep, max_revisions)
+        self._sweep = progress
+        return self.swept
+
+    def _retarget_sweep(self) -> bool:
+        """Retargets the sweep at a newer compaction. Returns False if that needs more slices.
+
+        If a hash was requested for that revision, it is computed first, after the current sweep.
+        """
+        if self._stored.compact_revision < self._state.compact_revision:
+            self.settle()
+        view = self._store.read()
+        try:
+            hashing = self._hashing or next_hash(view, self._sweep)
+            if hashing is None:
+                self._sweep = retarget(self._sweep, self._state.compact_revision)
+                return True
+            if self._sweeping:
+                return True
+            self._hashing = hashing
+            if not hashing.step(view, SWEEP_HASHED_RECORDS, SWEEP_HASHED_BYTES):
+                return False
+        finally:
+            view.close()
+        self._write(lambda txn: save_compaction(txn, hashing.result()))
+        self._hashing = None
+        self._sweep = retarget(self._sweep, hashing.revision)
+        return True
+
+    def _remove(
+        self,
+        work: list[Superseding],
+        progress: SweepState,
+        key_sweep: KeySweep | None,
+        max_revisions: int,
+    ) -> SweepState:
+        """Deletes the versions that the sweep found and persists its progress."""
+
+        def change(txn: WriteTxn) -> None:
+            nonlocal progress
+            if key_sweep is None:
+                remove(txn, work, progress.target)
+            elif key_sweep.remove(txn, max_revisions):
+                progress = SweepState(progress.target, key_sweep.target, 0)
+                self._key_sweep = None
+            save_sweep(txn, progress)
+            faults.point("sweep.before_commit")
+
+        self._write(change)
+        faults.point("sweep.after_commit")
+        return progress
+
+    def _write(self, change: Callable[[WriteTxn], None]) -> None:
+        """Commits a store update that does not affect the logical state."""
+        self.settle()
+        txn = self._store.write()
+        try:
+            change(txn)
+            txn.commit()
+        finally:
+            txn.close()

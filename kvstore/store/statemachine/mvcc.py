@@ -1,0 +1,154 @@
+"""MVCC lookups: the latest version at a revision, of one key or of each key in a range.
+
+All functions read from one transaction, either a pinned view or the open write transaction, which
+sees its own writes. The caller must have checked that the revision is neither compacted nor in the
+future.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvstore.store.statemachine.limits import STALE_RUN
+from kvstore.store.statemachine.tables import (
+    AFTER_ALL_STAMPS,
+    KEYS,
+    REVISIONS,
+    STAMP_BYTES,
+    Version,
+    floor_of,
+    ordered_key,
+    read_version,
+    stamp_of,
+)
+from kvstore.store.storage.errors import StoreCorruptError
+from kvstore.store.storage.store import ReadTxn
+
+__all__ = (
+    "LiveVersion",
+    "ScanStep",
+    "fetch",
+    "missing_revision_error",
+    "newest",
+    "newest_any",
+    "stored",
+    "walk",
+)
+
+LiveVersion = tuple[bytes, bytes]
+"""A live version: its key and record in `keys`."""
+
+
+class ScanStep(NamedTuple):
+    """The result of one scan step, and where to resume (None at the end of the range)."""
+
+    found: list[LiveVersion]
+    resume: bytes | None
+
+
+def newest_any(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version | None:
+    """Returns the latest version of `key` at `revision`, even a tombstone; None if there is
+    none."""
+    ordered = ordered_key(key)
+    found = txn.seek(KEYS, ordered if revision is None else ordered + floor_of(revision))
+    if found is None or len(found[0]) != len(ordered) + STAMP_BYTES:
+        return None
+    return read_version(found[0], found[1]) if found[0].startswith(ordered) else None
+
+
+def newest(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version | None:
+    """Returns the live version of `key` at `revision`, or None if the key does not exist there."""
+    version = newest_any(txn, key, revision)
+    return version if version is not None and version.version else None
+
+
+def walk(
+    txn: ReadTxn,
+    start: bytes,
+    stop: bytes | None,
+    *,
+    floor: bytes,
+    want: int | None,
+    records: int,
+) -> ScanStep:
+    """Scans one step of `keys` and returns the live version of each key, in key order.
+
+    `floor` is `floor_of` the revision to read. The step ends after `want` live versions (unlimited
+    if None), after about `records` version records, or at `stop`.
+    """
+    found: list[LiveVersion] = []
+    position: bytes | None = start
+    left = records
+    while position is not None:
+        position, left = _scan_run(txn, (position, stop), floor, found, (want, left))
+        if left <= 0 or (want is not None and len(found) >= want):
+            break
+    return ScanStep(found, position)
+
+
+def _scan_run(
+    txn: ReadTxn,
+    span: tuple[bytes, bytes | None],
+    floor: bytes,
+    found: list[LiveVersion],
+    bounds: tuple[int | None, int],
+) -> tuple[bytes | None, int]:
+    """Runs one cursor scan until it reaches a limit or a long run of invisible versions.
+
+    Appends to `found`. Returns where to resume (None at the end) and the remaining record budget.
+    """
+    want = -1 if bounds[0] is None else bounds[0]
+    left = bounds[1]
+    seen = b""
+    stale = 0
+    for item in txn.scan(KEYS, span[0], span[1]):
+        record_key, record = item
+        left -= 1
+        ordered = record_key[:-STAMP_BYTES]
+        if ordered != seen:
+            if record_key[-STAMP_BYTES:] >= floor:
+                # The key's latest version at the revision. It is live unless it is a tombstone.
+                seen = ordered
+                stale = 0
+                if record:
+                    found.append(item)
+                if left > 0 and len(found) != want:
+                    continue
+                return ordered + AFTER_ALL_STAMPS, left
+            # This version is newer than the revision being read.
+            resume = ordered + floor
+        else:
+            # This version is superseded.
+            resume = ordered + AFTER_ALL_STAMPS
+        stale += 1
+        if stale >= STALE_RUN or left <= 0:
+            return resume, left
+    return None, left
+
+
+def fetch(txn: ReadTxn, found: list[LiveVersion]) -> list[bytes]:
+    """Returns the encoded KeyValues of live versions, in the same order."""
+    keys = [stamp_of(record_key[-STAMP_BYTES:]) for record_key, _ in found]
+    pairs = txn.get_many(REVISIONS, keys)
+    if None in pairs:
+        raise missing_revision_error(keys[pairs.index(None)])
+    return pairs  # type: ignore[return-value]
+
+
+def stored(txn: ReadTxn, version: Version) -> bytes:
+    """Returns the encoded KeyValue of a live version."""
+    pair = txn.get(REVISIONS, version.key)
+    if pair is None:
+        raise missing_revision_error(version.key)
+    return pair
+
+
+def missing_revision_error(revision: bytes) -> StoreCorruptError:
+    """Returns the error for a version record that points to a missing revision.
+
+    Both are written in one transaction, and a version never outlives its revision. The engine must
+    therefore have lost the record, which is corruption that checksums cannot detect.
+    """
+    return StoreCorruptError(
+        "of this member", f"table {REVISIONS}", f"revision {revision.hex()} (hex) is missing"
+    )

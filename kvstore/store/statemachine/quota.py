@@ -1,0 +1,75 @@
+"""Estimates how much a write adds to the store before it is proposed, as etcd does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvstore.store.statemachine.command import BatchAction, BatchItem, CommandKind, read_batch
+
+__all__ = (
+    "DEFAULT_QUOTA_BYTES",
+    "EMPTY_STORE_BYTES",
+    "LEASE_GRANT_COST_BYTES",
+    "batch_cost",
+    "cost_bytes",
+    "put_cost",
+    "reserve_bytes",
+    "txn_cost",
+)
+
+DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
+EMPTY_STORE_BYTES: Final = 64 * 1024
+"""The approximate size of an empty store file, which is excluded from the quota."""
+PUT_OVERHEAD_BYTES: Final = 256
+LEASE_GRANT_COST_BYTES: Final = 64
+RESERVE_BYTES_MIN: Final = 16 * 1024**2
+
+
+def reserve_bytes(quota_bytes: int) -> int:
+    """Returns how far health updates may exceed a quota (0: default). LMDB's map is far larger."""
+    return max((quota_bytes or DEFAULT_QUOTA_BYTES) // 10, RESERVE_BYTES_MIN)
+
+
+def put_cost(request: PutRequest) -> int:
+    """Returns the estimated cost of a put in bytes."""
+    return PUT_OVERHEAD_BYTES + len(request.key) + len(request.value)
+
+
+def txn_cost(request: TxnRequest) -> int:
+    """Returns the cost of a transaction's larger branch, which is 0 only if it has no puts."""
+    return max(_ops_cost(request.success), _ops_cost(request.failure))
+
+
+def batch_cost(items: Iterable[BatchItem]) -> int:
+    """Returns the cost of a batch, which is 0 only if it contains nothing but deletions."""
+    cost = 0
+    for item in items:
+        if item.action != BatchAction.DELETE:
+            cost += PUT_OVERHEAD_BYTES + len(item.key) + len(item.value)
+            if item.action == BatchAction.PUT_NEW_LEASE:
+                cost += LEASE_GRANT_COST_BYTES
+    return cost
+
+
+def _ops_cost(ops: Iterable[RequestOp]) -> int:
+    cost = 0
+    for op in ops:
+        kind = op.WhichOneof("request")
+        if kind == "request_put":
+            cost += put_cost(op.request_put)
+        elif kind == "request_txn":
+            cost += txn_cost(op.request_txn)
+    return cost
+
+
+def cost_bytes(kind: CommandKind, payload: bytes) -> int:
+    """Returns the cost of a command; 0 for commands that are allowed over quota."""
+    if kind == CommandKind.PUT:
+        return put_cost(PutRequest.FromString(payload))
+    if kind == CommandKind.TXN:
+        return txn_cost(TxnRequest.FromString(payload))
+    if kind == CommandKind.BATCH:
+        return batch_cost(read_batch(payload)[2])
+    return LEASE_GRANT_COST_BYTES if kind == CommandKind.LEASE_GRANT else 0

@@ -1,0 +1,345 @@
+"""Executes transactions: compares, then validation, then the operations of the chosen path.
+
+The order matches etcd's. All compares on the path, including nested ones, are evaluated against the
+state before the transaction. Then the path's puts are validated (the key for ignore_*, and the
+lease), followed by its ranges (the revision). Writes happen only after that, so a failed
+transaction changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import repeat
+from typing import Final, NamedTuple, TypeVar
+
+from kvstore import errors
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import (
+    Compare,
+    DeleteRangeRequest,
+    PutRequest,
+    RequestOp,
+    TxnRequest,
+)
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.limits import SLICE_OPERATIONS, SLICE_VALUES
+from kvstore.store.statemachine.mvcc import fetch, newest, stored
+from kvstore.store.statemachine.ranges import RangeReader, select
+from kvstore.store.statemachine.tables import Version, range_bounds, read_version, revision_key
+from kvstore.store.statemachine.wire import bytes_field, int_field, varint
+from kvstore.store.statemachine.write_txn import PendingState
+
+__all__ = ("TxnPath", "choose_path", "delete_range", "put", "read_txn", "write_txn")
+
+_HEADER: Final = 1
+_PREV_KV: Final = b"\x12"
+_PREV_KVS: Final = b"\x1a"
+_DELETED_FIELD: Final = 2
+_SUCCEEDED: Final = b"\x10\x01"
+_RESPONSES_FIELD: Final = 3
+_REVISION_FIELD: Final = 3
+_PUT_FIELD: Final = 2
+_OP_FIELD: Final = {
+    "request_range": 1,
+    "request_put": _PUT_FIELD,
+    "request_delete_range": 3,
+    "request_txn": 4,
+}
+_ABSENT: Final = Version(revision_key(0, 0), 0, 0, 0)
+_Operand = TypeVar("_Operand", int, bytes)
+
+
+class TxnPath(NamedTuple):
+    """The branch that a transaction takes, and the paths of its nested transactions."""
+
+    succeeded: bool
+    ops: Sequence[RequestOp]
+    nested: list[TxnPath]
+    """One path for each nested transaction in `ops`, in order."""
+
+
+class _SliceBudget:
+    """An operation budget per slice. Nested transactions can have tens of thousands of
+    operations."""
+
+    __slots__ = ("_left",)
+
+    def __init__(self) -> None:
+        self._left = SLICE_OPERATIONS
+
+    def full(self) -> bool:
+        """Counts one operation and returns whether it is time to yield."""
+        self._left -= 1
+        if self._left:
+            return False
+        self._left = SLICE_OPERATIONS
+        return True
+
+
+def choose_path(
+    reader: RangeReader,
+    request: TxnRequest,
+    budget: _SliceBudget,
+    compare_result: bool | None = None,
+) -> Job[TxnPath]:
+    """Evaluates all compares on the path against the state of `reader`.
+
+    `compare_result` is the result of the outermost compares, if it is already known.
+    """
+    succeeded = compare_result is not False
+    for compare in request.compare if compare_result is None else ():
+        if budget.full():
+            yield
+        holds = yield from _holds(reader, compare)
+        if not holds:
+            succeeded = False
+            break
+    ops = request.success if succeeded else request.failure
+    nested = []
+    for op in ops:
+        if budget.full():
+            yield
+        if op.WhichOneof("request") == "request_txn":
+            path = yield from choose_path(reader, op.request_txn, budget)
+            nested.append(path)
+    return TxnPath(succeeded, ops, nested)
+
+
+def _holds(reader: RangeReader, compare: Compare) -> Job[bool]:
+    """Evaluates one compare against every key in its range, or against an absent key if none."""
+    txn, revision = reader.txn, reader.revision
+    by_value = compare.target == Compare.VALUE
+    if not compare.range_end:
+        version = newest(txn, compare.key, revision)
+        if version is None:
+            return _absent_holds(compare)
+        return _version_holds(compare, version, _value(stored(txn, version)) if by_value else b"")
+    found, _ = yield from select(txn, range_bounds(compare.key, compare.range_end), revision, None)
+    if not found:
+        return _absent_holds(compare)
+    for at in range(0, len(found), SLICE_VALUES):
+        if at:
+            yield
+        batch = found[at : at + SLICE_VALUES]
+        values = map(_value, fetch(txn, batch)) if by_value else repeat(b"")
+        for item, value in zip(batch, values, strict=False):
+            if not _version_holds(compare, read_version(*item), value):
+                return False
+    return True
+
+
+def _value(kv: bytes) -> bytes:
+    value: bytes = KeyValue.FromString(kv).value
+    return value
+
+
+def _absent_holds(compare: Compare) -> bool:
+    # A value compare fails for a missing key, which on the wire is the same as an empty value.
+    return compare.target != Compare.VALUE and _version_holds(compare, _ABSENT, b"")
+
+
+def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
+    """Evaluates one compare for one key. An unset operand is zero or empty."""
+    match compare.target:
+        case Compare.VALUE:
+            return _compares(compare.result, value, compare.value)
+        case Compare.VERSION:
+            return _compares(compare.result, version.version, compare.version)
+        case Compare.CREATE:
+            return _compares(compare.result, version.create, compare.create_revision)
+        case Compare.MOD:
+            return _compares(compare.result, version.main, compare.mod_revision)
+        case Compare.LEASE:
+            return _compares(compare.result, version.lease, compare.lease)
+        case _:
+            # etcd treats an unknown target as equal.
+            return _compares(compare.result, 0, 0)
+
+
+def _compares(result: int, actual: _Operand, expected: _Operand) -> bool:
+    match result:
+        case Compare.EQUAL:
+            return actual == expected
+        case Compare.NOT_EQUAL:
+            return actual != expected
+        case Compare.GREATER:
+            return actual > expected
+        case Compare.LESS:
+            return actual < expected
+        case _:
+            # etcd treats an unknown result operator as true.
+            return True
+
+
+def _ops_on(path: TxnPath) -> Iterator[RequestOp]:
+    """Yields every operation on a path, with nested transactions flattened."""
+    nested = iter(path.nested)
+    for op in path.ops:
+        if op.WhichOneof("request") == "request_txn":
+            yield from _ops_on(next(nested))
+        else:
+            yield op
+
+
+def _check_puts(pending: PendingState, path: TxnPath, budget: _SliceBudget) -> Job[None]:
+    for op in _ops_on(path):
+        if budget.full():
+            yield
+        if op.WhichOneof("request") == "request_put":
+            _check_put(pending, op.request_put)
+
+
+def _check_put(pending: PendingState, request: PutRequest) -> None:
+    if (request.ignore_value or request.ignore_lease) and pending.newest(request.key) is None:
+        raise errors.KEY_NOT_FOUND
+    if request.lease and pending.lease(request.lease) is None:
+        raise errors.LEASE_NOT_FOUND
+
+
+def _check_ranges(reader: RangeReader, path: TxnPath, budget: _SliceBudget) -> Job[None]:
+    for op in _ops_on(path):
+        if budget.full():
+            yield
+        if op.WhichOneof("request") == "request_range":
+            revision = op.request_range.revision
+            if revision > reader.revision:
+                raise errors.FUTURE_REVISION
+            # As in etcd, a negative revision is checked too, although a standalone range treats it
+            # as the latest.
+            if revision and revision < reader.compact_revision:
+                raise errors.COMPACTED
+
+
+def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
+    """Applies a transaction and returns its TxnResponse without the header.
+
+    Most transactions compare a few keys and put one. Those take a fast path without a job.
+    """
+    compare_result = _compare_fast(pending, request)
+    if compare_result is None:
+        return _write_txn(pending, request, None)
+    ops = request.success if compare_result else request.failure
+    if len(ops) != 1 or not ops[0].HasField("request_put"):
+        return _write_txn(pending, request, compare_result)
+    request_put = ops[0].request_put
+    _check_put(pending, request_put)
+    body = put(pending, request_put, pending.newest(request_put.key))
+    if not pending.needs_response:
+        return b""
+    response = _response(_PUT_FIELD, _nested_header(pending.reading_revision) + body)
+    return _SUCCEEDED + response if compare_result else response
+
+
+def _compare_fast(pending: PendingState, request: TxnRequest) -> bool | None:
+    """Evaluates the compares without yielding. Returns None if there are too many or any ranges."""
+    compares = request.compare
+    if len(compares) > SLICE_OPERATIONS:
+        return None
+    holds = True
+    for compare in compares:
+        if compare.range_end:
+            return None
+        if holds:
+            version = pending.newest(compare.key)
+            if version is None:
+                holds = _absent_holds(compare)
+            else:
+                by_value = compare.target == Compare.VALUE
+                value = _value(pending.stored(version)) if by_value else b""
+                holds = _version_holds(compare, version, value)
+    return holds
+
+
+def _write_txn(
+    pending: PendingState, request: TxnRequest, compare_result: bool | None
+) -> Job[bytes]:
+    reader = pending.reader()
+    budget = _SliceBudget()
+    path = yield from choose_path(reader, request, budget, compare_result)
+    yield from _check_puts(pending, path, budget)
+    yield from _check_ranges(reader, path, budget)
+    return (yield from _execute(pending, path, budget))
+
+
+def read_txn(reader: RangeReader, request: TxnRequest) -> Job[bytes]:
+    """Executes a read-only transaction and returns its TxnResponse without the header."""
+    budget = _SliceBudget()
+    path = yield from choose_path(reader, request, budget)
+    yield from _check_ranges(reader, path, budget)
+    parts = [_SUCCEEDED if path.succeeded else b""]
+    for op in path.ops:
+        assert op.WhichOneof("request") == "request_range", "write in a read-only transaction"
+        result = yield from reader.range(op.request_range)
+        parts.append(_response(1, _nested_header(reader.revision) + result.body))
+    return b"".join(parts)
+
+
+def _execute(pending: PendingState, path: TxnPath, budget: _SliceBudget) -> Job[bytes]:
+    needs_response = pending.needs_response
+    parts = [_SUCCEEDED if path.succeeded else b""]
+    nested = iter(path.nested)
+    for op in path.ops:
+        if budget.full():
+            yield
+        kind = op.WhichOneof("request")
+        header = b""
+        body = b""
+        if kind == "request_range":
+            if needs_response:
+                reader = pending.reader()
+                result = yield from reader.range(op.request_range)
+                body = result.body
+        elif kind == "request_put":
+            body = put(pending, op.request_put, pending.newest(op.request_put.key))
+        elif kind == "request_delete_range":
+            body = yield from delete_range(pending, op.request_delete_range)
+        elif kind == "request_txn":
+            body = yield from _execute(pending, next(nested), budget)
+            header = _EMPTY_HEADER
+        if needs_response:
+            header = header or _nested_header(pending.reading_revision)
+            parts.append(_response(_OP_FIELD[kind], header + body) if kind else _NO_RESPONSE)
+    return b"".join(parts) if needs_response else b""
+
+
+_EMPTY_HEADER: Final = bytes_field(_HEADER, b"")
+"""etcd gives the response of a nested transaction an empty header."""
+_NO_RESPONSE: Final = bytes_field(_RESPONSES_FIELD, b"")
+
+
+def _nested_header(revision: int) -> bytes:
+    return bytes_field(_HEADER, int_field(_REVISION_FIELD, revision))
+
+
+def _response(field: int, body: bytes) -> bytes:
+    return bytes_field(_RESPONSES_FIELD, bytes_field(field, body))
+
+
+def put(pending: PendingState, request: PutRequest, before: Version | None) -> bytes:
+    """Applies a validated put and returns its PutResponse without the header.
+
+    `before` is the key's live version.
+    """
+    value = request.value
+    lease = request.lease
+    body = b""
+    if before is not None:
+        if request.ignore_value:
+            value = KeyValue.FromString(pending.stored(before)).value
+        if request.ignore_lease:
+            lease = before.lease
+        if request.prev_kv and pending.needs_response:
+            kv = pending.stored(before)
+            body = b"".join((_PREV_KV, varint(len(kv)), kv))
+    pending.put(request.key, value, lease, before)
+    return body
+
+
+def delete_range(pending: PendingState, request: DeleteRangeRequest) -> Job[bytes]:
+    """Deletes a range and returns the DeleteRangeResponse without its header."""
+    previous: list[bytes] | None = [] if request.prev_kv and pending.needs_response else None
+    deleted = yield from pending.delete_range(request.key, request.range_end, previous)
+    parts = [int_field(_DELETED_FIELD, deleted)]
+    for kv in previous or ():
+        parts += (_PREV_KVS, varint(len(kv)), kv)
+    return b"".join(parts)

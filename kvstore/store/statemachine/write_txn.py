@@ -1,0 +1,388 @@
+"""The pending state of a batch being applied: the open write transaction and its effects.
+
+- Nothing is visible before the commit.
+- A request uses one main revision if it changes at least one key, and none otherwise. Its changes
+  are numbered 0, 1, 2, … in execution order.
+- A key is attached to at most one lease, the one specified by its latest put.
+- Memory use does not grow with the number of keys that a request changes. Beyond CHANGES_MAX,
+  changes are not listed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import NamedTuple
+
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.state import EMPTY as NO_USERS
+from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.journal import EMPTY, ChangeCause, Journal, JournalExtent
+from kvstore.store.statemachine.limits import (
+    CHANGES_MAX,
+    SLICE_DELETES,
+    VERSION_CACHE_ENTRIES,
+    VERSION_KEY_BYTES,
+)
+from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.mvcc import fetch, newest, stored, walk
+from kvstore.store.statemachine.ranges import RangeReader
+from kvstore.store.statemachine.results import DELETE, PUT, Change, Login, new_change
+from kvstore.store.statemachine.tables import (
+    KEYS,
+    LEASE_KEYS,
+    REVISIONS,
+    STAMP_BYTES,
+    TOMBSTONE_MARK,
+    Version,
+    floor_of,
+    key_of,
+    lease_bytes,
+    lease_id,
+    ordered_key,
+    range_bounds,
+    revision_key,
+    stamp_of,
+    version_record,
+)
+from kvstore.store.statemachine.wire import pair, tombstone, tombstone_event
+from kvstore.store.storage.store import WriteTxn
+
+__all__ = ("PendingState", "Lease", "AppliedState")
+
+
+class Lease(NamedTuple):
+    """The replicated part of a lease. Only the leader tracks its deadline."""
+
+    id: int
+    ttl_s: int
+    """The granted TTL."""
+    remaining_s: int = 0
+    """The remaining time at the last checkpoint; 0 if there was none since the last renewal."""
+
+
+class AppliedState(NamedTuple):
+    """All state except keys, at an applied entry. The mappings are never modified in place."""
+
+    revision: int
+    compact_revision: int
+    applied_index: int
+    applied_term: int
+    cluster_version: str
+    members: Mapping[int, Member]
+    removed: frozenset[int]
+    alarms: frozenset[tuple[int, int]]
+    """The active alarms as (member ID, alarm type)."""
+    journal: JournalExtent = EMPTY
+    features: Mapping[str, str] = MappingProxyType({})
+    """The enabled features, each with the first version that supports it (see `features`)."""
+    auth: AuthState = NO_USERS
+    """The users, roles and tokens."""
+
+
+class PendingState:
+    """The working state of one batch. Handlers modify it, and the batch commits it."""
+
+    __slots__ = (
+        "_committed_leases",
+        "_journaled",
+        "_versions",
+        "applied",
+        "auth_enabled",
+        "changes",
+        "compact_revision",
+        "config",
+        "deletes",
+        "granted",
+        "journal",
+        "keys_change",
+        "lease_overlay",
+        "logins",
+        "needs_response",
+        "overflowed",
+        "permissions",
+        "puts",
+        "revision",
+        "revisions_to_come",
+        "revoked",
+        "state",
+        "sub",
+        "term",
+        "txn",
+    )
+
+    def __init__(
+        self,
+        txn: WriteTxn,
+        state: AppliedState,
+        leases: Mapping[int, Lease],
+        config: StateMachineConfig,
+        versions: dict[bytes, Version],
+    ) -> None:
+        """Starts from `state`. `versions` is a cache shared across batches.
+
+        Looking up a key's version costs more than writing the next one.
+        """
+        self.txn = txn
+        self._versions = versions
+        self.config = config
+
+        # The current entry.
+        self.term = 0
+        """The term of the current entry."""
+        self.needs_response = True
+        """Whether a local client is waiting for the current entry's response. If not, reads needed
+        only for the response are skipped."""
+
+        # The state, including this batch's changes so far.
+        self.state = state
+        """The state at the start of the batch. Handlers replace its members, alarms and version."""
+        self.auth_enabled = state.auth.enabled
+        """Whether authentication is enabled."""
+        self.permissions: UserPermissions | None = None
+        """The permissions of the current entry's principal; None for full access."""
+        self.logins: list[Login] = []
+        self.applied = (state.applied_index, state.applied_term)
+        self.revision = state.revision
+        self.compact_revision = state.compact_revision
+        self.sub = 0
+        """The number of changes that the current request has made so far."""
+        self.revisions_to_come = 0
+        """The number of further revisions that the current entry is certain to use after this
+        one."""
+
+        # Outputs that are read after the commit.
+        self.changes: list[Change] = []
+        """All changes of the batch; empty once it has `overflowed`."""
+        self.overflowed = False
+        """Whether there were more than CHANGES_MAX changes."""
+        self.puts = 0
+        self.deletes = 0
+        """The number of operations, even those that matched nothing, plus keys deleted with their
+        lease."""
+        self.keys_change = 0
+        """The number of keys created minus the number deleted."""
+
+        # Leases and the journal.
+        self._committed_leases = leases
+        self.lease_overlay: dict[int, Lease | None] = {}
+        """The leases that this batch granted, checkpointed or revoked (None)."""
+        self.granted: dict[int, Lease] = {}
+        self.revoked: list[int] = []
+        self.journal = Journal(txn, state.journal, config)
+        self._journaled = config.journal_prefix
+
+    @property
+    def reading_revision(self) -> int:
+        """The revision that reads within the current request see."""
+        return self.revision + 1 if self.sub else self.revision
+
+    def reader(self) -> RangeReader:
+        """Returns a reader that sees the current request's own changes."""
+        return RangeReader(self.txn, self.reading_revision, self.compact_revision)
+
+    def finish_request(self) -> None:
+        """Finishes a request. If it changed any keys, the revision advances."""
+        if self.sub:
+            self.revision += 1
+            self.sub = 0
+
+    def finish_entry(self, index: int, term: int) -> None:
+        """Marks an entry as applied."""
+        self.finish_request()
+        self.revisions_to_come = 0
+        self.journal.cause = ChangeCause.CLIENT
+        self.applied = (index, term)
+
+    def final_state(self) -> AppliedState:
+        """Returns the state after the batch is committed."""
+        state = self.state
+        return AppliedState(
+            self.revision,
+            self.compact_revision,
+            *self.applied,
+            state.cluster_version,
+            state.members,
+            state.removed,
+            state.alarms,
+            self.journal.extent,
+            state.features,
+            state.auth,
+        )
+
+    # Leases
+
+    def lease(self, number: int) -> Lease | None:
+        """Returns a lease, taking this batch's changes into account, or None."""
+        if number in self.lease_overlay:
+            return self.lease_overlay[number]
+        return self._committed_leases.get(number)
+
+    # Keys
+
+    def newest(self, key: bytes) -> Version | None:
+        """Returns the live version of `key`, including the current request's changes."""
+        version = self._versions.get(key)
+        return newest(self.txn, key) if version is None else version
+
+    def stored(self, version: Version) -> bytes:
+        """Returns the encoded KeyValue of a live version."""
+        return stored(self.txn, version)
+
+    def put(self, key: bytes, value: bytes, lease: int, before: Version | None) -> None:
+        """Writes a key. `before` must be `newest(key)`, and `lease` must exist or be 0."""
+        main = self.revision + 1
+        sub = self.sub
+        if before is None:
+            create, version, old_lease = main, 1, 0
+            self.keys_change += 1
+        else:
+            create, version, old_lease = before.create, before.version + 1, before.lease
+        kv = pair(key, value, create=create, mod=main, version=version, lease=lease)
+
+        # Append the KeyValue to the history and add its version to the key index.
+        txn = self.txn
+        at = revision_key(main, sub)
+        self.puts += 1
+        txn.put(REVISIONS, at, kv)
+        txn.put(KEYS, ordered_key(key) + stamp_of(at), version_record(create, version, lease))
+        if lease != old_lease:
+            if old_lease:
+                txn.delete(LEASE_KEYS, lease_id(old_lease) + key)
+            if lease:
+                txn.put(LEASE_KEYS, lease_id(lease) + key, b"")
+
+        # Update the version cache, the journal and the events for watchers.
+        if len(key) <= VERSION_KEY_BYTES:
+            if len(self._versions) >= VERSION_CACHE_ENTRIES:
+                self._versions.clear()
+            self._versions[key] = Version(at, create, version, lease)
+        self.sub = sub + 1
+        if key.startswith(self._journaled):
+            self.journal.append(main, sub, PUT, key, value)
+        if self._should_list(1):
+            self.changes.append(new_change((main, sub, PUT, key, kv, version == 1, lease)))
+
+    def delete(self, key: bytes, lease: int) -> None:
+        """Deletes an existing key that is attached to `lease` (0 for none)."""
+        main = self.revision + 1
+        sub = self.sub
+        at = revision_key(main, sub)
+        txn = self.txn
+        if key.startswith(self._journaled):
+            self.journal.append(main, sub, DELETE, key, self._last_value(key))
+        self.keys_change -= 1
+        txn.put(REVISIONS, at + TOMBSTONE_MARK, tombstone(key))
+        txn.put(KEYS, ordered_key(key) + stamp_of(at), b"")
+        self._versions.pop(key, None)
+        if lease:
+            txn.delete(LEASE_KEYS, lease_id(lease) + key)
+        self.sub = sub + 1
+        if self._should_list(1):
+            event = tombstone_event(key, main)
+            self.changes.append(Change(main, sub, DELETE, key, event, False, 0))
+
+    def delete_many(self, victims: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]) -> None:
+        """Deletes many keys, given as (key, ordered key) pairs in key order.
+
+        `leases` are their records in LEASE_KEYS.
+        """
+        # Working table by table is cheaper than key by key.
+        main = self.revision + 1
+        first = self.sub
+        stamps = [revision_key(main, sub) for sub in range(first, first + len(victims))]
+        self.keys_change -= len(victims)
+        txn = self.txn
+        journaled = self._journaled
+        for sub, (key, _) in enumerate(victims, first):
+            if key.startswith(journaled):
+                self.journal.append(main, sub, DELETE, key, self._last_value(key))
+        txn.put_many(
+            REVISIONS,
+            [
+                (at + TOMBSTONE_MARK, tombstone(key))
+                for at, (key, _) in zip(stamps, victims, strict=True)
+            ],
+        )
+        txn.put_many(
+            KEYS,
+            [
+                (ordered + stamp_of(at), b"")
+                for at, (_, ordered) in zip(stamps, victims, strict=True)
+            ],
+        )
+        if self._versions:
+            for key, _ in victims:
+                self._versions.pop(key, None)
+        for attached in leases:
+            txn.delete(LEASE_KEYS, attached)
+        self.sub = first + len(victims)
+        if self._should_list(len(victims)):
+            self.changes += [
+                Change(main, sub, DELETE, key, tombstone_event(key, main), False, 0)
+                for sub, (key, _) in enumerate(victims, first)
+            ]
+
+    def _last_value(self, key: bytes) -> bytes:
+        """Returns the value of a live key that is about to be deleted, for the journal."""
+        version = self.newest(key)
+        assert version is not None, "deleting a key that does not exist"
+        value: bytes = KeyValue.FromString(self.stored(version)).value
+        return value
+
+    def _should_list(self, count: int) -> bool:
+        """Returns whether to list `count` more changes. Discards the list if it would overflow."""
+        if not self.overflowed and len(self.changes) + count > CHANGES_MAX:
+            self.overflowed = True
+            self.changes.clear()
+        return not self.overflowed
+
+    def delete_range(self, key: bytes, range_end: bytes, previous: list[bytes] | None) -> Job[int]:
+        """Deletes all keys in a range and returns their number.
+
+        If `previous` is given, their encoded KeyValues are appended to it.
+        """
+        # A single key needs no scan.
+        self.deletes += 1
+        if not range_end:
+            before = self.newest(key)
+            if before is None:
+                return 0
+            if previous is not None:
+                previous.append(self.stored(before))
+            self.delete(key, before.lease)
+            return 1
+
+        # Scan and delete a range in slices.
+        start, stop = range_bounds(key, range_end)
+        floor = floor_of(self.revision + 1)
+        position: bytes | None = start
+        deleted = 0
+        while position is not None:
+            # The scan never sees its own tombstones, because it has already passed those keys.
+            part = walk(
+                self.txn,
+                position,
+                stop,
+                floor=floor,
+                want=SLICE_DELETES,
+                records=8 * SLICE_DELETES,
+            )
+            found = part.found
+            if previous is not None:
+                previous += fetch(self.txn, found)
+            victims = [(key_of(record_key), record_key[:-STAMP_BYTES]) for record_key, _ in found]
+            attached = [
+                lease_bytes(record) + key
+                for (_, record), (key, _) in zip(found, victims, strict=True)
+                if lease_bytes(record)
+            ]
+            self.delete_many(victims, attached)
+            deleted += len(found)
+            position = part.resume
+            if position is not None:
+                yield
+        return deleted

@@ -1,0 +1,356 @@
+"""Tests of the web UI in Debian's Chromium, served by in-process members."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.model.instances import Status
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.store.node.users import MEMBER
+from kvstore.store.statemachine import CommandKind
+from tests.support.browser import Tab, browser
+from tests.support.frontend_users import Users
+from tests.support.frontends import Frontends
+from tests.support.gateway_api import gateway, route
+from tests.support.quiet import within_s
+from tests.support.shop import open_shop, wall_clock
+from tests.support.site import site
+from tests.support.tools import require
+from tests.unit.registry.cluster import payment, register
+from tests.unit.store.node.nodes import get, put
+from tests.unit.store.node.on_loop import on_loop
+
+pytestmark = pytest.mark.compat
+
+MARKUP = "<img src=x onerror=alert(1)> & <b>بطيء</b> 太慢 🐌"
+"""User input that must be rendered as text."""
+
+
+@asynccontextmanager
+async def open_ui(
+    frontends: Frontends, path: str = "", **options: int | bool
+) -> AsyncIterator[Tab]:
+    """Opens the web UI, and asserts on exit that it had no errors and made no external requests."""
+    url = next(iter(frontends.urls.values()))
+    async with browser() as chromium:
+        tab = await chromium.open(f"{url}/#/{path}", **options)  # type: ignore[arg-type]
+        yield tab
+        assert tab.console_errors == []
+        assert [each for each in tab.requested_urls if not each.startswith((url, "about:"))] == []
+
+
+@on_loop
+async def test_live_updates_and_markup_escaping(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends, open_ui(frontends) as tab:
+        await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
+        registry = await frontends.world.leader()
+        unhealthy, healthy = payment(1, ttl_s=60, version=MARKUP), payment(2, ttl_s=60)
+        await register(registry.node, payment(3, ttl_s=60, service="audit"), unhealthy, healthy)
+        await tab.until("document.querySelector('h1').innerText == 'All 2 services are healthy'")
+        output = {"name": "ready", "output": MARKUP, "checked_at": "2026-01-01T12:00:00Z"}
+        await registry.service.check_result(unhealthy.name, Status.DOWN, output, MARKUP)
+        await tab.until("document.querySelector('h1').innerText == 'payment is impaired'")
+        assert await tab.run("document.querySelector('li b').innerText") == "payment"
+
+        await tab.type("pay")
+        assert await tab.run("document.activeElement.value") == "pay"
+        await tab.press("ArrowDown")
+        await tab.press("Enter")
+        await tab.until("document.querySelector('.instance')")
+        await tab.click(".instance")
+        await tab.until("document.querySelector('.check pre')")
+        assert await tab.run("document.querySelector('.check pre').innerText") == MARKUP
+        assert await tab.run("location.hash") == "#/services/payment?instance=payment-1"
+        assert await tab.run("document.querySelectorAll('main img, main pre b').length") == 0
+
+
+@pytest.mark.nightly
+@on_loop
+async def test_status_of_routes_is_shown_and_refreshed(tmp_path: Path) -> None:
+    require("chromium")
+
+    async def store(kind: str, manifest: dict[str, Any]) -> None:
+        key = f"/kvstore/mesh/{kind}/shop/{manifest['metadata']['name']}"
+        await put(
+            (await frontends.world.leader()).node, key.encode(), json.dumps(manifest).encode()
+        )
+
+    async with site(tmp_path) as frontends:
+        backend = {"name": "a", "kind": MARKUP}
+        await store("httproute", route("shop", {"backendRefs": [backend]}))
+        async with open_ui(frontends, "mesh?policy=HTTPRoute+shop/shop") as tab:
+            badge = "document.querySelector('summary .badge')?.innerText"
+            await tab.until(f"{badge} == 'Accepted=False (NoMatchingParent)'")
+            assert MARKUP in await tab.run("document.querySelector('.conditions').innerText")
+            await store("kubernetesgateway", gateway())
+            await tab.until(f"{badge} == 'ResolvedRefs=False (InvalidKind)'", 30)
+            assert "Programmed=False (Pending), 1 route" in await tab.text()
+
+
+DISCONNECTED = """(async () => {
+  const { cluster } = await import(new URL("ui/-/views/cluster.js", document.baseURI));
+  const members = [{ id: "1", name: "n1", connected: false, answers: false }];
+  const { fetch } = window;
+  window.fetch = async () => new Response(JSON.stringify({ members, alarms: [] }));
+  const view = await new Promise((loaded) => {
+    const opened = cluster({ draw: () => loaded(opened), follow() {} });
+  });
+  view.close();
+  window.fetch = fetch;
+  return JSON.stringify(view.draw()).includes('"unreachable"');
+})()"""
+
+
+@pytest.mark.nightly
+@on_loop
+async def test_cluster_view_renders_a_disconnected_member(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends, open_ui(frontends) as tab:
+        await tab.until("document.querySelector('h1')")
+        assert await tab.run(DISCONNECTED)
+
+
+VIEWS = ("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting", "cluster")
+SEEN = """new MutationObserver(() => {
+  if (!window.seenAt && document.querySelector('li a.row')) window.seenAt = performance.now();
+}).observe(document, {childList: true, subtree: true});"""
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("services", [0, 3, 2000])
+@partial(on_loop, limit_s=300)
+async def test_every_view_with_few_and_many_services(tmp_path: Path, services: int) -> None:
+    """Checks for errors and overflow at desktop and phone sizes, in light and dark mode."""
+    require("chromium")
+    async with site(tmp_path) as frontends:
+        registry = await frontends.world.leader()
+        node, service = registry.node, registry.service
+        await put(node, b"greeting", MARKUP.encode())
+        expected = [
+            payment(number, ttl_s=3600, service=f"s-{at}", zone=MARKUP)
+            for at in range(services)
+            for number in range(10)
+        ]
+        for at in range(0, len(expected), 500):
+            await register(node, *expected[at : at + 500])
+        async with open_ui(frontends) as tab:
+            await tab.call("Page.addScriptToEvaluateOnNewDocument", source=SEEN)
+            for width, height, dark in ((1280, 800, False), (390, 780, True)):
+                await tab.set_viewport(width=width, height=height, dark=dark)
+                for view in VIEWS:
+                    if view == "services/s-0" and not services:
+                        continue
+                    await tab.run(f"location.hash = '#/{view}'")
+                    await tab.until("document.querySelector('main h1, main .tree, main .empty')")
+                    await tab.until("!document.querySelector('.loading')")
+                    assert await tab.run("document.documentElement.scrollWidth") <= width, view
+                    assert await tab.run("document.querySelectorAll('main img').length") == 0
+            if not services:
+                return
+            await tab.run("location.hash = '#/services'")
+            await tab.until("document.querySelector('li a.row')")
+            assert await tab.run("document.querySelectorAll('li').length") < 60
+            firsts = []
+            for _ in range(5):
+                await tab.call("Page.reload", ignoreCache=True)
+                firsts.append(await tab.until("window.seenAt"))
+            changes = []
+            for at in range(5):
+                before = time.time() * 1000
+                unhealthy = payment(0, service="s-1").name
+                await service.override(unhealthy, Status.DRAINING if at % 2 == 0 else None)
+                expected = "9 of 10" if at % 2 == 0 else "10 instances"
+                shown = "document.querySelector('a[href$=\"services/s-1\"] .amount').innerText"
+                changes.append(await tab.until(f"{shown} == '{expected}' && Date.now()") - before)
+            print(f"first render: {min(firsts):.0f} ms, update: {min(changes):.0f} ms")
+            assert min(firsts) < within_s(0.3) * 1000
+            assert min(changes) < within_s(0.2) * 1000
+
+
+async def confirm_dialog(tab: Tab, title: str, text: str = "") -> None:
+    """Waits for a dialog, optionally types text into it, and confirms it."""
+    await tab.until(f"document.querySelector('dialog h2')?.innerText == '{title}'")
+    if text:
+        await tab.type(text)
+    await tab.click("dialog footer button:last-child")
+    await tab.until("!document.querySelector('dialog')")
+
+
+@pytest.mark.nightly
+@on_loop
+async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> None:
+    require("chromium")
+    with wall_clock() as clock:
+        async with site(tmp_path) as frontends:
+            registry = await frontends.world.leader()
+            await open_shop(registry, clock)
+            async with open_ui(frontends, "services/payment") as tab:
+                await tab.until("document.querySelector('.strip path')")
+                heading = "document.querySelector('.title p')?.innerText"
+                assert await tab.run(heading) == "8 of 10 instances are routable"
+                x, y, width = await tab.run(
+                    "(({x, y, width}) => [x, y, width])"
+                    "(document.querySelector('.strip').getBoundingClientRect())"
+                )
+                # Three instances were down 27 minutes ago, in a 60-minute timeline.
+                await tab.mouse("mousePressed", x + width * 0.9, y + 20)
+                await tab.mouse("mouseMoved", x + width * 33 / 60, y + 20)
+                await tab.until(f"{heading}?.includes('7 of 10 instances were routable')")
+                await tab.mouse("mouseReleased", x + width * 33 / 60, y + 20)
+                reasons = "[...document.querySelectorAll('.out .why')].map(each => each.innerText)"
+                assert await tab.run(reasons) == ["check ready failed: HTTP 503"] * 3
+                # The URL reproduces the same view.
+                link = await tab.run("location.href")
+                assert "at=" in link
+                await tab.go("about:blank")
+                await tab.go(link)
+                await tab.until(f"{heading}?.includes('7 of 10 instances were routable')")
+                await tab.run("document.querySelector('.strip').focus()")
+                await tab.press("ArrowRight")
+                await tab.until(f"{heading}?.includes('8 of 10')")
+                await tab.press("End")
+
+                await tab.click("a[href$='instance=payment-1']")
+                await tab.click(".actions button")
+                tab.requested_urls.clear()
+                await confirm_dialog(tab, "Drain payment-1?", "new disk")
+                await tab.until(f"{heading} == '7 of 10 instances are routable'")
+                await tab.until("document.body.innerText.includes('drained')")
+                # The update must not reload the full hour of history.
+                assert [
+                    each for each in tab.requested_urls if "/history?" in each and "at=" in each
+                ] == []
+                await tab.click(".actions .main")
+                await tab.until(f"{heading} == '8 of 10 instances are routable'")
+
+
+@pytest.mark.nightly
+@on_loop
+async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends:
+        node = (await frontends.world.leader()).node
+        for key in (b"config/a", b"config/b?#%/c", b"config/\xff\xfe"):
+            await put(node, key, b'{"big": 12345678901234567890}')
+        users = Users(frontends)
+        await users.add("alice", b"config/")
+        await users.enable()
+        async with open_ui(frontends, "keys/config/b%3F%23%25/c") as tab:
+            await tab.until("document.activeElement?.name == 'user'")
+            await tab.type("alice")
+            await tab.press("Tab")
+            await tab.type("wrong")
+            await tab.press("Enter")
+            await tab.until("document.querySelector('.login-error').innerText")
+            tab.console_errors.clear()  # caused by the 401 response
+            await tab.run("document.querySelector('input[name=password]').select()")
+            await tab.type("alice")
+            await tab.press("Enter")
+            value = "document.querySelector('.value')?.innerText"
+            await tab.until(f"{value} == '{{\\n  \"big\": 12345678901234567890\\n}}'")
+
+            await tab.click("[aria-label=Edit]")
+            await tab.until("document.querySelector('textarea')")
+            await tab.run("document.querySelector('textarea').select()")
+            await tab.type("green")
+            await tab.click("form .main")
+            await confirm_dialog(tab, "Save config/b?#%/c?")
+            await tab.until(f"{value} == 'green'")
+            assert (await get(node, b"config/b?#%/c")).kvs[0].value == b"green"
+            changed = PutRequest(key=b"config/b?#%/c", value=b"blue").SerializeToString()
+            await node.submit(CommandKind.PUT, changed, MEMBER)
+            await tab.until(f"{value} == 'blue'")
+            await tab.click(".revisions li:last-child a")
+            await tab.until(f"{value}.includes('big')")
+            await tab.click(".remark .link")
+            await tab.click("[aria-label=Delete]")
+            await confirm_dialog(tab, "Delete config/b?#%/c?")
+            await tab.until("!document.querySelector('.key-panel')")
+            assert not (await get(node, b"config/b?#%/c")).kvs
+            tab.console_errors.clear()  # caused by the 404 response
+
+            await tab.click("a[href*='%FF']")
+            await tab.until(f"{value}?.includes('big')")
+
+
+LATE = """(async () => {
+  const { services } = await import(new URL("ui/-/views/services.js", document.baseURI));
+  const line = (service) => ({ namespace: "default", service, health: "well", instances: 1,
+    routable: 1, counts: { UP: 1 }, versions: {}, zones: {}, tags: [], guard: null });
+  const pause = () => new Promise((done) => setTimeout(done, 20));
+  const requests = [];
+  const { fetch } = window;
+  window.fetch = () => new Promise((resolve) =>
+    requests.push((body) => resolve(new Response(JSON.stringify(body)))));
+  const view = services({ draw() {}, follow() {} });
+  requests[0]({ revision: 1, total: 2, services: [line("a")], next: "a" });
+  while (requests.length < 2) await pause();
+  view.onEvent("services", { services: [line("late")], gone: [] });
+  requests[1]({ revision: 1, total: 2, services: [line("b")], next: "" });
+  await pause();
+  window.fetch = fetch;
+  return JSON.stringify(view.draw()).includes('"late"');
+})()"""
+
+
+LEFT = """(async () => {
+  const { KeyPanel } = await import(new URL("ui/-/views/key.js", document.baseURI));
+  const { fetch } = window;
+  const followed = [], requests = [];
+  window.fetch = () => new Promise((resolve) => requests.push(resolve));
+  const panel = new KeyPanel({ draw() {}, follow: (topics) => followed.push(topics) });
+  panel.show("config/a");
+  panel.show("");
+  for (const resolve of requests) resolve(new Response("{}", { status: 404 }));
+  await new Promise((done) => setTimeout(done, 20));
+  window.fetch = fetch;
+  return JSON.stringify(followed);
+})()"""
+"""A script in which the response for a key arrives after the user has closed its panel."""
+
+
+PACED = """(async () => {
+  const { service } = await import(new URL("ui/-/views/service.js", document.baseURI));
+  const pause = (ms) => new Promise((done) => setTimeout(done, ms));
+  const body = { revision: 1, instances: [], events: [], more: false, kept_since: "", next: "" };
+  const { fetch } = window;
+  let requests = 0;
+  window.fetch = async (url) => {
+    if (!String(url).includes("/history")) requests += 1;
+    await pause(50);
+    return new Response(JSON.stringify(body));
+  };
+  const view = service({ draw() {}, follow() {} }, ["services", "busy"]);
+  for (const deadline = performance.now() + 1000; performance.now() < deadline; await pause(10)) {
+    view.onEvent("services");
+  }
+  view.close();
+  window.fetch = fetch;
+  return requests;
+})()"""
+
+
+@pytest.mark.nightly
+@on_loop
+async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends, open_ui(frontends) as tab:
+        await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
+        assert await tab.run(LATE)
+        assert await tab.run(LEFT) == "[{}]"
+        assert await tab.run(PACED) in range(2, 7)
+        users = Users(frontends)
+        await users.enable()
+        registry = await frontends.world.leader()
+        await register(registry.node, payment(1, ttl_s=60))
+        await tab.until("document.activeElement?.name == 'user'")
+        tab.console_errors.clear()  # caused by the 401 responses

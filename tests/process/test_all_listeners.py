@@ -1,0 +1,247 @@
+"""Sends the same abusive requests to every port of a member; none may delay other clients.
+
+New listeners are covered automatically: the member gets every `--listen-*` flag, and the ports are
+read from /proc.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import re
+import time
+import zlib
+from collections.abc import Iterable, Iterator
+from itertools import chain, repeat
+from pathlib import Path
+
+import pytest
+
+from kvstore.frontends.grpc.http2 import frames
+from kvstore.frontends.http.server import IDLE_S
+from kvstore.server.flags import FLAGS
+from tests.support.attacks import PREFACE, SETTINGS, Bystander, anonymous_mib, h2_frame, p99_s
+from tests.support.quiet import within_s
+from tests.support.servers import Server, free_ports, make_cluster
+from tests.unit.frontends.grpc.http2.raw import request_headers
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+
+MIB = 1024 * 1024
+PATHS = ("/", "/v3/kv/txn", "/v3/watch", "/api/v1/login", "/v1/txn", "/eureka/apps/a")
+"""Paths at which some front end reads a request body."""
+NO_PORTS = {"listen-curve-preferences"}
+"""`--listen-*` flags that do not open a port."""
+CLIENTS = 4
+"""Concurrent clients per port and finite request."""
+SEND_S = 4.0
+GROWTH_MIB = 700
+"""Covers the request buffer budget, the bodies being parsed, and allocator overhead."""
+
+RawRequest = Iterable[bytes]
+
+
+def head(path: str, *lines: str, method: str = "POST") -> bytes:
+    fixed = (f"{method} {path} HTTP/1.1", "Host: localhost", "Content-Type: application/json")
+    return "\r\n".join((*fixed, *lines, "", "")).encode()
+
+
+class Endless:
+    """A reusable request that consists of a prefix and an endlessly repeated chunk."""
+
+    def __init__(self, first: bytes, again: bytes) -> None:
+        self._first = first
+        self._again = again
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain((self._first,), repeat(self._again))
+
+
+def gzip_bomb() -> bytes:
+    packer = zlib.compressobj(9, zlib.DEFLATED, 31)
+    return b"".join(packer.compress(bytes(MIB)) for _ in range(200)) + packer.flush()
+
+
+def abusive_requests() -> Iterator[tuple[str, list[RawRequest]]]:
+    """Yields named groups of requests, with one request per path where that applies."""
+    chunk = b"10000\r\n" + b" " * 65_536 + b"\r\n"
+    zipped = gzip_bomb()
+    length = f"Content-Length: {4 * MIB}"
+    call = b"".join(
+        b"\0" + bytes((len(name),)) + name.encode() + bytes((len(value),)) + value.encode()
+        for name, value in request_headers(path="/etcdserverpb.KV/Put")
+    )
+    http2 = PREFACE + SETTINGS
+    yield (
+        "endless header",
+        [
+            Endless(b"GET / HTTP/1.1\r\nX: ", b"a" * 65_536),
+            Endless(b"GET / HTTP/1.1\r\n", b"X: a\r\n" * 10_000),
+            Endless(
+                http2 + h2_frame(frames.HEADERS, 0, 1, call), h2_frame(9, 0, 1, b"\0\1a\1b" * 3000)
+            ),
+            Endless(b"", b"\xff" * 65_536),
+        ],
+    )
+    yield (
+        "endless body",
+        [
+            *(Endless(head(path, "Transfer-Encoding: chunked"), chunk) for path in PATHS),
+            Endless(
+                http2 + h2_frame(frames.HEADERS, 4, 1, call),
+                h2_frame(frames.DATA, 0, 1, b"\0\0\x10\0\0" + b"x" * 16_000),
+            ),
+        ],
+    )
+    yield (
+        "packed body",
+        [
+            [head(path, "Content-Encoding: gzip", f"Content-Length: {len(zipped)}"), zipped]
+            for path in PATHS
+        ],
+    )
+    for name, text in (
+        ("deep nesting", b'{"a":' + b"[" * (4 * MIB - 5)),
+        ("scattered values", b"[" + b"[]," * (4 * MIB // 3 - 1) + b"[]]"),
+        ("numbers", b'{"a":[' + b"1.5," * (MIB - 2) + b"1]"),
+    ):
+        yield name, [[head(path, f"Content-Length: {len(text)}"), text] for path in PATHS]
+    yield (
+        "stall in the middle",
+        [
+            [b""],
+            [b"\x40\0"],
+            [b"GET / HT"],
+            *([head(path, length), b" " * (4 * MIB - 1)] for path in PATHS),
+            [http2 + h2_frame(frames.HEADERS, 4, 1, call) + h2_frame(0, 0, 1, b"\0\0\x10\0\0x")],
+        ],
+    )
+    yield (
+        "slow reading",
+        [
+            Endless(
+                b"", b"".join(head(path, method="GET") for path in ("/metrics", "/", "/v1/kv/"))
+            ),
+            Endless(http2, h2_frame(6, 0, 0, bytes(8)) * 100),
+        ],
+    )
+
+
+def listeners(server: Server) -> list[int]:
+    """Returns the TCP ports that the server process listens on."""
+    assert server.process is not None
+    process = Path(f"/proc/{server.process.pid}")
+    opened = set()
+    for each in (process / "fd").iterdir():
+        with contextlib.suppress(OSError):  # already closed
+            opened.add(os.readlink(each))
+    rows = [line.split() for line in (process / "net/tcp").read_text().splitlines()[1:]]
+    return sorted(
+        int(row[1].rpartition(":")[2], 16)
+        for row in rows
+        if row[3] == "0A" and f"socket:[{row[9]}]" in opened
+    )
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A member with every listener enabled."""
+    given = {"listen-client-urls", "listen-peer-urls", "listen-metrics-urls"}
+    flags = {each.name for each in FLAGS if each.name.startswith("listen-")} - NO_PORTS
+    more = dict(zip(sorted(flags - given), free_ports(20), strict=False))
+    extra = [
+        f"--{name}={'http://' if name.endswith('-urls') else ''}127.0.0.1:{port}"
+        for name, port in more.items()
+    ]
+    with make_cluster(tmp_path_factory.mktemp("listeners"), extra=extra) as cluster:
+        server = cluster.servers[0]
+        deadline = time.monotonic() + 10
+        while len(found := listeners(server)) < len(flags) and time.monotonic() < deadline:
+            time.sleep(0.1)
+        assert set(more.values()) <= set(found)
+        assert len(found) == len(flags)
+        yield server
+        assert "Traceback" not in server.log(), server.log()[-4000:]
+
+
+async def send(port: int, request: RawRequest) -> None:
+    """Sends the request without reading, until the server disconnects or the time is up."""
+    with contextlib.suppress(OSError, TimeoutError):
+        async with asyncio.timeout(SEND_S):
+            _, writer = await asyncio.open_connection("127.0.0.1", port)
+            try:
+                writer.transport.pause_reading()  # type: ignore[attr-defined]
+                for chunk in request:
+                    writer.write(chunk)
+                    await writer.drain()
+                    await asyncio.sleep(0.01)
+                await asyncio.sleep(SEND_S)
+            finally:
+                writer.transport.abort()
+
+
+REQUESTS = dict(abusive_requests())
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) -> None:
+    async def everywhere() -> None:
+        senders = [
+            send(port, request)
+            for port in listeners(server)
+            for request in REQUESTS[name]
+            for _ in range(1 if isinstance(request, Endless) else CLIENTS)
+        ]
+        random.Random(name).shuffle(senders)
+        sending = asyncio.gather(*senders)
+        while not sending.done():
+            held.append(anonymous_mib(server))
+            await asyncio.wait((sending,), timeout=0.3)
+        await sending
+
+    log_offset = len(server.log())
+    before = anonymous_mib(server)
+    held: list[float] = []
+    with Bystander(server.endpoint) as bystander:
+        began = time.monotonic()
+        asyncio.run(everywhere())
+        grown = max(held) - before
+    puts, gets = p99_s(bystander.puts), p99_s(bystander.gets)
+    turns = [int(each) for each in re.findall(r"blocked for (\d+) ms", server.log()[log_offset:])]
+    print(
+        f"{name}: {time.monotonic() - began:.1f} s, {grown:+.0f} MiB, others waited "
+        f"{puts * 1000:.0f} ms (puts), {gets * 1000:.0f} ms (gets); longest event loop iteration: "
+        f"{max(turns, default=0)} ms"
+    )
+    assert not bystander.failures
+    assert grown < GROWTH_MIB
+    assert max(turns, default=0) < 1000 * within_s(0.5)
+    assert gets < within_s(1.0)
+    assert server.healthy()
+
+
+@pytest.mark.nightly
+def test_idle_connections_are_closed(server: Server) -> None:
+    async def stays_open(port: int, data: bytes) -> str:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(data)
+        try:
+            async with asyncio.timeout(IDLE_S + 10):
+                while await reader.read(65_536):
+                    pass
+        except TimeoutError:
+            return f"{port} after {data[:30]!r}"
+        except ConnectionError:
+            pass
+        finally:
+            writer.transport.abort()
+        return ""
+
+    async def everywhere() -> list[str]:
+        data = [b"", b"GET / HT", b"\0", head("/v3/kv/put", "Content-Length: 99") + b"{"]
+        each = [stays_open(port, begun) for port in listeners(server) for begun in data]
+        return [one for one in await asyncio.gather(*each) if one]
+
+    assert asyncio.run(everywhere()) == []

@@ -1,0 +1,317 @@
+"""Tests query parsing and the encoding, rotation and truncation of responses."""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+
+import dns.flags
+import dns.message
+import dns.rcode
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.frontends.dns.answers import DnsAnswer
+from kvstore.frontends.dns.limits import TCP_BYTES_MAX
+from kvstore.frontends.dns.names import wire_name
+from kvstore.frontends.dns.records import address, srv, txt
+from kvstore.frontends.dns.wire import EncodedAnswer, MalformedQuery, Query, read_query, read_simple
+from kvstore.model.instances import Status
+from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
+
+NAME = "payment.default.svc.kv.local"
+
+
+def many(count: int, **fields: object) -> FakeCatalog:
+    return FakeCatalog(
+        *(
+            instance(f"payment-{each}", f"10.0.{each // 250}.{each % 250 + 1}", **fields)
+            for each in range(count)
+        )
+    )
+
+
+def query(name: str = NAME, kind: str = "A", **how: object) -> bytes:
+    return dns.message.make_query(name, kind, id=7, **how).to_wire()  # type: ignore[arg-type]
+
+
+# ---- queries ----------------------------------------------------------------------------------
+
+labels = st.lists(st.binary(min_size=1, max_size=63), max_size=4)
+payloads = st.one_of(st.none(), st.integers(0, 65_535))
+
+
+@given(labels, st.integers(0, 65_535), payloads, st.integers(0, 0x3FF), st.booleans())
+def test_fast_path_agrees_with_dnspython(
+    name: list[bytes], kind: int, payload: int | None, flags: int, dnssec: bool
+) -> None:
+    message = struct.pack(">HHHHHH", 7, flags & 0x3BF, 1, 0, 0, payload is not None)
+    message += wire_name(name) + struct.pack(">HH", kind, 1)
+    if payload is not None:
+        message += b"\0" + struct.pack(">HHLH", 41, payload, 0x8000 * dnssec, 0)
+    plain, full = read_simple(message), read_query(message)
+    assert plain is not None
+    if not isinstance(full, MalformedQuery):
+        assert plain == full
+    else:
+        # These types are invalid in a query, which the responder handles.
+        assert kind in (41, 249, 250)
+
+
+@given(st.binary(max_size=80), st.data())
+def test_arbitrary_bytes_are_parsed_or_rejected(data: bytes, more: st.DataObject) -> None:
+    head = more.draw(
+        st.sampled_from([b"", b"\0\7\1\0\0\1\0\0\0\0\0\0", b"\0\7\1\0\0\1\0\0\0\0\0\1"])
+    )
+    message = head + data
+    plain = read_simple(message)
+    full = read_query(message)
+    assert full is None or isinstance(full, MalformedQuery | Query)
+    if plain is not None and isinstance(full, Query):
+        assert plain == full
+
+
+@pytest.mark.parametrize("cut", range(12, 40))
+def test_truncated_query_is_malformed(cut: int) -> None:
+    message = query()[:cut]
+    assert read_simple(message) is None
+    read = read_query(message)
+    assert isinstance(read, MalformedQuery)
+    assert read.rcode == dns.rcode.FORMERR
+
+
+@pytest.mark.parametrize(
+    "option", [b"", b"\0\x0a\0\x08abcdefgh", b"\0\x08\0\x07xxxxxxx", b"\xff\0\0\0"]
+)
+def test_options_are_ignored(option: bytes) -> None:
+    message = query(use_edns=0)
+    message = message[:-2] + struct.pack(">H", len(option)) + option
+    plain = read_simple(message)
+    assert plain is not None
+    assert plain.edns
+    assert len(ResponderHarness(many(1)).send(message) or b"") > 40
+
+
+def errors(desk: ResponderHarness, message: bytes) -> str:
+    response = desk.send(message)
+    assert response is not None
+    assert response[:2] == message[:2]
+    return dns.rcode.to_text(dns.message.from_wire(response).rcode())
+
+
+def test_messages_that_are_not_valid_queries() -> None:
+    desk = ResponderHarness(many(1))
+    message = query()
+    assert desk.send(message[:2] + b"\x81" + message[3:]) is None, "an answer"
+    assert desk.send(message[:11]) is None
+    assert desk.send(b"") is None
+    assert errors(desk, message[:2] + b"\x28" + message[3:]) == "NOTIMP", "an update"
+    assert errors(desk, message[:2] + b"\x10" + message[3:]) == "NOTIMP", "a status"
+    assert errors(desk, message[:4] + b"\0\0" + message[6:12]) == "FORMERR", (
+        "empty question section"
+    )
+    twice = message[:4] + b"\0\2" + message[6:] + message[12:]
+    assert errors(desk, twice) == "FORMERR"
+    assert errors(desk, message + b"x") == "FORMERR"
+
+
+@pytest.mark.parametrize(
+    ("kind", "rcode"), [("AXFR", "NOTIMP"), ("IXFR", "NOTIMP"), ("OPT", "FORMERR")]
+)
+def test_unsupported_query_types(kind: str, rcode: str) -> None:
+    number = {"AXFR": 252, "IXFR": 251, "OPT": 41}[kind]
+    message = query()[:-4] + struct.pack(">HH", number, 1)
+    assert errors(ResponderHarness(many(1)), message) == rcode
+
+
+def test_other_classes_are_refused() -> None:
+    assert (
+        errors(ResponderHarness(many(1)), query("version.bind", "TXT", rdclass="CH")) == "REFUSED"
+    )
+    assert errors(ResponderHarness(many(1)), query(rdclass="CH")) == "REFUSED"
+
+
+def test_unknown_edns_version() -> None:
+    desk = ResponderHarness(many(1))
+    desk.send(query(use_edns=0))  # this cached response must not be used for the next query
+    response = dns.message.from_wire(desk.send(query(use_edns=1)) or b"")
+    assert (response.rcode(), response.edns, response.answer) == (dns.rcode.BADVERS, 0, [])
+
+
+def test_tsig_signed_query() -> None:
+    import dns.tsigkeyring
+
+    signed = dns.message.make_query(NAME, "A")
+    signed.use_tsig(dns.tsigkeyring.from_text({"key.": "c2VjcmV0"}))
+    assert errors(ResponderHarness(many(1)), signed.to_wire()) == "NOTAUTH"
+
+
+def test_response_flags() -> None:
+    desk = ResponderHarness(many(1))
+    response = dns.message.from_wire(desk.send(query(flags=dns.flags.RD | dns.flags.AD)) or b"")
+    assert dns.flags.to_text(response.flags) == "QR AA RD"
+    response = dns.message.from_wire(desk.send(query(flags=dns.flags.CD, want_dnssec=True)) or b"")
+    assert dns.flags.to_text(response.flags) == "QR AA CD"
+    assert response.ednsflags == dns.flags.DO
+    rejected = dns.message.from_wire(desk.send(query("example.org", use_edns=0)) or b"")
+    assert dns.flags.to_text(rejected.flags) == "QR RD"
+    assert rejected.edns == 0
+    nothing = dns.message.from_wire(desk.send(query("x.kv.local")) or b"")
+    assert dns.flags.to_text(nothing.flags) == "QR AA RD"
+    assert nothing.edns == -1
+
+
+def test_name_case_is_preserved() -> None:
+    desk = ResponderHarness(many(2))
+    for name in (NAME, "PayMent.dEfault.SVC.kv.LOCAL", NAME.upper()):
+        message = query(name)
+        response = desk.send(message)
+        assert response is not None
+        assert response[12 : len(message)] == message[12:]
+        owners = {str(each.name) for each in dns.message.from_wire(response).answer}
+        assert owners == {f"{name}."}
+    assert desk.counts.hits == 2
+
+
+# ---- responses --------------------------------------------------------------------------------
+
+
+def test_records_rotate_evenly() -> None:
+    desk = ResponderHarness(many(5))
+    first = Counter(desk.query(NAME).answer[0][0].address for _ in range(50))
+    assert set(first.values()) == {10}
+    first = Counter(desk.query(NAME, udp=True, use_edns=0).answer[0][0].address for _ in range(50))
+    assert set(first.values()) == {10}
+
+
+@pytest.mark.parametrize(
+    ("edns", "limit"),
+    [(None, 512), (0, 512), (100, 512), (900, 900), (1232, 1232), (4096, 4096), (65_535, 4096)],
+)
+@pytest.mark.parametrize("kind", ["A", "SRV", "TXT"])
+def test_oversized_answer_is_truncated_at_record_boundary(
+    edns: int | None, limit: int, kind: str
+) -> None:
+    desk = ResponderHarness(many(300))
+    how = {} if edns is None else {"use_edns": 0, "payload": edns}
+    message = query(NAME, kind, **how)
+    wire = desk.send(message)
+    assert wire is not None
+    response = dns.message.from_wire(wire)
+    assert dns.flags.TC & response.flags
+    assert limit - 130 < len(wire) <= limit
+    assert desk.counts.truncated == 1
+    visible = {
+        str(each) for _ in range(10) for each in desk.query(NAME, kind, udp=True, **how).answer[0]
+    }
+    assert len(visible) > len(response.answer[0]), "subsequent responses must contain other records"
+    whole = desk.query(NAME, kind)
+    assert not whole.flags & dns.flags.TC
+    assert len(whole.answer[0]) == 300
+
+
+@pytest.mark.parametrize("name", [f"_http._tcp.{NAME}", "_payment._tcp.service.consul"])
+def test_a_balancer_with_40_servers_finds_all_of_them_over_udp(name: str) -> None:
+    """Matches HAProxy with `accepted_payload_size 4096`, which never uses TCP."""
+    response = ResponderHarness(many(40)).query(name, "SRV", udp=True, use_edns=0, payload=4096)
+    assert not response.flags & dns.flags.TC
+    assert (len(response.answer[0]), len(response.additional)) == (40, 40)
+
+
+@pytest.mark.parametrize(("payload", "asks"), [(512, 8), (1232, 3)])
+def test_without_tc_all_records_appear_within_a_few_queries(payload: int, asks: int) -> None:
+    desk = ResponderHarness(many(40), sets_tc=False)
+    seen: Counter[str] = Counter()
+    first: Counter[str] = Counter()
+    for turn in range(40 * asks):
+        response = desk.query(f"_http._tcp.{NAME}", "SRV", udp=True, use_edns=0, payload=payload)
+        assert not response.flags & dns.flags.TC
+        targets = [str(each.target) for each in response.answer[0]]
+        assert len(targets) >= 40 // asks
+        first[targets[0]] += 1
+        seen.update(targets)
+        assert turn != asks or len(seen) == 40
+    assert set(first.values()) == {asks}, "every record must come first equally often"
+    assert desk.counts.truncated == 40 * asks
+
+
+def test_tc_is_always_set_if_no_record_fits() -> None:
+    there = instance(metadata={"long": "x" * 600})
+    desk = ResponderHarness(FakeCatalog(there), sets_tc=False)
+    response = desk.query(f"payment-1.{NAME}", "TXT", udp=True)
+    assert response.flags & dns.flags.TC
+    assert not response.answer
+
+
+def test_additional_records_are_omitted_without_tc() -> None:
+    desk = ResponderHarness(many(6))
+    response = desk.query(NAME, "SRV", udp=True)
+    assert not response.flags & dns.flags.TC
+    assert len(response.answer[0]) == 6
+    assert len(response.additional) < 6
+
+
+def test_500_instances_fit_into_one_answer_over_tcp() -> None:
+    desk = ResponderHarness(many(500))
+    for kind in ("A", "SRV"):
+        response = desk.query(NAME, kind)
+        assert len(response.answer[0]) == 500
+        assert not response.flags & dns.flags.TC
+    assert len(response.additional) == 500
+
+
+def test_services_over_1000_instances_return_rotating_subsets() -> None:
+    there = many(1500)
+    desk = ResponderHarness(there)
+    seen: set[str] = set()
+    for _ in range(3):
+        # invalidates the cached answer
+        there.put(instance("more", "10.1.1.1", reported=Status.STARTING))
+        there.put(instance("more", "10.1.1.1", reported=Status.DOWN))
+        visible = {each.address for each in desk.query(NAME).answer[0]}
+        assert len(visible) == 1000
+        seen |= visible
+    assert len(seen) == 1500
+
+
+@given(
+    st.lists(
+        st.one_of(
+            st.binary(min_size=4, max_size=4),
+            st.binary(min_size=16, max_size=16),
+            st.text("ab", max_size=400),
+        ),
+        min_size=1,
+        max_size=60,
+    ),
+    st.integers(200, 3000),
+    st.booleans(),
+    st.integers(0, 5),
+)
+def test_truncated_response_is_always_valid(
+    data: list[bytes | str], limit: int, edns: bool, turns: int
+) -> None:
+    name = wire_name([b"_x", b"_tcp", b"pay", b"kv"])
+    response = DnsAnswer()
+    group = [
+        txt(name, 1, [each]) if isinstance(each, str) else address(name, 1, each) for each in data
+    ]
+    response.groups = [list(dict.fromkeys(group))]
+    target = wire_name([b"10-0-0-1", b"pay", b"kv"])
+    response.groups.append([srv(name, 1, 1, 1, 80, target)])
+    response.additional[target] = [address(target, 1, b"\x0a\0\0\1")]
+    requested = Query(9, 0x100, name + b"\0\xff\0\1", len(name), 1232 if edns else 0, False)
+    finished = EncodedAnswer(response, name)
+    for _ in range(turns + 1):
+        wire = finished.message(requested, limit)
+        assert len(wire) <= limit
+        read = dns.message.from_wire(wire)
+        count = sum(map(len, read.answer))
+        total = sum(map(len, response.groups))
+        assert bool(read.flags & dns.flags.TC) == (count < total)
+        assert count <= total
+        assert (read.edns == 0) == edns
+    whole = dns.message.from_wire(finished.message(requested, TCP_BYTES_MAX))
+    assert sum(map(len, whole.answer)) == total
+    assert [str(each) for each in whole.additional] == ["10-0-0-1.pay.kv. 1 IN A 10.0.0.1"]

@@ -1,0 +1,76 @@
+"""A member's cached view of the mesh configuration."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from kvstore.frontends.grpc import mesh_config
+from kvstore.frontends.grpc.mesh_config import MeshConfigSource
+from kvstore.mesh.reading import encode
+from kvstore.mesh.traffic import DestinationRule
+from kvstore.model.names import ServiceName
+from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.unit.mesh.builders import document, route
+from tests.unit.registry.cluster import registry_cluster
+from tests.unit.store.node.nodes import put
+from tests.unit.store.node.on_loop import on_leaping_loop
+
+
+@on_leaping_loop
+async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+        registry = await cluster.follower()
+        revisions: list[int] = []
+        source = MeshConfigSource(registry.catalog)
+        source.subscribe(lambda: revisions.append(registry.catalog.documents.revision))
+        assert (await source.snapshot()).policies.documents == []
+        assert await source.snapshot() is await source.snapshot()
+        for number in range(5):
+            each = document("vs", route("timeout: 1s"), f"v{number}")
+            revision = await put(registry.node, each.key, encode(each))
+        await put(registry.node, b"/kvstore/services/default/payment/one", b"{}")
+        first, second = await asyncio.gather(source.snapshot(), source.snapshot())
+        assert first is second
+        assert first.revision == revision == revisions[-1]
+        assert [each.name.name for each in first.policies.documents] == [
+            "v0",
+            "v1",
+            "v2",
+            "v3",
+            "v4",
+        ]
+        await registry.node.submit_batch([BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)])
+        assert len((await source.snapshot()).policies.documents) == 4
+        # A full reload gives the same configuration and notifies subscribers.
+        registry.catalog.load()
+        await registry.catalog.wait_in_sync()
+        assert len(revisions) == 7
+        assert len((await source.snapshot()).policies.documents) == 4
+
+
+@on_leaping_loop
+async def test_large_configuration_is_linked_in_a_thread(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        count = mesh_config._LINK_INLINE_MAX + 1
+        for number in range(count):
+            await put(registry.node, b"/kvstore/mesh/virtualservice/shop/v%d" % number, b"{}")
+        snapshot = await MeshConfigSource(registry.catalog).snapshot()
+        assert len(snapshot.problems) == count
+
+
+@on_leaping_loop
+async def test_host_names_use_the_cluster_domain(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        rule = document("dr", "host: payment.shop.svc.b.example")
+        await put(registry.node, rule.key, encode(rule))
+        for domain, found in (
+            ("b.example", ServiceName("shop", "payment")),
+            ("cluster.local", None),
+        ):
+            snapshot = await MeshConfigSource(registry.catalog, domain).snapshot()
+            (read,) = snapshot.policies.documents
+            assert isinstance(read.spec, DestinationRule)
+            assert read.spec.host.service == found

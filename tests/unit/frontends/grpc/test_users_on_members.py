@@ -1,0 +1,412 @@
+"""Authentication across several real members, including members that lag behind."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from kvstore.errors import (
+    INVALID_AUTH_TOKEN,
+    PERMISSION_DENIED,
+    USER_EMPTY,
+    Code,
+    EtcdError,
+)
+from kvstore.frontends.grpc.authentication import Authenticator
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.grpc.logins import PasswordLogin
+from kvstore.frontends.grpc.services.wiring import build_api
+from kvstore.pb import rpc_pb2, tokens_pb2
+from kvstore.security.settings import LoginConfig
+from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.data.restore import restore
+from kvstore.store.node.node import Node
+from kvstore.store.node.users import AuthChange, Principal
+from kvstore.store.statemachine import CommandKind
+from tests.support.store_reads import snapshot_chunks
+from tests.unit.frontends.grpc.serving import UNLIMITED, transport
+from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running, until
+from tests.unit.store.node.on_loop import on_loop
+
+CONFIG = LoginConfig(bcrypt_cost=4)
+
+
+class Call:
+    """A call with a token."""
+
+    def __init__(self, token: str) -> None:
+        self.metadata = {"token": token}
+        self.principal: Principal | None = None
+        self.peer, self.deliverable = "", True
+
+
+class Frontend:
+    """The authentication components of one member's front end."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.authenticator = Authenticator(node, CONFIG)
+        self.logins = PasswordLogin(node, self.authenticator, CONFIG)
+
+    async def log_in(self, name: str) -> str:
+        return await self.logins.log_in(name, name, "ipv4:127.0.0.1:5")
+
+    async def put(self, token: str, key: bytes = b"k") -> None:
+        principal = await self.authenticator.wait(Call(token))
+        await put(self.node, key, principal)
+
+
+async def put(node: Node, key: bytes, principal: Principal | None = None) -> int:
+    request = rpc_pb2.PutRequest(key=key).SerializeToString()
+    return int((await node.submit(CommandKind.PUT, request, principal)).revision)
+
+
+async def change(
+    node: Node, kind: AuthChange, principal: Principal | None = None, **fields: Any
+) -> None:
+    words = "".join(word.title() for word in kind.name.split("_"))
+    name = f"Auth{words}Request"
+    await node.users.change(kind, getattr(rpc_pb2, name)(**fields).SerializeToString(), principal)
+
+
+async def add(node: Node, frontend: Frontend, name: str, role: str) -> None:
+    hashed = await frontend.logins.passwords.hash(name, "")
+    await change(node, AuthChange.USER_ADD, name=name, hashedPassword=hashed)
+    if role != "root":
+        await change(node, AuthChange.ROLE_ADD, name=role)
+        perm = {"key": b"k", "permType": "READWRITE"}
+        await change(node, AuthChange.ROLE_GRANT_PERMISSION, name=role, perm=perm)
+    await change(node, AuthChange.USER_GRANT_ROLE, user=name, role=role)
+
+
+@on_loop
+async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        frontends = {name: Frontend(node) for name, node in nodes.by_name.items()}
+        first = frontends["a"]
+        await add(first.node, first, "root", "root")
+        await add(first.node, first, "al", "role")
+        await first.node.users.change(AuthChange.ENABLE, b"", None)
+        token = ""
+        for _ in range(10):
+            token = await first.log_in("al")
+            await asyncio.gather(*(frontend.put(token) for frontend in frontends.values()))
+        with pytest.raises(EtcdError) as refused:
+            await frontends["b"].put(token, b"other")
+        assert refused.value == PERMISSION_DENIED
+        await nodes.by_name["c"].stop()
+        meanwhile = await first.log_in("al")
+        again = Frontend(await nodes.start("c", nodes.urls("a", "b", "c")))
+        await until(lambda: again.node.leader_id)
+        await again.authenticator.start()
+        for old in (token, meanwhile):
+            with pytest.raises(EtcdError) as refused:
+                await again.put(old)
+            assert refused.value == INVALID_AUTH_TOKEN
+        await frontends["b"].put(token)
+        await again.put(await again.log_in("al"))
+
+
+@on_loop
+async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        old = next(node for node in nodes.by_name.values() if node is not leader)
+        await until(lambda: old.machine.members[old.member_id].name)
+
+        async def old_version_features(_request: Any) -> list[str]:
+            return []
+
+        old.register_rpc("features", old_version_features)
+        await leader.users.change(AuthChange.DISABLE, b"", None)
+        with pytest.raises(EtcdError) as refused:
+            await change(leader, AuthChange.USER_ADD, name="root")
+        assert refused.value.code is Code.FAILED_PRECONDITION
+        assert f"member {old.config.name} does not report it" in refused.value.message
+        assert not leader.machine.features
+        old.register_rpc("features", old.background_tasks.features.rpc_handlers()["features"])
+        await change(old, AuthChange.USER_ADD, name="root")
+        await put(leader, b"a")
+        assert "auth" in leader.machine.features
+        assert list(leader.users.state.users) == ["root"]
+
+
+@on_loop
+async def test_lagging_member_catches_up_before_changing_the_first_user(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, "a", "b") as nodes:
+        leader = await nodes.leader()
+        late = next(node for node in nodes.by_name.values() if node is not leader)
+        late.running.core.applier._paused = True
+        await change(leader, AuthChange.USER_ADD, name="root")
+        granting = asyncio.create_task(
+            change(late, AuthChange.USER_GRANT_ROLE, user="root", role="root")
+        )
+        await asyncio.sleep(0.02)
+        late.running.core.applier._paused = False
+        late.running.loop.wake()
+        await granting
+        assert leader.users.state.is_admin("root")
+
+
+@on_loop
+async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        members = list(nodes.by_name.values())
+        for node in members:
+            node.enable_early_responses(lambda: None)
+        frontend = Frontend(members[0])
+        await add(frontend.node, frontend, "root", "root")
+        written: list[bytes] = []
+        refused = 0
+
+        async def write(node: Node, worker: int) -> None:
+            nonlocal refused
+            for number in range(10_000):
+                key = b"%d/%d" % (worker, number)
+                try:
+                    await put(node, key)
+                except EtcdError as error:
+                    assert error == USER_EMPTY
+                    refused += 1
+                    return
+                written.append(key)
+
+        writers = [asyncio.create_task(write(members[n % 3], n)) for n in range(12)]
+        await until(lambda: len(written) > 100)
+        await frontend.node.users.change(AuthChange.ENABLE, b"", None)
+        await asyncio.gather(*writers)
+        assert refused == len(writers)
+        assert not any(node.stopped for node in members)
+        root = await frontend.authenticator.wait(Call(await frontend.log_in("root")))
+        await put(members[1], b"last", root)
+        request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
+        answer = await awaited(lambda done: members[2].range(request, done))
+        found = {kv.key for kv in rpc_pb2.RangeResponse.FromString(answer.body).kvs}
+        assert found == {*written, b"last"}
+
+
+@on_loop
+async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        late = next(node for node in nodes.by_name.values() if node is not leader)
+        frontend, behind = Frontend(leader), Frontend(late)
+        await add(leader, frontend, "root", "root")
+        await add(leader, frontend, "al", "role")
+        await leader.users.change(AuthChange.ENABLE, b"", None)
+        token = await frontend.log_in("al")
+        root = await frontend.authenticator.wait(Call(await frontend.log_in("root")))
+        await behind.put(token)
+        applier = late.running.core.applier
+        applier._paused = True
+        await change(leader, AuthChange.USER_DELETE, root, name="al")
+        writing = asyncio.create_task(behind.put(token))
+        request = rpc_pb2.RangeRequest(key=b"k")
+
+        caller = Call(token)
+        caller.principal = await behind.authenticator.wait(caller)
+        reading = asyncio.create_task(awaited(lambda done: late.range(request, done, caller)))
+        await asyncio.sleep(0.05)
+        assert "al" in late.users.state.users
+        applier._paused = False
+        late.running.loop.wake()
+        for task in (writing, reading):
+            with pytest.raises(EtcdError) as refused:
+                await task
+            assert refused.value == INVALID_AUTH_TOKEN
+
+
+@on_loop
+async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        late, other = (node for node in nodes.by_name.values() if node is not leader)
+        frontend = Frontend(leader)
+        await add(leader, frontend, "root", "root")
+        lease = await grant(leader, 600)
+        await asyncio.gather(late.linearize(), other.linearize())
+        for node in nodes.by_name.values():
+            assert await keep_alive(node, lease) == 600
+            assert await awaited(lambda done, node=node: node.renew_leases([lease], done)) == [600]
+        appliers = [node.running.core.applier for node in (leader, late)]
+        for applier in appliers:
+            applier._paused = True
+        await other.users.change(AuthChange.ENABLE, b"", None)
+        pending = [asyncio.create_task(keep_alive(node, lease)) for node in (leader, late)]
+        await asyncio.sleep(0.05)
+        assert not leader.users.state.enabled
+        assert leader.try_renew(lease) == 0
+        assert not any(task.done() for task in pending), "the leader has not applied the change yet"
+        appliers[0]._paused = False
+        leader.running.loop.wake()
+        for refused in await asyncio.gather(*pending, return_exceptions=True):
+            assert refused == USER_EMPTY
+        assert not late.users.state.enabled
+        for node in nodes.by_name.values():
+            with pytest.raises(EtcdError) as raised:
+                await awaited(lambda done, node=node: node.renew_leases([lease], done))
+            assert raised.value == USER_EMPTY
+            found = await awaited(lambda done, node=node: node.lease_keep_alive(lease, done, True))
+            assert found == 600, "already authorized by the receiving member"
+            assert node.try_renew(lease) == 0
+        appliers[1]._paused = False
+        late.running.loop.wake()
+
+
+@on_loop
+async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        late = next(node for node in nodes.by_name.values() if node is not leader)
+        await add(leader, Frontend(leader), "root", "root")
+        lease = await grant(leader, 600)
+        request = rpc_pb2.PutRequest(key=b"told", lease=lease).SerializeToString()
+        await leader.submit(CommandKind.PUT, request)
+        await late.linearize()
+        calls = InProcessCalls(build_api(late, None, CONFIG).table)
+        applier = late.running.core.applier
+        applier._paused = True
+        await leader.users.change(AuthChange.ENABLE, b"", None)
+        times = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True).SerializeToString()
+        pending = [
+            asyncio.create_task(
+                calls.call_raw(f"/etcdserverpb.Lease/{name}", what, CallerInfo({}, "", None))
+            )
+            for name, what in (("LeaseTimeToLive", times), ("LeaseLeases", b""))
+        ]
+        await asyncio.sleep(0.05)
+        assert not late.users.state.enabled
+        applier._paused = False
+        late.running.loop.wake()
+        assert await asyncio.gather(*pending, return_exceptions=True) == [USER_EMPTY, USER_EMPTY]
+
+
+@on_loop
+async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        left, *others = nodes.by_name.values()
+        frontend = Frontend(left)
+        await add(left, frontend, "root", "root")
+        await add(left, frontend, "al", "role")
+        await left.users.change(AuthChange.ENABLE, b"", None)
+        token = await frontend.log_in("al")
+        await frontend.put(token)
+        await asyncio.gather(*(node.stop() for node in others))
+        await until(lambda: not left.leader_id)
+        left.running.core.rounds._timeout_s = 0.5
+        logging_in = asyncio.create_task(frontend.log_in("al"))
+        caller = Call(token)
+        caller.principal = await frontend.authenticator.wait(caller)
+
+        async def read(key: bytes) -> list[bytes]:
+            request = rpc_pb2.RangeRequest(key=key, serializable=True)
+            answer = await awaited(lambda done: left.range(request, done, caller))
+            return [kv.key for kv in rpc_pb2.RangeResponse.FromString(answer.body).kvs]
+
+        assert await read(b"k") == [b"k"]
+        with pytest.raises(EtcdError) as refused:
+            await read(b"other")
+        assert refused.value == PERMISSION_DENIED
+        assert not logging_in.done()
+        with pytest.raises(EtcdError, match="etcdserver: request timed out") as refused:
+            await logging_in
+        assert refused.value.code is Code.UNAVAILABLE
+
+
+@on_loop
+async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    async with running(tmp_path / "old", "a") as nodes:
+        frontend = Frontend(nodes.by_name["a"])
+        await add(frontend.node, frontend, "root", "root")
+        await frontend.node.users.change(AuthChange.ENABLE, b"", None)
+        token = await frontend.log_in("root")
+        revision = frontend.node.users.state.revision
+        chunks = [chunk async for chunk, _ in snapshot_chunks(frontend.node)]
+    backup.write_bytes(b"".join(chunks))
+    for users in (True, False):
+        nodes = Nodes(tmp_path / f"new-{users}")
+        cluster = nodes.urls("n")
+        await asyncio.to_thread(
+            restore,
+            backup,
+            name="n",
+            data_dir=nodes.directory / "n",
+            wal_dir=None,
+            initial_cluster=cluster,
+            token="etcd-cluster",
+            advertise_peer_urls=cluster["n"],
+            check_hash=False,
+            users=users,
+        )
+        try:
+            again = Frontend(await nodes.start("n", cluster))
+            state = again.node.users.state
+            if users:
+                assert (state.enabled, state.revision) == (True, revision)
+                with pytest.raises(EtcdError) as refused:
+                    await again.put(token)
+                assert refused.value == INVALID_AUTH_TOKEN
+                await again.put(await again.log_in("root"))
+            else:
+                assert (state.enabled, state.revision, len(state.users)) == (False, 1, 0)
+                await put(again.node, b"k")
+        finally:
+            await nodes.stop_all()
+
+
+def contents(directory: Path) -> list[bytes]:
+    """Returns the contents of all files under a directory."""
+    return [path.read_bytes() for path in directory.rglob("*") if path.is_file()]
+
+
+@on_loop
+async def test_no_secret_is_on_disk_or_in_the_log(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    secrets = ["first-word", "second-word", "wrong-word"]
+    async with running(tmp_path, "a") as nodes:
+        front = transport(build_api(nodes.by_name["a"], None, CONFIG).table)
+        (address,) = await front.listen("127.0.0.1:0")
+        await front.start()
+        async with grpc.aio.insecure_channel(address, options=UNLIMITED) as channel:
+
+            async def call(path: str, request: Any, token: str = "") -> bytes:
+                metadata = (("token", token),) if token else ()
+                method = channel.unary_unary(path)
+                return bytes(await method(request.SerializeToString(), metadata=metadata))
+
+            auth = "/etcdserverpb.Auth/"
+            add_root = rpc_pb2.AuthUserAddRequest(name="root", password="first-word")
+            await call(auth + "UserAdd", add_root)
+            changed = rpc_pb2.AuthUserChangePasswordRequest(name="root", password="second-word")
+            await call(auth + "UserChangePassword", changed)
+            granted = rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root")
+            await call(auth + "UserGrantRole", granted)
+            await call(auth + "AuthEnable", rpc_pb2.AuthEnableRequest())
+            for name in ("root", "wrong-word"):
+                wrong = rpc_pb2.AuthenticateRequest(name=name, password="wrong-word")
+                with pytest.raises(grpc.aio.AioRpcError, match="authentication failed"):
+                    await call(auth + "Authenticate", wrong)
+            right = rpc_pb2.AuthenticateRequest(name="root", password="second-word")
+            answer = await call(auth + "Authenticate", right)
+            token = rpc_pb2.AuthenticateResponse.FromString(answer).token
+            create = tokens_pb2.CreateTokenRequest(name="lasting", user="root")
+            made = await call("/kvstore.auth.v1.Tokens/Create", create, token)
+            long_lived = tokens_pb2.CreateTokenResponse.FromString(made).secret
+            await call("/etcdserverpb.KV/Put", rpc_pb2.PutRequest(key=b"seen"), long_lived)
+        await front.stop(0)
+    secrets += [token.partition(".")[0], long_lived]
+    files = contents(tmp_path)
+    assert any(b"seen" in content for content in files)
+    for secret in secrets:
+        assert secret not in caplog.text
+        assert not any(secret.encode() in content for content in files), secret
