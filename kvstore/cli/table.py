@@ -80,13 +80,13 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
             _COMMANDS + "lease", "lease", "Grant, renew and revoke leases.", _LEASES
         ),
         "lock": CommandEntry(
-            _COMMANDS + "sync",
+            _COMMANDS + "lock_elect",
             "lock",
             "Acquire a distributed lock, optionally to run a command.",
             _LEASES,
         ),
         "elect": CommandEntry(
-            _COMMANDS + "sync", "elect", "Campaign in or observe a leader election.", _LEASES
+            _COMMANDS + "lock_elect", "elect", "Campaign in or observe a leader election.", _LEASES
         ),
         "agent": CommandEntry(
             _COMMANDS + "agent", "agent", "Register applications without code changes.", _SERVICES

@@ -90,17 +90,17 @@ class _StreamWriter:
         self.error = self.error or error
 
 
-async def serve(method: Method, data: bytes, timeout_s: Timeout) -> None:
-    """Runs one RPC until it finishes, or cancels it when `timeout_s` returns.
+async def serve(method: Method, data: bytes, expire: Timeout) -> None:
+    """Runs one RPC until it finishes, or cancels it when `expire` returns.
 
     Raises the EtcdError that the client would receive. INTERNAL indicates a bug in the handler, so
     it is allowed only for undecodable requests.
     """
     try:
         if isinstance(method, UnaryMethod):
-            await _unary(method, data, timeout_s)
+            await _unary(method, data, expire)
         elif isinstance(method, StreamMethod):
-            await _stream(method, data, timeout_s)
+            await _stream(method, data, expire)
         else:
             assert isinstance(method, BidiMethod), method
             await _session(method, data)
@@ -110,12 +110,12 @@ async def serve(method: Method, data: bytes, timeout_s: Timeout) -> None:
         raise
 
 
-async def _unary(method: UnaryMethod, data: bytes, timeout_s: Timeout) -> None:
+async def _unary(method: UnaryMethod, data: bytes, expire: Timeout) -> None:
     call = _Call(data)
     response = method.handler(call)
     if asyncio.iscoroutine(response):
         task = asyncio.ensure_future(response)
-        await _until(task, timeout_s)
+        await _until(task, expire)
         if not task.done():
             # The RPC is blocked, for example on a held lock or an election. Cancel it.
             task.cancel()
@@ -123,23 +123,23 @@ async def _unary(method: UnaryMethod, data: bytes, timeout_s: Timeout) -> None:
         if not task.cancelled():
             response = task.result()
     elif response is None:
-        await _until(call.ended, timeout_s)
+        await _until(call.ended, expire)
     if isinstance(call.outcome, EtcdError):
         raise call.outcome
     call.cancel()
 
 
-async def _until(task: asyncio.Future[Any], timeout_s: Timeout) -> None:
-    """Waits until the task finishes or the timeout_s expires."""
+async def _until(task: asyncio.Future[Any], expire: Timeout) -> None:
+    """Waits until the task finishes or `expire` returns."""
     waiting = asyncio.ensure_future(timeout())
     await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
 
 
-async def _stream(method: StreamMethod, data: bytes, timeout_s: Timeout) -> None:
+async def _stream(method: StreamMethod, data: bytes, expire: Timeout) -> None:
     messages = method.handler(_Call(data))
     task = asyncio.ensure_future(_drain(messages))
-    await _until(task, timeout_s)
+    await _until(task, expire)
     if not task.done():
         task.cancel()
         await asyncio.wait((task,))

@@ -30,7 +30,7 @@ from typing import Any, NoReturn
 
 COMMAND = "kvstore.cli.main"
 PACKAGES = ("kvstore.cli", "kvstore.client", "kvstore.server", "kvstore.agent")
-PACKAGES += tuple(f"kvstore.frontends.{name}" for name in ("dns", "http", "json"))
+PACKAGES += tuple(f"kvstore.frontends.{name}" for name in ("dns", "http", "etcd_json"))
 """The other front ends are needed by few tests and would double the import time."""
 LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "encodings.idna")
 REQUEST_BYTES_MAX = 1 << 20

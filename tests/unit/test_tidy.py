@@ -18,7 +18,8 @@ ROOT = Path(__file__).resolve().parents[2]
 # The project packages that each package may import, in addition to itself and `BASE_PACKAGES`.
 BASE_PACKAGES = ("kvstore.errors", "kvstore.pb", "kvstore.base")
 STORE = {
-    f"kvstore.store.{name}" for name in ("storage", "machine", "backup", "watch", "node", "peers")
+    f"kvstore.store.{name}"
+    for name in ("storage", "statemachine", "backup", "watch", "node", "peers")
 }
 BELOW_FRONTENDS = {"kvstore.model", "kvstore.security", "kvstore.mesh", "kvstore.registry"}
 BELOW_FRONTENDS |= {"kvstore.store.node"}
@@ -59,7 +60,7 @@ SHARED_FRONTENDS = {
 }
 """The packages that all front ends may import. The other front ends are independent of each
 other."""
-for frontend in ("consul", "dns", "eureka", "json", "web", "xds"):
+for frontend in ("consul", "dns", "eureka", "etcd_json", "ui", "xds"):
     PACKAGES[f"kvstore.frontends.{frontend}"] = BELOW_FRONTENDS | SHARED_FRONTENDS
 PACKAGES["kvstore.frontends.ext_authz"] = (
     BELOW_FRONTENDS | SHARED_FRONTENDS | {"kvstore.store.statemachine"}
@@ -160,7 +161,7 @@ def test_listeners_are_opened_in_one_module() -> None:
     used = [
         f"{path.relative_to(ROOT)}:{node.lineno}: {node.attr}"
         for path in sources("kvstore")
-        if path.name != "entrances.py" and "client" not in path.parts
+        if path != ROOT / "kvstore/base/listeners.py" and "client" not in path.parts
         for node in ast.walk(tree_of(path))
         if isinstance(node, ast.Attribute) and node.attr in SERVERS
     ]

@@ -112,7 +112,7 @@ __all__ = (
 
 _MODULES = (
     "steps",
-    "line",
+    "wait_queue",
     "holder",
     "lock",
     "maintenance",

@@ -185,7 +185,7 @@ def test_startup_does_not_import_optional_libraries() -> None:
     assert "kvstore.store.node.node" in modules
     assert not {"aiohttp", "cryptography", "dns", "envoy", "rich", "yaml"} & set(modules)
     of_mesh = {name.split(".")[2] for name in modules if name.startswith("kvstore.mesh.")}
-    assert of_mesh == {"limits", "names", "plans", "proxies"}
+    assert of_mesh == {"limits", "names", "proxies", "quotas"}
 
 
 def test_writes_survive_a_restart(log: Log, tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ def test_every_node_setting_is_read_and_configurable() -> None:
 
 
 def test_every_instrument_is_observed() -> None:
-    text = sources("store", "doors")
+    text = sources("store", "frontends")
     kinds = (MetricWrapperBase, FastHistogram, FastCounter, dict)
     instruments = {name for name, value in vars(Metrics()).items() if isinstance(value, kinds)}
     assert len(instruments) > 15

@@ -308,7 +308,9 @@ def _startup_message(config: ServiceConfig) -> Iterator[str]:
     host = f"SERVICE.lb.{edge.dns_zone}"
     key_policy = "does not require an API key" if edge.is_open else "requires an API key"
     base_url = url(first, f"[{ip}]" if ":" in ip else ip)
-    yield f"The gateway is listening on {base_url} and {key_policy}. To send a request to a service:"
+    yield (
+        f"The gateway is listening on {base_url} and {key_policy}. To send a request to a service:"
+    )
     yield ""
     key = ""
     if not edge.is_open:

@@ -155,4 +155,5 @@ def _format_line(line: Line, style: Style, *, single_service: bool) -> str:
     text = views.reason_text(event.reason)
     reason = "" if text in (event.event, "registered") else f"  {text}"
     word = style.colorize(f"{word:<12}", "2" if line.snapshot else views.EVENT_COLORS[event.event])
-    return f"{when}  {word}  {sanitize(name)}  {status_text}  {sanitize(instance.target)}{sanitize(reason)}"
+    details = sanitize(instance.target) + sanitize(reason)
+    return f"{when}  {word}  {sanitize(name)}  {status_text}  {details}"
