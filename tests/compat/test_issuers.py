@@ -100,7 +100,7 @@ def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
             until(lambda: client.registry.get_instances(service), "the instance is registered")
             # The second issuer is not running yet. `explain` and the log both report the cause.
             reason = (
-                f"tokens from {missing} get a 401 because its keys are not loaded: /.well-known/"
+                f"tokens from {missing} get a 401 because its keys are not loaded: cannot fetch "
             )
             until(lambda: reason in explained(), "explain reports the cause")
             assert f"True the keys of {issuer.name} are loaded" in explained()

@@ -131,7 +131,7 @@ async def _unary(method: UnaryMethod, data: bytes, expire: Timeout) -> None:
 
 async def _until(task: asyncio.Future[Any], expire: Timeout) -> None:
     """Waits until the task finishes or `expire` returns."""
-    waiting = asyncio.ensure_future(timeout())
+    waiting = asyncio.ensure_future(expire())
     await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
 

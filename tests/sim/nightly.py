@@ -125,7 +125,7 @@ def _seeds(directory: Path, until: float) -> bool:
     reports.close()
     ended = {"commit": commit, "at": time.time(), "seconds": (time.time() - began) / len(campaigns)}
     results = {profile: _evaluate(campaign) for profile, campaign in campaigns.items()}
-    note(directory / PROGRESS, wanted=[*results])
+    note(directory / PROGRESS, planned=[*results])
     for profile, result in results.items():
         if result != _TOO_FEW:
             note(directory / PROGRESS, test=profile, outcome=result, **ended)

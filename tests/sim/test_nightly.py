@@ -45,7 +45,7 @@ def run(directory: Path, *more: str) -> Progress:
         [
             *(sys.executable, "-m", "pytest", "-q", "-p", "tests.support.pieces", "-c/dev/null"),
             *(f"--rootdir={directory}", f"--progress={file}", "--commit=abc"),
-            *("-k", "not another", directory / "test_three.py", *more),
+            *("-k", "not of_another_stage", directory / "test_three.py", *more),
         ],
         cwd=full_runs.PAGE.parents[1],
         check=False,
@@ -160,6 +160,6 @@ def test_report_shows_the_progress_of_each_stage(
                 tmp_path / stage / PROGRESS, test=f"t{number}", **{**ended, "outcome": outcome}
             )
     states = dict(report.stages(tmp_path))
-    assert states["fuzz"].startswith("cut short behind 1 of 2; last full run 2026-12-01 on 1234")
+    assert states["fuzz"].startswith("stopped after 1 of 2; last full run 2026-12-01 on 1234")
     assert states["logs"] == "FAILED: t1; never completed"
-    assert states["crashes"] == "left out; never completed"
+    assert states["crashes"] == "not started; never completed"

@@ -44,7 +44,7 @@ class Progress:
             if not line.endswith("\n"):
                 break
             match json.loads(line):
-                case {"wanted": names}:
+                case {"planned": names}:
                     planned = frozenset(names)
                 case {"test": name, "at": at, **rest} if at > time.time() - _PASSED_FOR_S:
                     ended[name] = {"at": at, **rest}
@@ -66,12 +66,12 @@ class Progress:
 
     def __str__(self) -> str:
         if not self.planned:
-            return "left out"
+            return "not started"
         if self.whole:
             return "whole"
         if failed := self.named("failed"):
             return f"FAILED: {', '.join(failed)}"
-        return f"cut short behind {len(self.ended)} of {len(self.planned)}"
+        return f"stopped after {len(self.ended)} of {len(self.planned)}"
 
     @property
     def minutes(self) -> float:

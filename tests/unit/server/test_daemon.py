@@ -401,15 +401,15 @@ def test_waiting_initial_member_serves_probes_and_stops_promptly(log: Log, tmp_p
 
 
 def test_learner_is_ready_after_catching_up(log: Log, tmp_path: Path) -> None:
-    fetch: list[int] = []
+    attempts: list[int] = []
 
     class Learner(Node):
         is_learner = True
 
         async def linearize(self) -> None:
-            assert daemon.READY_LINE not in log.text
-            fetch.append(self.leader_id)
-            if len(fetch) < 5:
+            attempts.append(self.leader_id)
+            if len(attempts) < 5:
+                assert daemon.READY_LINE not in log.text
                 raise EtcdError(TIMEOUT.code, TIMEOUT.message)
 
     from tests.unit.server.single_member import NoNetwork
@@ -418,7 +418,7 @@ def test_learner_is_ready_after_catching_up(log: Log, tmp_path: Path) -> None:
         return Learner(config, metrics, network=NoNetwork())
 
     async def visit(log: Log) -> None:
-        assert len(fetch) == 5
+        assert len(attempts) >= 5  # the periodic staleness check may add more
         http = log.field(daemon.READY_LINE, "http")[0]
         async with aiohttp.ClientSession() as session:
             async with session.get(f"http://{http}/readyz") as answer:
