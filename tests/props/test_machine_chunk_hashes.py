@@ -68,8 +68,8 @@ def test_chunk_hashes_match_for_equal_histories_and_detect_corruption(
         if revisions:
             bench.machine.sweep(revisions)
     with (
-        patch("kvstore.store.statemachine.hashing.PIECE_RECORDS", limits[0]),
-        patch("kvstore.store.statemachine.hashing.PIECE_BYTES", limits[1]),
+        patch("kvstore.store.statemachine.hashing.HASH_CHUNK_RECORDS", limits[0]),
+        patch("kvstore.store.statemachine.hashing.HASH_CHUNK_BYTES", limits[1]),
     ):
         compared = chunk_hashes(here)
     assert [chunk.stop for chunk in compared[:-1]] == [chunk.start for chunk in compared[1:]]

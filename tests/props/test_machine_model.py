@@ -177,7 +177,7 @@ def test_older_version_can_continue_interrupted_key_sweep(
     with force_key_sweep():
         for _ in range(steps):
             swept.machine.sweep(rng.randint(1, 3))
-    with patch("kvstore.store.statemachine.machine.was_cut_off", return_value=False):
+    with patch("kvstore.store.statemachine.machine.was_interrupted", return_value=False):
         swept.reopen()
         swept.sweep()
         _apply(_history(seed + 1, length), model, swept, plain)

@@ -120,7 +120,7 @@ _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.node.data.snapshots.SNAPSHOT_SEND_RETRY_S", (0.1,)),
     ("kvstore.store.node.applier.APPLY_BATCH_ENTRIES", (1, 4)),
     ("kvstore.store.node.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
-    ("kvstore.store.node.applier.FORESIGHT_AFTER_SLICES", (0,)),
+    ("kvstore.store.node.applier.PREDICT_AFTER_SLICES", (0,)),
     ("kvstore.store.node.applier.LONG_BATCH_SLICES", (2,)),
     ("kvstore.store.peers.snapshot_transfer.CHUNK_BYTES", (512, 4096)),
     ("kvstore.store.node.lifecycle.SWEEP_SLICE_REVISIONS", (1, 7)),
@@ -161,7 +161,7 @@ _ALWAYS: Final = (
     # Members check free space only in seeds with the "short disks" fault.
     ("kvstore.store.node.data.free_space.MIN_FREE_DISK_BYTES", 0),
     # Simulated disks respond within a second, and few seeds outlast the default timeout.
-    ("kvstore.store.node.timing.DISK_PATIENCE_S", 1.5),
+    ("kvstore.store.node.timing.DISK_TIMEOUT_S", 1.5),
 )
 
 
@@ -431,7 +431,7 @@ def _stalls(params: Params, rng: Prng) -> None:
     params.heartbeat_ms = rng.pick((50, 100))
     params.lease_clients = 6
     params.rates = {kind: rate / 2 for kind, rate in params.rates.items()} | STALL_KINDS
-    params.bounds["kvstore.store.node.timing.DISK_PATIENCE_S"] = rng.pick((1.5, 5.0))
+    params.bounds["kvstore.store.node.timing.DISK_TIMEOUT_S"] = rng.pick((1.5, 5.0))
 
 
 def _growth(params: Params, rng: Prng) -> None:
@@ -448,9 +448,9 @@ def _learners(params: Params, rng: Prng) -> None:
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.slow_disk_per_mille = params.client_loss_rate = 0
     params.clients, params.lease_clients = 3, 1
-    params.bounds["kvstore.store.node.learner_relay.LEARNERS_FED"] = rng.between(1, 2)
+    params.bounds["kvstore.store.node.learner_relay.LEARNER_FAN_OUT"] = rng.between(1, 2)
     # With few learners, the leader would otherwise reach each one before its source does.
-    params.bounds["kvstore.store.node.loop.LEARNERS_AT_ONCE"] = 1
+    params.bounds["kvstore.store.node.loop.LEARNERS_PER_ROUND"] = 1
     params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
 
 
@@ -499,7 +499,7 @@ def enable_low_disk_space(params: Params, rng: Prng) -> None:
     params.bounds["kvstore.store.node.data.free_space.MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
     params.bounds["kvstore.store.node.data.free_space.ENOUGH_FREE_DISK_BYTES"] = ENOUGH_FREE_BYTES
     params.bounds["kvstore.store.node.data.free_space.DISK_CHECK_S"] = check_s
-    params.bounds["kvstore.store.node.data.free_space.DISK_NEWS_S"] = 5 * check_s
+    params.bounds["kvstore.store.node.data.free_space.DISK_REPORT_TTL_S"] = 5 * check_s
 
 
 def _self_preservation_overrides(params: Params) -> list[tuple[str, Any]]:

@@ -199,7 +199,7 @@ def test_node_metadata() -> None:
         "credentials": "/certificates",
     }
     node = build_bootstrap(is_open=True, allows_without_cluster=True, **settings)["node"]
-    found = node_metadata.asker_of_node(node["id"], node["metadata"], **node["locality"])
+    found = node_metadata.client_of_node(node["id"], node["metadata"], **node["locality"])
     assert (found.name, found.zone) == ("default/gateway/gateway-1", "a")
     assert found.caller.labels == {
         "app": "gateway",
@@ -222,7 +222,7 @@ def test_resource_limits_and_trusted_hops() -> None:
     )
     share = EnvoyConfig(threads=4, connections=7, memory_bytes=2**28)
     file = build_bootstrap(share=share, trusted_hops=2, takes_proxy_protocol=True, headers_kib=100)
-    found = node_metadata.asker_of_node(file["node"]["id"], file["node"]["metadata"]).gateway
+    found = node_metadata.client_of_node(file["node"]["id"], file["node"]["metadata"]).gateway
     assert (found.trusted_hops, found.takes_proxy_protocol, found.headers_kib) == (2, True, 100)
     connections, heap = file["overload_manager"]["resource_monitors"]
     assert connections["typed_config"]["max_active_downstream_connections"] == 7

@@ -207,7 +207,7 @@ def test_node_metadata() -> None:
         "kvstore.mesh.envoy.node_metadata", reason="xds-protos is missing"
     )
     node = bootstrap(ORDER, CONTEXT, {}, "admin.sock")["node"]
-    found = node_metadata.asker_of_node(node["id"], node["metadata"], **node["locality"])
+    found = node_metadata.client_of_node(node["id"], node["metadata"], **node["locality"])
     assert (found.name, found.zone) == ("shop/order/order-1", "a")
     assert found.caller.labels == {"app": "order", "version": "v1", "blue": "true"}
     (called,) = found.calls

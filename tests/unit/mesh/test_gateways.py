@@ -49,7 +49,7 @@ def gateway(*listen: Any, labels: dict[str, str] | None = None, **more: Any) -> 
 def build_result(
     kind: ResourceType, name: str, *documents: AnyDocument, **more: Any
 ) -> BuildResult:
-    of, client = more.get("of", SHOP), more.get("asker") or gateway()
+    of, client = more.get("of", SHOP), more.get("client") or gateway()
     return Translation(Policies(documents), of).build(kind, name, client)
 
 
@@ -251,7 +251,7 @@ def listener(*documents: AnyDocument, name: str = "edge|8080", **more: Any) -> A
 
 
 def own(*documents: AnyDocument, **more: Any) -> list[str]:
-    found = Translation(Policies(documents), SHOP).own(more.get("asker") or gateway())
+    found = Translation(Policies(documents), SHOP).own(more.get("client") or gateway())
     return [each.name for each in found]
 
 

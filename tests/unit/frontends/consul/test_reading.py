@@ -307,7 +307,7 @@ async def test_large_response_is_compressed_once_in_a_thread() -> None:
         threads.append(current_thread())
         return gzip.compress(plain)
 
-    with patch("kvstore.frontends.consul.response.packed", zipping):
+    with patch("kvstore.frontends.consul.response.gzip_body", zipping):
         packed = SharedBody(b"x" * 100_000)
         zipped, *others = await asyncio.gather(*(packed.zipped() for _ in range(3)))
         assert gzip.decompress(zipped) == packed.raw

@@ -23,8 +23,8 @@ from .on_loop import on_loop
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.store.statemachine.hashing.PIECE_RECORDS", 3)
-    monkeypatch.setattr("kvstore.store.node.corruption_check.COMPARISON_REST_S", 0.0)
+    monkeypatch.setattr("kvstore.store.statemachine.hashing.HASH_CHUNK_RECORDS", 3)
+    monkeypatch.setattr("kvstore.store.node.corruption_check.CORRUPTION_CHECK_DELAY_S", 0.0)
 
 
 async def filled(nodes: Nodes) -> tuple[Node, list[Node]]:

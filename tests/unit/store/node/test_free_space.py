@@ -23,8 +23,8 @@ from .on_loop import on_loop
 @pytest.fixture(autouse=True)
 def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.node.data.free_space.DISK_CHECK_S", 0.02)
-    monkeypatch.setattr("kvstore.store.node.data.free_space.DISK_NEWS_S", 0.5)
-    monkeypatch.setattr("kvstore.store.node.timing.DISK_PATIENCE_S", 1.0)
+    monkeypatch.setattr("kvstore.store.node.data.free_space.DISK_REPORT_TTL_S", 0.5)
+    monkeypatch.setattr("kvstore.store.node.timing.DISK_TIMEOUT_S", 1.0)
 
 
 def free(node: Node, size: int) -> None:

@@ -67,7 +67,7 @@ async def test_large_response_built_in_a_thread_is_identical(tmp_path: Path) -> 
         request = rpc_pb2.RangeRequest(key=b"k", range_end=b"l")
         answers = []
         for limit in (1 << 20, 1_000):
-            with patch("kvstore.store.node.node.LARGE_ANSWER_BYTES", limit):
+            with patch("kvstore.store.node.node.LARGE_RESPONSE_BYTES", limit):
                 answers.append(await awaited(lambda to: node.range_response(request, to)))
         assert answers[0] == answers[1]
         parsed = rpc_pb2.RangeResponse.FromString(answers[0])

@@ -184,7 +184,7 @@ async def test_follower_batches_commits_unless_a_client_needs_them(
         core = follower.running.core
         before = core.applier.applied_index
 
-        with patch("kvstore.store.node.loop.APPLY_PAUSE_S", 1.5 if client_kind == "none" else 60.0):
+        with patch("kvstore.store.node.loop.APPLY_DELAY_S", 1.5 if client_kind == "none" else 60.0):
             if client_kind == "watcher":
                 follower.watches.open(lambda: None)
             follower.enable_early_responses(lambda: None)

@@ -193,7 +193,7 @@ def test_version_cache_matches_store(bench: Bench) -> None:
     """Each put builds on the previous version, whether or not it is cached."""
     rng = random.Random(3)
     for limit in (0, 2, 100):
-        with patch("kvstore.store.statemachine.write_txn.VERSIONS_KEPT", limit):
+        with patch("kvstore.store.statemachine.write_txn.VERSION_CACHE_ENTRIES", limit):
             for _ in range(150):
                 key = b"k%d" % rng.randrange(5)
                 match rng.randrange(4):
