@@ -104,11 +104,11 @@ FUTURE_REVISION = _error(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
 )
 NO_SPACE = _error(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-STANDS_ASIDE = _error(
+MEMBER_FENCED = _error(
     Code.UNAVAILABLE,
     "etcdserver: this member stands aside for want of disk space; ask another endpoint",
 )
-DISK_HANGS = _error(Code.UNAVAILABLE, "etcdserver: the disk of this member hangs")
+DISK_STALLED = _error(Code.UNAVAILABLE, "etcdserver: the disk of this member hangs")
 DISK_SPACE_LOW = _error(
     Code.RESOURCE_EXHAUSTED,
     "etcdserver: too little free disk space on members that the majority needs; "
@@ -230,3 +230,8 @@ def lookup(code: int, message: str) -> EtcdError | None:
     if entry is None and message.startswith("rpc error: "):
         entry = CATALOGUE.get(message.partition(_LONG_FORM)[2])
     return entry
+
+
+# Aliases for backward compatibility.
+STANDS_ASIDE = MEMBER_FENCED
+DISK_HANGS = DISK_STALLED

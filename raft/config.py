@@ -10,7 +10,7 @@ from raft.limits import (
     INFLIGHT_APPENDS_MAX,
     INFLIGHT_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX,
-    WRITE_PATIENCE_TIMEOUTS,
+    WRITE_STALL_TIMEOUTS,
 )
 from raft.types import NO_NODE
 
@@ -35,7 +35,7 @@ class Config:
     max_inflight_appends: int = INFLIGHT_APPENDS_MAX
     max_inflight_bytes: int = INFLIGHT_BYTES_MAX
     max_uncommitted_bytes: int = UNCOMMITTED_BYTES_MAX
-    write_patience_timeouts: int = WRITE_PATIENCE_TIMEOUTS
+    write_patience_timeouts: int = WRITE_STALL_TIMEOUTS
     votes_from_term: int = 0
     """The node votes only for candidates whose last entry has at least this term. Set it if the
     node may have lost its log: all such candidates have every entry that it helped to commit."""

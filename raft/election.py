@@ -13,7 +13,7 @@
 
 from __future__ import annotations
 
-from raft.limits import HEIR_PAUSE_TICKS
+from raft.limits import CAMPAIGN_STAGGER_TICKS
 from raft.messages import (
     PreVoteReply,
     RequestPreVote,
@@ -82,7 +82,7 @@ def give_up_leader(state: State) -> None:
     if follows and state.config.pre_vote and state.election_elapsed < base:
         ahead = [each for each in state.conf.voters if each < state.id and each != state.leader_id]
         state.election_elapsed = base
-        state.election_timeout = base + 1 + HEIR_PAUSE_TICKS * len(ahead)
+        state.election_timeout = base + 1 + CAMPAIGN_STAGGER_TICKS * len(ahead)
 
 
 def _start_pre_vote(state: State) -> None:

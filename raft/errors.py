@@ -14,13 +14,16 @@ from enum import Enum
 __all__ = (
     "ConfChangeInvalid",
     "ConfChangeRefused",
+    "ConfChangeRejected",
     "DropReason",
     "InvariantBroken",
     "NotLeader",
     "ProposalDropped",
     "RaftError",
     "RefusalReason",
+    "RejectReason",
     "TransferRefused",
+    "TransferRejected",
     "WireError",
 )
 
@@ -50,7 +53,7 @@ class ProposalDropped(RaftError):
         self.reason = reason
 
 
-class RefusalReason(Enum):
+class RejectReason(Enum):
     """The reason why a membership change was not appended, including rules R1 and R2."""
 
     NO_LEADER = "no leader is known"
@@ -61,13 +64,13 @@ class RefusalReason(Enum):
     INVALID = "the change is invalid for the current configuration"
 
 
-class ConfChangeRefused(RaftError):
+class ConfChangeRejected(RaftError):
     """The membership change was not appended. Every reason except INVALID is temporary."""
 
-    def __init__(self, reason: RefusalReason, detail: str = "") -> None:
+    def __init__(self, reason: RejectReason, detail: str = "") -> None:
         super().__init__(f"membership change rejected: {detail or reason.value}")
         self.reason = reason
-        self.retryable = reason is not RefusalReason.INVALID
+        self.retryable = reason is not RejectReason.INVALID
 
 
 class ConfChangeInvalid(RaftError):
@@ -80,7 +83,7 @@ class NotLeader(RaftError):
     retryable = True
 
 
-class TransferRefused(RaftError):
+class TransferRejected(RaftError):
     """The target of a leadership transfer is unknown, a learner or the leader itself."""
 
 
@@ -90,3 +93,9 @@ class WireError(RaftError):
 
 class InvariantBroken(RaftError):
     """A safety property was violated: data was lost or a term has two leaders. Fatal."""
+
+
+# Aliases for backward compatibility.
+RefusalReason = RejectReason
+ConfChangeRefused = ConfChangeRejected
+TransferRefused = TransferRejected

@@ -13,7 +13,7 @@ immediately, as for voters, would saturate the leader. Two mechanisms reduce its
 Two kinds of learners bypass the schedule:
 
 - A learner that forwarded a write or read, because its client waits for it to reach a certain entry
-  (`asks_for_client`, `feed_for_client`).
+  (`record_client_wait`, `feed_for_client`).
 - A learner that is far behind, which receives the next batch as soon as it has stored the previous
   one (`replication.handle_append_reply`). It may be about to be promoted.
 
@@ -37,7 +37,10 @@ __all__ = (
     "feed_askers",
     "feed_for_client",
     "feed_learners",
+    "feed_waiting_learners",
     "got_from_others",
+    "record_client_wait",
+    "record_relayed_entries",
     "take_committed",
 )
 
@@ -65,7 +68,7 @@ def feed_learners(state: State, most: int) -> None:
     state.feeding.waits = False
 
 
-def got_from_others(state: State, progress: Progress) -> None:
+def record_relayed_entries(state: State, progress: Progress) -> None:
     """Leader: records that a follower has entries that this leader did not send.
 
     The leader skips a learner only while its relay keeps up. Voters are never skipped.
@@ -75,13 +78,13 @@ def got_from_others(state: State, progress: Progress) -> None:
     progress.relay_target = state.log.commit
 
 
-def asks_for_client(state: State, peer: int) -> None:
+def record_client_wait(state: State, peer: int) -> None:
     """Leader: records that a client of `peer` is waiting for the current last entry."""
     if peer not in state.conf.voters:
         state.feeding.client_waits[peer] = state.log.last_index
 
 
-def feed_askers(state: State) -> None:
+def feed_waiting_learners(state: State) -> None:
     """Leader: after a commit, immediately updates the learners whose clients were waiting for
     it."""
     commit = state.log.commit
@@ -149,3 +152,9 @@ def take_committed(state: State, message: Append) -> None:
     if state.leader_id != NO_NODE and state.ticks >= state.report_at:
         state.report_at = state.ticks + state.config.election_ticks // 2
         acknowledge(state, state.leader_id, last_new)
+
+
+# Aliases for backward compatibility.
+feed_askers = feed_waiting_learners
+asks_for_client = record_client_wait
+got_from_others = record_relayed_entries

@@ -7,6 +7,7 @@ from typing import Final
 __all__ = (
     "APPEND_BYTES_MAX",
     "BACKLOG_FETCH_BYTES",
+    "CAMPAIGN_STAGGER_TICKS",
     "COMMITTED_ENTRIES_PER_READY_MAX",
     "ENTRY_MEMORY_BYTES",
     "ENTRY_OVERHEAD_BYTES",
@@ -22,6 +23,7 @@ __all__ = (
     "UNCOMMITTED_BYTES_MIN",
     "WIRE_INTEGER_MAX",
     "WRITE_PATIENCE_TIMEOUTS",
+    "WRITE_STALL_TIMEOUTS",
 )
 
 APPEND_BYTES_MAX: Final = 1024 * 1024
@@ -64,7 +66,7 @@ COMMITTED_ENTRIES_PER_READY_MAX: Final = 8192
 READS_WAITING_MAX: Final = 65_536
 """The maximum number of reads waiting for a round (leader) or for the leader's reply (follower)."""
 
-WRITE_PATIENCE_TIMEOUTS: Final = 5
+WRITE_STALL_TIMEOUTS: Final = 5
 """The number of election timeouts after which an outstanding write is considered stalled.
 
 A leader change can cost one or two timeouts itself, so an occasionally slow disk should not trigger
@@ -81,6 +83,11 @@ ENTRY_OVERHEAD_BYTES: Final = 16
 WIRE_INTEGER_MAX: Final = 2**64 - 1
 """All protocol integers are unsigned 64-bit values."""
 
-HEIR_PAUSE_TICKS: Final = 2
+CAMPAIGN_STAGGER_TICKS: Final = 2
 """The stagger between the campaigns of voters that have lost their leader. They detect the loss up
 to one tick apart, and an election takes less than another tick."""
+
+
+# Aliases for backward compatibility.
+WRITE_PATIENCE_TIMEOUTS: Final = WRITE_STALL_TIMEOUTS
+HEIR_PAUSE_TICKS: Final = CAMPAIGN_STAGGER_TICKS

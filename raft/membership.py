@@ -25,7 +25,7 @@ The caller shuts down a removed node only after a majority of the others has per
 from __future__ import annotations
 
 from raft import confchange
-from raft.errors import ConfChangeInvalid, ConfChangeRefused, RefusalReason
+from raft.errors import ConfChangeInvalid, ConfChangeRejected, RejectReason
 from raft.reads import check_round
 from raft.replication import broadcast_heartbeat, commit_by_counting
 from raft.state import State
@@ -45,18 +45,18 @@ __all__ = (
 
 
 def check_conf_change(state: State, change: ConfChange) -> None:
-    """Leader: raises ConfChangeRefused unless the change can be appended now."""
+    """Leader: raises ConfChangeRejected unless the change can be appended now."""
     assert state.role is Role.LEADER, "only a leader can check a membership change"
     if state.transferee != NO_NODE:
-        raise ConfChangeRefused(RefusalReason.TRANSFERRING)
+        raise ConfChangeRejected(RejectReason.TRANSFERRING)
     if state.log.commit < state.term_start:
-        raise ConfChangeRefused(RefusalReason.NOT_COMMITTED_IN_TERM)
+        raise ConfChangeRejected(RejectReason.NOT_COMMITTED_IN_TERM)
     if state.log.unresolved:
-        raise ConfChangeRefused(RefusalReason.ANOTHER_UNAPPLIED)
+        raise ConfChangeRejected(RejectReason.ANOTHER_UNAPPLIED)
     try:
         confchange.changed(state.conf, change)
     except ConfChangeInvalid as error:
-        raise ConfChangeRefused(RefusalReason.INVALID, str(error)) from error
+        raise ConfChangeRejected(RejectReason.INVALID, str(error)) from error
 
 
 def append_conf_change(state: State, change: ConfChange) -> None:

@@ -143,7 +143,7 @@ class RaftNode:
         proposals.propose(self._state, datas)
 
     def propose_conf_change(self, change: ConfChange) -> None:
-        """Proposes a membership change. A follower forwards it. Raises ConfChangeRefused."""
+        """Proposes a membership change. A follower forwards it. Raises ConfChangeRejected."""
         proposals.propose_conf_change(self._state, change)
 
     def read_index(self, context: int) -> None:
@@ -171,7 +171,7 @@ class RaftNode:
     def transfer_leader(self, target: int) -> None:
         """Transfers leadership to `target`, aborting after an election timeout.
 
-        Raises NotLeader or TransferRefused.
+        Raises NotLeader or TransferRejected.
         """
         transfer.transfer_leader(self._state, target)
 
@@ -474,7 +474,7 @@ class RaftNode:
         return membership.voters_in_doubt(self._state, except_removal_of, filed)
 
     @property
-    def wanted_snapshot(self) -> SnapshotMeta | None:
+    def pending_snapshot(self) -> SnapshotMeta | None:
         """The received snapshot that is accepted or deferred, and therefore still needed.
 
         Any other received snapshot may be deleted.
@@ -483,6 +483,11 @@ class RaftNode:
         if state.held_snapshot is not None:
             return state.held_snapshot.meta
         return state.pending_snapshot
+
+    @property
+    def wanted_snapshot(self) -> SnapshotMeta | None:
+        """Alias of `pending_snapshot` for backward compatibility."""
+        return self.pending_snapshot
 
     def term_at(self, index: int) -> int | None:
         """Returns the term of the entry at `index`, or None if it is compacted or beyond the

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from itertools import count, repeat
 
 from raft.errors import (
-    ConfChangeRefused,
+    ConfChangeRejected,
     DropReason,
     ProposalDropped,
-    RefusalReason,
+    RejectReason,
 )
-from raft.learners import asks_for_client
+from raft.learners import record_client_wait
 from raft.limits import ENTRY_MEMORY_BYTES
 from raft.membership import append_conf_change, check_conf_change
 from raft.messages import ForwardConfChange, ForwardProposal
@@ -76,15 +76,15 @@ def _memory_bytes(datas: Sequence[bytes]) -> int:
 
 
 def propose_conf_change(state: State, change: ConfChange) -> None:
-    """Appends or forwards a membership change. Raises ConfChangeRefused."""
+    """Appends or forwards a membership change. Raises ConfChangeRejected."""
     if state.id not in state.members:
-        raise ConfChangeRefused(RefusalReason.NOT_A_MEMBER)
+        raise ConfChangeRejected(RejectReason.NOT_A_MEMBER)
     if state.role is Role.LEADER:
         check_conf_change(state, change)
         append_conf_change(state, change)
         return
     if state.leader_id == NO_NODE:
-        raise ConfChangeRefused(RefusalReason.NO_LEADER)
+        raise ConfChangeRejected(RejectReason.NO_LEADER)
     serial = _next_serial(state)
     state.now.append(
         ForwardConfChange(
@@ -120,7 +120,7 @@ def handle_forward_proposal(state: State, message: ForwardProposal) -> None:
         state.held_forwards.append(message.datas)
         state.held_forward_bytes = held_bytes
         take_held_forwards(state)
-        asks_for_client(state, message.sender)
+        record_client_wait(state, message.sender)
 
 
 def take_held_forwards(state: State) -> None:
@@ -142,6 +142,6 @@ def handle_forward_conf_change(state: State, message: ForwardConfChange) -> None
     if _is_new(state, message):
         try:
             propose_conf_change(state, ConfChange.decode(message.data))
-        except (ConfChangeRefused, ValueError):
+        except (ConfChangeRejected, ValueError):
             return
-        asks_for_client(state, message.sender)
+        record_client_wait(state, message.sender)

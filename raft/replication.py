@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 from raft.fetching import fetch_for_peer
-from raft.learners import beat, feed_askers, got_from_others
+from raft.learners import beat, feed_waiting_learners, record_relayed_entries
 from raft.limits import PROBE_BYTES_MAX
 from raft.messages import Append, AppendReply, CommitNotice, Heartbeat, HeartbeatReply
 from raft.progress import Progress, ProgressState
@@ -130,7 +130,7 @@ def handle_append_reply(state: State, message: AppendReply) -> None:
     relayed = before is ProgressState.REPLICATE and index >= progress.next
     advanced = progress.advance(index)
     if relayed:
-        got_from_others(state, progress)
+        record_relayed_entries(state, progress)
     if progress.state is ProgressState.REPLICATE:
         progress.free_to(index)
     elif progress.state is ProgressState.PROBE:
@@ -166,7 +166,7 @@ def commit_by_counting(state: State) -> None:
     state.flush = True
     if state.conf.learners:
         state.feeding.waits = True
-        feed_askers(state)
+        feed_waiting_learners(state)
 
 
 def _release_proposals(state: State) -> None:

@@ -11,7 +11,7 @@ is committed. If the leader stopped now, the other would wait for its vote indef
 
 from __future__ import annotations
 
-from raft.errors import NotLeader, TransferRefused
+from raft.errors import NotLeader, TransferRejected
 from raft.messages import TimeoutNow
 from raft.quorum import has_quorum
 from raft.state import State
@@ -29,14 +29,14 @@ __all__ = (
 def transfer_leader(state: State, target: int) -> None:
     """Starts a transfer to `target`. Proposals are rejected until it completes or is aborted.
 
-    Raises NotLeader, or TransferRefused if `target` is not another voter.
+    Raises NotLeader, or TransferRejected if `target` is not another voter.
     """
     if state.role is not Role.LEADER:
         raise NotLeader("only the leader can transfer leadership")
     if target == state.id:
-        raise TransferRefused("this node is already the leader")
+        raise TransferRejected("this node is already the leader")
     if target not in state.conf.voters:
-        raise TransferRefused(f"node {target} is not a voter")
+        raise TransferRejected(f"node {target} is not a voter")
     if state.transferee == target:
         return
     state.transferee = target

@@ -196,7 +196,7 @@ class ConnectionBase(ABC):
         if cause is None:
             return error
         tls_error = TlsError(cause.message, endpoint=endpoint.text)
-        tls_error.lasting = cause.permanent
+        tls_error.permanent = cause.permanent
         return tls_error
 
     def insecure_target(self, endpoint: Endpoint) -> str:

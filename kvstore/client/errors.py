@@ -117,8 +117,17 @@ class ConnectError(UnavailableError):
 class TlsError(ConnectError):
     """The TLS handshake failed. The message gives the cause and the remedy."""
 
-    lasting = True
+    permanent = True
     """Whether the failure is permanent, so that retries fail until the configuration changes."""
+
+    @property
+    def lasting(self) -> bool:
+        """Alias of `permanent` for backward compatibility."""
+        return self.permanent
+
+    @lasting.setter
+    def lasting(self, value: bool) -> None:
+        self.permanent = value
 
 
 class NoLeaderError(UnavailableError):

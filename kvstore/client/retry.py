@@ -44,8 +44,8 @@ _REJECTED_BEFORE_APPLY = frozenset(
         catalogue.PROPOSAL_DROPPED.message,
         catalogue.NOT_SUPPORTED_FOR_LEARNER.message,
         catalogue.NOT_CAPABLE.message,
-        catalogue.STANDS_ASIDE.message,
-        catalogue.DISK_HANGS.message,
+        catalogue.MEMBER_FENCED.message,
+        catalogue.DISK_STALLED.message,
     }
 )
 
@@ -135,7 +135,7 @@ class Attempts:
         return None
 
     def _should_retry(self, error: KvError) -> bool:
-        if isinstance(error, TlsError) and error.lasting and self._failures >= self._endpoints:
+        if isinstance(error, TlsError) and error.permanent and self._failures >= self._endpoints:
             return False  # retrying cannot help until the TLS configuration changes
         if (
             isinstance(error, (ConnectError, NoLeaderError))

@@ -14,7 +14,7 @@ from kvstore.client.operations import delete as delete_key
 from kvstore.client.values import DeleteResult
 from kvstore.pb import secrets_pb2 as pb
 
-__all__ = ("delete", "get", "put", "reseal", "secrets")
+__all__ = ("delete", "get", "put", "reencrypt", "reseal", "secrets")
 
 _PREFIX = "/kvstore/secrets/"
 
@@ -66,7 +66,7 @@ def secrets(*, timeout: float | None = None) -> Unary[Mapping[str, str]]:
     )
 
 
-def reseal(*, timeout: float | None = None) -> Unary[int]:
+def reencrypt(*, timeout: float | None = None) -> Unary[int]:
     """Re-encrypts all secrets with the newest key. The result is the number of changed secrets."""
     return Unary.of(
         pb.ResealRequest(),
@@ -74,3 +74,6 @@ def reseal(*, timeout: float | None = None) -> Unary[int]:
         lambda response: int(response.resealed),
         timeout,
     )
+
+
+reseal = reencrypt  # alias for backward compatibility

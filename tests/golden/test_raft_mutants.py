@@ -25,7 +25,7 @@ from raft import (
     timers,
     transfer,
 )
-from raft.errors import ConfChangeRefused, RefusalReason
+from raft.errors import ConfChangeRejected, RejectReason
 from raft.log import RaftLog
 from raft.messages import Append, Heartbeat, InstallSnapshot, Message, RequestVote
 from raft.quorum import committed_index
@@ -74,9 +74,9 @@ def serves_reads_before_its_first_commit() -> Patches:
 def _lenient(*, first_commit: bool, one_at_a_time: bool) -> Patches:
     def check_change(state: State, change: ConfChange) -> None:
         if first_commit and state.log.commit < state.term_start:
-            raise ConfChangeRefused(RefusalReason.NOT_COMMITTED_IN_TERM)
+            raise ConfChangeRejected(RejectReason.NOT_COMMITTED_IN_TERM)
         if one_at_a_time and state.log.unresolved:
-            raise ConfChangeRefused(RefusalReason.ANOTHER_UNAPPLIED)
+            raise ConfChangeRejected(RejectReason.ANOTHER_UNAPPLIED)
         confchange.changed(state.conf, change)
 
     return [patch.object(proposals, "check_conf_change", check_change)]

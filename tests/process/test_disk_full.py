@@ -106,9 +106,9 @@ def test_cluster_continues_without_the_member_that_is_low_on_space(
         for number in range(50):
             one.put(f"k{number}", "x")
             time.sleep(0.04)
-        until(lambda: put_error(two) == errors.STANDS_ASIDE, "the member stops serving")
-        assert list(two.status().errors) == [errors.STANDS_ASIDE.message]
-        assert health(short) == errors.STANDS_ASIDE.message
+        until(lambda: put_error(two) == errors.MEMBER_FENCED, "the member stops serving")
+        assert list(two.status().errors) == [errors.MEMBER_FENCED.message]
+        assert health(short) == errors.MEMBER_FENCED.message
         for number in range(50):
             three.put(f"l{number}", "x")
         assert health(cluster.servers[0]) == health(cluster.servers[2]) == ""

@@ -95,11 +95,11 @@ def test_leadership_moves_while_the_leader_disk_hangs(tmp_path: Path) -> None:
         one.put("via another member", "x")
         until(lambda: leader_of(cluster, one) is not hung, "another member is the leader")
         print(f"new leader after {time.monotonic() - began:.1f} s")
-        until(lambda: put_error(rpc) == errors.DISK_HANGS, "the member rejects clients")
+        until(lambda: put_error(rpc) == errors.DISK_STALLED, "the member rejects clients")
         for number in range(20):
             assert put_error(two, f"k{number}") is None
         # The member reports the problem, but stays live because a restart would not help.
-        problem = errors.DISK_HANGS.message
+        problem = errors.DISK_STALLED.message
         assert list(rpc.status().errors) == [problem]
         assert json.loads(http_get(hung, "/health")[1])["reason"] == problem
         assert http_get(hung, "/livez")[0] == 200

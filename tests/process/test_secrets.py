@@ -155,7 +155,7 @@ def test_secrets_are_stored_and_support_key_rotation(secured: SecuredServer) -> 
         assert client.call(secrets.get("db")) == b"word-of-db\n"
         code, output = secured.command("secret", "reseal", **root)
         assert (code, output[:16]) == (0, b"2 re-encrypted; ")
-        assert client.call(secrets.reseal()) == 0
+        assert client.call(secrets.reencrypt()) == 0
         after = client.call(secrets.secrets())
         assert set(after) == {"db", "other"}
         assert not set(after.values()) & set(before.values())

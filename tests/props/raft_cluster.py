@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from random import Random
 
-from raft.errors import ConfChangeRefused, NotLeader, ProposalDropped, TransferRefused
+from raft.errors import ConfChangeRejected, NotLeader, ProposalDropped, TransferRejected
 from raft.messages import (
     Append,
     AppendReply,
@@ -413,7 +413,7 @@ class Cluster:
             try:
                 node.transfer_leader(self.random.choice(node.conf.voters))
                 self.counts["transfer"] += 1
-            except (TransferRefused, NotLeader):
+            except (TransferRejected, NotLeader):
                 pass
         if roll() < faults.churn:
             self._churn(node)
@@ -477,7 +477,7 @@ class Cluster:
             return
         try:
             node.propose_conf_change(change)
-        except ConfChangeRefused:
+        except ConfChangeRejected:
             return
         if node_id not in self.servers:
             self._boot(node_id, self.first_conf)

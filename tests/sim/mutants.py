@@ -453,10 +453,10 @@ def _saves_stale_backups() -> Patches:
 
 @_mutant("M42", "the leader leaves a learner with its relay, however slow the relay is", "learners")
 def _learners_keep_slow_sources() -> Patches:
-    def got_from_others(state: State, progress: Any, *_: Any) -> None:
+    def record_relayed_entries(state: State, progress: Any, *_: Any) -> None:
         progress.relayed_until = state.ticks + state.config.election_ticks
 
-    return [patch.object(replication, "got_from_others", got_from_others)]
+    return [patch.object(replication, "record_relayed_entries", record_relayed_entries)]
 
 
 @_mutant("M43", "a restore detaches keys from their leases", "disasters")

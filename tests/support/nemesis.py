@@ -15,7 +15,7 @@ from itertools import combinations, permutations
 
 import grpc
 
-from kvstore.errors import STANDS_ASIDE
+from kvstore.errors import MEMBER_FENCED
 from tests.support.fault_cluster import FaultCluster, fill_disk, until
 from tests.support.proxy import UNKNOWN_PEER, Cut, Rules
 from tests.support.rpc import Rpc
@@ -319,7 +319,7 @@ def full_disk(field: FaultCluster) -> None:
             field.fired["exited on a full disk"] += 1
             return True
         with Rpc(victim.endpoint) as rpc, suppress(grpc.RpcError):
-            return any(STANDS_ASIDE.message in each for each in rpc.status().errors)
+            return any(MEMBER_FENCED.message in each for each in rpc.status().errors)
         return False
 
     until(noticed, "the full disk was not detected", 30)

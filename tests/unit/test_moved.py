@@ -7,11 +7,14 @@ from pkgutil import resolve_name
 
 import pytest
 
+from kvstore.client import TlsError, Watch
+from kvstore.client.registry import LeastRequests
 from kvstore.moved import MODULES, NAMES, current_name
+from raft.node import RaftNode
 from tests.support import commits
 from tests.support.builds import ROOT
 
-EARLIER = (commits.FORMAT_1, commits.BEFORE_FOUNDERS_ASK)
+EARLIER = (commits.FORMAT_1, commits.BEFORE_BOOTSTRAP_CHECK)
 GONE = {
     "kvstore.api.grpcio_transport": "GrpcioTransport",
     "kvstore.api.http2.limits": "LISTEN_BACKLOG SERVER_HELD_BYTES",
@@ -80,6 +83,23 @@ def test_old_name_resolves_to_the_same_object():
             old, new = line.split(" = ")
             expected = resolve_name(new if "." in new else f"{module_name}:{new}")
             assert getattr(module, old) is expected, f"{module_name}: {line}"
+
+
+@pytest.mark.parametrize("package", ["kvstore.client.registry", "kvstore.client.recipes"])
+def test_star_import_includes_old_names(package):
+    scope: dict[str, object] = {}
+    exec(f"from {package} import *", scope)
+    old, new = ("Idle", "Sleep") if package.endswith("recipes") else ("Stray", "InvalidEntry")
+    assert scope[old] is scope[new]
+
+
+def test_old_attribute_names_of_public_classes_work():
+    assert vars(Watch)["trouble"] is vars(Watch)["current_error"]
+    assert hasattr(RaftNode, "wanted_snapshot")
+    assert LeastRequests().under_way("a") == 0
+    error = TlsError("handshake failed")
+    error.lasting = False
+    assert (error.lasting, error.permanent) == (False, False)
 
 
 def test_command_kinds_keep_their_numbers():

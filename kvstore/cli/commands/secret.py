@@ -84,5 +84,5 @@ def delete(session: Session, /, name: str) -> None:
 @click.pass_obj
 def reencrypt(session: Session, /) -> None:
     """Re-encrypt all secrets with the newest key, so that older keys can be retired."""
-    response = session.call(client.secrets.reseal())
+    response = session.call(client.secrets.reencrypt())
     emit((f"{response.resealed} re-encrypted; all secrets now use key {response.newest_key}",))

@@ -106,7 +106,7 @@ class TreeCache(ContextManagerBase):
     def problem(self) -> KvError | None:
         """The error that is preventing updates, or None if the cache is being updated."""
         watch = self._watch
-        return self._error or (watch.trouble if watch is not None else None)
+        return self._error or (watch.current_error if watch is not None else None)
 
     def get(self, key: Key) -> KeyValue | None:
         """Looks up a key in the cache.

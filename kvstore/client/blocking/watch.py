@@ -98,9 +98,11 @@ class Watch(Updates[WatchResponse]):
         return self._canceled
 
     @property
-    def trouble(self) -> KvError | None:
+    def current_error(self) -> KvError | None:
         """The error that is currently interrupting the watch, or None if it is connected."""
         return self._last_error if self._failures else None
+
+    trouble = current_error  # alias for backward compatibility
 
     @property
     def next_revision(self) -> int:

@@ -1,10 +1,11 @@
 """Distributed coordination recipes, implemented once for both clients.
 
-`steps` defines the generator protocol that recipes use. `line` implements the FIFO wait queue that
-most of them build on, and `holder` the handling of leases. See docs/reference/recipes.md for usage.
+`steps` defines the generator protocol that recipes use. `wait_queue` implements the FIFO queue
+that most of them build on, and `holder` the handling of leases. See docs/reference/recipes.md for
+usage.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.client import lazy
 
@@ -58,6 +59,14 @@ if TYPE_CHECKING:
         wait_for_predecessors,
     )
 
+    # Aliases for backward compatibility. At run time, kvstore/moved.txt resolves them lazily.
+    _T = TypeVar("_T")
+    Idle = Sleep
+    Program = RecipeGenerator[_T]
+    line_prefix = queue_prefix
+    strange_answer = unexpected_response
+    wait_turn = wait_for_predecessors
+
 __all__ = (
     "PRIORITY_DEFAULT",
     "UNLIMITED",
@@ -71,7 +80,7 @@ __all__ = (
     "ExclusiveRecipe",
     "Grant",
     "HolderRecipe",
-    "Sleep",
+    "Idle",
     "LeadershipRecipe",
     "Limits",
     "LockRecipe",
@@ -80,11 +89,13 @@ __all__ = (
     "PartitionState",
     "PartitionerRecipe",
     "PartyRecipe",
-    "RecipeGenerator",
+    "Program",
     "QueueRecipe",
     "ReadLockRecipe",
+    "RecipeGenerator",
     "Revoke",
     "SemaphoreRecipe",
+    "Sleep",
     "Step",
     "Tree",
     "TreeChange",
@@ -100,14 +111,17 @@ __all__ = (
     "enqueue",
     "health",
     "leader",
-    "queue_prefix",
+    "line_prefix",
     "move_leader",
     "proclaim",
     "queue_key",
+    "queue_prefix",
     "read_tree",
     "resign",
+    "strange_answer",
     "unexpected_response",
     "wait_for_predecessors",
+    "wait_turn",
 )
 
 _MODULES = (

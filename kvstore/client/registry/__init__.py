@@ -84,6 +84,7 @@ from kvstore.client.registry.view import Change, View
 __all__ = (
     "AckResult",
     "AckSummary",
+    "Acknowledged",
     "AsyncChannelPool",
     "AsyncRegistration",
     "AsyncRegistry",
@@ -105,9 +106,9 @@ __all__ = (
     "DrainResult",
     "Explanation",
     "Failure",
-    "RuleResult",
+    "Finding",
     "GrpcCheck",
-    "SelfPreservationState",
+    "Guard",
     "HEALTHY",
     "Health",
     "HeartbeatResult",
@@ -117,6 +118,7 @@ __all__ = (
     "InstanceEvent",
     "InstanceName",
     "InstancesResult",
+    "InvalidEntry",
     "LeastRequests",
     "NO_RETRY",
     "NamespacesResult",
@@ -140,7 +142,9 @@ __all__ = (
     "RetryBudget",
     "RetryPolicy",
     "RoundRobin",
+    "RuleResult",
     "Selection",
+    "SelfPreservationState",
     "ServiceName",
     "ServiceSummary",
     "ServicesResult",
@@ -148,7 +152,7 @@ __all__ = (
     "SettingsResult",
     "Status",
     "StatusResult",
-    "InvalidEntry",
+    "Stray",
     "Subscriber",
     "TcpCheck",
     "Update",
@@ -160,3 +164,9 @@ __all__ = (
     "timeout_s",
     "to_json",
 )
+
+# Aliases for backward compatibility.
+Acknowledged = AckSummary
+Finding = RuleResult
+Guard = SelfPreservationState
+Stray = InvalidEntry

@@ -181,9 +181,11 @@ class LeastRequests(Balancer):
         if self._in_flight[id] <= 0:
             del self._in_flight[id]
 
-    def under_way(self, id: str) -> int:
+    def in_flight(self, id: str) -> int:
         """Returns the number of in-flight requests to the instance `id`."""
         return self._in_flight[id]
+
+    under_way = in_flight  # alias for backward compatibility
 
     def _load(self, instance: Instance) -> float:
         return (self._in_flight[instance.id] + 1) / (instance.weight or 0.001)

@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.listeners import connection_counts
 from kvstore.base.metrics import Metrics
-from kvstore.errors import DISK_HANGS
+from kvstore.errors import DISK_STALLED
 from kvstore.pb.names import alarm_name
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import NodeStatus
@@ -124,7 +124,7 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "kvstore_disk_hangs",
         "1 if disk operations on this member are stalled.",
-        lambda node, _: node.disk_problem == DISK_HANGS.message,
+        lambda node, _: node.disk_problem == DISK_STALLED.message,
     ),
     ("kvstore_leases", "Current number of leases.", lambda node, _: node.lease_count),
 )

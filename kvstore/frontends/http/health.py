@@ -9,7 +9,7 @@ from functools import partial
 
 from kvstore.base.listeners import can_accept
 from kvstore.base.metrics import Metrics
-from kvstore.errors import DISK_HANGS, EtcdError
+from kvstore.errors import DISK_STALLED, EtcdError
 from kvstore.frontends.grpc.interceptors import is_restricted_learner
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import awaited
@@ -87,7 +87,7 @@ class HealthChecks:
             if name not in exclude:
                 return HealthResult(False, f"ALARM {name}")
         problem = self._node.disk_problem
-        if problem and ("NOSPACE" not in exclude or problem == DISK_HANGS.message):
+        if problem and ("NOSPACE" not in exclude or problem == DISK_STALLED.message):
             return HealthResult(False, problem)
         if not serializable and not self._node.leader_id:
             return HealthResult(False, "RAFT NO LEADER")

@@ -58,7 +58,7 @@ from kvstore.store.statemachine.command import CommandKind, encode, encode_as, e
 from kvstore.store.statemachine.features import AUTH
 from kvstore.store.storage.wal import WalBatch
 from kvstore.store.watch.hub import WatchHub
-from raft.errors import ConfChangeRefused, DropReason, ProposalDropped
+from raft.errors import ConfChangeRejected, DropReason, ProposalDropped
 from raft.messages import Message
 from raft.node import Persist, RaftNode
 from raft.types import NO_NODE, ConfChange, Entry, Fetch, HardState, Role
@@ -216,7 +216,7 @@ class MemberCore:
         change = build(request_id)
         try:
             self.raft.propose_conf_change(change)
-        except ConfChangeRefused as error:
+        except ConfChangeRejected as error:
             if error.retryable and not self._stopped:
                 return False
             # Earlier checks ruled out all other causes, so the change would leave no voter.

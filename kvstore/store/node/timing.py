@@ -13,7 +13,7 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.store.node.limits import CONFIRMED_S, DISK_TIMEOUT_S, REQUEST_TIMEOUT_BASE_S
-from raft.limits import WRITE_PATIENCE_TIMEOUTS
+from raft.limits import WRITE_STALL_TIMEOUTS
 from raft.types import NO_NODE
 
 __all__ = ("Timing", "timeout_error")
@@ -56,7 +56,7 @@ class Timing:
         The election timeout is tuned for the network, not the disk, so this is at least
         `DISK_TIMEOUT_S`.
         """
-        return max(WRITE_PATIENCE_TIMEOUTS, ceil(DISK_TIMEOUT_S / self.election_s))
+        return max(WRITE_STALL_TIMEOUTS, ceil(DISK_TIMEOUT_S / self.election_s))
 
     @property
     def disk_stall_s(self) -> float:

@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.base import listeners
 from kvstore.base.metrics import FastHistogram, Metrics
-from kvstore.errors import DISK_HANGS, TIMEOUT, EtcdError
+from kvstore.errors import DISK_STALLED, TIMEOUT, EtcdError
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.collectors import (
     HealthCollector,
@@ -197,10 +197,10 @@ def test_healthy_member_passes_health_check() -> None:
         (FakeNode(leader_id=0, disk_problem="no room"), "/health", 503, "no room"),
         (FakeNode(disk_problem="no room"), "/health?exclude=NOSPACE", 200, ""),
         (
-            FakeNode(disk_problem=DISK_HANGS.message),
+            FakeNode(disk_problem=DISK_STALLED.message),
             "/health?exclude=NOSPACE",
             503,
-            DISK_HANGS.message,
+            DISK_STALLED.message,
         ),
         (FakeNode(leader_id=0), "/health", 503, "RAFT NO LEADER"),
         (FakeNode(leader_id=0, linear_error=TIMEOUT), "/health?serializable=true", 200, ""),

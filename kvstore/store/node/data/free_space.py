@@ -91,9 +91,9 @@ class DiskMonitor:
     def problem(self) -> EtcdError | None:
         """The error that clients currently get because of a disk problem, or None."""
         if DISK_HANGS in self._problems:
-            return errors.DISK_HANGS
+            return errors.DISK_STALLED
         if self.fenced:
-            return errors.STANDS_ASIDE
+            return errors.MEMBER_FENCED
         return errors.DISK_SPACE_LOW if self.low_on_space else None
 
     async def watch(self) -> None:

@@ -283,7 +283,7 @@ class Snapshots:
         running.core.receive([message])
         running.loop.turn_now()
         meta = message.meta
-        if running.core.raft.wanted_snapshot == meta:
+        if running.core.raft.pending_snapshot == meta:
             self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
             return
         _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)

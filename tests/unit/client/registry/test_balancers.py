@@ -120,7 +120,7 @@ def test_least_requests_prefers_the_idle_instance() -> None:
     for _ in range(5):
         balancer.ended("a")
     assert set(picks(balancer, pair, 20)) == {"a", "b"}
-    assert balancer.under_way("a") == 0
+    assert balancer.in_flight("a") == 0
 
 
 def test_least_requests_keeps_the_load_even() -> None:
@@ -130,7 +130,7 @@ def test_least_requests_keeps_the_load_even() -> None:
         chosen = balancer.pick(some)
         assert chosen is not None
         balancer.began(chosen.id)
-    loads = [balancer.under_way(each.id) for each in some]
+    loads = [balancer.in_flight(each.id) for each in some]
     assert max(loads) - min(loads) <= 4  # random picks would give about 30
 
 

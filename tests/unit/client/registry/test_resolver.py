@@ -307,9 +307,9 @@ def test_resolver_passes_hash_key_and_request_counts_to_balancer(
         assert len({resolver.call(lambda i: i.id, key="user-1") for _ in range(5)}) == 1
     balancer = LeastRequests()
     with client.registry.resolver("payment", balancer=balancer) as resolver:
-        seen = resolver.call(lambda i: balancer.under_way(i.id))
+        seen = resolver.call(lambda i: balancer.in_flight(i.id))
         assert seen == 1
-        assert not sum(balancer.under_way(id) for id in "abc")
+        assert not sum(balancer.in_flight(id) for id in "abc")
 
 
 def test_call_applies_the_circuit_breaker(resolver: Resolver) -> None:

@@ -53,7 +53,7 @@ def apply(client: Client, subset: str) -> None:
 def in_flight(resolver: Resolver | AsyncResolver) -> int:
     """Returns the number of in-flight calls in the resolver's balancer."""
     (_, _, balancer), *_ = resolver._options.balancer._shares
-    return sum(map(balancer.under_way, VERSIONS))
+    return sum(map(balancer.in_flight, VERSIONS))
 
 
 @pytest.fixture(scope="module")

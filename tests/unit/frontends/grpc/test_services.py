@@ -109,9 +109,9 @@ def test_unavailable_member_closes_all_sessions(impatient: Local) -> None:
     assert watch.receive().created
     keep_alive.send(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     keep_alive.receive()
-    impatient.node.fenced_error = errors.STANDS_ASIDE
+    impatient.node.fenced_error = errors.MEMBER_FENCED
     for stream in (watch, keep_alive, client.watch_stream()):
-        with raises(errors.STANDS_ASIDE):
+        with raises(errors.MEMBER_FENCED):
             stream.receive()
 
 

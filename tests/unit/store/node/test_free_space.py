@@ -77,11 +77,11 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
             assert await put_error(node) is None
             assert not node.alarms()
         # Its clients get an error that makes them fail over. Serializable reads are still served.
-        assert await put_error(short) == errors.STANDS_ASIDE
+        assert await put_error(short) == errors.MEMBER_FENCED
         with pytest.raises(EtcdError, match="stands aside"):
             await read(short, linearizable=True)
         assert await read(short, linearizable=False) < await read(others[0], linearizable=True)
-        assert short.status().errors == [errors.STANDS_ASIDE.message]
+        assert short.status().errors == [errors.MEMBER_FENCED.message]
         applied = short.running.core.raft.last_index
         await put(others[0], b"more")
         assert short.running.core.raft.last_index == applied, "the fenced member appended an entry"
@@ -225,13 +225,13 @@ async def test_cluster_continues_without_a_member_with_a_stalled_disk(
                 await until(lambda node=node: node.leader_id not in (0, stalled.member_id))
                 assert await put_error(node) is None
                 assert node.status().errors == []
-            assert await put_error(stalled) == errors.DISK_HANGS
+            assert await put_error(stalled) == errors.DISK_STALLED
             with pytest.raises(EtcdError, match="hangs"):
                 await read(stalled, linearizable=True)
             assert await read(stalled, linearizable=False) < await read(
                 others[0], linearizable=True
             )
-            assert stalled.status().errors == [errors.DISK_HANGS.message]
+            assert stalled.status().errors == [errors.DISK_STALLED.message]
             held = stalled.running.core.raft.last_index
             await put(others[0], b"more")
             assert stalled.running.core.raft.last_index == held, (
@@ -254,7 +254,7 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
         try:
             waiting = asyncio.ensure_future(put(node, b"k"))
             await until(lambda: node.disk_problem)
-            assert await put_error(node) == errors.DISK_HANGS
+            assert await put_error(node) == errors.DISK_STALLED
             assert await read(node, linearizable=True) == node.revision
             assert node.is_leader
         finally:
