@@ -152,7 +152,7 @@ class BuildInParallel(build_ext):
         return ["-include", str(header)]
 
 
-class BuildAnew(build):
+class CleanBuild(build):
     """Cleans the build directory first, so that deleted modules are not packaged."""
 
     def run(self) -> None:
@@ -178,5 +178,5 @@ if __name__ == "__main__":
         long_description=long_description(),
         long_description_content_type="text/markdown",
         ext_modules=extensions() if compiling else [],
-        cmdclass={"build": BuildAnew, "build_py": BuildPackage, "build_ext": BuildInParallel},
+        cmdclass={"build": CleanBuild, "build_py": BuildPackage, "build_ext": BuildInParallel},
     )

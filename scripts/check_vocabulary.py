@@ -6,6 +6,7 @@ every file that Git does not ignore is checked.
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -17,7 +18,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 CONFIG = tomllib.loads((ROOT / "scripts/vocabulary.toml").read_text(encoding="utf-8"))
 REJECTED = re.compile(rf"\b(?:{'|'.join(CONFIG['words'])})\b")
-ALLOWED = re.compile("|".join(CONFIG["allow"]))
 WORD_BOUNDARY = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
 
 
@@ -28,13 +28,22 @@ def repository_files() -> list[Path]:
     return [ROOT / name for name in checked if (ROOT / name).is_file()]
 
 
+def without_allowed(text: str, path: Path) -> str:
+    """Removes the names that the configuration allows in this file."""
+    name = Path(os.path.relpath(path, ROOT)).as_posix()
+    for rule in CONFIG["allow"]:
+        if any(fnmatch(name, pattern) for pattern in rule["files"]):
+            text = re.sub(rule["pattern"], "", text)
+    return text
+
+
 def violations(path: Path) -> Iterator[str]:
     """Yields a message for each rejected word. Line 0 is the file's name."""
     try:
         text = f"{path.name}\n{path.read_text(encoding='utf-8')}"
     except UnicodeDecodeError:
         return
-    text = WORD_BOUNDARY.sub(" ", ALLOWED.sub("", text)).lower()
+    text = WORD_BOUNDARY.sub(" ", without_allowed(text, path)).lower()
     for match in REJECTED.finditer(text):
         line = text.count("\n", 0, match.start())
         term = next(term for word, term in CONFIG["words"].items() if re.fullmatch(word, match[0]))

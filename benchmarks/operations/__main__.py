@@ -35,8 +35,7 @@ def main() -> int:
     parser.add_argument("--rate", type=int, default=100, help="background puts per second")
     parser.add_argument("--nodes", type=int, default=1, help="cluster size before the operation")
     parser.add_argument(
-        "--patience",
-        dest="timeout",
+        "--timeout",
         type=float,
         default=180,
         metavar="SECONDS",

@@ -14,8 +14,7 @@ from kvstore.agent import limits
 from kvstore.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
 from kvstore.agent.transparent.limits import LISTEN_PORT
 from kvstore.base.go_values import BadValueError, parse_duration, parse_size
-from kvstore.model.checks.addresses import BadAddressError
-from kvstore.model.checks.addresses import split_address as place
+from kvstore.model.checks.addresses import BadAddressError, split_address
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S
 from kvstore.model.checks.spec import (
     BadCheckError,
@@ -312,7 +311,7 @@ def suffixed_id(id_: str, suffix: str) -> str:
 def split_address(config: ServiceConfig) -> ServiceConfig:
     """Moves the port of a `host:port` address into the service's ports. Raises ConfigError."""
     try:
-        address, ports = place(config.address, config.ports)
+        address, ports = split_host_and_ports(config.address, config.ports)
     except BadAddressError as error:
         raise ConfigError(str(error)) from None
     return replace(config, address=address, ports=ports)
@@ -500,8 +499,8 @@ def _check_one_envoy(services: Sequence[ServiceConfig]) -> None:
         assert each.mesh
         if each.mesh.transparent:
             raise ConfigError(
-                f"one_envoy: {each.service} is transparent, which requires a dedicated Envoy; "
-                "remove one of the two settings"
+                f"one_envoy: {each.service} uses transparent proxying, which requires a dedicated "
+                "Envoy; remove either one_envoy or mesh.transparent"
             )
         if each.mesh.trace_to.rstrip("/").endswith("/spans"):
             raise ConfigError(

@@ -14,7 +14,7 @@ A `Document` is a parsed and validated resource. Its `spec` is one of these type
 | AuthorizationPolicy | `AuthorizationPolicy` | destinations | `access` |
 | RequestAuthentication | `RequestAuthentication` | destinations | `access` |
 | Gateway | `Gateway` | gateways | `gateway` |
-| Sidecar | `EgressPolicy` | callers | `outside` |
+| Sidecar | `EgressPolicy` | callers | `egress_policy` |
 | IstioOperator | `MeshSettings` | everywhere | `settings` |
 
 The Gateway API types are in `gateway_api.values`.

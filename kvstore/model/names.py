@@ -206,7 +206,10 @@ def checker_key(member_id: int, prefix: bytes = CHECKERS_PREFIX) -> bytes:
 
 
 def checker_of_key(key: bytes, prefix: bytes = CHECKERS_PREFIX) -> int:
-    """Returns the member ID in a checker key. Raises `ValidationError`."""
+    """Returns the member ID in a key under which a member announces that it runs health checks.
+
+    Raises `ValidationError`.
+    """
     (text,) = _parts(key, prefix) if key.count(b"/") == 3 else ("",)
     if not re.fullmatch(r"[0-9a-f]{1,16}", text):
         raise ValidationError(f"key {key!r:.200} does not contain a member ID")

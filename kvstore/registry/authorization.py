@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ("PRINCIPAL", "may_read", "permit_key")
 
-PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("ASKER", default=None)
+PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("PRINCIPAL", default=None)
 
 
 def permit_key(node: Node, key: bytes) -> None:

@@ -123,7 +123,7 @@ class TlsAcceptorShared:
 
 
 class TlsAcceptor:
-    """The TLS acceptor for one kind of listener. Plaintext clients are sent `plain_answer`."""
+    """The TLS acceptor for one kind of listener. Plaintext clients get `plaintext_response`."""
 
     def __init__(
         self,

@@ -140,7 +140,7 @@ class Backend:
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
-                body = self.headers.get("x-role", "nobody").encode()
+                body = self.headers.get("x-role", "anonymous").encode()
                 self.send_response(200)
                 self.send_header("content-length", str(len(body)))
                 self.end_headers()
@@ -271,11 +271,11 @@ def test_policy_change_applies_to_next_request(proxy: ProxyUnderTest) -> None:
 def test_authorizer_runs_first_and_cannot_override_deny_policy(
     proxy: ProxyUnderTest, authorizer: AuthorizationServer
 ) -> None:
-    proxy.apply(custom_policy("by-http"), deny_policy("/secret/door"))
+    proxy.apply(custom_policy("by-http"), deny_policy("/secret/file"))
     authorizer.paths.clear()
-    assert proxy.status("/secret/door", "alice") == 403
-    assert authorizer.paths == ["/check/secret/door"]
-    assert proxy.status("/secret/door", "bob") == 418
+    assert proxy.status("/secret/file", "alice") == 403
+    assert authorizer.paths == ["/check/secret/file"]
+    assert proxy.status("/secret/file", "bob") == 418
 
 
 def test_all_matching_authorizers_must_allow(proxy: ProxyUnderTest) -> None:

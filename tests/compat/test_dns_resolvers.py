@@ -102,7 +102,7 @@ def test_dig_short(dns_setup: DnsSetup) -> None:
     [
         ((NAME,), "NOERROR", "qr aa rd"),
         ((NAME, "AAAA"), "NOERROR", "qr aa rd"),
-        (("nobody.default.svc.kv.local",), "NXDOMAIN", "qr aa rd"),
+        (("missing.default.svc.kv.local",), "NXDOMAIN", "qr aa rd"),
         (("example.org",), "REFUSED", "qr rd"),
         ((NAME, "+norecurse", "+cdflag"), "NOERROR", "qr aa cd"),
         ((NAME, "+edns=7", "+noednsnegotiation"), "BADVERS", "qr rd"),
@@ -146,7 +146,7 @@ def test_dnspython_stub_resolver(dns_setup: DnsSetup) -> None:
     services = resolver.resolve(f"_http._tcp.{NAME}", "SRV")
     assert {each.port for each in services} == {8080}
     with pytest.raises(dns.resolver.NXDOMAIN):
-        resolver.resolve("nobody.default.svc.kv.local")
+        resolver.resolve("missing.default.svc.kv.local")
     with pytest.raises(dns.resolver.NoAnswer):
         resolver.resolve(NAME, "AAAA")
 
@@ -185,7 +185,7 @@ def test_glibc_resolves_addresses(dns_setup: DnsSetup) -> None:
     assert addresses_of(with_resolver(dns_setup, "getent", "ahosts", "payment")) == expected
     six = with_resolver(dns_setup, "getent", "ahosts", "six.default.svc.kv.local")
     assert addresses_of(six) == ["fd00::6"]
-    assert with_resolver(dns_setup, "getent", "ahosts", "nobody.default.svc.kv.local") == ""
+    assert with_resolver(dns_setup, "getent", "ahosts", "missing.default.svc.kv.local") == ""
     assert with_resolver(dns_setup, "getent", "hosts", "10.0.1.6").split() == [
         "10.0.1.6",
         f"payment-1.{NAME}",
@@ -211,7 +211,7 @@ print(json.dumps([find(name) for name in sys.argv[1:]] + [socket.gethostbyaddr("
 def test_python_getaddrinfo(dns_setup: DnsSetup) -> None:
     import socket
 
-    names = (NAME, "payment", "six", "nobody", "payment.service.consul")
+    names = (NAME, "payment", "six", "missing", "payment.service.consul")
     results = json.loads(with_resolver(dns_setup, sys.executable, "-c", RESOLVER_SCRIPT, *names))
     expected = ["10.0.1.6", "10.0.1.7"]
     not_found = socket.EAI_NONAME

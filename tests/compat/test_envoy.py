@@ -136,7 +136,7 @@ class SidecarSetup:
         return services(
             *callable_ones,
             Instance("shop", "copies", "copies", "127.0.0.1", copies),
-            Instance("shop", "gappy", "nobody", "127.0.0.1", {"main": self.closed}),
+            Instance("shop", "gappy", "offline", "127.0.0.1", {"main": self.closed}),
             Instance(
                 "shop", "order", "order", "127.0.0.1",
                 {"main": self.inbound, "admin": self.inbound_grpc},
@@ -481,7 +481,7 @@ spec: {host: lost, subsets: [{name: v3, labels: {version: v2}}]}
     deny_all = """
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
-metadata: {name: nobody}
+metadata: {name: deny-all}
 spec: {}
 """
 

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.nightly]
 GREETING = b"5.5.5-10.6 please log in"
 ORDER, CART = "cluster.local/ns/shop/sa/order", "cluster.local/ns/shop/sa/cart"
 STAR = "cluster.local/ns/shop/sa/o*"
-ALL = {"order", "cart", "nobody"}
+ALL = {"order", "cart", "anonymous"}
 
 
 class Database:
@@ -98,8 +98,8 @@ def test_denied_client_gets_no_greeting_and_never_reaches_server(tmp_path: Path)
             (source.format(f'principals: ["{STAR}"]'), {"order"}),
             (source.format('principals: ["*/cart"]'), {"cart"}),
             (source.format("serviceAccounts: [order]"), {"order"}),
-            (source.format("notPrincipals: [" + ORDER + "]"), {"cart", "nobody"}),
-            ("action: DENY\n" + source.format(f"principals: [{CART}]"), {"order", "nobody"}),
+            (source.format("notPrincipals: [" + ORDER + "]"), {"cart", "anonymous"}),
+            ("action: DENY\n" + source.format(f"principals: [{CART}]"), {"order", "anonymous"}),
             ("action: DENY\n" + source.format('notPrincipals: ["*"]'), {"order", "cart"}),
             # A rule that only matches addresses does not determine the identity in advance.
             (source.format('ipBlocks: ["127.0.0.0/8"]'), ALL),

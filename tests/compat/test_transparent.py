@@ -273,7 +273,7 @@ def test_service_names_resolve(env: TransparentSetup) -> None:
     for host in ("payment.default", "payment.default.svc", "payment.default.svc.cluster.local"):
         assert env.fetch(f"http://{host}:{env.port}/") == "payment"
     assert env.fetch("http://payment/") == "payment"
-    for host in ("nobody", "nobody.default.svc.cluster.local"):
+    for host in ("missing", "missing.default.svc.cluster.local"):
         done = env.run_in_order_namespace("getent", "hosts", host)
         assert (done.returncode, done.stdout) == (2, ""), "an unknown name must not resolve"
 
@@ -291,10 +291,10 @@ def test_server_first_and_http_services_can_share_a_port(env: TransparentSetup) 
 
 
 def test_host_loopback_stays_reachable(env: TransparentSetup) -> None:
-    host_server = EchoBackend("beside")
+    host_server = EchoBackend("neighbor")
     try:
         body = json.loads(env.fetch(f"http://127.0.0.1:{host_server.server_port}/a"))
-        assert body["program"] == "beside"
+        assert body["program"] == "neighbor"
     finally:
         host_server.stop()
 
@@ -468,7 +468,7 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
 
         # Names resolve through queries to the servers in resolv.conf, which both containers share.
         assert ORDER in fetch("payment.default.svc")
-        assert fetch("10.77.0.1").strip() == "nobody"
+        assert fetch("10.77.0.1").strip() == "anonymous"
         past = ("setpriv", f"--regid={GROUP}", "--clear-groups")
         for host, prefix in (("127.0.0.1", ()), ("10.77.0.1", past)):
             program = (sys.executable, "-c", CONNECT, host, str(LISTEN_PORT))
@@ -528,7 +528,7 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: 
         "grpc": GrpcProbe(),
         "http": HttpProbe(f"http://127.0.0.1:{admin}/"),
         "own command": CommandProbe(("grep", "-q", "127.0.0.53", "/etc/resolv.conf")),
-        "beside": TcpProbe(f"127.0.0.1:{other}"),
+        "neighbor": TcpProbe(f"127.0.0.1:{other}"),
     }
 
     async def found() -> dict[str, bool]:
@@ -564,5 +564,5 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: 
         results = asyncio.run(found())
     assert results == dict.fromkeys(("tcp", "grpc", "http"), is_running) | {
         "own command": True,
-        "beside": True,
+        "neighbor": True,
     }

@@ -3,7 +3,7 @@
 - Data directory: `on_disk`, `command_line` (`kvstore check`)
 - Peers: `peer_protocol`
 - Clients: `grpc_methods`, `client_port`, `real_member`, and one module per other protocol
-- Operators: `operators`, `backups`, `command_line`, `mesh`, `mesh_translation`
+- Operators: `configuration`, `backups`, `command_line`, `mesh`, `mesh_translation`
 - Server responses to the client: `client_side`
 - Health check responses: `health_responses`
 - Token issuers: `issuer_responses`

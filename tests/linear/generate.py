@@ -1,7 +1,7 @@
 """Generates linearizable concurrent histories by running clients against the model in virtual time.
 
 A plan specifies each request, when it is sent and when it takes effect. Executing the plan produces
-the history and the event log. `planted` executes the same plans on a faulty store.
+the history and the event log. `fault_injection` executes the same plans on a faulty store.
 """
 
 from __future__ import annotations

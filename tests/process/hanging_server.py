@@ -1,7 +1,7 @@
 """A server whose disk or event loop hangs while a marker file exists.
 
 Run it as `python hanging_server.py serve …` with HANG=PATH. `PATH.disk` blocks every file sync.
-`PATH.loop` blocks the event loop, like a read from a detached volume. `PATIENCE` sets the
+`PATH.loop` blocks the event loop, like a read from a detached volume. `MAX_CHECKS` sets the
 watchdog's limit, as a number of checks.
 """
 
@@ -37,7 +37,7 @@ def hang() -> None:
 
     OsFile.datasync = datasync  # type: ignore[method-assign]
     MemberLoop._tick = ticks  # type: ignore[method-assign]
-    if max_checks := int(os.environ.get("PATIENCE", "0")):
+    if max_checks := int(os.environ.get("MAX_CHECKS", "0")):
         watchdog.LOOP_TIMEOUT_CHECKS = max_checks  # type: ignore[misc]
         watchdog.SHUTDOWN_TIMEOUT_CHECKS = max_checks  # type: ignore[misc]
 

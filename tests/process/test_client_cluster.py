@@ -95,7 +95,7 @@ def test_move_leader(client: Client) -> None:
 
 
 def test_infinite_timeout_means_no_timeout(cluster: Cluster, tmp_path: Path) -> None:
-    with Client(cluster.endpoints, timeout=math.inf, user="nobody", password="none") as client:
+    with Client(cluster.endpoints, timeout=math.inf, user="unknown", password="none") as client:
         client.put("k", "")
         with client.watch("k", timeout=math.inf) as watch, client.tree_cache("k") as tree:
             client.put("k", "")

@@ -130,7 +130,7 @@ def test_shutdown_with_a_hung_disk_is_timely_and_loses_nothing(tmp_path: Path) -
 
 def test_blocked_event_loop_terminates_the_process(tmp_path: Path) -> None:
     """Otherwise clients would stay connected to a member that never responds."""
-    with cluster_of(tmp_path, 3, PATIENCE="4") as cluster:
+    with cluster_of(tmp_path, 3, MAX_CHECKS="4") as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
             rpc.put("before", "x")
             hung = leader_of(cluster, rpc)
@@ -144,7 +144,7 @@ def test_blocked_event_loop_terminates_the_process(tmp_path: Path) -> None:
 
 def test_hung_startup_can_be_stopped(tmp_path: Path) -> None:
     [server] = make_cluster(tmp_path, argv=SERVER).servers
-    server.variables = {"HANG": str(flag(server)), "PATIENCE": "2"}
+    server.variables = {"HANG": str(flag(server)), "MAX_CHECKS": "2"}
     hang(server)
     server.start(wait=False)
     try:

@@ -54,8 +54,8 @@ _DISK_KINDS: Final = (
     "disk: power loss: tear the last write",
     "disk: power loss: lose one sector of the writes",
     SHORT_DISKS,
-    "stood aside",
-    "took part again",
+    "fenced",
+    "unfenced",
     "writes refused for want of space",
 )
 _NETWORK_KINDS: Final = (

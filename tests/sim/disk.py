@@ -61,7 +61,7 @@ class Hang(Enum):
     """Whether a hung operation blocks before or after it takes effect."""
 
     BEFORE = "nothing reaches the medium"
-    AFTER = "all is done, and nobody is told"
+    AFTER = "the operation completes but does not return"
 
 
 @dataclass(slots=True)

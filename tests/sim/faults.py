@@ -567,7 +567,7 @@ class Faults:
 
     def _isolate_promoted_learner(self, learner: Process, rng: Prng) -> None:
         self._world.fire("learner forsaken")
-        self._world.log(f"{learner.name} will not hear that it is a voter")
+        self._world.log(f"{learner.name} will not learn that it is a voter")
         pairs = [(learner.name, other) for other in self._others(learner)]
         pairs += [(other, learner.name) for other in self._others(learner)]
         for source, target in pairs:

@@ -211,20 +211,20 @@ class LivenessPhase:
                 continue
             # A member outside the core must not form a quorum with part of the core while starving
             # the rest. Raft cannot replace a leader that half of the cluster can still reach.
-            kinds = [(2, "cut"), (1, "hears only"), (1, "well"), (1, "dead")]
+            kinds = [(2, "cut"), (1, "receives only"), (1, "well"), (1, "dead")]
             if self.cluster.params.pre_vote:
                 # A member that can send but not receive campaigns indefinitely. Without PreVote,
                 # Raft cannot stop it from winning some votes.
-                kinds += [(1, "heard only")]
+                kinds += [(1, "sends only")]
             how = rng.weighted(kinds)
             self._world.log(f"outside the core: {process.name} {how}")
             if how == "dead":
                 process.kill()
                 self._faults.stay_down(process, 1_000_000 * SECOND)
             for name in names:
-                if how in ("cut", "hears only") or (how == "heard only" and rng.chance(1, 3)):
+                if how in ("cut", "receives only") or (how == "sends only" and rng.chance(1, 3)):
                     network.cut(process.name, name)
-                if how in ("cut", "heard only"):
+                if how in ("cut", "sends only"):
                     network.cut(name, process.name)
         self._world.log(f"core {' '.join(names)}")
 

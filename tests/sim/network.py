@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 __all__ = ("NetworkParams", "SimNetwork", "SimTransport")
 
-_REFUSED_DIAL: Final = "nobody listens there"
+_REFUSED_DIAL: Final = "connection refused"
 
 
 @dataclass(frozen=True, slots=True)

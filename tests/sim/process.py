@@ -279,11 +279,11 @@ class Process:
         weigh = space.reevaluate
 
         def weighed() -> Sequence[int]:
-            aside, lacking = space.fenced, space.low_on_space
+            was_fenced, lacking = space.fenced, space.low_on_space
             cancel_crashes = weigh()
             for description, is_new in (
-                ("stood aside", space.fenced > aside),
-                ("took part again", space.fenced < aside),
+                ("fenced", space.fenced > was_fenced),
+                ("unfenced", space.fenced < was_fenced),
                 ("writes refused for want of space", space.low_on_space > lacking),
             ):
                 if is_new:

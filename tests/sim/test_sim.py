@@ -10,7 +10,7 @@ import pytest
 from kvstore.base import faults
 from tests.sim.campaign import Campaign, campaign
 from tests.sim.counts import record
-from tests.sim.params import DISASTERS as ENDS
+from tests.sim.params import DISASTERS as DISASTER_KINDS
 from tests.sim.params import (
     EDGE_KINDS,
     PROFILES,
@@ -110,8 +110,8 @@ def test_members_low_on_disk_space_step_down_and_recover() -> None:
     outcome = run_seed(3, "short", change=change)
     assert outcome.ok, str(outcome)
     assert outcome.live
-    assert outcome.faults["stood aside"] > 2
-    assert outcome.faults["took part again"] == outcome.faults["stood aside"]
+    assert outcome.faults["fenced"] > 2
+    assert outcome.faults["unfenced"] == outcome.faults["fenced"]
     assert outcome.faults["writes refused for want of space"] > 0
 
 
@@ -140,7 +140,7 @@ def test_gray_failures_lose_no_data() -> None:
 
 @pytest.mark.sim
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("disaster", ENDS)
+@pytest.mark.parametrize("disaster", DISASTER_KINDS)
 def test_cluster_recovers_from_a_disaster(disaster: str) -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.disaster, params.rates = 2_500, 3, disaster, {}

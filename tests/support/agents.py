@@ -75,7 +75,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         elif what == "variable":
             body = os.environ[rest]
         elif what == "caller":
-            body = self.headers.get("x-forwarded-client-cert", "nobody")
+            body = self.headers.get("x-forwarded-client-cert", "anonymous")
         elif what == "slow":
             time.sleep(0.1)
         self.send_response(200)

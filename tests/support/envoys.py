@@ -267,7 +267,7 @@ _URLS = {
 
 
 class Envoy:
-    """A sidecar Envoy. `told` is the `kvstore` object in its node metadata."""
+    """A sidecar Envoy. `metadata` is the `kvstore` object in its node metadata."""
 
     def __init__(
         self,

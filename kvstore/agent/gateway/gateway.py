@@ -175,7 +175,7 @@ class Gateway:
 
     async def monitor(self, report: ReportState, change: UpdateRegistration) -> None:
         """Monitors the gateway until it drains, reporting health and registration changes."""
-        # The report in what `join` publishes may be outdated; the next scan corrects it.
+        # `retry_identity` may publish an outdated report; the next scan corrects it.
         self._proxy.retry_identity(self.registered, partial(self._publish, change))
         self._proxy.spawn(self._update_report(change), "report")
         self._check = EnvoyCheck(self._proxy, self.program.service)

@@ -50,8 +50,8 @@ class SharedNetwork:
         if _HOST_ONLY_SYSCTL.exists():
             raise StartError(
                 AgentExit.USAGE,
-                "--transparent requires a COMMAND in the host's network namespace; omit COMMAND "
-                "only in a sidecar container that shares the application's network",
+                "--transparent: cannot intercept traffic in the host's network namespace; pass a "
+                "COMMAND, or run the agent in a sidecar container",
             )
         try:
             os.setegid(GROUP)

@@ -46,7 +46,7 @@ _RENEWALS: Final = 3
 @click.option(
     "--without-leased-keys",
     is_flag=True,
-    help="Skip keys attached to a lease, for owners that write them to the destination themselves.",
+    help="Skip keys attached to a lease. Use this if applications write them to both clusters.",
 )
 @click.option(
     "--max-txn-ops",

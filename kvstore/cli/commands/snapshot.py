@@ -214,7 +214,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     revisions written since the backup.
     """
     from kvstore.server.backups import RestoreError
-    from kvstore.server.backups import restore as make
+    from kvstore.server.backups import restore as restore_backup
 
     file = single_argument(args, "snapshot restore requires exactly one argument")
     if bool(options["bump_revision"]) != options["mark_compacted"]:
@@ -230,7 +230,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
     try:
         with termination_interrupts(), _source(file) as source:
-            result = make(
+            result = restore_backup(
                 source,
                 name=name,
                 data_dir=data_dir,

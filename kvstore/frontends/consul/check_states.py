@@ -338,7 +338,10 @@ def after_check_update(
 
 
 def after_node_check(instance: Instance, status: str, text: str, now_ms: int) -> Instance:
-    """Applies the node's worst check. Instances registered through other APIs are unaffected."""
+    """Returns the instance updated with `status`, the worst status among its node's checks.
+
+    An instance that was registered through another API is returned unchanged.
+    """
     if "node" not in consul_data(instance) or _node_status(instance) == status:
         return instance
     results = {name: stored for name, stored in _results(instance).items() if name != _NODE}

@@ -57,7 +57,7 @@ EntryWithNode = tuple[CatalogEntry, ConsulNode]
 
 
 def requested_service(req: ConsulRequest) -> ServiceName:
-    """Returns the service named in the request path. Raises `Refusal`."""
+    """Returns the service named in the request path. Raises `ApiError`."""
     req.require_name("service name")
     # A name with a trailing slash can be queried, but is unlikely to be registered.
     label = "" if req.name.endswith("/") else label_of(req.name)

@@ -97,7 +97,7 @@ class Registrar:
         *,
         replace_checks: bool = False,
     ) -> None:
-        """Registers or updates a service on a node. Raises `ValidationError`, `Refusal` or
+        """Registers or updates a service on a node. Raises `ValidationError`, `ApiError` or
         `EtcdError`."""
         requested = instance_of(service, node, address)
         service_id = str(consul_data(requested)["id"])

@@ -43,8 +43,8 @@ class EtcdJsonApi(HttpApi):
     """Serves a method table as etcd's JSON API. `origins` lists the origins that may open a
     WebSocket.
 
-    `has_users` returns whether authentication is enabled. `refuse` returns the reason why a
-    request's origin may not write, or "" if it may.
+    `auth_enabled` returns whether authentication is enabled. `origin_denial` returns the reason why
+    a request's origin may not write, or "" if it may.
     """
 
     def __init__(

@@ -45,7 +45,7 @@ def caller_of(request: web.Request) -> CallerInfo:
 
 
 class BodyReader:
-    """Reads request bodies. `know` raises if the caller is not authenticated."""
+    """Reads request bodies. `authenticate` raises if the caller is not authenticated."""
 
     def __init__(self, max_message_bytes: int, authenticate: Callable[[CallerInfo], None]) -> None:
         self._max_bytes = limits.TEXT_FACTOR * max_message_bytes

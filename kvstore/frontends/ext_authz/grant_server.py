@@ -68,7 +68,7 @@ class GrantServer:
         self._unwritable = False
 
     async def handle(self, request: Any) -> Any:
-        """Handles a member's grant request (see `buying`)."""
+        """Handles a member's grant request (see `grant_client`)."""
         needs, returned = decode_request(request)
         ledger = await self._open()
         for name, starts, calls in returned:

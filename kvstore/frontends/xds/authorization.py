@@ -92,7 +92,7 @@ class ClientAccess:
         for service in dict.fromkeys((client.service, client.caller.labels.get("app", ""))):
             key = SERVICES_PREFIX + f"{client.namespace}/{service}/{client.id}".encode()
             if not self._permissions.writable.covers(key, b""):
-                name = self.user.user if self.user else "nobody"
+                name = self.user.user if self.user else "an anonymous client"
                 text = (
                     "discovery: cannot send the inbound configuration of "
                     f"{client.namespace}/{service} to {name}: write permission on {key.decode()} "

@@ -1,6 +1,6 @@
 """The protocol state of one xDS client: its subscriptions and what to send next. Performs no I/O.
 
-Requests (`ask`) and resource changes (`on_resource`) update the dependency set and the per-type
+Client requests and resource changes (`on_resource`) update the dependency set and the per-type
 state, from which `next` derives the responses.
 
 1. At most one response per type is unacknowledged, unless the client restarts its subscription.
@@ -13,7 +13,7 @@ state, from which `next` derives the responses.
    them, so they are resent after it. Otherwise Envoy waits 15 s for them.
 5. A NACKed version is not sent again. The client keeps its previous version.
 
-The `delta` and `whole` modules implement the two protocol variants.
+The `delta` and `sotw` modules implement the two protocol variants.
 """
 
 from __future__ import annotations

@@ -108,8 +108,11 @@ class ExternalCheck(NamedTuple):
 
 
 def http_authz_filters(checks: Iterable[ExternalCheck]) -> Iterator[TypedExtensionConfig]:
-    """Builds the HTTP filters for these checks. Only the last filter of a provider is
-    asynchronous."""
+    """Builds three HTTP filters per external authorization provider.
+
+    The first two record whether a request needs the provider. The third, `ext_authz`, calls it and
+    is the only asynchronous one.
+    """
     for each in checks:
         record = set_metadata.Metadata(
             metadata_namespace=_EVALUATED, allow_overwrite=True, value=struct({each.name: "yes"})

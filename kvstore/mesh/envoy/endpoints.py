@@ -26,14 +26,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from envoy.config.core.v3.base_pb2 import Locality, Metadata
+from envoy.config.core.v3.base_pb2 import Locality as EnvoyLocality
+from envoy.config.core.v3.base_pb2 import Metadata
 from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, LocalityLbEndpoints
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.mesh.access import MutualTls
 from kvstore.mesh.common_types import Labels, matches_labels
-from kvstore.mesh.entries import NO_LOCALITY, Resolution
-from kvstore.mesh.entries import Locality as Place
+from kvstore.mesh.entries import NO_LOCALITY, Locality, Resolution
 from kvstore.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
 from kvstore.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.mesh.envoy.messages import embedded, number, struct
@@ -242,22 +242,22 @@ class _Groups:
     """Endpoints grouped by priority and locality."""
 
     def __init__(self, client: XdsClient, balance: LocalityBalance) -> None:
-        self._own = (dict(client.labels), Place(client.region, client.zone))
+        self._own = (dict(client.labels), Locality(client.region, client.zone))
         self._balance = balance
         self.by_labels = balance.failover_priority if balance.enabled else ()
         """The labels that determine priority."""
-        self._found: dict[tuple[int, Place], _Group] = {}
+        self._found: dict[tuple[int, Locality], _Group] = {}
         self._by_locality: dict[tuple[str, str, str], _Group] = {}
 
     def of(self, region: str, zone: str, labels: Labels | None, subzone: str = "") -> _Group:
         """Returns the group to which an endpoint belongs."""
         if self.by_labels:
-            locality = Place(region, zone, subzone)
+            locality = Locality(region, zone, subzone)
             step = label_distance(self.by_labels, self._own, (labels or {}, locality))
             return self._found.setdefault((step, locality), _Group())
         group = self._by_locality.get((region, zone, subzone))
         if group is None:
-            locality = Place(region, zone, subzone)
+            locality = Locality(region, zone, subzone)
             group = self._by_locality[locality] = _Group()
             self._found[distance(self._own[1], locality, self._balance), locality] = group
         return group
@@ -276,7 +276,7 @@ class _Groups:
             priorities = consecutive_priorities(step for step, _ in weights)
         for step, locality in sorted(weights):
             head = LocalityLbEndpoints(
-                locality=Locality(
+                locality=EnvoyLocality(
                     region=locality.region, zone=locality.zone, sub_zone=locality.subzone
                 ),
                 load_balancing_weight=number(min(weights[step, locality], UNLIMITED)),
@@ -333,7 +333,7 @@ WEIGHT_SCALE: Final = 10_000
 """The factor that converts percentages to integer locality weights."""
 
 
-def distance(own: Place, other: Place, balance: LocalityBalance) -> int:
+def distance(own: Locality, other: Locality, balance: LocalityBalance) -> int:
     """Returns a locality's priority, where lower is closer. If the caller's locality is unknown,
     all are equal."""
     if not balance.enabled or own == NO_LOCALITY:
@@ -347,7 +347,7 @@ def distance(own: Place, other: Place, balance: LocalityBalance) -> int:
 
 
 def label_distance(
-    priority_labels: Iterable[str], own: tuple[Labels, Place], other: tuple[Labels, Place]
+    priority_labels: Iterable[str], own: tuple[Labels, Locality], other: tuple[Labels, Locality]
 ) -> int:
     """Returns the number of priority labels from the first mismatch with the caller to the end of
     the list."""
@@ -359,7 +359,7 @@ def label_distance(
     return 0
 
 
-def _label(name: str, labels: Labels, locality: Place) -> str | None:
+def _label(name: str, labels: Labels, locality: Locality) -> str | None:
     if name in _TOPOLOGY:
         return str(getattr(locality, _TOPOLOGY[name]))
     return labels.get(name)
@@ -370,14 +370,14 @@ def consecutive_priorities(steps: Iterable[int]) -> dict[int, int]:
     return {step: at for at, step in enumerate(sorted(set(steps)))}
 
 
-def distribution_for(own: Place, balance: LocalityBalance) -> Distribution | None:
+def distribution_for(own: Locality, balance: LocalityBalance) -> Distribution | None:
     """Returns the traffic distribution for callers in a locality, or None if none is configured."""
     if not balance.enabled:
         return None
     return next((each for each in balance.distribute if _matches_locality(own, each.origin)), None)
 
 
-def distributed(to: Mapping[str, int], weights: Mapping[Place, int]) -> dict[Place, int]:
+def distributed(to: Mapping[str, int], weights: Mapping[Locality, int]) -> dict[Locality, int]:
     """Divides each percentage among its localities by weight. Unlisted localities get nothing."""
     shares = {}
     for pattern, percent in to.items():
@@ -392,7 +392,7 @@ def distributed(to: Mapping[str, int], weights: Mapping[Place, int]) -> dict[Pla
     return shares
 
 
-def _matches_locality(locality: Place, pattern: str) -> bool:
+def _matches_locality(locality: Locality, pattern: str) -> bool:
     """Returns whether a locality matches a `region/zone/subzone` pattern, which may be shorter or
     end in `*`."""
     parts = pattern.removesuffix("*").rstrip("/").split("/")

@@ -64,8 +64,11 @@ def http_filter(name: str, config: Message) -> http.HttpFilter:
 
 
 def outbound_filters() -> list[http.HttpFilter]:
-    """Builds the outbound filters. They are inactive unless a route configures them, except for the
-    one that counts gRPC errors, whose HTTP status is 200."""
+    """Builds the HTTP filters for outbound requests.
+
+    `grpc_stats` is always active, because HTTP statistics miss gRPC errors, which have status 200.
+    The other filters do nothing unless a route configures them.
+    """
     stats = GrpcStats(stats_for_all_methods=boolean(False))
     web = grpc_web()
     web.disabled = True

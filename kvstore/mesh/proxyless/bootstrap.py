@@ -59,9 +59,9 @@ def bootstrap(
     """Returns the contents of the bootstrap file. Raises `ValidationError` for a node that members
     would reject.
 
-    `node` and `node_metadata` are the node ID and metadata described in `askers`. `server` is an
-    address that reaches any member. `tls` secures connections to members, and `identity` is the
-    application's mesh identity.
+    `node` and `node_metadata` are the node ID and metadata (see `mesh.envoy.node_metadata`).
+    `server` is an address that reaches any member. `tls` secures connections to members, and
+    `identity` is the application's mesh identity.
     """
     metadata = {"kvstore": dict(node_metadata or {})}
     client_of_node(node, metadata, region=region, zone=zone)

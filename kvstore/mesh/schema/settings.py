@@ -205,9 +205,11 @@ def _root(node: SourceNode, _reader: Reader) -> str:
 _DOMAIN: Final = Scalar("domain", _domain)
 
 
-def _settings(root_namespace: str = "", enable_auto_mtls: bool = True, **told: Any) -> MeshSettings:
+def _settings(
+    root_namespace: str = "", enable_auto_mtls: bool = True, **values: Any
+) -> MeshSettings:
     """Builds `MeshSettings`, dropping the fields that have only one valid value."""
-    return MeshSettings(**told)
+    return MeshSettings(**values)
 
 
 def _check_settings(settings: MeshSettings, _present: PresentFields) -> None:

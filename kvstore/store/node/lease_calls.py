@@ -1,8 +1,8 @@
-"""Lease keep-alives and TTL queries, which the leader serves and other members forward to it.
+"""Serves lease keep-alives and TTL queries on the leader. Other members forward these requests.
 
-The member that receives a keep-alive checks the client's permissions, unless it has not yet applied
-the entry that enables authentication. It therefore tells the leader whether it has checked them
-(`permitted`). While authentication is enabled, the leader rejects unchecked renewals.
+The member that receives a keep-alive checks the client's permissions. A lagging member may not know
+yet that authentication is enabled, and would skip the check. A forwarded keep-alive therefore has a
+`permitted` flag, which the leader requires while authentication is enabled.
 """
 
 from __future__ import annotations

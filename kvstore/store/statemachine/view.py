@@ -166,13 +166,13 @@ class StateView:
         self, span: tuple[bytes, bytes | None], prefix_length: int, delimiter: bytes, limit: int
     ) -> Job[KeyListing]:
         """Lists the keys and folders directly below a prefix of `prefix_length` bytes; see
-        `browsing`."""
+        `key_listing`."""
         return list_level(self._txn, self.revision, span, prefix_length, delimiter, limit)
 
     def versions(
         self, key: bytes, revision: int, limit: int, max_bytes: int
     ) -> Job[tuple[list[KeyRevision], int]]:
-        """Lists a key's versions up to `revision` (0: latest), newest first; see `browsing`."""
+        """Lists a key's versions up to `revision` (0: latest), newest first; see `key_listing`."""
         return versions(self._txn, key, revision or self.revision, limit, max_bytes)
 
     def changes(self, start_revision: int, stop_revision: int) -> Iterator[Change]:

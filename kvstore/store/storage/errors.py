@@ -80,7 +80,7 @@ class WalCorruptError(_CorruptionError):
 
 
 class WalMissingError(StorageError):
-    """The directory contains no WAL. `remains` is a file that proves that it once did."""
+    """The directory contains no WAL. `evidence` is a file that proves that it once did."""
 
     def __init__(self, directory: Path | str, evidence: Path | str | None = None) -> None:
         detail = "." if evidence is None else f", but {evidence} shows that a member has run here."

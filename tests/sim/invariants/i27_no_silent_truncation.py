@@ -51,7 +51,8 @@ class NoSilentTruncation(Invariant):
         """Returns whether the other members hold every entry that the lost disk helped to commit.
 
         This is true if a leader admitted the member and a majority of the others has a durable
-        entry of that leader's term (see `founding`). It never excuses corruption, because a member
+        entry of that leader's term (see `empty_start`). It never excuses corruption, because a
+        member
         requests admission only if it has no data at all.
         """
         term = p.start.votes_from_term

@@ -17,7 +17,7 @@ import pytest
 from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import StartError
 from kvstore.agent.on_change import limits, service_watch, templates
-from kvstore.agent.on_change import runner as reaction
+from kvstore.agent.on_change import runner as runner_module
 from kvstore.agent.on_change.instance_data import as_json, instance_data, variables
 from kvstore.agent.on_change.runner import OnChangeRunner
 from kvstore.agent.on_change.settings import Settings, parse_services
@@ -299,7 +299,7 @@ class Harness:
             return reader
 
         monkeypatch.setattr(service_watch, "AsyncReader", read)
-        monkeypatch.setattr(reaction, "ChildProcess", Command)
+        monkeypatch.setattr(runner_module, "ChildProcess", Command)
 
     @property
     def time(self) -> float:

@@ -90,7 +90,7 @@ async def until(holds: Callable[[], object]) -> None:
 
 
 def result(name: str, status: Status) -> CheckResult:
-    return CheckResult(name, status, "told", 0)
+    return CheckResult(name, status, "output", 0)
 
 
 def test_heartbeats_are_sent_until_deregistration() -> None:

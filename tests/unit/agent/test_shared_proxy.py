@@ -173,7 +173,7 @@ ORDER = ServiceConfig(service="order", ports={"main": 8080}, command=("true",), 
     ("other", "problem"),
     [
         ({}, "order and cart both use port 8080"),
-        ({"mesh": MeshConfig(transparent=True)}, "cart is transparent"),
+        ({"mesh": MeshConfig(transparent=True)}, "cart uses transparent proxying"),
         ({"mesh": MeshConfig(trace_to="http://a:9411/api/v2/spans")}, "use an OTLP collector"),
         (
             {"mesh": MeshConfig(share=EnvoyConfig(threads=4)), "ports": {"main": 8081}},

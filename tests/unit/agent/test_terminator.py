@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from kvstore.agent.envoy import limits
-from kvstore.agent.envoy import terminator as ending
+from kvstore.agent.envoy import terminator as terminator_module
 from kvstore.agent.envoy.admin import AdminError
 from kvstore.agent.envoy.sockets import ConnectionAddresses, reset_connections
 from kvstore.agent.envoy.terminator import ConnectionTerminator
@@ -98,7 +98,7 @@ async def test_reported_connections_are_reauthorized(monkeypatch: pytest.MonkeyP
             terminator.add(connection(caller, port), pid)
         await asyncio.sleep(0.1)
 
-    monkeypatch.setattr(ending, "reset_connections", end)
+    monkeypatch.setattr(terminator_module, "reset_connections", end)
     monkeypatch.setattr(limits, "REPORTS_S", 0.0)
     terminator = ConnectionTerminator("payment", Admin(), renew)  # type: ignore[arg-type]
     task = asyncio.create_task(terminator.run())

@@ -228,7 +228,7 @@ def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.Monk
 
     async def run() -> None:
         network = shared.SharedNetwork(tmp_path, ())
-        with pytest.raises(StartError, match="requires a COMMAND"):
+        with pytest.raises(StartError, match="pass a COMMAND"):
             await network.open({8080: 18080})
         await network.close()
 

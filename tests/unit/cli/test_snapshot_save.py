@@ -41,7 +41,7 @@ def test_concurrent_saves_use_separate_temporary_files(
         return SnapshotInfo(0, "", "")
 
     monkeypatch.setattr(Session, "client", SimpleNamespace(snapshot=snapshot))
-    Path(f"{path}.part").write_bytes(b"of somebody who was killed")
+    Path(f"{path}.part").write_bytes(b"left by a killed process")
     result = save(path)
     assert (result.exit_code, result.output) == (0, f"Snapshot saved at {path}\n")
     assert path.read_bytes() == b"0 begins, 0 ends"

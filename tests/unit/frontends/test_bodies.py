@@ -30,7 +30,7 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
     """Runs `test` against a server that responds with the body's length or the error."""
 
     async def run() -> None:
-        known = ["somebody"]
+        known = ["alice"]
 
         def know() -> None:
             if not known:

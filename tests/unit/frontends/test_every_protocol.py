@@ -35,8 +35,7 @@ from kvstore.pb import registry_pb2 as registry
 from kvstore.pb import rpc_pb2 as etcd
 from kvstore.server.dns import bind_dns
 from kvstore.server.urls import ListenUrl
-from tests.support.frontends import Frontends as Doors
-from tests.support.frontends import http_frontends
+from tests.support.frontends import Frontends, http_frontends
 from tests.unit.frontends.consul.api import ConsulClient
 from tests.unit.frontends.eureka.eureka import Eureka, record
 from tests.unit.store.node.on_loop import on_loop
@@ -60,13 +59,13 @@ def words(status: Status) -> str:
     return f"{consul_status(status) or 'passing'} {eureka_status(status)}"
 
 
-class Frontends:
+class Protocols:
     """One member with all of its front ends."""
 
-    def __init__(self, opened: Doors, eureka_url: str, web_url: str, dns_port: int) -> None:
+    def __init__(self, opened: Frontends, eureka_url: str, web_url: str, dns_port: int) -> None:
         self.web_url = web_url
         self.consul = ConsulClient(opened)
-        other = Doors(opened.world, opened.session)
+        other = Frontends(opened.world, opened.session)
         other.urls = {"a": eureka_url}
         self.eureka = Eureka(other)
         self.dns_port = dns_port
@@ -83,7 +82,7 @@ class Frontends:
         )
 
 
-async def by_etcd(frontends: Frontends) -> set[Seen]:
+async def by_etcd(frontends: Protocols) -> set[Seen]:
     request = etcd.RangeRequest(key=ROOT, range_end=ROOT[:-1] + b"0")
     found = await frontends.call("/etcdserverpb.KV/Range", request, etcd.RangeResponse)
     data = [json.loads(kv.value) for kv in found.kvs]
@@ -93,7 +92,7 @@ async def by_etcd(frontends: Frontends) -> set[Seen]:
     }
 
 
-async def by_the_registry(frontends: Frontends) -> set[Seen]:
+async def by_the_registry(frontends: Protocols) -> set[Seen]:
     seen = set()
     for label in LABELS:
         request = registry.GetInstancesRequest(
@@ -107,7 +106,7 @@ async def by_the_registry(frontends: Frontends) -> set[Seen]:
     return seen
 
 
-async def by_consul(frontends: Frontends) -> set[Seen]:
+async def by_consul(frontends: Protocols) -> set[Seen]:
     seen = set()
     for label, name in zip(LABELS, SERVICES, strict=True):
         for each in await frontends.consul.get(f"health/service/{name}"):
@@ -118,7 +117,7 @@ async def by_consul(frontends: Frontends) -> set[Seen]:
     return seen
 
 
-async def by_eureka(frontends: Frontends) -> set[Seen]:
+async def by_eureka(frontends: Protocols) -> set[Seen]:
     seen = set()
     for each in (await frontends.eureka.json("apps"))["applications"]["application"]:
         for data in each["instance"]:
@@ -128,7 +127,7 @@ async def by_eureka(frontends: Frontends) -> set[Seen]:
     return seen
 
 
-async def by_dns(frontends: Frontends) -> set[Seen]:
+async def by_dns(frontends: Protocols) -> set[Seen]:
     """DNS returns only routable instances."""
     seen = set()
     for label in LABELS:
@@ -144,7 +143,7 @@ async def by_dns(frontends: Frontends) -> set[Seen]:
     return seen
 
 
-Lookup = Callable[[Frontends], Awaitable[set[Seen]]]
+Lookup = Callable[[Protocols], Awaitable[set[Seen]]]
 PROTOCOLS: dict[str, tuple[Lookup, Callable[[Seen], Seen | None]]] = {
     "etcd": (by_etcd, lambda each: each),
     "registry": (by_the_registry, lambda each: each),
@@ -155,7 +154,7 @@ PROTOCOLS: dict[str, tuple[Lookup, Callable[[Seen], Seen | None]]] = {
 """For each protocol, its query function and how it maps a stored instance (None: not returned)."""
 
 
-async def change(frontends: Frontends, rng: random.Random) -> str:
+async def change(frontends: Protocols, rng: random.Random) -> str:
     """Makes a random change through a random API, and returns a description of it."""
     number = rng.randrange(4)
     place = rng.randrange(len(SERVICES))
@@ -203,7 +202,7 @@ async def change(frontends: Frontends, rng: random.Random) -> str:
 
 
 @asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[Frontends]:
+async def serving(directory: Path) -> AsyncIterator[Protocols]:
     inside: list[ServerContext] = []
 
     def keep(context: ServerContext) -> Any:
@@ -231,7 +230,7 @@ async def serving(directory: Path) -> AsyncIterator[Frontends]:
         try:
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"
             web_url = f"http://127.0.0.1:{web_listener.getsockname()[1]}"
-            yield Frontends(opened, url, web_url, bound.udp[0].getsockname()[1])
+            yield Protocols(opened, url, web_url, bound.udp[0].getsockname()[1])
         finally:
             await names.stop()
             pages.stop()

@@ -170,8 +170,8 @@ def test_traffic_without_an_instance_is_reported() -> None:
         "consecutive errors"
     )
     assert (
-        "nobody.shop has no routable instance"
-        in topics(explain_with(document("vs", spec % "nobody")))["instances"][1]
+        "missing.shop has no routable instance"
+        in topics(explain_with(document("vs", spec % "missing")))["instances"][1]
     )
 
 
@@ -301,7 +301,7 @@ def test_tcp_routes_and_external_hosts() -> None:
     assert (found.host, found.service, found.port) == ("api.example.com", None, 443)
     assert found.route_summaries[0].goals[0].instances == ("api.example.com",)
     assert found.is_known
-    assert not explain_with(called="nobody").is_known
+    assert not explain_with(called="missing").is_known
 
 
 def test_jwt_issuers_are_reported() -> None:

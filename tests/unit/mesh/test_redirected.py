@@ -214,7 +214,7 @@ async def test_member_sends_listeners_for_announced_upstreams(tmp_path: Path) ->
         assert await client.take("Listener") == ["redirected"]
         await client.send("Cluster", CALL)
         missing = {CALL, PAYMENT}
-        while missing:  # `hear` times out eventually
+        while missing:  # `receive` times out eventually
             response = await client.receive()
             kind = response.type_url.rpartition(".")[2]
             names = [each.name for each in response.resources]

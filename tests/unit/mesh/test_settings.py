@@ -45,7 +45,7 @@ PROVIDERS = """\
 meshConfig:
   extensionProviders:
   - {name: http, envoyExtAuthzHttp: {service: order.shop, port: 8080}}
-  - {name: grpc, envoyExtAuthzGrpc: {service: shop/nobody, port: 8080}}
+  - {name: grpc, envoyExtAuthzGrpc: {service: shop/missing, port: 8080}}
   - {name: logs, envoyOtelAls: {service: a.b, port: 1}}"""
 
 

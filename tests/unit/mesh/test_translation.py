@@ -475,7 +475,7 @@ http:
 
 
 def test_full_service_names_stay_in_the_mesh_for_any_domain() -> None:
-    config = document("vs", route("name: told"), domain="mesh.example")
+    config = document("vs", route("name: custom"), domain="mesh.example")
     translation = Translation(
         Policies([config], Scope(domain="mesh.example")), SHOP, "mesh.example"
     )
@@ -636,7 +636,7 @@ def test_node_metadata_is_parsed() -> None:
     assert found.inbound == (
         Inbound(8080, Address("10.0.0.5", 18080), Address("127.0.0.1", 8080), "grpc"),
     )
-    assert client_of_node("anybody", {}).namespace == "default"
+    assert client_of_node("any-node", {}).namespace == "default"
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ import uvloop
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.security import certificate_names
-from kvstore.security import tls_acceptor as door_module
+from kvstore.security import tls_acceptor as acceptor_module
 from kvstore.security.authorities import new_authority
 from kvstore.security.certificates import KeyPair, make_identity, new_key, private_pem
 from kvstore.security.pem_files import BadFileError
@@ -239,7 +239,7 @@ def test_stalled_client_times_out_without_blocking_others(
     wait_for_log: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(door_module, "HANDSHAKE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(acceptor_module, "HANDSHAKE_TIMEOUT_S", 0.3)
     alice = client_context(ca.file, ca.issue("alice"))
     with (
         step.open(settings_of(ca, own)) as port,
@@ -277,7 +277,7 @@ def test_oldest_handshake_is_dropped_at_limit(
     wait_for_log: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(door_module, "HANDSHAKES_MAX", 2)
+    monkeypatch.setattr(acceptor_module, "HANDSHAKES_MAX", 2)
     alice = client_context(ca.file, ca.issue("alice"))
     with step.open(settings_of(ca, own)) as port:
         stalled = [socket.create_connection(("127.0.0.1", port), timeout=20) for _ in range(2)]
@@ -440,7 +440,7 @@ def test_peer_connections_succeed_or_report_cause(
         elsewhere = call(settings_of(ca, ca.issue("away", ["10.9.8.7"]), **peers))
         until(lambda: elsewhere.lost)
         assert elsewhere.data == b""
-        untrusted = call(settings_of(ca, other.issue("stranger"), **peers))
+        untrusted = call(settings_of(ca, other.issue("untrusted"), **peers))
         until(lambda: untrusted.lost)
         assert "does not trust the CA that signed our certificate" in str(untrusted.lost[0])
         revoked = tmp_path / "revoked"

@@ -111,7 +111,7 @@ def _is_valid_field(name: bytes, value: bytes) -> bool:
 class RequestReader:
     """Parses header lists and caches the results, because clients send the same headers repeatedly.
 
-    If `serves_plain` is true, non-gRPC requests resolve to `NON_GRPC` instead of being rejected.
+    If `serves_http` is true, non-gRPC requests resolve to `NON_GRPC` instead of being rejected.
     """
 
     def __init__(

@@ -24,7 +24,7 @@ __all__ = ("has_later_kinds", "slice_denial", "without_denied")
 
 
 def has_later_kinds(loaded: LoadResult) -> bool:
-    """Returns whether `without_denied` has anything to check."""
+    """Returns whether the manifests contain a Namespace or an EndpointSlice."""
     return any(each.document.kind in LATER_KINDS for each in loaded.documents)
 
 

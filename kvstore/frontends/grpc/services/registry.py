@@ -198,7 +198,7 @@ class RegistryApi(GrpcService):
                 )
             case _:
                 raise ValidationError(
-                    "one of reported, override, release (true) or check is required"
+                    "no status change given; set one of reported, override, check or release=true"
                 )
         return pb.SetStatusResponse(header=self.header(), instance=messages.instance_message(entry))
 

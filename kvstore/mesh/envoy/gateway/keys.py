@@ -82,8 +82,10 @@ _NEXT_MEMBER: Final = RetryPolicy.RetryPriority(
 
 
 def key_check_filters(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
-    """Builds the filters that check API keys with a member. At an open gateway, only some routes
-    enable them."""
+    """Builds the filters that send API keys to a cluster member for validation.
+
+    If the gateway does not require a key by default, individual routes enable them.
+    """
     service = GrpcService(
         envoy_grpc=GrpcService.EnvoyGrpc(cluster_name=_MEMBERS),
         timeout=duration(KEY_CHECK_TIMEOUT_MS),

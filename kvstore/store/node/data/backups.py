@@ -155,7 +155,7 @@ class Backups:
     async def _watch(self, stream: SnapshotStream) -> None:
         sizes = self._running.opened.files.store_sizes
         max_bytes = sizes().total_bytes + MAX_BACKUP_GROWTH_BYTES
-        while sizes().total_bytes <= max_bytes:  # noqa: ASYNC110  # nobody tells of growth
+        while sizes().total_bytes <= max_bytes:  # noqa: ASYNC110  # growth raises no event
             await asyncio.sleep(BACKUP_GROWTH_CHECK_S)
         await self._spool(stream)
 

@@ -1,8 +1,8 @@
 """Starts a member: by bootstrapping a new cluster, joining one, or restarting from its files.
 
 - *New*: all members derive the same IDs and initial state from --initial-cluster, and their logs
-  start after that state. Each first checks with the others that it may start (`founding`). A single
-  member has no peers to query, so it listens for former peers instead (`first_member`).
+  start after that state. Each first checks with the others that it may start (`empty_start`).
+  A single member has no peers to query, so it listens for former peers instead (`first_member`).
 - *Join*: the member has been added with `member add`. It requests the IDs and permission to start,
   and then receives a snapshot from the leader.
 - *Restart*: the files are authoritative (`recovery`). --initial-cluster is only used to detect a

@@ -156,7 +156,7 @@ class MemberFiles:
         Do not use this for a restore: `has_log` must reject an interrupted restore, so that the
         member does not start again without data.
 
-        `votes_from_term` (see `founding`) is recorded too, because it must survive a restart.
+        `votes_from_term` (see `empty_start`) is recorded too, because it must survive a restart.
         """
         layout = self._layout
         if self._disk.exists(layout.bootstrap_marker):

@@ -31,7 +31,7 @@ FOUND = {
 
 @on_loop
 async def test_members_run_tls_checks(tmp_path: Path) -> None:
-    issued = CertificateAuthority(tmp_path / "stranger").issue()
+    issued = CertificateAuthority(tmp_path / "untrusted").issue()
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(issued.cert, issued.key)
 

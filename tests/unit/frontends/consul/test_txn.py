@@ -80,7 +80,7 @@ async def test_operations_see_each_other(tmp_path: Path) -> None:
             kv("get-tree", "a/"),
             kv("set", "a/3", b"z", Flags=5),
             kv("delete", "b"),
-            kv("set", "b", b"anew"),
+            kv("set", "b", b"next"),
         )
         assert [each["KV"]["Value"] for each in done["Results"]] == [None, "eQ==", None, None]
         entries = json_of(await frontends.get("/v1/kv/?recurse"))

@@ -21,14 +21,14 @@ from kvstore.frontends.federation.remote import DatacenterUnreachableError, Remo
 from kvstore.frontends.federation.settings import NEAREST, DatacentersSettings
 from tests.support.certificates import CertificateAuthority
 from tests.support.fake_consul import fake_consul
-from tests.support.fake_consul import unreachable_url as nobody
+from tests.support.fake_consul import unreachable_url as closed_port_url
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 @pytest.fixture(scope="module")
 def unreachable_url() -> Iterator[str]:
-    with nobody() as url:
+    with closed_port_url() as url:
         yield url
 
 

@@ -133,7 +133,7 @@ def test_passwords(world: World) -> None:
     world.auth("UserChangePassword", name=name, hashedPassword=hashed)
     assert outcome(world.token, name, "new") == "OK"
     assert outcome(world.token, name) == FAILED
-    assert outcome(world.token, "nobody-of-this-name") == FAILED
+    assert outcome(world.token, "no-such-user") == FAILED
     world.auth("UserChangePassword", name=name)
     assert outcome(world.token, name, "") == FAILED
     alone = f"{name}-2"

@@ -162,7 +162,7 @@ spec: {hosts: [api.example.com], ports: [{number: 80, name: http}], resolution: 
 """
     assert outcomes(client.call(mesh.apply({"a.yaml": entry}))) == ["CREATED"]
     refused = RejectedResource("listener", "inbound|8080", "no dice", ())
-    member.connect("nobody", Proxy("shop/payment/1", "envoy", "", "", 0, 0, (), (refused,), ()))
+    member.connect("unknown", Proxy("shop/payment/1", "envoy", "", "", 0, 0, (), (refused,), ()))
     response = client.call(mesh.explain("api.example.com"))
     assert response.passes
     assert "no dice" not in str(response)

@@ -363,13 +363,13 @@ async def test_settings_checks_and_results_round_trip(tmp_path: Path) -> None:
             name="ready", status=pb.DOWN, output="é" * 4_000, checked_at_ms=1_700_000_000_123
         )
         status = await call("SetStatus", name=NAME, check=result)
-        (told,) = [each for each in status.instance.check_results if each.name == "ready"]
-        assert (told.name, told.status, told.checked_at_ms) == (
+        (ready,) = [each for each in status.instance.check_results if each.name == "ready"]
+        assert (ready.name, ready.status, ready.checked_at_ms) == (
             "ready",
             pb.DOWN,
             1_700_000_000_123,
         )
-        assert told.output == "é" * 2_048
+        assert ready.output == "é" * 2_048
         assert status.instance.reason.code == "check_failed"
         given = pb.Settings(guard_percent=50, guard_hold_s=9)
         await call("SetSettings", service=PAYMENT, settings=given)

@@ -78,7 +78,7 @@ def test_hasleader_streams_close_after_three_checks_without_leader(impatient: Lo
     content = Client(impatient.channel)
     watch, keep_alive = demanding.watch_stream(), demanding.keep_alive_stream()
     other = content.watch_stream()
-    observe = demanding.observe(b"nobody")
+    observe = demanding.observe(b"vacant")
     for stream in (watch, other):
         stream.send(create(b"a"))
         assert stream.receive().created

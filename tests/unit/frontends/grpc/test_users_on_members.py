@@ -267,7 +267,7 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         late = next(node for node in nodes.by_name.values() if node is not leader)
         await add(leader, Frontend(leader), "root", "root")
         lease = await grant(leader, 600)
-        request = rpc_pb2.PutRequest(key=b"told", lease=lease).SerializeToString()
+        request = rpc_pb2.PutRequest(key=b"leased", lease=lease).SerializeToString()
         await leader.submit(CommandKind.PUT, request)
         await late.linearize()
         calls = InProcessCalls(build_api(late, None, CONFIG).table)

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from kvstore.base.metrics import FastHistogram
-from kvstore.frontends.grpc.in_process import CallerInfo
-from kvstore.frontends.grpc.in_process import InProcessCalls as Methods
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.ui import limits
 from kvstore.frontends.ui.openapi import describe
 from kvstore.mesh.traffic_stats import (
@@ -86,7 +85,7 @@ async def test_mesh_traffic_is_reported_while_it_is_viewed(tmp_path: Path) -> No
         assert (edge["caller"], edge["callee"], edge["failed"]) == ("order", "payment.default", 0.1)
 
         request = pb.ApplyRequest(files=[pb.File(name="f", content=POLICY)]).SerializeToString()
-        methods = Methods(opened.apis["a"].table)
+        methods = InProcessCalls(opened.apis["a"].table)
         await methods.call_raw("/kvstore.mesh.v1.Mesh/Apply", request, CallerInfo({}, "", None))
         (policy,) = (await fetch_json(opened, "GET", "/api/v1/mesh/policies"))["policies"]
         assert (policy["kind"], policy["metadata"]["name"]) == ("VirtualService", "payment")

@@ -48,7 +48,7 @@ async def test_values_round_trip(tmp_path: Path) -> None:
         assert (body["key"], body["path"], body["text"]) == ("\\xff\x00", "%FF%00", "schön")
         body = await fetch_json(opened, "GET", f"{KEYS}//app/picture?as=json")
         assert (body["key"], body["value"], body["text"]) == ("/app/picture", "/wAB", None)
-        assert (await fetch_error(opened, "GET", f"{KEYS}/nobody"))[:2] == (404, "not_found")
+        assert (await fetch_error(opened, "GET", f"{KEYS}/missing"))[:2] == (404, "not_found")
         assert (await fetch_error(opened, "GET", f"{KEYS}/greeting?revision=999"))[:2] == (
             404,
             "not_found",

@@ -96,7 +96,7 @@ async def test_a_login_gives_a_token_and_a_cookie(tmp_path: Path) -> None:
         users = Users(opened)
         await users.add("pay", PAYMENT)
         await users.enable()
-        for body in ({"user": "pay", "password": "wrong"}, {"user": "nobody", "password": "x"}):
+        for body in ({"user": "pay", "password": "wrong"}, {"user": "unknown", "password": "x"}):
             result = await fetch_error(opened, "POST", f"{BASE}/login", json=body)
             assert result[:2] == (401, "login_needed")
         assert (await fetch_error(opened, "POST", f"{BASE}/login", json={}))[0] == 400

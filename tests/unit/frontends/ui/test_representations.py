@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.service_output import json_output as printed
+from kvstore.cli.service_output import json_output
 from kvstore.client.registry import convert
 from kvstore.client.registry.values import to_json
 from kvstore.frontends.grpc.services import registry_messages as messages
@@ -55,7 +55,7 @@ def test_instance_json_matches_cli(fields: dict[str, Any]) -> None:
     event = convert.event(messages.past_event(record))
     assert representations.history_event(record) == {
         "time": representations.timestamp(9),
-        **_without_left(printed.event(event)),
+        **_without_left(json_output.event(event)),
     }
 
 
@@ -73,4 +73,4 @@ def test_self_preservation_json_matches_cli() -> None:
     )
     assert representations.self_preservation(
         name, SelfPreservationRecord(1, converted)
-    ) == printed.self_preservation(name, guard)
+    ) == json_output.self_preservation(name, guard)

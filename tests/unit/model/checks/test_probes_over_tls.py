@@ -82,7 +82,7 @@ def test_certificate_is_verified_unless_skipped(
 ) -> None:
     trusted, untrusted = (
         CertificateAuthority(tmp_path / "a"),
-        CertificateAuthority(tmp_path / "b", "stranger"),
+        CertificateAuthority(tmp_path / "b", "untrusted"),
     )
     monkeypatch.setenv("SSL_CERT_FILE", str(trusted.file))
     names: list[str] = []

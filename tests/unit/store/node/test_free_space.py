@@ -78,7 +78,7 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
             assert not node.alarms()
         # Its clients get an error that makes them fail over. Serializable reads are still served.
         assert await put_error(short) == errors.MEMBER_FENCED
-        with pytest.raises(EtcdError, match="stands aside"):
+        with pytest.raises(EtcdError, match="disk space"):
             await read(short, linearizable=True)
         assert await read(short, linearizable=False) < await read(others[0], linearizable=True)
         assert short.status().errors == [errors.MEMBER_FENCED.message]
