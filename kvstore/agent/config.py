@@ -14,7 +14,8 @@ from kvstore.agent import limits
 from kvstore.agent.envoy.limits import CONNECTIONS_MAX, HEAP_BYTES_MAX, WORKERS
 from kvstore.agent.transparent.limits import LISTEN_PORT
 from kvstore.base.go_values import BadValueError, parse_duration, parse_size
-from kvstore.model.checks.addresses import BadAddressError, split_address
+from kvstore.model.checks.addresses import BadAddressError
+from kvstore.model.checks.addresses import split_address as split_host_and_ports
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S
 from kvstore.model.checks.spec import (
     BadCheckError,

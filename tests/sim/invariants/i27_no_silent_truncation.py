@@ -52,8 +52,7 @@ class NoSilentTruncation(Invariant):
 
         This is true if a leader admitted the member and a majority of the others has a durable
         entry of that leader's term (see `empty_start`). It never excuses corruption, because a
-        member
-        requests admission only if it has no data at all.
+        member requests admission only if it has no data at all.
         """
         term = p.start.votes_from_term
         members, _ = self.world.decided
