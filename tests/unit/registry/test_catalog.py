@@ -25,10 +25,16 @@ from kvstore.registry.lookups import summarize
 from kvstore.registry.registry import Registry
 from kvstore.store.node.member import MemberCore
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
+from tests.unit.registry.cluster import (
+    PAYMENT,
+    Observer,
+    deregister,
+    payment,
+    register,
+    registry_cluster,
+)
 from tests.unit.store.node.nodes import grant, put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, Observer, deregister, payment, register, world
 
 ONE = b"/kvstore/services/default/payment/one"
 VALUE = b'{"address":"10.0.0.1","port":80}'
@@ -36,7 +42,7 @@ VALUE = b'{"address":"10.0.0.1","port":80}'
 
 @on_leaping_loop
 async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         for registry in cluster.registries.values():
             revision = await put(registry.node, ONE, b'{"address":"h","port":%d}' % 80)
             entry = registry.catalog.entry(InstanceName(*PAYMENT, "one"))
@@ -48,7 +54,7 @@ async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None
 
 @on_leaping_loop
 async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         seen = Observer(registry)
         for number in range(3):
@@ -63,7 +69,7 @@ async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         catalog, node = registry.catalog, registry.node
         seen, all_seen = Observer(registry), Observer(registry, None)
@@ -89,7 +95,7 @@ async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> 
 
 @on_leaping_loop
 async def test_service_revision_does_not_decrease_when_emptied(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         await put(registry.node, ONE, VALUE)
         await deregister(registry.node, InstanceName(*PAYMENT, "one"))
@@ -108,7 +114,7 @@ async def revisions(registry: Registry) -> dict[ServiceName, int]:
 
 @on_leaping_loop
 async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node = registry.node
         await register(node, payment(1, ttl_s=60))
@@ -126,7 +132,7 @@ async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         catalog = registry.catalog
         await put(registry.node, ONE, b"not JSON")
@@ -156,7 +162,7 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         catalog = registry.catalog
         assert catalog.namespaces == ["default"]
@@ -172,7 +178,7 @@ async def test_namespaces_are_created_explicitly(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_sidecar_addresses(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         key = address_key(PAYMENT)
         await put(registry.node, key, b"127.83.12.1")
@@ -184,7 +190,7 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
 @pytest.mark.patches
 @on_leaping_loop
 async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         await register(registry.node, *(payment(n, ttl_s=60) for n in range(25)))
         await put(registry.node, namespace_key("team"), b"{}")
@@ -202,7 +208,7 @@ async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
 @pytest.mark.patches
 @on_leaping_loop
 async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, seen = registry.node, Observer(registry)
         await register(node, *(payment(n, ttl_s=60) for n in range(30)))
@@ -231,7 +237,7 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
 @on_leaping_loop
 async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
     small = {"snapshot_count": 50, "snapshot_catchup_entries": 10, "snapshot_min_wal_bytes": 0}
-    async with world(tmp_path, "a", "b", "c", **small) as made:
+    async with registry_cluster(tmp_path, "a", "b", "c", **small) as made:
         behind = await made.follower()
         name = behind.node.config.name
         await behind.stop()
@@ -250,7 +256,7 @@ async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         catalog, node = registry.catalog, registry.node
         for number in (1, 2):
@@ -269,7 +275,7 @@ async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         left = await cluster.leader()
         await register(left.node, payment(1, ttl_s=1, grace_s=1))
         for registry in list(cluster.registries.values()):
@@ -288,7 +294,7 @@ async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, seen = registry.node, Observer(registry)
         leases = await register(node, *(payment(n, ttl_s=60) for n in range(3)))
@@ -311,7 +317,7 @@ async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
 async def test_new_member_is_not_ready_until_caught_up(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a", strict_reconfig_check=False) as made:
+    async with registry_cluster(tmp_path, "a", strict_reconfig_check=False) as made:
         first = made.nodes.by_name["a"]
         await register(first, payment(1, ttl_s=60))
         cluster = made.nodes.urls("a", "b")

@@ -16,10 +16,9 @@ from kvstore.store.node.callbacks import Done
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import BatchResult
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
+from tests.unit.registry.cluster import Observer, payment, registry_cluster
 from tests.unit.store.node.nodes import get, put
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import Observer, payment, world
 
 
 def item(key: bytes, value: bytes = b"v", expected: int = ABSENT) -> BatchItem:
@@ -30,7 +29,7 @@ def item(key: bytes, value: bytes = b"v", expected: int = ABSENT) -> BatchItem:
 async def test_concurrent_registrations_are_batched_with_separate_results(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         ports = {"main": 3, "z": 2, "a": 1}
         instances = [
@@ -91,7 +90,7 @@ async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
 
 @on_leaping_loop
 async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         node = cluster.registries["a"].node
         there = await put(node, b"there")
         batcher = WriteBatcher(node)
@@ -105,7 +104,7 @@ async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", max_request_bytes=4_000) as cluster:
+    async with registry_cluster(tmp_path, "a", max_request_bytes=4_000) as cluster:
         node = cluster.registries["a"].node
         batcher = WriteBatcher(node)
         keys = [b"key-%d" % number for number in range(10)]
@@ -116,7 +115,7 @@ async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> Non
         assert all(not isinstance(response, BaseException) for response in answers)
         for key in keys:
             assert (await get(node, key)).count == 1
-    async with world(tmp_path / "full", "b", quota_bytes=1) as cluster:
+    async with registry_cluster(tmp_path / "full", "b", quota_bytes=1) as cluster:
         node = cluster.registries["b"].node
         removed = BatchItem(b"nothing", ABSENT, BatchAction.DELETE)
         answers = await asyncio.gather(
@@ -129,7 +128,7 @@ async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> Non
 @on_leaping_loop
 async def test_heartbeats_are_not_lost_during_mass_registration(tmp_path: Path) -> None:
     ttl_s, hosts, each = 3, 15, 40
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         services = [registry.service for registry in cluster.registries.values()]
         observer = Observer(await cluster.leader())
         loop = asyncio.get_running_loop()

@@ -25,11 +25,19 @@ from kvstore.model.names import (
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.unit.registry.cluster import (
+    PAYMENT,
+    Observer,
+    beat,
+    beating,
+    deregister,
+    payment,
+    register,
+    registry_cluster,
+)
 from tests.unit.store.node.leaping import LeapingLoop
 from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, Observer, beat, beating, deregister, payment, register, world
 
 SLACK_S = 1.0
 """Allowed delay in acting on a deadline, including the commit."""
@@ -49,7 +57,7 @@ def statuses(catalog: Catalog) -> dict[str, Status]:
 
 @on_leaping_loop
 async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         seen = Observer(follower)
         loop = asyncio.get_running_loop()
@@ -80,7 +88,7 @@ async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) 
 
 @on_leaping_loop
 async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         small = payment(2, grace_s=20)._replace(service="web")
         large = payment(1, grace_s=20, extra={"x": ""})
@@ -99,7 +107,7 @@ async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", max_request_bytes=500) as cluster:
+    async with registry_cluster(tmp_path, "a", max_request_bytes=500) as cluster:
         registry = cluster.registries["a"]
         off = {"guard": {"enabled": False}}
         await put(registry.node, settings_key(PAYMENT), json.dumps(off).encode())
@@ -117,7 +125,7 @@ async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
 @on_leaping_loop
 async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
     """A heartbeat received while DOWN is being committed succeeds, and UP follows immediately."""
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         node, seen = registry.node, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
@@ -145,7 +153,7 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         node, seen = registry.node, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
@@ -157,7 +165,7 @@ async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
         seen = Observer(follower)
         leases = await register(follower.node, payment(1), payment(2))
@@ -170,7 +178,7 @@ async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path)
 
 @on_leaping_loop
 async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         old = await cluster.leader()
         loop = asyncio.get_running_loop()
         await register(old.node, payment(1, ttl_s=2, grace_s=1))
@@ -190,7 +198,7 @@ async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
 async def test_new_leader_first_applies_previous_decisions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         old = await cluster.leader()
         others = [each for each in cluster.registries.values() if each is not old]
         seen = Observer(others[0])
@@ -215,7 +223,7 @@ async def test_new_leader_first_applies_previous_decisions(
 
 @on_leaping_loop
 async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         old = await cluster.leader()
         other = await cluster.follower()
         seen = Observer(other)
@@ -235,7 +243,7 @@ async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         leases = await register(registry.node, payment(1), payment(2))
@@ -248,7 +256,7 @@ async def test_deregistration_is_immediate_and_has_a_reason(tmp_path: Path) -> N
 
 @on_leaping_loop
 async def test_client_leases_expire_as_in_etcd(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         lease = await grant(registry.node, 1)
@@ -268,7 +276,7 @@ def _all_stale(catalog: Catalog, count: int) -> bool:
 
 @on_leaping_loop
 async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
         async with beating(follower.node, leases[5:]):
@@ -296,7 +304,7 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
 async def test_confirmed_instances_are_removed_despite_grace_period(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
@@ -317,7 +325,7 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
 
 @on_leaping_loop
 async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         leases = await register(registry.node, *(payment(n, grace_s=5) for n in range(4)))
@@ -333,7 +341,7 @@ async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> 
 async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=1) for n in range(3)))
@@ -351,7 +359,7 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
 
 @on_leaping_loop
 async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         old, heir = await cluster.leader(), await cluster.follower()
         await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
         await until(lambda: _all_stale(heir.catalog, 3))
@@ -368,7 +376,7 @@ async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
 @on_leaping_loop
 async def test_stale_self_preservation_record_is_deleted(tmp_path: Path) -> None:
     """The record's write timed out, self-preservation ended, and then the write was committed."""
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         [lease] = await register(registry.node, payment(1, ttl_s=20))
         assert await beat(registry.node, [lease])
@@ -383,7 +391,7 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
     tmp_path: Path,
 ) -> None:
     """No write succeeded in between, so readers see one uninterrupted hold."""
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, seen = registry.node, Observer(registry)
         leases = await register(node, *(payment(n, grace_s=1) for n in range(6)))
@@ -410,7 +418,7 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
 @on_leaping_loop
 async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
     """The heartbeat went to the previous leader, but this one commits the write."""
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, payment(1, ttl_s=1, grace_s=20))
@@ -433,7 +441,7 @@ async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
 @on_leaping_loop
 async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
     """Simulates SIGSTOP and SIGCONT: heartbeats sent during the pause arrive just after it."""
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         seen = Observer(registry)
         leases = await register(registry.node, payment(1, ttl_s=2, grace_s=1))
@@ -451,7 +459,7 @@ async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         [lease] = await register(registry.node, payment(1, ttl_s=1, grace_s=2))
         await asyncio.sleep(0.3)
@@ -463,7 +471,7 @@ async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         await put(registry.node, settings_key(PAYMENT), b'{"guard":{"enabled":false}}')
         await register(registry.node, *(payment(n, grace_s=1) for n in range(5)))
@@ -473,7 +481,7 @@ async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         leases = await register(registry.node, *(payment(n, grace_s=1) for n in range(10)))
         async with beating(registry.node, leases[2:]):
@@ -484,7 +492,7 @@ async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: 
 @pytest.mark.patches
 @on_leaping_loop
 async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         with patch.object(limits, "CLOCK_STEP_S", 0.2):
             await register(registry.node, payment(1, ttl_s=600))
@@ -496,7 +504,7 @@ async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         service = ServiceName("default", "many")
         await put(registry.node, settings_key(service), b'{"guard":{"enabled":false}}')
@@ -514,7 +522,7 @@ async def test_thousands_of_instances_expire_in_full_batches(tmp_path: Path) -> 
 @pytest.mark.patches
 @on_leaping_loop
 async def test_self_preservation_counts_all_due_instances_before_writing(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
         # Evaluating 1% of them at a time would never reach the threshold.

@@ -20,10 +20,15 @@ from kvstore.registry import limits
 from kvstore.registry.health_checker import HealthChecker
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
+from tests.unit.registry.cluster import (
+    PAYMENT,
+    Observer,
+    RegistryCluster,
+    payment,
+    registry_cluster,
+)
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, Observer, World, payment, world
 
 LOOPBACK = tuple(map(network, ("127.0.0.0/8", "::1/128")))
 
@@ -85,7 +90,7 @@ def health_checker(registry: Registry) -> HealthChecker:
     return registry.health_checker
 
 
-async def ready(cluster: World) -> None:
+async def ready(cluster: RegistryCluster) -> None:
     """Waits until every member sees all three checkers."""
     await until(
         lambda: all(len(each.catalog.checkers) == 3 for each in cluster.registries.values())
@@ -111,7 +116,7 @@ def why(registry: Registry) -> str:
 async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> None:
     async with (
         service() as server,
-        world(tmp_path, "a", "b", "c", check_networks=LOOPBACK) as cluster,
+        registry_cluster(tmp_path, "a", "b", "c", check_networks=LOOPBACK) as cluster,
     ):
         await ready(cluster)
         leader = await cluster.leader()
@@ -169,7 +174,10 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
     @on_leaping_loop
     async def go() -> None:
         names = ("a", "b", "c")
-        async with service() as server, world(tmp_path, *names, check_networks=LOOPBACK) as cluster:
+        async with (
+            service() as server,
+            registry_cluster(tmp_path, *names, check_networks=LOOPBACK) as cluster,
+        ):
             await ready(cluster)
             follower = await cluster.follower()
             mine = 0
@@ -214,7 +222,10 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
 @on_leaping_loop
 async def test_a_target_that_is_not_allowed_is_never_connected_to(tmp_path: Path) -> None:
     elsewhere = (network("10.0.0.0/8"),)
-    async with service() as server, world(tmp_path, "a", check_networks=elsewhere) as cluster:
+    async with (
+        service() as server,
+        registry_cluster(tmp_path, "a", check_networks=elsewhere) as cluster,
+    ):
         leader = await cluster.leader()
         await until(lambda: leader.catalog.checkers)
         await leader.service.register(checked(server.port))
@@ -230,7 +241,10 @@ async def test_a_target_that_is_not_allowed_is_never_connected_to(tmp_path: Path
 
 @on_leaping_loop
 async def test_starting_instance_is_up_once_every_check_passes(tmp_path: Path) -> None:
-    async with service() as server, world(tmp_path, "a", check_networks=LOOPBACK) as cluster:
+    async with (
+        service() as server,
+        registry_cluster(tmp_path, "a", check_networks=LOOPBACK) as cluster,
+    ):
         server.status = 500
         leader = await cluster.leader()
         await until(lambda: leader.catalog.checkers)
@@ -251,7 +265,7 @@ async def test_starting_instance_is_up_once_every_check_passes(tmp_path: Path) -
 
 @on_leaping_loop
 async def test_checks_are_rejected_without_checkers(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         leader = await cluster.leader()
         with pytest.raises(EtcdError, match="no member runs checks") as rejected:
             await leader.service.register(checked(1))
@@ -263,7 +277,10 @@ async def test_checks_are_rejected_without_checkers(tmp_path: Path) -> None:
 async def test_tls_checks_run_only_on_members_that_support_them(tmp_path: Path) -> None:
     tls = Check(TcpProbe(use_tls=True), interval_s=1.0, timeout_s=0.9, unhealthy_after=1)
 
-    async with service() as server, world(tmp_path, "a", "b", check_networks=LOOPBACK) as cluster:
+    async with (
+        service() as server,
+        registry_cluster(tmp_path, "a", "b", check_networks=LOOPBACK) as cluster,
+    ):
         leader = await cluster.leader()
         old, new = cluster.registries["a"], cluster.registries["b"]
         both = {old.node.member_id, new.node.member_id}

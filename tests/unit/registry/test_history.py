@@ -14,10 +14,17 @@ from kvstore.pb import rpc_pb2
 from kvstore.registry.history import PastService
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
+from tests.unit.registry.cluster import (
+    PAYMENT,
+    Observer,
+    beat,
+    deregister,
+    payment,
+    register,
+    registry_cluster,
+)
 from tests.unit.store.node.nodes import put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, Observer, beat, deregister, payment, register, world
 
 
 def statuses(past: PastService) -> dict[str, Status | None]:
@@ -35,7 +42,7 @@ async def compact(node: Node) -> None:
 
 @on_leaping_loop
 async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, history, seen = registry.node, registry.history, Observer(registry)
         marks: dict[str, int] = {}
@@ -82,7 +89,7 @@ async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_event_filters_and_limits(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         history = registry.history
         await register(registry.node, *(payment(n, ttl_s=60) for n in range(3)))
@@ -104,7 +111,7 @@ async def test_event_filters_and_limits(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, history = registry.node, registry.history
         await put(node, b"first")
@@ -130,7 +137,7 @@ async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -
 
 @on_leaping_loop
 async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, history = registry.node, registry.history
         await register(node, *(payment(n, ttl_s=60) for n in (1, 2, 3, 4)))
@@ -161,7 +168,7 @@ async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None
 
 @on_leaping_loop
 async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, history = registry.node, registry.history
         await register(node, payment(1, ttl_s=60), payment(2, ttl_s=60))

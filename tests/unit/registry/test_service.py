@@ -15,10 +15,9 @@ from kvstore.model.instances import Instance, Status, ValidationError, decode
 from kvstore.model.names import InstanceName, ServiceName, guard_key, instance_key
 from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
+from tests.unit.registry.cluster import PAYMENT, Observer, payment, registry_cluster
 from tests.unit.store.node.nodes import get, grant, keep_alive, put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, Observer, payment, world
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 
@@ -35,7 +34,7 @@ async def names(service: RegistryService, selection: Selection = HEALTHY) -> lis
 
 @on_leaping_loop
 async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         first = await service.register(slow())
         assert first.created
@@ -60,7 +59,7 @@ async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: 
 
 @on_leaping_loop
 async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         first = (await service.register(slow())).entry
         other = (await service.register(slow()._replace(address="10.0.9.9"))).entry
@@ -74,7 +73,7 @@ async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path
 
 @on_leaping_loop
 async def test_default_id_identifies_instance_by_address_and_port(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         requested = slow()._replace(id="", ttl_s=0)
         first, second = [await service.register(requested) for _ in range(2)]
@@ -90,7 +89,7 @@ async def test_default_id_identifies_instance_by_address_and_port(tmp_path: Path
 
 @on_leaping_loop
 async def test_port_in_address_is_the_main_port(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         for address, ports in (
             ("10.0.0.1:80", {}),
@@ -104,7 +103,7 @@ async def test_port_in_address_is_the_main_port(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         first = (await service.register(slow())).entry
         assert first.owned
@@ -159,7 +158,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
 
 @on_leaping_loop
 async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         before = service.node.revision
         for what, (fields, message) in BAD.items():
@@ -177,7 +176,7 @@ async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> N
 
 @on_leaping_loop
 async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         outcomes = await asyncio.gather(*(service.register(slow()) for _ in range(20)))
         assert sum(each.created for each in outcomes) == 1
@@ -194,7 +193,7 @@ async def test_concurrent_registrations_and_changes(tmp_path: Path) -> None:
 async def test_heartbeats_return_ttls_and_ignore_other_leases(
     tmp_path: Path,
 ) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         one = (await service.register(slow())).entry
         two = (await service.register(slow(2))).entry
@@ -212,7 +211,7 @@ async def test_heartbeats_return_ttls_and_ignore_other_leases(
 
 @on_leaping_loop
 async def test_status_override_release_and_drain(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         await service.register(slow())
         await service.register(slow(2))
@@ -252,7 +251,7 @@ async def test_status_override_release_and_drain(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         await service.register(slow(reported=Status.STARTING))
 
@@ -282,7 +281,7 @@ async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         old = (await service.register(slow())).entry
         entry = (await service.register(slow(version="2"))).entry
@@ -298,7 +297,7 @@ async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_selections(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         await service.register(slow(1, zone="west", tags=("a", "b"), version="1"))
         await service.register(slow(2, zone="east", tags=("a",), version="2"))
@@ -324,7 +323,7 @@ async def test_selections(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         assert await service.create_namespace("team")
         assert not await service.create_namespace("team")
@@ -368,7 +367,7 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
 
 @on_leaping_loop
 async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         service = registry.service
         # Stop the expiry manager, which would delete this stale record.
@@ -385,7 +384,7 @@ async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_explanations(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
         await service.register(slow(tags=("x",)))
         well = await service.explain(ONE)
@@ -429,7 +428,7 @@ async def test_explanations(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
         entry = (await follower.service.register(slow())).entry
         # The member that served the write has it; the others need a linearizable read.
@@ -448,7 +447,7 @@ async def test_three_members_agree_and_read_without_a_quorum(tmp_path: Path) -> 
 
 @on_leaping_loop
 async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
         entry = (await follower.service.register(slow())).entry
         for registry in cluster.registries.values():

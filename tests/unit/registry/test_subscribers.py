@@ -14,10 +14,9 @@ from kvstore.pb import rpc_pb2
 from kvstore.registry.feeds import Batch, Scope, Subscriber
 from kvstore.registry.registry import Registry
 from kvstore.registry.selection import HEALTHY, Selection
+from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
 from tests.unit.store.node.nodes import put, running, until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, World, payment, world
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 
@@ -81,7 +80,7 @@ async def leave(*clients: Client) -> None:
 
 @on_leaping_loop
 async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         a, b, c = cluster.registries.values()
         await a.service.register(slow())
         for registry in (b, c):
@@ -112,7 +111,7 @@ async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_pa
 
 @on_leaping_loop
 async def test_laggards_are_named_with_their_member(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         a, b = cluster.registries.values()
         registered = (await a.service.register(slow())).entry.revision
         await b.service.instances(PAYMENT, linearizable=True)
@@ -133,7 +132,7 @@ async def test_laggards_are_named_with_their_member(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         service = registry.service
         await service.register(slow())
@@ -156,7 +155,7 @@ async def test_unaffected_or_disconnected_subscribers_are_not_awaited(tmp_path: 
 
 @on_leaping_loop
 async def test_unreachable_member_is_reported(tmp_path: Path) -> None:
-    async with world(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         follower = await cluster.follower()
         await follower.service.register(slow())
         leader = await cluster.leader()
@@ -177,7 +176,7 @@ async def test_restarted_member_waits_for_subscribers_to_reconnect(
     async with running(tmp_path, "a") as nodes:
         await put(nodes.by_name["a"], b"from", b"before")
     async with running(tmp_path, "a") as nodes:
-        cluster = World(nodes)
+        cluster = RegistryCluster(nodes)
         registry = await cluster.add("a")
         await registry.service.register(slow())
         result = (await registry.service.drain(PAYMENT, "payment-1", wait_s=1)).acknowledged
@@ -197,7 +196,7 @@ async def test_restarted_member_waits_for_subscribers_to_reconnect(
 
 @on_leaping_loop
 async def test_invalid_acknowledgments(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         subscribers = registry.service.subscribers
         one = await client(registry, "one")
@@ -214,7 +213,7 @@ async def test_invalid_acknowledgments(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_unacknowledged_batches_are_bounded(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         lazy = await client(registry, "lazy", acks=False)
         subscriber = lazy.subscriber

@@ -10,10 +10,9 @@ import pytest
 from kvstore.model.names import ServiceName
 from kvstore.registry import vacant_services
 from kvstore.registry.vacant_services import VacantServices
+from tests.unit.registry.cluster import PAYMENT, deregister, payment, register, registry_cluster
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, deregister, payment, register, world
 
 
 @on_leaping_loop
@@ -21,7 +20,7 @@ async def test_a_running_and_a_restarted_member_agree(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(vacant_services, "_PAGE_RECORDS", 1)
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, running = registry.node, registry.catalog.vacant
         await running.load()

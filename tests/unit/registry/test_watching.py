@@ -18,10 +18,9 @@ from kvstore.registry import limits
 from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress, Scope, Subscriber
 from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
+from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
 from tests.unit.store.node.nodes import put, until
 from tests.unit.store.node.on_loop import on_leaping_loop
-
-from .world import PAYMENT, World, payment, world
 
 T = TypeVar("T")
 ONE = InstanceName(*PAYMENT, "payment-1")
@@ -66,13 +65,13 @@ async def subscribe(
     return subscriber, [entry.name.id for entry in first.entries]
 
 
-def single(cluster: World) -> RegistryService:
+def single(cluster: RegistryCluster) -> RegistryService:
     return cluster.registries["a"].service
 
 
 @on_leaping_loop
 async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         await service.register(slow())
         subscriber, first = await subscribe(service)
@@ -101,7 +100,7 @@ async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         await service.register(slow(tags=("x",)))
         entry = (await service.register(slow(2))).entry
@@ -127,7 +126,7 @@ async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_changes_in_one_log_entry_form_one_batch(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         for number in range(50):
             await service.register(slow(number))
@@ -142,7 +141,7 @@ async def test_changes_in_one_log_entry_form_one_batch(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_namespace_and_global_scopes(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         await service.create_namespace("team")
         default, _ = await subscribe(service, "default")
@@ -158,7 +157,7 @@ async def test_namespace_and_global_scopes(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_selections_that_depend_on_the_whole_service(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         await service.register(slow(1, zone="west"))
         await service.register(slow(2, zone="east", reported=Status.STARTING))
@@ -190,7 +189,7 @@ async def test_selections_that_depend_on_the_whole_service(tmp_path: Path) -> No
 
 @on_leaping_loop
 async def test_resume_after_revision(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         start = (await service.register(slow())).entry.revision
         await service.register(slow(2))
@@ -215,7 +214,7 @@ async def test_resume_after_revision(tmp_path: Path) -> None:
 
 @on_leaping_loop
 async def test_resume_waits_only_for_unrelated_writes_to_apply(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         message = (await service.register(slow())).entry.revision + 1
         clock = asyncio.get_running_loop().time
@@ -232,7 +231,7 @@ async def test_resume_waits_only_for_unrelated_writes_to_apply(tmp_path: Path) -
 
 @on_leaping_loop
 async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         message = (await service.register(slow())).entry.revision
 
@@ -250,7 +249,7 @@ async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None
 @on_leaping_loop
 async def test_resume_from_too_old_revision_yields_snapshot(tmp_path: Path) -> None:
     with patch.object(limits, "RECENT_DELTAS", 3):
-        async with world(tmp_path, "a") as cluster:
+        async with registry_cluster(tmp_path, "a") as cluster:
             service = single(cluster)
             start = (await service.register(slow())).entry.revision
             for number in range(2, 5):
@@ -268,7 +267,7 @@ async def test_slow_subscriber_gets_snapshot_and_backlog_is_bounded(
     tmp_path: Path,
 ) -> None:
     with patch.object(limits, "SUBSCRIBER_EVENTS_MAX", 5):
-        async with world(tmp_path, "a") as cluster:
+        async with registry_cluster(tmp_path, "a") as cluster:
             service = single(cluster)
             quick, _ = await subscribe(service)
             stalled, _ = await subscribe(service)
@@ -287,7 +286,7 @@ async def test_slow_subscriber_gets_snapshot_and_backlog_is_bounded(
 
 @on_leaping_loop
 async def test_thousand_subscribers_are_notified_quickly(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         await service.register(slow())
         many = [(await subscribe(service))[0] for _ in range(1_000)]
@@ -316,7 +315,7 @@ async def test_idle_stream_gets_progress_and_leader_loss_notifications(
     tmp_path: Path,
 ) -> None:
     with patch.object(limits, "WATCH_TICK_S", 0.02), patch.object(limits, "WATCH_PROGRESS_S", 0.1):
-        async with world(tmp_path, "a", "b") as cluster:
+        async with registry_cluster(tmp_path, "a", "b") as cluster:
             follower = await cluster.follower()
             service = follower.service
             subscriber, _ = await subscribe(service)
@@ -335,7 +334,7 @@ async def test_idle_stream_gets_progress_and_leader_loss_notifications(
 
 @on_leaping_loop
 async def test_catalog_reload_sends_snapshots(tmp_path: Path) -> None:
-    async with world(tmp_path, "a") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         await service.register(slow())
         plain, _ = await subscribe(service)

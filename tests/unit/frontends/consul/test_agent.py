@@ -12,10 +12,9 @@ from kvstore.model.checks.target_policy import network
 from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import InstanceName
+from tests.unit.frontends.consul.api import ConsulClient, serving
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
-
-from .api import Api, serving
 
 BODY = "Request decode failed"
 
@@ -296,7 +295,7 @@ async def test_http_checks_run(tmp_path: Path) -> None:
         await runner.cleanup()
 
 
-def instances_of(api: Api) -> list[Instance]:
+def instances_of(api: ConsulClient) -> list[Instance]:
     """Returns all registered instances."""
     (registry,) = api.opened.world.registries.values()
     services = registry.catalog.services.values()

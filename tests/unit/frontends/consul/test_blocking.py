@@ -6,15 +6,14 @@ import asyncio
 from pathlib import Path
 
 from tests.support.frontends import HttpResponse
+from tests.unit.frontends.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
-
-from .api import Api, loaded, serving
 
 
 class BlockingQuery:
     """A blocking query in flight."""
 
-    def __init__(self, api: Api, path: str, index: int, wait: str) -> None:
+    def __init__(self, api: ConsulClient, path: str, index: int, wait: str) -> None:
         self.index = index
         sign = "&" if "?" in path else "?"
         query = api.request("GET", f"{path}{sign}index={index}&wait={wait}")
@@ -33,7 +32,7 @@ class BlockingQuery:
         return response
 
 
-async def waiting(api: Api, path: str, wait: str = "30s") -> BlockingQuery:
+async def waiting(api: ConsulClient, path: str, wait: str = "30s") -> BlockingQuery:
     """Reads the current index and starts a blocking query on it."""
     found = BlockingQuery(api, path, await api.index(path), wait)
     assert await found.is_blocked(), path
@@ -54,7 +53,7 @@ async def test_only_affected_queries_wake(tmp_path: Path) -> None:
 
         # A check passes, which changes neither the catalog nor other states.
         await api.put("agent/check/pass/service:web-1?note=a")
-        assert len(loaded(await health.woken())) == 1
+        assert len(json_of(await health.woken())) == 1
         await node.woken()
         health = await waiting(api, "health/service/web?passing")
         node = await waiting(api, "catalog/node/127.0.0.1")
@@ -65,26 +64,26 @@ async def test_only_affected_queries_wake(tmp_path: Path) -> None:
 
         # Another service on the same node.
         await api.register("other")
-        assert loaded(await services.woken()) == {"other": [], "web": ["v1"]}
-        assert set(loaded(await node.woken())["Services"]) == {"other", "web-1"}
+        assert json_of(await services.woken()) == {"other": [], "web": ["v1"]}
+        assert set(json_of(await node.woken())["Services"]) == {"other", "web-1"}
         services = await waiting(api, "catalog/services")
         for each in (health, catalog, nodes, warning, unknown):
             assert await each.is_blocked()
 
         # The list's content is unchanged, but its watchers must wake and reread.
         await api.register("web", ID="web-1", Tags=["v1"], Port=80)
-        assert loaded(await catalog.woken())[0]["ServicePort"] == 80
-        assert loaded(await health.woken())[0]["Service"]["Port"] == 80
+        assert json_of(await catalog.woken())[0]["ServicePort"] == 80
+        assert json_of(await health.woken())[0]["Service"]["Port"] == 80
         await services.woken()
         services = await waiting(api, "catalog/services")
 
         await api.put("agent/check/warn/service:web-1")
-        assert len(loaded(await warning.woken())) == 1
+        assert len(json_of(await warning.woken())) == 1
         assert await services.is_blocked()
         await api.put("catalog/register", {"Node": "n1", "Address": "10.0.0.1"})
-        assert len(loaded(await nodes.woken())) == 2
+        assert len(json_of(await nodes.woken())) == 2
         await api.register("db")
-        assert len(loaded(await unknown.woken())) == 1
+        assert len(json_of(await unknown.woken())) == 1
 
 
 @on_loop
@@ -101,7 +100,7 @@ async def test_tag_change_wakes_check_lists(tmp_path: Path) -> None:
         ]
         await api.register("web", Tags=["urlprefix-/b"], Check=check)
         for each in lists:
-            tags = [row["ServiceTags"] for row in loaded(await each.woken())]
+            tags = [row["ServiceTags"] for row in json_of(await each.woken())]
             assert ["urlprefix-/b"] in tags
         for each in others:
             assert await each.is_blocked()
@@ -114,13 +113,13 @@ async def test_removing_last_instance_wakes_query(tmp_path: Path) -> None:
         await api.register("other")
         removed = await waiting(api, "health/service/web")
         await api.put("agent/service/deregister/web")
-        assert loaded(await removed.woken()) == []
+        assert json_of(await removed.woken()) == []
         # Removing another service does not wake a query on the empty one.
         back = await waiting(api, "health/service/web")
         await api.put("agent/service/deregister/other")
         assert await back.is_blocked()
         await api.register("web")
-        assert len(loaded(await back.woken())) == 1
+        assert len(json_of(await back.woken())) == 1
 
 
 @on_leaping_loop
@@ -132,7 +131,7 @@ async def test_wait_time_and_jitter(tmp_path: Path) -> None:
         async def timed_query(query: str) -> tuple[float, int]:
             started = loop.time()
             response = await api.request("GET", f"health/service/web?{query}")
-            assert len(loaded(response)) == 1
+            assert len(json_of(response)) == 1
             return loop.time() - started, int(response.headers["X-Consul-Index"])
 
         index = await api.index("health/service/web")
@@ -164,7 +163,7 @@ async def test_agent_service_blocks_on_content_hash(tmp_path: Path) -> None:
         assert not task.done()
         await api.register("web", Port=80)
         response = await task
-        assert loaded(response)["Port"] == 80
+        assert json_of(response)["Port"] == 80
         assert response.headers["X-Consul-Contenthash"] != client_index
 
 
@@ -199,4 +198,4 @@ async def test_index_is_valid_on_another_member(tmp_path: Path) -> None:
         client_index = await api("a").index("health/service/web")
         moved = BlockingQuery(api("b"), "health/service/web", client_index, "30s")
         await api("c").register("web", Port=81)
-        assert loaded(await moved.woken())[0]["Service"]["Port"] == 81
+        assert json_of(await moved.woken())[0]["Service"]["Port"] == 81

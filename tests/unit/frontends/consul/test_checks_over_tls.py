@@ -9,10 +9,9 @@ from aiohttp import web
 
 from kvstore.model.checks.target_policy import network
 from tests.support.certificates import CertificateAuthority
+from tests.unit.frontends.consul.api import serving
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
-
-from .api import serving
 
 CHECKS = {
     "strict": {"HTTP": "https://{}/"},

@@ -9,10 +9,9 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from kvstore.model.checks.target_policy import network
+from tests.unit.frontends.consul.api import json_of, serving
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_loop
-
-from .api import loaded, serving
 
 
 class Call(NamedTuple):
@@ -252,7 +251,7 @@ async def test_responses_satisfy_real_clients(tmp_path: Path) -> None:
             for call in (*registrations(page), *READS):
                 path = call.path.replace("SESSION", session)
                 response = await api.request(call.method, path, call.body)
-                data = loaded(response) if response.status == 200 and response.body else None
+                data = json_of(response) if response.status == 200 and response.body else None
                 if call.path == "session/create" and data:
                     session = data["ID"]
                 if response.status != 200 or not accepts(call, data):

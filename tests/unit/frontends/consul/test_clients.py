@@ -6,15 +6,14 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+from tests.unit.frontends.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_loop
-
-from .api import Api, loaded, serving
 
 
 class Watch:
     """A blocking query that is repeated with the index of its last response."""
 
-    def __init__(self, api: Api, path: str) -> None:
+    def __init__(self, api: ConsulClient, path: str) -> None:
         self._api = api
         self._path = path
         self.index = 0
@@ -24,7 +23,7 @@ class Watch:
         async with asyncio.timeout(5):
             response = await self._api.request("GET", path)
         self.index = int(response.headers["X-Consul-Index"])
-        return loaded(response)
+        return json_of(response)
 
 
 @on_loop

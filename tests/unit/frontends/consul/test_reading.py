@@ -14,10 +14,9 @@ from kvstore.frontends.consul.response import SharedBody
 from kvstore.model.consul import service_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
+from tests.unit.frontends.consul.api import json_of, serving
 from tests.unit.store.node.nodes import until
 from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
-
-from .api import loaded, serving
 
 
 @on_loop
@@ -65,7 +64,7 @@ async def test_common_methods_and_parameters(tmp_path: Path) -> None:
                 await api.request("GET", path),
                 await api.request("GET", f"{path}?pretty"),
             )
-            assert loaded(plain) == loaded(pretty)
+            assert json_of(plain) == json_of(pretty)
         plain = await api("", **{"Accept-Encoding": "identity"}).request(
             "GET", "health/service/web"
         )
@@ -164,13 +163,13 @@ async def test_agent_health_status_codes(tmp_path: Path) -> None:
         codes = {"passing": 200, "warning": 429, "critical": 503, "none": 404}
         for id_, code in codes.items():
             response = await api.request("GET", f"agent/health/service/id/{id_}")
-            data = loaded(response)["AggregatedStatus"]
+            data = json_of(response)["AggregatedStatus"]
             assert (response.status, data) == (code, "critical" if id_ == "none" else id_)
             text = await api.request("GET", f"agent/health/service/id/{id_}?format=text")
             assert text.status == code
             assert text.text == (id_ if id_ != "none" else "ServiceId none not found")
         response = await api.request("GET", "agent/health/service/name/web")
-        assert (response.status, len(loaded(response))) == (503, 3)
+        assert (response.status, len(json_of(response))) == (503, 3)
         assert (await api.request("GET", "agent/health/service/name/no")).status == 404
         states = await api.get("health/state/warning")
         assert [check["ServiceID"] for check in states] == ["warning"]

@@ -6,14 +6,13 @@ import asyncio
 from pathlib import Path
 
 from tests.support.frontend_users import Users
+from tests.unit.frontends.consul.api import ConsulClient, json_of, serving
 from tests.unit.store.node.on_loop import on_loop
-
-from .api import Api, loaded, serving
 
 DENIED = "Permission denied: "
 
 
-def with_token(api: Api, token: str) -> Api:
+def with_token(api: ConsulClient, token: str) -> ConsulClient:
     return api("", **{"X-Consul-Token": token})
 
 
@@ -70,4 +69,4 @@ async def test_tokens(tmp_path: Path) -> None:
         await asyncio.wait((waiting,), timeout=0.05)
         await users("UserRevokeRole", name="al", role="al")
         await root.register("pay", Port=81)
-        assert loaded(await waiting) == []
+        assert json_of(await waiting) == []

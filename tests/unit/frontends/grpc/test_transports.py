@@ -18,6 +18,7 @@ from kvstore.frontends.grpc.address import ListenError
 from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter
 from tests.support.quiet import until, within_s
 from tests.support.servers import free_ports
+from tests.unit.frontends.grpc.http2.raw import Raw
 from tests.unit.frontends.grpc.serving import (
     MAX_REQUEST_BYTES,
     UNLIMITED,
@@ -25,8 +26,6 @@ from tests.unit.frontends.grpc.serving import (
     served,
     transport,
 )
-
-from .http2.raw import Raw
 
 PATH = "/test.Service/"
 

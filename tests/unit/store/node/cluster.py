@@ -24,8 +24,7 @@ from kvstore.store.watch.hub import WatchHub
 from raft.messages import Message, from_wire, to_wire
 from raft.node import Config, Persist, RaftNode
 from raft.types import Entry, HardState, Role, SnapshotMeta
-
-from .dict_store import DictStore, Tables
+from tests.unit.store.node.dict_store import DictStore, Tables
 
 GENESIS = (1, 1)
 

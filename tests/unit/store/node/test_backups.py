@@ -17,9 +17,8 @@ from kvstore.store.backup.reading import BoltFile
 from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
-
-from .nodes import Nodes, forget_log, get, put, running, until
-from .on_loop import on_leaping_loop, on_loop
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
+from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 async def save(node: Node, directory: Path) -> tuple[set[bytes], list[str]]:

@@ -28,9 +28,8 @@ from kvstore.store.storage.errors import DirectoryLockedError, WalCorruptError, 
 from kvstore.store.storage.wal import Wal
 from raft.types import HardState
 from tests.support.power import simulate_reboot
-
-from .nodes import Nodes, forget_log, get, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 async def startup_error(nodes: Nodes, name: str, *names: str, **settings: object) -> str:

@@ -12,8 +12,7 @@ from kvstore.store.node.member_checks import conf_change
 from kvstore.store.statemachine import Member
 from raft.messages import ForwardProposal
 from raft.types import ConfChangeKind
-
-from .cluster import Cluster, Outcome, Peer
+from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 
 def others(cluster: Cluster, leader: Peer) -> list[Peer]:

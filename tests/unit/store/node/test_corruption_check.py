@@ -16,9 +16,8 @@ from kvstore.store.node.corruption_check import UNKNOWN_MEMBER, outvoted
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST
 from kvstore.store.statemachine import CommandKind
-
-from .nodes import Nodes, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)

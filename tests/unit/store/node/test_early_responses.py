@@ -14,8 +14,7 @@ from kvstore.store.node.early_responses import PredictionError, ResultPredictor
 from kvstore.store.node.limits import EARLY_RESPONSE_ENTRIES
 from kvstore.store.statemachine import CommandKind, Prediction, encode, predict
 from raft.types import Entry, EntryKind
-
-from .cluster import Cluster, Outcome, Peer
+from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 KEYS = 60
 

@@ -18,9 +18,8 @@ from kvstore.store.node.transport import LEADER_QUERY, Cluster, JoinState, JoinS
 from kvstore.store.statemachine import Member
 from raft.types import HardState, Role
 from tests.support.quiet import within_s
-
-from .nodes import Nodes, get, put, running, until
-from .on_loop import on_leaping_loop, on_loop
+from tests.unit.store.node.nodes import Nodes, get, put, running, until
+from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 class StartingNode:

@@ -14,9 +14,8 @@ from kvstore.store.node.errors import StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from tests.support.power import simulate_reboot, store_path
-
-from .nodes import Nodes, forget_log, get, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)

@@ -11,9 +11,8 @@ from kvstore.errors import Code, EtcdError
 from kvstore.store.node import maintenance
 from kvstore.store.node.errors import StopKind
 from kvstore.store.statemachine.features import KNOWN
-
-from .nodes import running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)

@@ -15,9 +15,8 @@ from kvstore.errors import EtcdError
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import StorageError
-
-from .nodes import put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)

@@ -9,9 +9,8 @@ from kvstore.errors import Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
-
-from .nodes import Nodes, grant, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, grant, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 async def three_versions(nodes: Nodes) -> tuple[list[Node], int]:

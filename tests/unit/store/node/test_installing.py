@@ -13,9 +13,8 @@ from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from tests.support.power import scramble_store, simulate_reboot
-
-from .nodes import Nodes, forget_log, get, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, forget_log, get, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from .leaping import LeapingHost, LeapingLoop
+from tests.unit.store.node.leaping import LeapingHost, LeapingLoop
 
 
 def run(test: object) -> None:

@@ -17,8 +17,7 @@ from kvstore.store.node.timing import timeout_error
 from kvstore.store.statemachine import CommandKind, Member, StateMachine
 from raft.messages import Message, ReadReply
 from raft.types import ConfChangeKind
-
-from .cluster import Cluster, Outcome, Peer
+from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 
 def test_single_member_elects_itself_and_responds_after_persisting() -> None:

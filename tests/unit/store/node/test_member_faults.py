@@ -13,8 +13,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine import run
-
-from .cluster import Cluster, Outcome, Peer
+from tests.unit.store.node.cluster import Cluster, Outcome, Peer
 
 REGISTER = b"register"
 

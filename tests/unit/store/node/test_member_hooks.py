@@ -23,9 +23,8 @@ from kvstore.store.statemachine import (
     BatchItem,
     Change,
 )
-
-from .nodes import get, grant, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import get, grant, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 class RecordingOverlay:

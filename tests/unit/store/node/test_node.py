@@ -25,10 +25,18 @@ from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
 from tests.support.quiet import within_s
 from tests.support.store_reads import snapshot_chunks
-
-from .leaping import LeapingLoop
-from .nodes import Nodes, forget_log, get, grant, keep_alive, put, running, until
-from .on_loop import on_leaping_loop, on_loop
+from tests.unit.store.node.leaping import LeapingLoop
+from tests.unit.store.node.nodes import (
+    Nodes,
+    forget_log,
+    get,
+    grant,
+    keep_alive,
+    put,
+    running,
+    until,
+)
+from tests.unit.store.node.on_loop import on_leaping_loop, on_loop
 
 
 @on_loop

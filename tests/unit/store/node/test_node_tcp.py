@@ -11,9 +11,8 @@ import pytest
 from kvstore.store.node.errors import ConfigurationError, StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import Peers, TcpNetwork
-
-from .nodes import forget_log, get, grant, keep_alive, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import forget_log, get, grant, keep_alive, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 @on_loop

@@ -13,9 +13,8 @@ from kvstore.store.node.errors import NotAMemberError, StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from tests.support.quiet import within_s
-
-from .nodes import Nodes, get, put, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, get, put, until
+from tests.unit.store.node.on_loop import on_loop
 
 
 async def grow(nodes: Nodes, *names: str) -> None:

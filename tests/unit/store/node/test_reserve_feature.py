@@ -7,10 +7,9 @@ from pathlib import Path
 
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine.features import HEALTH_RESERVE
-
-from .nodes import put, running, until
-from .on_loop import on_loop
-from .test_backups import blocked
+from tests.unit.store.node.nodes import put, running, until
+from tests.unit.store.node.on_loop import on_loop
+from tests.unit.store.node.test_backups import blocked
 
 QUOTA_BYTES = 4 * 1024**2
 

@@ -11,9 +11,8 @@ import pytest
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import BatchAction, BatchItem
-
-from .nodes import Nodes, grant, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import Nodes, grant, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 ALTERNATIVE_VALUES: dict[str, tuple[Any, Any]] = {
     "heartbeat_ms": (30, 45),

@@ -16,9 +16,8 @@ from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
-
-from .nodes import forget_log, put, running, until
-from .on_loop import on_loop
+from tests.unit.store.node.nodes import forget_log, put, running, until
+from tests.unit.store.node.on_loop import on_loop
 
 _VALUE = bytes(20_000)
 """Large enough that a few values make up half of the store."""

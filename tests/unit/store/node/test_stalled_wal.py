@@ -6,8 +6,7 @@ import pytest
 
 from kvstore import errors
 from raft.limits import INFLIGHT_BYTES_MAX, UNCOMMITTED_BYTES_MAX
-
-from .cluster import Cluster, Peer
+from tests.unit.store.node.cluster import Cluster, Peer
 
 SLACK_BYTES = 2 << 20
 """Tolerance, because the last batch accepted below a limit may exceed it."""

@@ -15,8 +15,7 @@ from tests.sim.disk import DiskSession, VirtualDisk
 from tests.sim.prng import Prng
 from tests.sim.store import SimStoreEngine
 from tests.support.memory_store import MemoryStore
-
-from .store_kit import TABLES, begin_file
+from tests.unit.store.storage.store_kit import TABLES, begin_file
 
 
 @pytest.fixture

@@ -17,8 +17,7 @@ from kvstore.store.storage.snapshot import SnapshotHeader, write_snapshot
 from kvstore.store.storage.store import TableSpec
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import ConfState, Entry, HardState
-
-from .store_kit import begin_file
+from tests.unit.store.storage.store_kit import begin_file
 
 TABLES = (TableSpec("meta"), TableSpec("keys", long_keys=True))
 

@@ -12,8 +12,7 @@ import pytest
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError
 from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark, StoreTrust, boot_id
-
-from .fake_disk import Crashed, FakeDisk
+from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
 
 MARK = Path("/db/store.mark")
 

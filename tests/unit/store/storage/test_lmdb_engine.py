@@ -18,8 +18,7 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import IncompatibleEngineError, StoreCorruptError
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
-
-from .store_kit import TABLES, begin_file, fill, keys_of
+from tests.unit.store.storage.store_kit import TABLES, begin_file, fill, keys_of
 
 FORMATS = {0: 1, 1: 3}
 """The file format version for each major engine version."""

@@ -30,8 +30,7 @@ from kvstore.store.storage.snapshot import (
 from kvstore.store.storage.store import EngineInfo, ReadTxn, Store, TableSpec
 from raft.types import ConfState
 from tests.support.memory_store import MemoryStore
-
-from .fake_disk import Crashed, FakeDisk
+from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
 
 DIRECTORY = Path("/snap")
 TABLES = (TableSpec("meta"), TableSpec("keys", long_keys=True))

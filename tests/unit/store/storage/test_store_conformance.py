@@ -10,8 +10,7 @@ import pytest
 
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
-
-from .store_kit import LONG_KEYS, fill, keys_of
+from tests.unit.store.storage.store_kit import LONG_KEYS, fill, keys_of
 
 BOTH = pytest.mark.parametrize("table", ["plain", "long"])
 

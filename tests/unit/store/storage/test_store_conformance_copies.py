@@ -19,8 +19,7 @@ from kvstore.store.storage.errors import (
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
-
-from .store_kit import LONG_KEYS, TABLES, fill, keys_of, open_image
+from tests.unit.store.storage.store_kit import LONG_KEYS, TABLES, fill, keys_of, open_image
 
 
 @pytest.mark.parametrize("table", ["plain", "long"])

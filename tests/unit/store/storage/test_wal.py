@@ -11,9 +11,8 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DiskError, WalExistsError, WalMissingError
 from kvstore.store.storage.wal import Wal, log_exists
 from raft.types import Entry, HardState
-
-from .fake_disk import Crashed, FakeDisk
-from .wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
+from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
+from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
 
 
 @pytest.fixture

@@ -11,9 +11,8 @@ from kvstore.store.storage.size_marks import SizeMarks
 from kvstore.store.storage.wal import Wal
 from kvstore.store.storage.wal_format import parse_name
 from raft.types import Entry, HardState
-
-from .fake_disk import FakeDisk
-from .wal_kit import DIRECTORY, IDENTITY, entries, write
+from tests.unit.store.storage.fake_disk import FakeDisk
+from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write
 
 SEGMENT = 4096
 

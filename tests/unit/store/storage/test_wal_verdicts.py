@@ -21,9 +21,8 @@ from kvstore.store.storage.wal_format import (
     read_head,
 )
 from raft.types import Entry, EntryKind, HardState
-
-from .fake_disk import Crashed, FakeDisk
-from .wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
+from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
+from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
 
 
 @pytest.fixture

@@ -6,8 +6,7 @@ from pathlib import Path
 
 from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity
 from raft.types import Entry, EntryKind, HardState
-
-from .fake_disk import FakeDisk
+from tests.unit.store.storage.fake_disk import FakeDisk
 
 DIRECTORY = Path("/wal")
 IDENTITY = WalIdentity(0xC1, 0xA)
