@@ -428,10 +428,10 @@ def _log_acknowledgments(instance_name: str, acks: AckSummary) -> None:
     if acks.complete:
         unable = ", ".join(kind for kind, count in acks.cannot_acknowledge.items() if count)
         _LOG.info(
-            "all %d subscribers acknowledged the removal of %s%s",
-            acks.acknowledged,
+            "all subscribers acknowledged the removal of %s (%d in total)%s",
             instance_name,
-            f"; {unable} clients cannot acknowledge" if unable else "",
+            acks.acknowledged,
+            f"; some clients cannot acknowledge ({unable})" if unable else "",
         )
         return
     laggards = ", ".join(f"{each.id} on {each.member_name}" for each in acks.laggards)

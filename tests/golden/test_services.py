@@ -70,7 +70,7 @@ def execute(command: str) -> Iterator[str]:
             yield f"|{line}"
     elif kind == "explanation":
         for line in views.explanation(sample.EXPLANATION, NOW):
-            yield f"|{style.colorize(sanitize(line.text), line.colour)}".replace("\x1b", "ESC")
+            yield f"|{style.colorize(sanitize(line.text), line.color)}".replace("\x1b", "ESC")
     else:
         yield from _table(form, kind, style)
 

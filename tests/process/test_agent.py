@@ -171,7 +171,8 @@ def test_registers_becomes_up_and_deregisters_before_forwarding_sigterm(
         "subscribers are notified before the application gets the signal"
     )
     assert watcher.reason("deregistered") == "stopped by SIGTERM"
-    assert "all 2 subscribers acknowledged" in agent.log()
+    assert "all subscribers acknowledged" in agent.log()
+    assert "(2 in total)" in agent.log()
 
     assert not found(client, "payment")
 

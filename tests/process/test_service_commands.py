@@ -153,7 +153,7 @@ def test_register_with_heartbeat_keeps_the_instance_until_interrupted(shell: She
     time.sleep(4.5)  # longer than its TTL
     assert shell.json("get", "live", "--healthy")[0]["id"] == "l-1"
     done = shell.run("deregister", "live", "l-1", "--wait=20s")
-    assert "1 subscribers acknowledged" in done.stderr
+    assert "1 subscriber acknowledged" in done.stderr
     assert json.loads(watch.stdout.readline())["event"] == "deregistered"
     # The command is still running, so it registers again with its next heartbeat.
     assert json.loads(watch.stdout.readline())["event"] == "registered"

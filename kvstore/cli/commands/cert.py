@@ -198,8 +198,9 @@ def _print_steps(session: Session, steps: Sequence[CertificateAction]) -> None:
     width = max(len(str(each.path)) for each in steps)
     for each in steps:
         hosts = ", ".join(hosts_of(each.certificate))
+        action = "created" if each.done == "made" else each.done
         click.echo(
-            f"{each.done:<7}  {each.path!s:<{width}}  until "
+            f"{action:<7}  {each.path!s:<{width}}  valid until "
             f"{each.certificate.not_valid_after_utc:%Y-%m-%d}{hosts and f', for {hosts}'}"
         )
 

@@ -247,7 +247,7 @@ def self_preservation_table(held: Iterable[tuple[ServiceName, SelfPreservationSt
 def details(instance: Instance, now_ms: int) -> TableView:
     """Returns a table of one instance's fields."""
     ports = ", ".join(f"{name} {number}" for name, number in instance.ports.items())
-    grace = "" if instance.grace_s is None else f", removed {instance.grace_s}s later"
+    grace = "" if instance.grace_s is None else f", grace period {instance.grace_s}s"
     rows: list[list[Cell | str]] = [
         ["instance", f"{instance.service}/{instance.id} in namespace {instance.namespace}"],
         ["status", status_cell(instance)],
@@ -261,7 +261,7 @@ def details(instance: Instance, now_ms: int) -> TableView:
         ["weight", str(instance.weight)],
         ["tags", ",".join(instance.tags)],
         *_rows("metadata", (f"{name}={text}" for name, text in instance.metadata.items())),
-        ["heartbeat", f"at least every {instance.ttl_s}s{grace}" if instance.ttl_s else "none"],
+        ["heartbeat", f"TTL {instance.ttl_s}s{grace}" if instance.ttl_s else "none"],
         *(row for each in instance.check_results for row in _check_rows(each)),
         ["registered", format_time(instance.registered_at_ms)],
         ["lease", f"{instance.lease:x}" if instance.lease else ""],
@@ -370,7 +370,8 @@ def acknowledged(summary: AckSummary | None) -> Iterator[str]:
     """Yields a summary of the acknowledgments, if the command waited for them."""
     if summary is None:
         return
-    yield f"{summary.acknowledged} subscribers acknowledged in {summary.waited_s:.3f} s"
+    subscribers = "subscriber" if summary.acknowledged == 1 else "subscribers"
+    yield f"{summary.acknowledged} {subscribers} acknowledged in {summary.waited_s:.3f} s"
     for each in summary.laggards:
         where = each.member_name or f"{each.member_id:x}"
         yield (
@@ -380,4 +381,4 @@ def acknowledged(summary: AckSummary | None) -> Iterator[str]:
         yield f"member {member:x} did not respond; its subscribers are not included"
     for kind, count in sorted(summary.cannot_acknowledge.items()):
         clients = "client" if count == 1 else "clients"
-        yield f"{count} {kind} {clients} cannot acknowledge and may not have seen the change"
+        yield f"{count} {clients} ({kind}) cannot acknowledge and may not have seen the change"

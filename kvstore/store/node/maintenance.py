@@ -203,7 +203,8 @@ class BackgroundTasks:
                 detach(error)
                 _LOG.info("could not publish this member's attributes yet: %s", error)
                 await asyncio.sleep(PUBLISH_RETRY_S)
-        _LOG.info("published name %r and client URLs %s", *self._attributes)
+        name, client_urls = self._attributes
+        _LOG.info("published name %r and client URLs %s", name, ", ".join(client_urls))
 
     async def _decide_version(self) -> None:
         """Sets the cluster's protocol version while this member is the leader."""

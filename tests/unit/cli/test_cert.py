@@ -42,7 +42,7 @@ def test_printed_commands_are_valid(here: Path) -> None:
 
 def test_show_describes_a_certificate(here: Path) -> None:
     run("cert init")
-    assert "made     certs/user-alice.pem" in run("cert user alice").output
+    assert "created  certs/user-alice.pem" in run("cert user alice").output
     text = run("cert show certs/user-alice.pem").output
     assert text.startswith("certs/user-alice.pem: certificate for clients\n  name       alice\n")
     assert "(certs/ca.pem)\n  key        certs/user-alice.key matches" in text

@@ -76,7 +76,7 @@ class IssuanceLedger:
             fields["to"],
             service,
             fields["until"],
-            extra={"serial": issued.serial, "unsaid_before": self._suppressed},
+            extra={"serial": issued.serial, "suppressed": self._suppressed},
         )
         self._logged_s, self._suppressed = now_s, 0
         self._remind(issued, now_s)

@@ -295,7 +295,7 @@ async def test_issuance_is_logged_with_a_rate_limit(
         "issued a certificate to 127.0.0.1 for shop/order, valid",
         "issued a certificate to 127.0.0.1 for shop/cart, valid",
     ]
-    assert lines[1].unsaid_before == 2  # type: ignore[attr-defined]
+    assert lines[1].suppressed == 2  # type: ignore[attr-defined]
     details = json.loads((await member.value(b"/kvstore/identity/issued/shop/order"))[0])
     made = x509.load_pem_x509_certificates(signed.certificates.encode())[0]
     assert details["to"] == "127.0.0.1"
