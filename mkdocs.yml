@@ -48,6 +48,7 @@ plugins:
             inherited_members: true
             merge_init_into_class: true
             show_bases: true
+            show_if_no_docstring: true
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
