@@ -93,10 +93,14 @@ class _ModuleAlias:
         self._current = current
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Uses the default module creation."""
+        """Imports the current module before other threads can see the placeholder."""
+        import_module(self._current)
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(self._current)
+        current = import_module(self._current)
+        # A thread that has already found the placeholder in `sys.modules` keeps using it.
+        vars(module)["__getattr__"] = lambda name: getattr(current, name)
+        sys.modules[module.__name__] = current
 
     def get_code(self, name: str) -> CodeType | None:
         """Returns the code that `python -m` runs."""

@@ -1,7 +1,9 @@
 """Module paths and exported names of earlier versions resolve to the current objects."""
 
 import ast
+import sys
 from importlib import import_module
+from importlib.util import find_spec, module_from_spec
 from pathlib import Path
 from pkgutil import resolve_name
 
@@ -122,6 +124,20 @@ def test_from_import_resolves_old_names():
     assert wire is import_module("kvstore.store.peers.wire")
     assert callable(mesh_sight.sight)
     assert TcpNetwork.__module__ == "kvstore.store.peers.network"
+
+
+def test_placeholder_of_an_old_path_forwards_to_the_current_module(monkeypatch):
+    """A thread that waits for another thread's import of the same path receives the placeholder."""
+    old = "kvstore.base.documents"
+    current = import_module(old)
+    monkeypatch.delitem(sys.modules, old)
+    spec = find_spec(old)
+    assert spec is not None
+    assert spec.loader is not None
+    placeholder = module_from_spec(spec)
+    spec.loader.exec_module(placeholder)
+    assert placeholder.Place is current.Place
+    assert placeholder.__all__ is current.__all__
 
 
 def test_unknown_module_and_name_raise():
